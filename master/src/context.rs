@@ -22,35 +22,36 @@ use tokio_util::sync::CancellationToken;
 
 /// Concurrent writes, and as many reads, probes excepted: beyond it callers get 429 rather than a growing queue.
 pub const MAX_REQUESTS: usize = 1024;
-/// Long polls waiting at once: each costs a task and some tens of KiB with its connection and no room for a body, so
-/// there may be more of them; those of all masters meet at the leader. With the requests they fit into the connections that the HTTP port takes.
+/// Maximum concurrent long polls, which all masters forward to the leader. Higher than the request limit, since each
+/// costs only a task and tens of KiB with its connection, and no body buffer. Both limits together fit the HTTP
+/// connection limit.
 pub const MAX_LONG_POLLS: usize = 16_384;
 
-/// Ready as long as a leader was heard within this time: an election is no reason to be taken out.
+/// A master stays ready this long after leader contact, so that it remains in service during an election.
 pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(5);
 
-/// What can be configured.
+/// The master's settings.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// Shown by the cluster status.
     pub cluster_id: String,
-    /// Refuse manifests whose checksums are no digests.
+    /// Refuse manifests whose checksums are not digests.
     pub require_checksums: bool,
-    /// For the blocks of new artifacts.
+    /// Block digest algorithm for new artifacts.
     pub algorithm: Algorithm,
-    /// Retention: committed when this master comes to lead, if it differs.
+    /// Retention limits, committed on becoming leader if they differ.
     pub limits: Limits,
     /// How long a request is held while there is no leader: one election.
     pub hold: Duration,
     /// Interval of the session's heartbeats.
     pub heartbeat_interval: Duration,
-    /// A session without a sign of life for this long is lost.
+    /// A session that is silent for this long is lost.
     pub session_timeout: Duration,
-    /// How long a session that ended may take to come back before its node is suspected.
+    /// How long a node may take to reconnect before it is suspected.
     pub suspect_after: Duration,
     /// How long a suspected node may stay away before it is down.
     pub node_grace: Duration,
-    /// How long an attempt may stand still on a connected node before it has failed; zero: for ever.
+    /// How long an attempt may stall on a connected node before it fails. Zero means no limit.
     pub no_progress: Duration,
     /// How long a new leader waits for nodes to come back before it suspects any.
     pub reconnect_window: Duration,
@@ -85,7 +86,7 @@ pub struct MasterContext {
     pub options: Options,
     /// What `/metrics` shows.
     pub metrics: Metrics,
-    /// Nodes connected to this master, and the facts they told.
+    /// Connected nodes and their reported state.
     pub sessions: Sessions,
     /// Wakes the reconciler.
     pub wake: Notify,
@@ -95,18 +96,18 @@ pub struct MasterContext {
     pub(crate) pin_counts: crate::metrics::PinCounts,
     pub(crate) pin_watchers: crate::waiters::PinWatchers,
     pub(crate) manifests: ManifestCache,
-    /// Apart from the reads, so that a backlog of writes does not keep an operator from looking at it.
+    /// Separate from reads, so that an operator can still inspect a backlog of writes.
     pub(crate) writes: Arc<Semaphore>,
     pub(crate) reads: Arc<Semaphore>,
     pub(crate) long_polls: Arc<Semaphore>,
     pub(crate) slots: Slots,
     draining: AtomicBool,
-    /// Long polls end now, with what there is.
+    /// Makes long polls return immediately.
     pub(crate) stopping: CancellationToken,
 }
 
 impl MasterContext {
-    /// Around running consensus. Nothing is served yet: see [`Serving`].
+    /// Wraps running consensus. Nothing is served yet: see [`Serving`].
     pub fn new(consensus: Handle, options: Options) -> Arc<Self> {
         Self::with_tls(consensus, options, None)
     }
@@ -133,7 +134,7 @@ impl MasterContext {
         })
     }
 
-    /// This moment, for commands: see [`crate::clock`].
+    /// Cluster time, for commands: see [`crate::clock`].
     pub fn now_ms(&self) -> u64 {
         self.consensus.clock().now_ms().unwrap_or_else(wall_ms)
     }
@@ -154,7 +155,7 @@ impl MasterContext {
         std::future::pending().await
     }
 
-    /// This master leads in `term`: what it observed in another one is forgotten.
+    /// Starts leading in `term`, discarding observations from other terms.
     pub(crate) fn begin(&self, term: u64) {
         let mut facts = self.sessions.facts_mut();
         if facts.is_new(term) {
@@ -174,7 +175,7 @@ impl MasterContext {
             && self.consensus.readiness(LEADER_WITHIN).is_ok()
     }
 
-    /// From now on not ready: a load balancer takes this master out while it still answers.
+    /// Turns not ready, so that a load balancer removes this master while it still responds.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::Release);
     }

@@ -1,9 +1,9 @@
 //! The master process: ports, consensus, API, signals.
 //!
-//! Guaranteed: nothing is served before it is known who this master is; a stop signal makes it not ready, hands
-//! leadership over, finishes what is under way and then stops; a second signal, a storage failure, or a disk that the cluster
-//! does not want ends the process at once with an error; a master that is removed from its cluster finishes what is
-//! under way, says so and ends.
+//! Guaranteed: nothing is served until this master's identity is known. On a stop signal it turns not ready, transfers
+//! leadership, finishes the work in progress and exits. On a second signal, a storage failure or the cluster's
+//! rejection of its disk, it exits immediately with an error. A removed master finishes the work in progress, reports
+//! the removal and exits.
 
 use std::io;
 use std::net::{SocketAddr, TcpListener};
@@ -23,7 +23,7 @@ use crate::http::admin_file::AdminFile;
 use crate::resources::Resources;
 use mooncake_program::audit_log::AuditLog;
 
-/// Attempts to hand leadership over at a stop; after that the others elect by themselves.
+/// Leadership transfer attempts at shutdown; after that the others hold an election.
 const TRANSFER_ATTEMPTS: u32 = 3;
 
 /// Raft never stops if its disk hangs.
@@ -32,29 +32,28 @@ const SHUTDOWN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15)
 /// Why the process ends with an error.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// A port, a flag, a file.
+    /// An unusable port, flag or file.
     #[error("{0}")]
     Setup(String),
-    /// The data folder or Raft.
+    /// The store or Raft failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The cluster does not want this disk.
+    /// The cluster rejects this disk.
     #[error(transparent)]
     Bootstrap(#[from] BootstrapError),
-    /// This master is no member any more.
+    /// This master was removed.
     #[error("{0}. It has stopped, and its data directory is kept")]
     Removed(Arc<str>),
     /// The log needs a newer program.
     #[error("{0}")]
     TooOld(Arc<str>),
-    /// At run time.
+    /// A runtime failure.
     #[error("{0}")]
     Failed(Arc<str>),
 }
 
 impl RunError {
-    /// 1: a supervisor may start the process again. 3: that would change nothing, a person has to act. (2 is wrong
-    /// usage.)
+    /// 1 if a supervisor may restart the process, 3 if only an operator can help. (2 is a usage error.)
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Removed(_) | Self::Start(StartError::Removed(_)) => 3,
@@ -255,7 +254,7 @@ impl Running {
     }
 }
 
-/// Leadership goes before the process does, so that nobody has to wait for an election time-out.
+/// Transfers leadership before exit, so that the cluster need not wait for an election timeout.
 async fn hand_over(handle: &Handle) {
     for _ in 0..TRANSFER_ATTEMPTS {
         match handle.transfer_leader(None).await {
@@ -296,14 +295,14 @@ fn initial_cluster(
     Ok([(config.node_id, advertised.clone())].into())
 }
 
-/// An address to listen on that nobody can dial.
+/// Whether this is a wildcard, which cannot be dialled.
 fn unspecified(address: &str) -> bool {
     address
         .parse::<SocketAddr>()
         .is_ok_and(|address| address.ip().is_unspecified())
 }
 
-/// Addresses are a part of the membership: other flags at a restart do not change what the others dial.
+/// Addresses are stored in the membership: restarting with new flags does not change what the others dial.
 fn tell_of_other_addresses(handle: &Handle, own: &MemberAddress) {
     let me = handle.identity().node_id;
     let Some(known) = handle
@@ -350,7 +349,7 @@ fn listen_addresses(
     Ok(resolved)
 }
 
-/// Binds a port, or says what to do about it.
+/// Binds a port. The error gives the remedy.
 fn listen(
     what: &str,
     flag: &str,

@@ -8,9 +8,9 @@ use tokio::sync::watch;
 use tokio_stream::Stream;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Threads for node sessions: one may be at a plan's facts while the other answers heartbeats.
+/// Threads for node sessions: one may be busy with reported state while the other handles heartbeats.
 const SESSION_THREADS: usize = 2;
-/// Longest time for what is under way at a stop.
+/// How long shutdown waits for work in progress.
 const STOP_TIME: Duration = Duration::from_secs(10);
 
 impl MasterContext {
@@ -52,19 +52,19 @@ impl MasterContext {
 /// Everything that runs on one master beside consensus.
 pub struct Serving {
     ctx: Arc<MasterContext>,
-    /// The HTTP port stops taking connections.
+    /// Stops accepting HTTP connections.
     http: CancellationToken,
-    /// Sessions, reconciler and watchers end.
+    /// Stops sessions, reconciler and watchers.
     rest: CancellationToken,
     tasks: TaskTracker,
-    /// The first part that ended although nobody stopped it.
+    /// The first part that ended unexpectedly.
     failed: watch::Receiver<Option<Arc<str>>>,
-    /// Of the sessions.
+    /// The session threads.
     _threads: Threads,
 }
 
-/// Runs a part without which this master must not go on: if it ends before `stop`, by itself or by a panic, that is
-/// told to [`Serving::failed`]. A leader without a reconciler would take jobs and never do them.
+/// Runs an essential part, and reports to [`Serving::failed`] if it returns or panics before `stop`. A leader without a
+/// reconciler would accept jobs and never run them.
 async fn vital(
     what: &'static str,
     part: impl Future<Output = Result<(), String>>,
@@ -164,25 +164,25 @@ impl Serving {
         })
     }
 
-    /// Waits until a part ends although nobody stopped it, and says which and why: the process must end then.
+    /// Waits until a part ends unexpectedly, and returns which and why. The process must then exit.
     pub fn failed(&self) -> impl Future<Output = Arc<str>> + use<> {
         let mut failed = self.failed.clone();
         async move {
             match failed.wait_for(Option::is_some).await.map(|why| why.clone()) {
                 Ok(Some(why)) => why,
-                // All parts have ended, stopped.
+                // All parts stopped normally.
                 _ => std::future::pending().await,
             }
         }
     }
 
-    /// What it all shares.
+    /// The shared context.
     pub fn context(&self) -> &Arc<MasterContext> {
         &self.ctx
     }
 
-    /// Takes no more connections, finishes the requests under way (long polls are answered now), ends the sessions;
-    /// bounded in time.
+    /// Stops accepting connections, finishes open requests (long polls return immediately) and ends the sessions,
+    /// within a time limit.
     pub async fn stop(&self) {
         self.http.cancel();
         self.rest.cancel();
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_part_that_ends_by_itself_is_told() {
+    async fn unexpected_task_exit_is_reported() {
         let run = async |part: futures_util::future::BoxFuture<'static, Result<(), String>>,
                          stopped: bool| {
             let (failing, failed) = watch::channel(None);

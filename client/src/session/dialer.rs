@@ -1,29 +1,27 @@
 //! Which master to dial next, and after which pause: a pure policy.
 //!
-//! Every address is tried, for ever. A redirect is followed at once (a few times in a row); after a loss the
-//! masters are tried one after the other without a pause, the lost one last; a round in which nobody took the
-//! node is followed by a pause that grows, with jitter so that a thousand nodes do not come back in step. So is a
-//! session that was lost at once.
+//! Every address is retried for ever. A few consecutive redirects are followed immediately. After a lost session the
+//! masters are tried in turn without a pause, the lost one last. A failed round or a short-lived session is followed by
+//! a growing pause, with jitter so that a thousand nodes do not reconnect together.
 
 use mooncake_program::backoff;
 use std::time::Duration;
 
-/// The first pause.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// The longest pause while masters cannot be reached.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// The longest pause while masters answer that there is no leader yet: an election takes well under a second
 /// and the node should be there soon after it.
 const LONGEST_PAUSE_IN_ELECTION: Duration = Duration::from_millis(250);
-/// After a round in which every master that answered refused the node: somebody has to change something.
+/// The pause after every responding master refused the node, which needs an operator.
 const PAUSE_WHEN_REFUSED: Duration = Duration::from_secs(5);
-/// A session that ends sooner has failed: each one costs the masters a commit, so that the next is not begun
-/// without a pause, which grows while it goes on like that.
+/// A shorter session counts as failed. Each costs the masters a commit, so consecutive ones are separated by growing
+/// pauses.
 const LEAST_SESSION: Duration = Duration::from_secs(5);
-/// Redirects followed without a pause: masters that send a node in circles are in an election.
+/// Redirects followed without a pause. A redirect loop indicates an election.
 const MAX_REDIRECTS: u32 = 3;
-/// Rounds in which a master that fell silent is passed over while others answer that they know no leader (about
-/// as long as an election takes): a frozen one accepts connections, and finding that out costs seconds.
+/// Rounds (about one election) in which a silent master is skipped while others report no leader. A frozen master
+/// accepts connections, so detecting it takes seconds.
 const SUSPECT_SKIPS: u32 = 8;
 /// For this long, a node joins no other cluster while a member of its own responds. A wrongly restored master would otherwise
 /// take it away for good during an election.
@@ -46,7 +44,7 @@ pub enum Ended {
     Refused,
 }
 
-/// The policy's memory.
+/// The policy's state.
 #[derive(Debug)]
 pub struct Dialer {
     configured: Vec<String>,
@@ -59,20 +57,20 @@ pub struct Dialer {
     /// Position in the round's addresses.
     cursor: usize,
     hint: Option<String>,
-    /// The master that was lost last, and how often it may still be passed over.
+    /// The last lost master, and how many more times it may be skipped.
     suspect: Option<(String, u32)>,
-    /// Where the last attempt or session was.
+    /// The address dialled last.
     dialled: String,
     redirects: u32,
-    /// Attempts since somebody took us, and what they met.
+    /// Attempts since the last registration, and their results.
     attempts: usize,
     rounds: u32,
     met_election: bool,
-    /// Somebody answered, in this round or the last, that there is no leader.
+    /// A master reported no leader in this round or the last.
     in_election: bool,
     met_refusal: bool,
     pause: Option<Duration>,
-    /// Sessions in a row that ended at once, and the pause after the last of them.
+    /// Consecutive short-lived sessions, and the pause after the last.
     short_sessions: u32,
     short_pause: Option<Duration>,
 }
@@ -126,7 +124,7 @@ impl Dialer {
         self.hint.is_some()
     }
 
-    /// Where to dial now, after the pause. `jitter` in 0..1.
+    /// The next address and the pause before it. `jitter` is in 0..1.
     pub fn next(&mut self, jitter: f64) -> (String, Duration) {
         let pause = self
             .pause
@@ -170,7 +168,7 @@ impl Dialer {
         }
     }
 
-    /// Somebody took us.
+    /// Records a registration.
     pub fn registered(&mut self, address: &str, masters: &[String]) {
         self.learned = masters
             .iter()
@@ -196,7 +194,7 @@ impl Dialer {
         }
     }
 
-    /// How long the session lasted that ended now, however it ended.
+    /// Records a session's duration, however it ended.
     pub fn lasted(&mut self, lasted: Duration) {
         if lasted >= LEAST_SESSION {
             self.short_sessions = 0;
@@ -215,14 +213,14 @@ impl Dialer {
         }
     }
 
-    /// What came of it.
+    /// Records the outcome.
     pub fn ended(&mut self, ended: &Ended) {
         match ended {
             Ended::Lost => {
                 self.suspect = Some((std::mem::take(&mut self.dialled), SUSPECT_SKIPS));
                 return;
             }
-            // Its leader is the one that we have just lost: it has not noticed yet.
+            // That master has not yet noticed that its leader is lost.
             Ended::Redirected(to)
                 if self
                     .suspect
@@ -240,7 +238,7 @@ impl Dialer {
                 }
                 self.redirects = 0;
                 self.met_election = true;
-                // It may still be right; the pause below comes first.
+                // The redirect may be right, but pause first.
                 self.hint = Some(to.clone());
                 self.pause = Some(self.grown(LONGEST_PAUSE_IN_ELECTION));
                 self.rounds = self.rounds.saturating_add(1);
@@ -287,7 +285,7 @@ mod tests {
         Dialer::new(["a:1", "b:1", "c:1"].map(str::to_owned).into(), 0)
     }
 
-    /// Half way of the jitter: the pause as it is.
+    /// Mid-range jitter leaves the pause unchanged.
     fn next(dialer: &mut Dialer) -> (String, u64) {
         let (address, pause) = dialer.next(0.5);
         (address, pause.as_millis() as u64)
@@ -329,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_lost_master_is_tried_last_and_redirects_are_followed_at_once() {
+    fn lost_master_is_tried_last_and_redirects_are_followed_immediately() {
         let mut d = dialer();
         assert_eq!(next(&mut d).0, "a:1");
         d.registered("a:1", &["a:1".into(), "b:1".into(), "d:1".into()]);
@@ -351,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn sessions_that_are_lost_at_once_come_after_pauses_that_grow() {
+    fn short_sessions_cause_growing_pauses() {
         let mut d = dialer();
         let mut session = |lasted_ms, ended: &Ended| {
             let (address, pause) = next(&mut d);
@@ -439,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn circles_of_redirects_are_paused() {
+    fn redirect_loops_cause_a_pause() {
         let mut d = dialer();
         let mut pauses = Vec::new();
         for _ in 0..9 {
@@ -450,7 +448,7 @@ mod tests {
     }
 
     #[test]
-    fn refused_by_all_waits_long_but_a_reachable_master_is_not_waited_for() {
+    fn long_pause_applies_only_if_all_masters_refuse() {
         let mut d = dialer();
         for _ in 0..3 {
             assert_eq!(next(&mut d).1, 0);

@@ -49,7 +49,7 @@ const SILENT_INTERVALS: u32 = 3;
 const LEAST_SILENCE: Duration = Duration::from_secs(1);
 /// What a master may ask for as heartbeat interval.
 const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
-/// Where the master names none.
+/// Used if the master sets none.
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// For the store's part of a registration, which may wait for the disk. The fencing token is required, and the free
 /// space falls back to the latest sample.
@@ -238,8 +238,8 @@ pub(super) async fn run(
                 return LinkEnd::Stopped;
             }
             message = inbound.message() => message,
-            // With the stream, which `inbound` will say too, or by a fault: without it the master would hear
-            // nothing any more but heartbeats.
+            // The pump ends with the stream, which `inbound` also reports, or through a bug. Without it the master
+            // would get only heartbeats.
             ended = &mut pump.0 => {
                 return lost(match ended {
                     Ok(()) => "the stream to the master closed".into(),
@@ -294,7 +294,7 @@ pub(super) async fn run(
             }
             Some(MasterBody::Pulled(response)) => fixed.leader.pulls.deliver(response),
             Some(MasterBody::Welcome(_)) => {}
-            // Of a newer master; what it is about, it finds out from the reports.
+            // From a newer master, which learns the outcome from the reports.
             None => tracing::debug!("a frame that this version does not know"),
         }
     }
@@ -323,9 +323,9 @@ fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, order: wire::Order) -> Resu
             Err(format!("an order for {model} cannot be read: {e}"))
         }
         Err(e @ OrderError::Malformed(_)) => {
-            // Another session would bring the same again.
+            // A new session would resend the same frame.
             let model = model.map(|m| m.to_string()).unwrap_or_default();
-            tracing::error!(%model, "ignored an order that cannot be read: {e}; are the masters a newer version?");
+            tracing::error!(%model, "ignored a task assignment that cannot be read: {e}; are the masters a newer version?");
             Ok(())
         }
     }
@@ -363,7 +363,7 @@ fn open_failure(status: &tonic::Status) -> LinkEnd {
     unreachable(describe(status))
 }
 
-/// The refusal of a hello, somewhere in the chain of causes.
+/// Finds a handshake refusal in the chain of causes.
 fn refusal(error: &(dyn Error + 'static)) -> Option<(String, String)> {
     let mut next = Some(error);
     while let Some(error) = next {
@@ -413,7 +413,7 @@ async fn heart(
         let at = std::time::Instant::now();
         match beats.try_send(node_frame(NodeBody::Heartbeat(beat))) {
             Ok(()) => round_trips.sent(sequence, at),
-            // One that waits is as good as two.
+            // One queued heartbeat is enough.
             Err(mpsc::error::TrySendError::Full(_)) => {}
             Err(mpsc::error::TrySendError::Closed(_)) => return,
         }
@@ -470,8 +470,8 @@ impl Fixed {
     }
 }
 
-/// Asks what may hang, in turn; `None` if there is no answer in time. The question stays under way then, and keeps
-/// its turn.
+/// Runs a call that may hang, once its slot is free. Returns `None` on timeout; the call then continues and keeps the
+/// slot.
 async fn ask<T: Send + 'static>(
     turn: &Arc<Semaphore>,
     patience: Duration,
@@ -548,7 +548,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_question_that_hangs_takes_one_thread_and_no_time() {
+    async fn hung_call_times_out_and_occupies_one_thread() {
         let turn = Arc::new(Semaphore::new(1));
         let (answer, hangs) = std::sync::mpsc::channel::<u32>();
         let short = Duration::from_millis(20);
@@ -563,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_is_found_under_its_wrappers() {
+    fn refusal_is_found_in_nested_errors() {
         let hello = HelloError::Refused {
             code: "wrong_secret".into(),
             message: "m".into(),

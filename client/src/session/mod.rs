@@ -1,15 +1,15 @@
-//! The session with the leading master: register, say what is held and how tasks go, take orders; for ever.
+//! The session with the leader: registers, reports inventory and progress, and receives task assignments.
 //!
 //! It runs on a thread of its own with a runtime of its own: nothing that blocks or starves the node's other
 //! work (a slow disk, a lock, hashing) delays its heartbeats.
 //!
 //! Guaranteed:
-//! - Every master that is configured, or was named by one, is tried until one takes the node; see [`dialer`].
+//! - Every configured or learned master is tried until one accepts the node; see [`dialer`].
 //! - Each session begins with the registration, then the whole inventory, then every outcome that is kept.
 //! - A master that falls silent is left after a few heartbeat intervals, or as soon as another [takes over](standby).
-//! - On shutdown the master is told, so that it waits for no grace.
+//! - On shutdown the master is notified, so it skips the grace period.
 //!
-//! Not guaranteed: that a report arrived. Nothing is acknowledged; the next session says it all again.
+//! Not guaranteed: that a report arrives. Nothing is acknowledged; the next session resends everything.
 
 mod blobs;
 pub mod dialer;
@@ -49,15 +49,15 @@ use tokio_util::sync::CancellationToken;
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the session needs to know.
+/// The session's settings.
 pub struct SessionConfig {
     /// Not empty; each `host:port`.
     pub masters: Vec<String>,
-    /// Opens every connection.
+    /// Handshake settings.
     pub hello: Arc<HelloConfig>,
     /// Id, addresses, labels; the rest is filled in.
     pub register: pb::Register,
-    /// Free bytes, for heartbeats; sampled by somebody else.
+    /// Free bytes, for heartbeats; sampled elsewhere.
     pub free_bytes: Arc<AtomicU64>,
 }
 
@@ -73,30 +73,30 @@ pub(crate) struct Leader {
     pub(crate) push_secret: bytes::Bytes,
 }
 
-/// Where the session is.
+/// The session's state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Status {
     /// Looking for the leader.
     Connecting,
-    /// A master took the node.
+    /// A master accepted the node.
     Registered {
         /// Its id.
         master_id: String,
-        /// Where it was dialled.
+        /// The dialled address.
         address: String,
         /// Its term.
         term: u64,
         /// This node's incarnation, as counted by the masters.
         incarnation: u64,
     },
-    /// A master refuses the node; it goes on trying.
+    /// A master refuses the node, which keeps retrying.
     Refused {
-        /// Where.
+        /// The master's address.
         address: String,
-        /// Stable.
+        /// A stable error code.
         code: String,
-        /// For a person.
+        /// Human-readable reason.
         message: String,
     },
 }
@@ -161,17 +161,17 @@ impl Session {
         })
     }
 
-    /// How long its heartbeats took.
+    /// Heartbeat round-trip times.
     pub fn round_trips(&self) -> RoundTrips {
         self.round_trips.clone()
     }
 
-    /// Where it is, now and later.
+    /// Watches the session's state.
     pub fn status(&self) -> watch::Receiver<Status> {
         self.status.clone()
     }
 
-    /// Ends when the thread has ended: by [`Session::stop`], or by a fault of this program.
+    /// Waits until the thread exits, after [`Session::stop`] or because of a bug.
     pub async fn ended(&mut self) {
         let _ = (&mut self.ended).await;
     }
@@ -253,13 +253,13 @@ async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
     }
 }
 
-/// Says each thing once: a node that waits for its masters over night must not fill a disk with it.
+/// Logs each message once, so that a long outage of the masters does not fill the disk.
 struct Log {
     node_id: String,
     registered: bool,
     since: Instant,
     said_at: Instant,
-    /// What was said of each address in this outage.
+    /// What was logged per address in this outage.
     said: Vec<(String, String)>,
 }
 
@@ -288,7 +288,7 @@ impl Log {
         self.said.clear();
     }
 
-    /// Whether this is news of this address.
+    /// Whether the message is new for this address.
     fn news(&mut self, address: &str, what: &str) -> bool {
         match self.said.iter_mut().find(|(a, _)| a == address) {
             Some((_, said)) if said == what => return false,
@@ -315,7 +315,7 @@ impl Log {
                 tracing::debug!(node = %self.node_id, %address, "{why}")
             }
             _ if self.news(address, why) => {
-                tracing::info!(node = %self.node_id, %address, "no session with this master: {why}; trying the others and again");
+                tracing::info!(node = %self.node_id, %address, "no session with this master: {why}; trying the others, then retrying");
             }
             _ => tracing::debug!(node = %self.node_id, %address, "no session with this master: {why}"),
         }
@@ -323,7 +323,7 @@ impl Log {
             self.said_at = Instant::now();
             tracing::warn!(
                 node = %self.node_id, outage_s = self.since.elapsed().as_secs(), %address,
-                "no master takes this node, last: {why}; transfers go on meanwhile; check the masters and --masters"
+                "no master accepts this node, last error: {why}; transfers continue; check the masters and --masters"
             );
         }
     }
@@ -341,7 +341,7 @@ impl Log {
     }
 }
 
-/// What to do about a refusal whose message does not say it (those of the hello do).
+/// The remedy for a refusal whose message has none (handshake refusals have one).
 fn advice(code: &str) -> &'static str {
     match code {
         "node_id_taken" => {

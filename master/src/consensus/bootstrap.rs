@@ -1,12 +1,12 @@
 //! The first start of a cluster.
 //!
-//! Guaranteed: only masters started with `--bootstrap` on empty disks become a cluster, and only when all of
-//! `--initial-cluster` are there, name the same members, and are empty themselves. The master with the lowest
-//! id initialises; the others wait to be told. A disk that already belongs to a cluster is left as it is. A master
-//! whose disk is new while the others' cluster exists is refused: it would be a wiped one under its old id. So is one
-//! that waits, to be added or for the others, once a leader calls it by the disk that it had.
+//! Guaranteed: masters form a cluster only if started with `--bootstrap` on empty disks, and only when all of
+//! `--initial-cluster` respond, list the same members and are empty. The lowest id initialises it; the others wait. A
+//! disk that already belongs to a cluster is left unchanged. A master with a new disk is refused if the others' cluster
+//! exists: it would be a wiped master under its old id. A master waiting to be added or to bootstrap is also refused
+//! once a leader addresses it by its former disk id.
 //!
-//! Not guaranteed: that a wiped *single* master, or *all* masters wiped at once, are noticed: nobody is left to tell.
+//! Not guaranteed: detecting that a *single* master, or *all* masters together, were wiped: none is left to report it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,17 +21,16 @@ use super::peers::{Lane, Peers, describe};
 use super::shared::{Shared, TakenFor};
 use crate::config::MemberAddress;
 
-/// How often the others are asked while they are not all there.
+/// The probe interval while masters are missing.
 const RETRY: Duration = Duration::from_millis(250);
-/// What to do when a cluster was only half made.
+/// The remedy for an interrupted bootstrap.
 pub(crate) const REMAKE: &str = "If no master of this cluster ever led (each of them says that its data folder is empty, \
      or has a vote but no log), stop them all, delete their data folders and start them again with --bootstrap";
-/// How long one question may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a person is told what is still missing.
+/// How often the missing masters are logged.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// Why this master cannot be a part of the cluster that it was started for. No retry helps.
+/// Why this master cannot join its configured cluster. Retrying does not help.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
     /// The others' cluster knows this id with another disk.
@@ -44,13 +43,13 @@ pub enum BootstrapError {
     Wiped {
         /// This master.
         id: NodeId,
-        /// The disk that the cluster knows.
+        /// The disk id in the membership.
         known: String,
-        /// The disk here.
+        /// The local disk id.
         found: String,
-        /// Who says so.
+        /// The reporting master.
         by: NodeId,
-        /// By which disk.
+        /// That master's disk id.
         by_disk: String,
     },
     /// The others' cluster does not know this id.
@@ -61,39 +60,39 @@ pub enum BootstrapError {
     NotAMember {
         /// This master.
         id: NodeId,
-        /// Who says so.
+        /// The reporting master.
         by: NodeId,
     },
-    /// At an address of `--initial-cluster` is someone else.
+    /// An `--initial-cluster` address has the wrong master.
     #[error(
         "--initial-cluster says that master {wanted} is at {address}, but master {found} answers there: correct the addresses"
     )]
     WrongMaster {
-        /// Who should be there.
+        /// The configured id.
         wanted: NodeId,
-        /// Who is.
+        /// The responder's id.
         found: NodeId,
-        /// Where.
+        /// The probed address.
         address: String,
     },
-    /// Raft does not want to.
+    /// Raft failed to initialise.
     #[error("initialising the cluster failed: {0}")]
     Raft(String),
-    /// Stopped meanwhile.
+    /// Consensus stopped.
     #[error("this master stops")]
     Stopped,
 }
 
-/// What one round of questions says.
+/// The result of one round of probes.
 #[derive(Debug, PartialEq, Eq)]
 enum Judgement {
     /// Ask again.
     Wait(String),
-    /// All are there and empty: these are the members.
+    /// All these members responded and are empty.
     Ready(BTreeMap<NodeId, Node>),
 }
 
-/// Whether a master that began with an empty disk was told of its cluster since.
+/// Whether a master that started with an empty disk has received a membership.
 pub(super) fn knows_a_cluster(membership: &StoredMembership) -> bool {
     membership.nodes().next().is_some()
 }
@@ -116,7 +115,7 @@ pub(crate) async fn run(
             tracing::info!("this master is a member of the cluster now");
             return Ok(());
         }
-        // Where none of --initial-cluster is a member any more, nobody else tells.
+        // The only way to detect this if no --initial-cluster master is still a member.
         wiped(shared, &mut taken_for)?;
         let others = members.iter().filter(|(other, _)| **other != id);
         let probes =
@@ -128,10 +127,10 @@ pub(crate) async fn run(
             Judgement::Ready(nodes) if lowest == Some(id) => {
                 tracing::info!(
                     members = nodes.len(),
-                    "all masters are there and empty: initialising the cluster"
+                    "all masters responded and are empty: initialising the cluster"
                 );
                 match raft.initialize(nodes).await {
-                    // Not allowed: a vote or a log came meanwhile, so somebody leads; the loop will see.
+                    // `NotAllowed`: a leader's vote or log arrived meanwhile, which the loop will notice.
                     Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
                     Err(RaftError::APIError(error)) => return Err(BootstrapError::Raft(error.to_string())),
                     Err(RaftError::Fatal(_)) => return Err(BootstrapError::Stopped),
@@ -145,7 +144,7 @@ pub(crate) async fn run(
                 }
             }
         }
-        // Wakes at once when the membership arrives, or asks again after a while.
+        // Wakes when the membership arrives, or after `RETRY`.
         if let Ok(Err(_)) = tokio::time::timeout(RETRY, metrics.changed()).await {
             return Err(BootstrapError::Stopped);
         }
@@ -168,7 +167,7 @@ pub(crate) async fn wait_to_be_added(raft: &MasterRaft, shared: &Shared) -> Resu
     }
 }
 
-/// Fails if a leader called this master by a disk that it does not have.
+/// Fails if a leader addressed this master by another disk id.
 fn wiped(
     shared: &Shared,
     taken_for: &mut tokio::sync::watch::Receiver<Option<TakenFor>>,
@@ -353,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_complete_and_empty_cluster_is_made() {
+    fn bootstrap_requires_all_masters_present_and_empty() {
         let Ok(Judgement::Ready(nodes)) = judged([Ok(pristine(2)), Ok(pristine(3))]) else {
             panic!()
         };
@@ -390,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_disk_is_named_although_another_master_has_been_replaced() {
+    fn wiped_disk_is_reported_after_another_master_was_replaced() {
         let disks = [(1, "old"), (3, "d3"), (4, "d4")];
         for (answers, teller) in [
             ([Ok(initialised(4, &disks)), Err("down".into())], 4),

@@ -1,16 +1,15 @@
-//! A connection for bulk that leaves room for others on its way.
+//! A bulk connection that yields to other traffic.
 //!
-//! A snapshot that is written as fast as the kernel takes it fills the queue in front of the slowest link: megabytes, on
-//! many routers seconds. Behind them wait the heartbeats, however separate their connection is. So a considerate
-//! connection watches how much longer its round trip takes than it could (the kernel knows both), and keeps so little on
-//! its way, by the size of the kernel's send buffer, that it is no more than about [`LATE`]. The principle is LEDBAT's
-//! (RFC 6817); the kernel does the waiting.
+//! A snapshot written at full speed fills the queue at the slowest link with megabytes, or seconds on many routers.
+//! That delays heartbeats, even on a separate connection. So a considerate connection compares the kernel's current and
+//! minimum round-trip times, and sizes the send buffer to keep the queueing delay within about [`LATE`]. The principle
+//! is LEDBAT's (RFC 6817); the kernel does the waiting.
 //!
-//! Guaranteed: at most the send buffer is on its way, [`START_BYTES`] at first: a link of 1 Mbit/s is through with that
-//! in an eighth of a second, a third of the shortest election time-out, before the first measurement.
+//! Guaranteed: at most one send buffer is in flight, [`START_BYTES`] before the first measurement. A 1 Mbit/s link
+//! carries that in 125 ms, a third of the shortest election timeout.
 //!
-//! Not guaranteed: a fair share against connections that are not considerate, which is the point. On a kernel
-//! that does not tell round trips the buffer stays at [`START_BYTES`].
+//! Not guaranteed, by design: a fair share against ordinary connections. If the kernel does not report round-trip
+//! times, the buffer stays at [`START_BYTES`].
 
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
@@ -23,18 +22,17 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::sockopt::set_socket_send_buffer_size;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 
-/// So much later than on an empty way, for whatever is behind us: a small part of an election time-out. Above what a
-/// receiver may hold an acknowledgement back (40 ms), which looks like a queue and is none.
+/// The target queueing delay: a small part of an election timeout, but above the delayed-ACK time (40 ms), which would
+/// be mistaken for queueing.
 const LATE: Duration = Duration::from_millis(60);
-/// Send buffer at first, and where the way is short: with a round trip of 0.2 ms it carries 40 MB/s. The kernel doubles
-/// it for its own bookkeeping, so that up to twice as many bytes are on their way. Twice this size deposed leaders on
-/// links of 1 Mbit/s that let a burst pass first: 262 ms, a heartbeat's interval, and what else was being sent.
+/// The send buffer initially and on short paths: 40 MB/s at a 0.2 ms round trip. The kernel doubles it for bookkeeping,
+/// so up to twice as much is in flight. Twice this size deposed leaders on 1 Mbit/s links that allow an initial burst:
+/// the delay was 262 ms, plus a heartbeat interval and other traffic.
 const START_BYTES: usize = 8 << 10;
-/// The smallest: a segment or three.
+/// One to three TCP segments.
 const LEAST_BYTES: usize = 4 << 10;
-/// The largest.
 const MOST_BYTES: usize = 4 << 20;
-/// Where the way is long, as much as keeps it busy at this rate, in bytes per second, if its queues stay empty.
+/// On long paths with empty queues, the buffer grows to sustain this rate, in bytes per second.
 const FASTEST: u64 = 64 << 20;
 
 /// See the module docs.
@@ -74,7 +72,7 @@ impl Considerate {
         }
     }
 
-    /// Fits the buffer to the way, at most once per round trip.
+    /// Resizes the buffer, at most once per round trip.
     fn adapt(&mut self) {
         let Some(trip) = RoundTrip::of(self.inner.socket().as_raw_fd()) else {
             return;
@@ -98,7 +96,7 @@ struct RoundTrip {
     least: Duration,
 }
 
-/// The size for a buffer that is `bytes` large.
+/// The next buffer size, given the current one.
 fn fit(bytes: usize, trip: RoundTrip) -> usize {
     let queued = trip.now.saturating_sub(trip.least);
     let full = u64::try_from(trip.least.as_micros()).unwrap_or(u64::MAX);
@@ -192,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_buffer_fits_the_way() {
+    fn buffer_adapts_to_round_trip_time() {
         assert_eq!(settled(START_BYTES, trip(300, 1)), LEAST_BYTES, "a queue");
         assert_eq!(settled(START_BYTES, trip(0, 0)), START_BYTES, "a short way");
         assert_eq!(
@@ -233,7 +231,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_kernel_tells_round_trips_and_bytes_arrive() -> io::Result<()> {
+    async fn kernel_reports_round_trips_and_bytes_arrive() -> io::Result<()> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let near = tokio::net::TcpStream::connect(listener.local_addr()?).await?;
         let (mut far, _) = listener.accept().await?;

@@ -49,7 +49,7 @@ const BACKOFF: [Duration; 3] = [
 /// A leader is checked after three missed heartbeats, and has the time of two more to respond.
 const SILENCE: Duration = Duration::from_millis(3 * Timers::DEFAULT.heartbeat_ms);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(2 * Timers::DEFAULT.heartbeat_ms);
-/// One slow response leaves a leader to the timeouts for this long.
+/// One slow response disables silence detection for this long.
 const PROMPT_FOR: Duration = Duration::from_secs(60);
 
 /// A voter that has seen that the leader is gone.
@@ -59,7 +59,6 @@ pub(crate) struct Witness {
     pub(crate) last_log_id: Option<LogId>,
 }
 
-/// What follows from the witnesses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict {
     /// There are too few witnesses.
@@ -106,7 +105,7 @@ impl LeaderMonitor {
         (follows && votes).then(|| (vote, Arc::new(membership.clone())))
     }
 
-    /// Whether the leader by `vote` is dead, as far as this master can see. An error says why not.
+    /// Checks that the leader elected by `vote` appears dead from here. An error says why not.
     pub(crate) async fn witness(&self, vote: &Vote) -> Result<Witness, &'static str> {
         let (followed, membership) = self.followed().ok_or("follows no leader as a voter")?;
         if followed != *vote {

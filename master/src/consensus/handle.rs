@@ -1,4 +1,4 @@
-//! What the rest of the master asks of consensus.
+//! The master's interface to consensus.
 
 use std::fmt;
 use std::ops::Deref;
@@ -24,10 +24,10 @@ use super::shared::Shared;
 use super::{Identity, Leadership, Master, MasterRaft, StateReader};
 use crate::clock::Clock;
 
-/// Proposals under way at once. At a few milliseconds each this is far more than the log takes; more are a sign
-/// that it stands still, and the caller shall hear that.
+/// Maximum concurrent proposals. Each takes a few milliseconds, so reaching this means that the log has stalled, and
+/// callers should get an error.
 pub const MAX_PROPOSALS: usize = 1024;
-/// Bytes of proposals under way at once: they are held in memory until a quorum has them.
+/// Maximum bytes of concurrent proposals, which stay in memory until a quorum has them.
 pub const MAX_PROPOSAL_BYTES: usize = 64 << 20;
 /// How long a proposal may take before its outcome is called unknown.
 pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
@@ -35,12 +35,12 @@ pub const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 pub const READ_DEADLINE: Duration = Duration::from_secs(3);
 /// A follower this many entries behind what it knows to be committed is not ready.
 pub const MAX_READY_LAG: u64 = mooncake_proto::api::MAX_READY_LAG;
-/// A leader that no quorum confirmed for so long is not ready. A follower may wait for the next leader much longer: it
-/// holds requests, and passes them on when there is one. A leader that is cut off learns of its successor last of all, and
-/// what it is sent meanwhile is lost time for the caller. More than a frozen machine or an overload takes, and about
-/// as long as the others need for an election, so that one of them is there to go to.
+/// A leader without quorum confirmation for this long is not ready. A follower may wait much longer, because it holds
+/// requests and forwards them to the next leader. A partitioned leader learns of its successor last, so requests to it
+/// waste the caller's time. The value exceeds a machine freeze or overload, and is about as long as the others need to
+/// elect a replacement.
 pub const QUORUM_WITHIN: Duration = Duration::from_secs(1);
-/// How long a new leader waits for the first answers of the others before it calls them silent: many heartbeats.
+/// How long a new leader waits for first responses before it counts masters as silent: many heartbeats.
 const SETTLE: Duration = Duration::from_secs(1);
 
 /// Consensus, for the rest of the process. Cheap to clone, usable from any runtime.
@@ -69,42 +69,42 @@ pub(crate) struct Inner {
     pub(crate) proposing: Arc<tokio::sync::RwLock<()>>,
 }
 
-/// The answer to a proposal: committed by a quorum and applied here.
+/// The result of a proposal, committed by a quorum and applied here.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Proposed {
     /// Term of the entry.
     pub term: u64,
     /// Index of the entry: a read with `min_index` of this sees it.
     pub index: u64,
-    /// What the state machine said.
+    /// The state machine's reply.
     pub reply: Reply,
 }
 
-/// Why there is no answer to a proposal.
+/// Why a proposal has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Nothing was appended; ask the leader.
     #[error("this master does not lead{}", known(.leader))]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<Master>,
     },
     /// It may be in the log, and may be committed, now or later. Never report this as a failure.
     #[error("it is not known whether the command was committed: {reason}")]
     OutcomeUnknown {
-        /// For a person.
+        /// Human-readable cause.
         reason: String,
     },
-    /// Nothing was appended: too much is under way.
+    /// Nothing was appended: the proposal queue is full.
     #[error("too many commands wait for the log; try again")]
     Overloaded,
     /// Nothing was appended: over [`MAX_COMMAND_BYTES`].
     #[error("the command has {bytes} bytes, the limit is {MAX_COMMAND_BYTES}")]
     TooLarge {
-        /// Its size.
+        /// The command's size.
         bytes: usize,
     },
-    /// Nothing was appended: this master stops.
+    /// Nothing was appended: this master is stopping.
     #[error("this master stops")]
     Stopped,
 }
@@ -115,7 +115,7 @@ pub enum ReadError {
     /// Ask the leader.
     #[error("this master does not lead{}", known(.leader))]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<Master>,
     },
     /// This master leads, as far as it knows, but no quorum confirmed it in time.
@@ -127,7 +127,7 @@ pub enum ReadError {
     /// Too many readers wait.
     #[error("too many reads wait; try again")]
     Overloaded,
-    /// This master stops.
+    /// This master is stopping.
     #[error("this master stops")]
     Stopped,
 }
@@ -140,22 +140,22 @@ pub enum NotReady {
         "not a member of a cluster yet: start all masters with --bootstrap once, or add this one to a cluster"
     )]
     NotInitialised,
-    /// The log is read again after a start.
+    /// The log is being replayed after a start.
     #[error("still recovering the state it had before it was started")]
     Recovering,
-    /// None is known.
+    /// No leader is known.
     #[error("no leader is known")]
     NoLeader,
-    /// Known, but silent.
+    /// The leader is silent.
     #[error("it has not reached a leader with a quorum for {silent_ms} ms")]
     LeaderSilent {
-        /// For how long.
+        /// Time since last contact.
         silent_ms: u64,
     },
     /// Too far behind.
     #[error("{entries} entries behind the committed log")]
     Behind {
-        /// How far.
+        /// The lag in log entries.
         entries: u64,
     },
 }
@@ -166,7 +166,7 @@ pub(super) fn known(leader: &Option<Master>) -> String {
     })
 }
 
-/// The state as of one entry: a copy, which costs next to nothing, so that no reader holds up what is applied.
+/// A cheap copy of the state at one log entry, so that readers never delay applying entries.
 pub struct StateAt {
     /// The state.
     pub state: State,
@@ -182,7 +182,7 @@ impl Deref for StateAt {
     }
 }
 
-/// The applied index, as it moves.
+/// Watches the applied index.
 #[derive(Clone, Debug)]
 pub struct AppliedWatch(watch::Receiver<u64>);
 
@@ -192,12 +192,12 @@ impl AppliedWatch {
         self.0.borrow().saturating_sub(1)
     }
 
-    /// Waits until it moved since the last call. `false`: this master stops.
+    /// Waits for a change since the last call. Returns `false` on shutdown.
     pub async fn changed(&mut self) -> bool {
         self.0.changed().await.is_ok()
     }
 
-    /// Waits until `index` is applied. `false`: this master stops.
+    /// Waits until `index` is applied. Returns `false` on shutdown.
     pub async fn reached(&mut self, index: u64) -> bool {
         self.0.wait_for(|count| *count > index).await.is_ok()
     }
@@ -214,11 +214,11 @@ pub struct Member {
     pub http_address: String,
     /// The disk that the id was given to.
     pub disk_id: String,
-    /// Votes; otherwise it only learns.
+    /// False for a learner.
     pub is_voter: bool,
-    /// Entries behind the leader's log; only the leader knows, and not of a sick master.
+    /// Entries behind the leader's log. Known only on the leader; `None` for a sick master.
     pub lag: Option<u64>,
-    /// Since its last answer; only the leader knows, and of itself there is none.
+    /// Time since its last response. Known only on the leader; `None` for the leader.
     pub silent: Option<Duration>,
 }
 
@@ -233,17 +233,17 @@ pub struct Cluster {
     pub leader_id: Option<NodeId>,
     /// Last index of its own log.
     pub last_log_index: u64,
-    /// Term of the entry there.
+    /// Term of the last entry.
     pub last_log_term: u64,
-    /// What it knows to be committed.
+    /// Last index known to be committed.
     pub committed_index: u64,
-    /// What it has applied.
+    /// Last applied index.
     pub applied_index: u64,
-    /// What its newest snapshot covers.
+    /// Last index in its newest snapshot.
     pub snapshot_index: u64,
-    /// Up to where its log is purged: a master that lacks an entry up to here is sent a snapshot.
+    /// Last purged index. A master that lacks a purged entry is sent a snapshot.
     pub purged_index: u64,
-    /// Everyone, by id.
+    /// All members, by id.
     pub members: Vec<Member>,
 }
 
@@ -263,7 +263,7 @@ impl Handle {
         self.propose_within(command, PROPOSE_DEADLINE).await
     }
 
-    /// The same with another deadline.
+    /// [`Self::propose`] with a custom deadline.
     pub async fn propose_within(
         &self,
         command: &Command,
@@ -287,8 +287,8 @@ impl Handle {
         let (answer, waiter) = oneshot::channel();
         let (raft, latency) = (inner.raft.clone(), inner.shared.stats.commit_seconds.clone());
         let proposing = inner.proposing.clone();
-        // A task of its own: it holds its slot until Raft is done with the entry, whether the caller waits or not,
-        // so that what a stalled log holds in memory stays bounded.
+        // A separate task holds the slot until Raft is done with the entry, even if the caller leaves. This bounds the
+        // memory of a stalled log.
         inner.runtime.spawn(async move {
             let _proposing = proposing.read().await;
             let began = Instant::now();
@@ -302,7 +302,7 @@ impl Handle {
         match tokio::time::timeout(deadline, waiter).await {
             Ok(Ok(Ok(written))) => {
                 let reply = decode_reply(&written.data.0).map_err(|error| ProposeError::OutcomeUnknown {
-                    // It is committed; what the state machine said is not readable. Cannot happen in one process.
+                    // Committed, but the reply cannot be decoded. Impossible within one process.
                     reason: format!("the state machine's answer cannot be read: {error}"),
                 })?;
                 Ok(Proposed {
@@ -330,7 +330,7 @@ impl Handle {
         self.read_index_within(READ_DEADLINE).await
     }
 
-    /// The same with another deadline.
+    /// [`Self::read_index`] with a custom deadline.
     pub async fn read_index_within(&self, deadline: Duration) -> Result<u64, ReadError> {
         self.inner.reads.read(deadline).await
     }
@@ -348,7 +348,7 @@ impl Handle {
         self.inner.reader.read().machine.state().cluster_version()
     }
 
-    /// A copy of the state with what a snapshot says of itself, all of one log index.
+    /// A copy of the state and its snapshot metadata, at the same log index.
     pub(crate) fn copy_state(&self) -> (SnapshotMeta, State) {
         let applied = self.inner.reader.read();
         let meta = SnapshotMeta {
@@ -363,12 +363,12 @@ impl Handle {
         AppliedWatch(self.inner.reader.progress())
     }
 
-    /// What entries change, as they are applied. A listener that lags gets `Lagged` and must look at everything.
+    /// Subscribes to applied changes. A slow subscriber gets `Lagged` and must reread the state.
     pub fn changes(&self) -> broadcast::Receiver<Change> {
         self.inner.changes.subscribe()
     }
 
-    /// Who leads, to read or to wait on.
+    /// Watches the leadership.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.inner.leadership.clone()
     }
@@ -425,8 +425,8 @@ impl Handle {
             .any(|silence| silence < ALIVE_WITHIN)
     }
 
-    /// How long ago this master heard from a leader (as follower), or was elected or confirmed by a quorum (as leader);
-    /// the last of these, so that it does not begin anew with an election.
+    /// Time since this master last heard from a leader, was elected or was confirmed by a quorum, whichever is latest,
+    /// so that starting an election does not reset it.
     pub fn leader_silence(&self) -> Option<Duration> {
         let heard = (*self.inner.shared.leader_heard.lock()).map(|at: Instant| at.elapsed());
         heard.into_iter().chain(self.quorum_silence()).min()
@@ -460,7 +460,7 @@ impl Handle {
             true => max_silence.min(QUORUM_WITHIN),
             false => max_silence,
         };
-        // Not whether one is known at this moment: in an election there is none, and requests are held for that long.
+        // A current leader is not required: during an election there is none, and requests are held.
         match self
             .leader_silence()
             .map(|silence| silence.max(self.forwarding_outage()))
@@ -539,7 +539,7 @@ impl Handle {
     pub(super) async fn settle(&self, settled: impl Fn(&[Member]) -> bool) {
         let mut metrics = self.inner.raft.metrics();
         let wait = async {
-            // Looked at anew after each change, an answer of another master included.
+            // Rechecked after each change, including a response from another master.
             while !settled(&self.cluster().members) {
                 if metrics.changed().await.is_err() {
                     return;
@@ -564,7 +564,7 @@ impl Handle {
         self.inner.reader.read().machine.too_old().cloned()
     }
 
-    /// Waits for a failure after which the process must end, and gives its reason. Never returns while all is well.
+    /// Waits for a fatal failure and returns its reason. Never returns otherwise.
     pub async fn failed(&self) -> Arc<str> {
         let mut failed = self.inner.failed.clone();
         match failed

@@ -1,5 +1,5 @@
-//! Who has a Raft connection open to this master: a process that ends, however it ends, closes all of its own at
-//! once, long before a time-out could tell.
+//! Tracks inbound Raft connections. A process that exits for any reason closes its connections immediately, long before
+//! a timeout would detect it.
 //!
 //! Guaranteed: a connection counts from before its first call is served until its stream ended, failed or was dropped.
 //!
@@ -31,7 +31,7 @@ impl Inbound {
         self.0.subscribe()
     }
 
-    /// Counts `stream` as its sender's. One whose hello gave no master's id is not counted; its calls are refused.
+    /// Counts `stream` for its sender. If the handshake had no master id, it is not counted and its calls are refused.
     pub(crate) fn track(&self, stream: HelloStream) -> TrackedStream {
         let from = stream.connect_info().node_id.parse().ok();
         if let Some(from) = from {
@@ -47,7 +47,7 @@ impl Inbound {
     }
 }
 
-/// One counted connection; not any more when it is dropped.
+/// Counts one connection until dropped.
 struct Open {
     from: NodeId,
     counts: watch::Sender<BTreeMap<NodeId, usize>>,
@@ -93,7 +93,7 @@ impl AsyncRead for TrackedStream {
             Poll::Pending => false,
         };
         if ended {
-            // Now, and not when the server is done with the calls that are still under way.
+            // Do not wait for the server to finish the calls in progress.
             self.open = None;
         }
         read

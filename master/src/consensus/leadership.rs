@@ -1,4 +1,4 @@
-//! Who leads, as a value to watch.
+//! Publishes leadership changes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,7 @@ use tokio::sync::watch;
 
 use super::{Master, MasterRaft, StateReader, shared::Shared};
 
-/// Who leads, from where this master stands.
+/// This master's view of the leadership.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The newest term this master knows of.
@@ -24,7 +24,7 @@ pub struct Leadership {
     pub is_serving: bool,
 }
 
-/// Where a master is reached, by the membership.
+/// A master's addresses in the membership.
 pub(crate) fn master(membership: &StoredMembership, id: NodeId) -> Option<Master> {
     membership.get_node(&id).map(|node| Master {
         id,
@@ -49,7 +49,7 @@ pub(crate) fn of(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
     }
 }
 
-/// What the watching task found out.
+/// The outputs of the watcher task.
 pub(crate) struct Watches {
     pub(crate) leadership: watch::Receiver<Leadership>,
     /// Set once, when openraft stopped by itself: the process must end.
@@ -87,7 +87,7 @@ pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>)
                 leader.rpc_address.clone_from(&node.rpc_address);
                 leader.http_address.clone_from(&node.http_address);
             }
-            // A leader hears of itself by its quorum. Remembered, so that it counts after it leads no more.
+            // On a leader, quorum confirmation counts as leader contact, even after it steps down.
             if let Some(at) = acked.and_then(|ago| Instant::now().checked_sub(ago)) {
                 shared.heard_leader(at);
                 shared.saw_quorum(at.elapsed());
@@ -151,7 +151,7 @@ fn log_change(last: &Leadership, now: &Leadership, elected: &mut Option<(u64, In
         );
     }
     if last.is_leader && !now.is_leader {
-        tracing::info!(term = now.term, leader, "this master leads no more");
+        tracing::info!(term = now.term, leader, "this master is no longer the leader");
     }
     let known = |l: &Leadership| l.leader.as_ref().map(|master| master.id);
     if !now.is_leader && known(last) != known(now) {

@@ -1,13 +1,13 @@
-//! Changing who the masters are: add, promote, remove, change addresses.
+//! Membership changes: add, promote, remove, change addresses.
 //!
-//! Guaranteed: one change at a time; what is checked (who is there, who lags, whether a living quorum is left, whether
-//! the voters reach each other) holds for the very membership that is changed, or the change is refused; every request may be repeated, and one that
-//! finds its wish fulfilled changes nothing. A change that was begun goes on when its caller goes away; one that a
-//! leader's death cut in half is completed by the next leader ([`super::upkeep`]).
+//! Guaranteed: one change runs at a time. The checks (liveness, lag, a remaining live quorum, connectivity between
+//! voters) hold for the exact membership being changed, or the change is refused. Every request is idempotent. A
+//! started change continues if its caller leaves, and the next leader completes one interrupted by a leader's death
+//! ([`super::upkeep`]).
 //!
-//! Not guaranteed: that a voter that answered a moment ago still does when the change commits; that voters from before
-//! the question reach a new one; that the id of a master
-//! that was removed long ago is not given to another disk: nobody remembers it.
+//! Not guaranteed: that a voter that just responded is still alive at commit; that voters whose release predates the
+//! connectivity check reach a new one; that the id of a long-removed master is not reused for another disk, since it is
+//! not recorded.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use super::membership_rules::{
 use super::transfer::TransferError;
 use crate::config::{MemberAddress, check_address};
 
-/// How long a new master may take to say who it is.
+/// How long a new master may take to identify itself.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change may take before its outcome is called unknown: two log entries, each on a quorum's disks.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
@@ -35,14 +35,14 @@ type Change = ChangeMembers<NodeId, Node>;
 /// Held while the membership is changed.
 type OneChange = tokio::sync::OwnedMutexGuard<()>;
 
-/// What became of a change.
+/// The result of a change.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Changed {
-    /// The master that it was about.
+    /// The affected master.
     pub id: NodeId,
     /// False: nothing had to be done.
     pub changed: bool,
-    /// For a person.
+    /// Human-readable summary.
     pub detail: String,
 }
 
@@ -52,19 +52,19 @@ pub enum ChangeError {
     /// Ask the leader.
     #[error("this master does not lead")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<Master>,
     },
-    /// One at a time.
+    /// Another change is running.
     #[error("another change of the membership is under way; see the cluster's status and repeat the request")]
     InProgress,
     /// No such master.
     #[error("master {0} is not a member of this cluster")]
     NotFound(NodeId),
-    /// It cannot be a member like this.
+    /// The request conflicts with the cluster.
     #[error("{0}")]
     Conflict(String),
-    /// Nothing is known of it.
+    /// A master is unreachable.
     #[error("{0}")]
     Unreachable(String),
     /// Too far behind.
@@ -73,10 +73,10 @@ pub enum ChangeError {
     /// Writes would stop.
     #[error("{0}")]
     QuorumAtRisk(String),
-    /// It may have been changed.
+    /// The change may have committed.
     #[error("{0}")]
     OutcomeUnknown(String),
-    /// This master stops.
+    /// This master is stopping.
     #[error("this master stops")]
     Stopped,
 }
@@ -93,7 +93,7 @@ impl Handle {
         })
     }
 
-    /// Takes the master that answers at `rpc_address` into the cluster as a learner: it gets the log and does not vote.
+    /// Adds the master at `rpc_address` as a learner, which receives the log but does not vote.
     pub async fn add_learner(
         &self,
         rpc_address: &str,
@@ -182,8 +182,8 @@ impl Handle {
         })
     }
 
-    /// Removes a voter or a learner. The leader hands over first and answers [`ChangeError::NotLeader`]: the next
-    /// leader removes it.
+    /// Removes a voter or a learner. To remove itself, the leader transfers leadership and returns
+    /// [`ChangeError::NotLeader`]; the next leader removes it.
     pub async fn remove(&self, id: NodeId) -> Result<Changed, ChangeError> {
         let one = self.one_change()?;
         self.leads()?;
@@ -202,7 +202,7 @@ impl Handle {
                 drop(one);
                 return Err(match self.transfer_leader(None).await {
                     Ok(next) => {
-                        tracing::info!(leader = next.id, "handed leadership over in order to be removed");
+                        tracing::info!(leader = next.id, "transferred leadership in order to be removed");
                         ChangeError::NotLeader { leader: Some(next) }
                     }
                     Err(TransferError::NotLeader { leader }) => ChangeError::NotLeader { leader },
@@ -246,12 +246,12 @@ impl Handle {
     /// The members, and the log id of the membership that names them.
     fn members(&self) -> (Vec<Member>, Option<LogId>) {
         let at = self.membership_at();
-        // Looked at after the log id: a membership that came in between makes the precondition fail.
+        // Read after the log id, so that a concurrent change fails the precondition.
         (self.cluster().members, at)
     }
 
-    /// Has every living voter ask for the new one, and the new one for them: this leader's own way to it says nothing of
-    /// theirs, and the next leader may be any of them.
+    /// Checks connectivity both ways between the new voter and every live one. This leader's own connectivity is not
+    /// enough: any of them may lead next.
     async fn check_reach(&self, id: NodeId, members: &[Member]) -> Result<(), ChangeError> {
         let me = self.identity().node_id;
         let Some(new) = members.iter().find(|member| member.id == id) else {
@@ -292,7 +292,7 @@ impl Handle {
         let unchanged = Precondition::LastMembershipLogId {
             last_membership_log_id: at,
         };
-        // A task of its own: between its two steps it must not end with its caller, and no other change begins.
+        // A separate task, so that neither a cancelled caller nor another change interrupts the two steps.
         let task = self.inner.runtime.spawn(async move {
             let done = raft.change_membership_if(change, false, [unchanged]).await;
             drop(one);
@@ -320,7 +320,7 @@ fn check_dialable(address: &str) -> Result<(), ChangeError> {
     }
 }
 
-/// `moved`: there is another membership in force than the one that was to be changed.
+/// `moved`: the effective membership differs from the one that was to be changed.
 fn classify(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>, moved: bool) -> ChangeError {
     match error {
         // The first of two steps may be done, and the leadership was lost before the second.
@@ -338,7 +338,7 @@ fn classify(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>, moved: b
         RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
             ChangeError::Conflict(error.to_string())
         }
-        // Also of the second step: then the first one stands, and `upkeep` completes it.
+        // If the second step failed, the first remains and `upkeep` completes it.
         RaftError::APIError(ClientWriteError::PreconditionFailed(_)) => ChangeError::InProgress,
         RaftError::APIError(other) => ChangeError::OutcomeUnknown(other.to_string()),
         RaftError::Fatal(fatal) => ChangeError::OutcomeUnknown(fatal.to_string()),
@@ -358,11 +358,11 @@ mod tests {
     use crate::consensus::{Consensus, Options, Timers};
     use openraft::async_runtime::watch::WatchReceiver as _;
 
-    /// For what only a hang would exceed.
+    /// Only a hang exceeds this.
     const PATIENCE: Duration = Duration::from_secs(60);
 
     #[test]
-    fn a_change_whose_leader_was_lost_between_its_steps_is_not_called_undone() {
+    fn leader_loss_between_steps_gives_unknown_outcome() {
         let lost = || RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader::empty()));
         assert_eq!(classify(lost(), false), ChangeError::NotLeader { leader: None });
         assert!(
@@ -371,14 +371,14 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_change_that_a_lost_leader_left_in_half_is_completed_by_the_next() {
+    async fn next_leader_completes_an_interrupted_change() {
         let folder = tempfile::tempdir().unwrap();
         let listeners: BTreeMap<NodeId, TcpListener> = (1..=3)
             .map(|id| (id, TcpListener::bind("127.0.0.1:0").unwrap()))
             .collect();
         let address = |(id, listener): (&NodeId, &TcpListener)| {
             let rpc = listener.local_addr().unwrap().to_string();
-            // Nobody listens there, and nobody asks.
+            // Never bound or dialled.
             let http = format!("127.0.0.1:{id}");
             (*id, MemberAddress { rpc, http })
         };
@@ -411,7 +411,7 @@ mod tests {
         let leader = first.await.unwrap().0.unwrap();
         let (old, _sessions) = masters.remove(&leader).unwrap();
 
-        // The first of the two steps, as openraft does it; the leader's own upkeep does not get at it.
+        // Performs openraft's first step only, while keeping this leader's upkeep from completing it.
         let handle = old.handle();
         let _one = std::sync::Arc::clone(&handle.inner.changing).lock_owned().await;
         let before = handle.stored_membership();

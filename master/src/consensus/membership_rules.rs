@@ -1,4 +1,4 @@
-//! What may be changed about the masters, and why not: pure, without I/O.
+//! Pure validation of membership changes, without I/O.
 
 use mooncake_proto::api::ALIVE_WITHIN;
 use mooncake_proto::pb::raft as pb;
@@ -12,13 +12,12 @@ use crate::config::{MAX_MEMBERS, MemberAddress, check_address};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Judged {
-    /// It is one already.
+    /// Already a member.
     Member(NodeId),
-    /// As this.
     New(NodeId, Node),
 }
 
-/// What the master that answered may become.
+/// Decides whether the probed master may join.
 pub(super) fn judge_new(
     rpc_address: &str,
     expected: Option<NodeId>,
@@ -86,8 +85,8 @@ pub(super) fn judge_new(
              --advertise-http-address HOST:PORT"
         ));
     }
-    // Not a member at the same RPC address: somebody else answers there now, so that one is gone from it. It is the new
-    // master's predecessor on this machine, about to be removed.
+    // A member at the same RPC address is no conflict, since another master responds there now. It is the new master's
+    // predecessor, about to be removed.
     if let Some(other) = members
         .iter()
         .find(|member| member.http_address == *http && member.rpc_address != rpc_address)
@@ -140,7 +139,7 @@ pub(super) fn judge_move(
     }
 }
 
-/// What keeps a voter from being counted on; `None`: it answers and keeps up.
+/// Why a voter is unavailable; `None` if it responds and keeps up.
 fn missing(member: &Member, me: NodeId) -> Option<String> {
     let id = member.id;
     if id == me {
@@ -158,14 +157,14 @@ fn missing(member: &Member, me: NodeId) -> Option<String> {
     }
 }
 
-/// Whether this leader has heard enough of the voters to judge a change: it may be new, and then has heard nobody.
+/// Whether this leader knows enough about the voters to check a change. A new one has no responses yet.
 pub(super) fn settled(members: &[Member], me: NodeId) -> bool {
     members.iter().filter(|member| member.is_voter).all(|member| {
         missing(member, me).is_none() || member.silent.is_some_and(|silent| silent >= ALIVE_WITHIN)
     })
 }
 
-/// Those voters whom a promotion needs: they answer and keep up.
+/// The voters that a promotion needs: responsive and caught up.
 pub(super) fn living_voters(members: &[Member], me: NodeId) -> impl Iterator<Item = &Member> {
     members
         .iter()
@@ -214,9 +213,9 @@ pub(super) fn judge_promotion(id: NodeId, members: &[Member], me: NodeId) -> Res
     Ok(true)
 }
 
-/// What one master says of its way to another.
+/// Checks one master's reported connectivity to another.
 pub(super) fn judge_reach(from: NodeId, to: &Member, found: &[pb::Reach]) -> Result<(), ChangeError> {
-    // A program from before the question does not answer it.
+    // An older release does not report connectivity.
     let Some(found) = found.iter().find(|found| found.address == to.rpc_address) else {
         return Ok(());
     };
@@ -245,13 +244,13 @@ pub(super) fn judge_reach(from: NodeId, to: &Member, found: &[pb::Reach]) -> Res
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Removal {
-    /// It is no member.
+    /// Not a member.
     Done,
-    /// It leads.
+    /// The leader.
     HandOver,
     /// Counts for no quorum.
     Learner,
-    /// Another one than the leader.
+    /// A voter other than the leader.
     Voter,
 }
 
@@ -395,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn only_who_keeps_up_is_promoted() {
+    fn only_caught_up_learners_are_promoted() {
         let with = |learner| {
             let mut all = voters(&[0, 0]);
             all.push(learner);
@@ -439,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_living_quorum_stays() {
+    fn removal_preserves_a_live_quorum() {
         assert_eq!(
             judge_removal(3, &voters(&[0, 9]), 1),
             Ok(Removal::Voter),
@@ -475,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_waits_for_what_it_has_not_heard_yet() {
+    fn new_leader_waits_for_first_responses() {
         assert!(settled(&voters(&[0, 0]), 1));
         assert!(settled(&voters(&[0, 9]), 1), "it was heard, and then no more");
         let mut unheard = voters(&[0, 0]);
@@ -483,7 +482,7 @@ mod tests {
         assert!(!settled(&unheard, 1));
         unheard[2].is_voter = false;
         assert!(settled(&unheard, 1), "a learner counts for no quorum");
-        // Heard, but how far its log is comes with the next answer.
+        // It has responded, but its log position comes with the next response.
         let mut no_match = voters(&[0, 0]);
         no_match[1].lag = Some(1 << 20);
         assert!(!settled(&no_match, 1));

@@ -1,8 +1,8 @@
 //! Consensus: openraft on the Raft store, the Raft port, and the [`Handle`] that everyone else uses.
 //!
-//! Guaranteed: what [`Handle::propose`] answered with success is on the disks of a quorum and applied here; what it
-//! answered with [`ProposeError::NotLeader`], `Overloaded`, `TooLarge` or `Stopped` was not appended; everything else
-//! is [`ProposeError::OutcomeUnknown`]. [`Handle::read_index`] rests on a quorum's word, never on a clock. A storage
+//! Guaranteed: if [`Handle::propose`] succeeds, the entry is durable on a quorum and applied here. After
+//! [`ProposeError::NotLeader`], `Overloaded`, `TooLarge` or `Stopped` it was not appended; everything else is
+//! [`ProposeError::OutcomeUnknown`]. [`Handle::read_index`] relies on quorum confirmation, never on a clock. A storage
 //! failure ends the process ([`Handle::failed`]).
 //!
 //! Not guaranteed: that [`Leadership::is_leader`] is still true when it is read, or that [`Handle::state`] is
@@ -85,13 +85,13 @@ pub(crate) type StateReader = mooncake_raft_store::StateReader<Machine>;
 /// Accepted connections of node sessions; serve them with tonic's `serve_with_incoming`.
 pub type Sessions = ReceiverStream<io::Result<HelloStream>>;
 
-/// What this program calls itself in a hello.
+/// The software name sent in the handshake.
 pub(crate) const SOFTWARE: &str = concat!("mooncake_master ", env!("CARGO_PKG_VERSION"));
 /// Threads for Raft: one may be busy applying, the others go on with heartbeats.
 const RAFT_THREADS: usize = 3;
 /// Accepted connections that wait to be served.
 const ACCEPT_QUEUE: usize = 64;
-/// Entries per append, beside the limit in bytes.
+/// Entries per append; a byte limit also applies.
 const MAX_APPEND_ENTRIES: u64 = 1024;
 /// How long the other end may take to check and load a snapshot after its last byte.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -100,7 +100,7 @@ const REPLICATION_BACKOFF: &str = "20ms 40ms 80ms ..400ms";
 /// How long closing the store may take at the end.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A master's place in the cluster.
+/// A master's id and addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Master {
     /// Its Raft id.
@@ -117,11 +117,11 @@ pub struct Master {
 /// and `election_max` without a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timers {
-    /// Between heartbeats.
+    /// Heartbeat interval.
     pub heartbeat_ms: u64,
-    /// Shortest random part.
+    /// Minimum random delay.
     pub election_min_ms: u64,
-    /// Longest random part.
+    /// Maximum random delay.
     pub election_max_ms: u64,
 }
 
@@ -150,7 +150,7 @@ impl Timers {
     }
 }
 
-/// How to start.
+/// Startup options.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The cluster's name.
@@ -161,13 +161,13 @@ pub struct Options {
     pub data_dir: PathBuf,
     /// The cluster's secret.
     pub secret: Option<Secret>,
-    /// Timers.
+    /// Raft timers.
     pub timers: Timers,
     /// A snapshot after this many entries.
     pub snapshot_every: u64,
     /// Entries kept behind a snapshot, so that a follower that was away for a moment needs no snapshot.
     pub snapshot_keep: u64,
-    /// Where this master is reached, as it would be taken down by a cluster that adds it.
+    /// The addresses that a cluster stores when it adds this master.
     pub address: MemberAddress,
     /// The members of a new cluster, this one included.
     pub initial_cluster: BTreeMap<NodeId, MemberAddress>,
@@ -178,32 +178,32 @@ pub struct Options {
 /// Why consensus does not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The data folder.
+    /// The store cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The flags.
+    /// Invalid flags.
     #[error("{0}")]
     Config(String),
     /// This master was removed from its cluster.
     #[error("{0}")]
     Removed(String),
-    /// The operating system.
+    /// A system call failed.
     #[error("{what}: {error}")]
     Io {
         /// What was attempted.
         what: &'static str,
-        /// Its answer.
+        /// The cause.
         error: io::Error,
     },
     /// The log, which is applied at the start, needs a newer program.
     #[error("{0}")]
     TooOld(Arc<str>),
-    /// openraft.
+    /// openraft failed.
     #[error("Raft does not start: {0}")]
     Raft(String),
 }
 
-/// Consensus, running. Owns its runtime; everyone else has a [`Handle`].
+/// Running consensus. Owns its runtime; other components use a [`Handle`].
 pub struct Consensus {
     handle: Handle,
     store: Option<Store>,
@@ -216,7 +216,7 @@ pub struct Consensus {
 impl Consensus {
     /// Opens the data folder, starts Raft, serves it on `listener`, and makes or joins the cluster in the background.
     ///
-    /// Returns before a leader is known: [`Handle::readiness`] tells when this master is of use.
+    /// Returns before a leader is known: [`Handle::readiness`] reports when this master can serve.
     pub async fn start(options: Options, listener: TcpListener) -> Result<(Self, Sessions), StartError> {
         Self::new(options, listener, &Resources::default()).await
     }
@@ -258,7 +258,7 @@ impl Consensus {
         ))
     }
 
-    /// For everyone else.
+    /// Returns a new handle.
     pub fn handle(&self) -> Handle {
         self.handle.clone()
     }
@@ -293,7 +293,7 @@ impl Consensus {
         }
     }
 
-    /// Stops Raft and closes the store. Hand leadership over first ([`Handle::transfer_leader`]).
+    /// Stops Raft and closes the store. Transfer leadership first ([`Handle::transfer_leader`]).
     pub async fn shutdown(mut self) -> Result<(), String> {
         if let Some(task) = self.bootstrap.take() {
             task.abort();
@@ -358,9 +358,9 @@ fn raft_config(options: &Options, enable_elect: bool) -> Result<Arc<Config>, Sta
         install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT.as_millis() as u64,
         enable_elect,
         enable_pre_vote: Some(true),
-        // A restarted leader stands for election like everyone else.
+        // A restarted leader must win a new election.
         enable_leader_restore: Some(false),
-        // Spelled out, though it is the default: a follower whose log went back has lost what it promised.
+        // The default, made explicit: a follower whose log reverted has lost acknowledged entries.
         allow_log_reversion: Some(false),
         backoff: Some(REPLICATION_BACKOFF.into()),
         ..Config::default()
@@ -560,7 +560,7 @@ async fn start_on_runtime(
     })
 }
 
-/// Accepts connections, keeps those for Raft, gives away those for sessions.
+/// Accepts connections, serves those for Raft and forwards node sessions.
 fn serve(
     listener: TcpListener,
     hello: Arc<HelloConfig>,
@@ -583,7 +583,7 @@ fn serve(
             };
             let Some(next) = next else { return };
             let Ok(stream) = next else { continue };
-            // Sessions that nobody serves fast enough must not stand in front of Raft: they are closed and come back.
+            // A session backlog must not block Raft: excess connections are closed, and the nodes reconnect.
             let (queued, what) = match stream.connect_info().purpose {
                 Purpose::Session => (session_tx.try_send(Ok(stream)).is_ok(), "session"),
                 _ => {
@@ -592,7 +592,7 @@ fn serve(
                 }
             };
             if !queued {
-                tracing::debug!("closed a {what} connection: too many wait to be served");
+                tracing::debug!("closed a {what} connection: the accept queue is full");
             }
         }
     });

@@ -1,9 +1,8 @@
 //! openraft's view of the other masters: each of its calls becomes one call of `raft.proto`.
 //!
-//! Guaranteed: an append message holds at most [`MAX_APPEND_BYTES`] of entries (more are sent in the next ones), a
-//! snapshot travels in frames of [`SNAPSHOT_FRAME_BYTES`]; every call ends, at the latest after its time-out; a
-//! peer that cannot be reached, or refuses, never counts as a granted vote. How long the way to a peer is does not
-//! change how often it hears a heartbeat.
+//! Guaranteed: an append holds at most [`MAX_APPEND_BYTES`] of entries (the rest follow in later ones); a snapshot is
+//! sent in frames of [`SNAPSHOT_FRAME_BYTES`]; every call has a timeout; an unreachable or refusing peer never counts
+//! as a granted vote. The heartbeat rate does not depend on a peer's latency.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -28,24 +27,24 @@ use super::peers::{Lane, Peers, describe};
 use super::shared::Shared;
 use super::{PROPOSE_DEADLINE, backoff, wire};
 
-/// Most bytes of entries in one append: large enough that a round trip does not matter beside it, small enough that
-/// a follower's fsync of it fits well into an append's time-out. Above the largest command (512 KiB).
+/// Maximum bytes of entries per append: enough to amortise a round trip, while a follower's fsync still fits well
+/// within the append timeout. Above the largest command (512 KiB).
 pub(crate) const MAX_APPEND_BYTES: usize = 1 << 20;
 /// Bytes of a snapshot per frame.
 pub(crate) const SNAPSHOT_FRAME_BYTES: usize = 256 << 10;
-/// How long a heartbeat, a vote or a hand-over may take to be answered. Below what openraft allows, which drops the
-/// call without telling anybody why; far above a round trip, and above the set-up of a connection (four round trips).
+/// The timeout for heartbeats, votes and leadership transfers. Below openraft's, which drops the call silently; far
+/// above a round trip, and above connection setup (four round trips).
 const CONTROL_TIMEOUT: Duration = Duration::from_millis(CALL_TIMEOUT.as_millis() as u64 * 9 / 10);
-/// How long an append with entries may take, beside the time that its bytes take. Not openraft's value (one heartbeat
-/// interval): a fsync on a busy disk takes longer, and sending the same entries again would only make it worse.
-/// Liveness does not wait for it, since heartbeats have a connection and a worker of their own.
+/// The timeout for an append with entries, excluding transmission time. openraft's value (one heartbeat interval) is
+/// too short for an fsync on a busy disk, and resending would add load. Liveness is unaffected, since heartbeats have
+/// their own connection and worker.
 const APPEND_TIMEOUT: Duration = Duration::from_secs(2);
 /// How much longer an append may take if the peer responds to every heartbeat meanwhile, which means that it waits for
 /// its disk. A retry would carry newer entries and wait for a further sync, so under load none would ever succeed.
 const SLOW_DISK_EXTENSION: Duration = PROPOSE_DEADLINE.saturating_mul(2);
-/// The slowest link, in bytes per second, on which an append of any size arrives in its time: half a megabit.
+/// The minimum rate, in bytes per second, at which any append meets its timeout: 0.5 Mbit/s.
 const SLOWEST_LINK: u64 = 64 << 10;
-/// How long a snapshot may make no progress at all before it is given up.
+/// How long a snapshot may stall before it is aborted.
 const SNAPSHOT_STALL: Duration = Duration::from_secs(10);
 
 /// A sick master leaves the election to the others for this many timeouts. Not for ever: it may have the longest log.
@@ -57,7 +56,7 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
     pub(crate) shared: Arc<Shared>,
-    /// Between heartbeats.
+    /// Heartbeat interval.
     pub(crate) heartbeat: Duration,
     /// The shortest random election delay.
     pub(crate) election_min: Duration,
@@ -166,17 +165,16 @@ impl Peer {
         wire::vote_response_from_pb(&response).map_err(malformed)
     }
 
-    /// A heartbeat, said again with every interval until it is answered.
+    /// Resends a heartbeat every interval until a response arrives.
     ///
-    /// openraft sends the next one after the answer to the last, so a far peer would hear one per round trip, and
-    /// where one is lost or late behind something else, none for longer than its patience. An answer to any of the
-    /// copies is one to the heartbeat: each was sent after it.
+    /// openraft waits for each response before the next heartbeat, so a distant peer would get one per round trip, and
+    /// time out if one is lost or delayed. A response to any copy is valid, because each was sent after the original.
     async fn beat(&self, message: pb::AppendRequest) -> RpcResult<pb::AppendResponse> {
         let mut copies = FuturesUnordered::new();
         let give_up = tokio::time::sleep(CONTROL_TIMEOUT);
         tokio::pin!(give_up);
         loop {
-            // Asked for each time: it may be another connection by now.
+            // Fetched each time: the connection may have been replaced.
             let mut client = self.peers.client(self.target, &self.address(), Lane::Control);
             let copy = message.clone();
             copies.push(async move { client.append(copy).await });
@@ -200,7 +198,7 @@ impl Peer {
         self.peers
             .failed(self.target, &self.address(), lane, refused, &text);
         match status.code() {
-            // Not there, or it will not have us: ask again later, not at once.
+            // Unreachable or refusing: back off before retrying.
             Code::Unavailable | Code::FailedPrecondition | Code::PermissionDenied | Code::Unknown => {
                 RPCError::Unreachable(Unreachable::from_string(text))
             }
@@ -225,7 +223,7 @@ fn lost_entries() -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::from_string("it has lost acknowledged entries"))
 }
 
-/// A response that does not make sense is an error of the network, not of this process.
+/// A malformed response is a network error, not a local one.
 fn malformed(error: wire::Malformed) -> RPCError<TypeConfig> {
     RPCError::Network(NetworkError::new(&error))
 }
@@ -375,7 +373,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let mut client = self.peers.client(self.target, &self.address(), Lane::Snapshot);
         let call = client.install_snapshot(frames);
         tokio::pin!(call, cancel);
-        // Until the last frame is taken the limit is on standing still; then on the receiver's checking and loading.
+        // The timeout covers stalls until the last frame is taken, then the receiver's verification and loading.
         let (mut limit, mut _installing) = (SNAPSHOT_STALL, None);
         loop {
             tokio::select! {
@@ -397,7 +395,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 changed = async {
                     match progressed.changed().await {
                         Ok(()) => {}
-                        // The sender is gone with the stream: everything was taken, wait for the answer only.
+                        // The stream dropped the sender: all frames were taken, so wait only for the response.
                         Err(_) => std::future::pending().await,
                     }
                 } => {

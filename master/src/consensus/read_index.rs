@@ -1,8 +1,8 @@
 //! Linearizable reads: ReadIndex rounds, shared by everyone who waits.
 //!
-//! Guaranteed: a read that was answered with index *i* began before a quorum confirmed this leader, and the state holds
-//! everything acknowledged before it began. No clock and no lease is involved. However many readers there are,
-//! one round is under way at a time: those that come meanwhile share the next one.
+//! Guaranteed: a successful read began before a quorum confirmed this leader, and the state holds everything
+//! acknowledged before it began. No clock or lease is involved. Only one round runs at a time; readers that arrive
+//! meanwhile share the next.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use tokio::sync::{mpsc, oneshot};
 use super::handle::{ReadError, leader_of};
 use super::{Master, MasterRaft};
 
-/// Readers that wait for a round. More is a caller's overload: each holds an HTTP request, which is bounded too.
+/// Maximum waiting readers; more is overload. Each holds an HTTP request, and those are bounded too.
 const MAX_WAITING: usize = 16_384;
-/// How long a round waits for the quorum. A few heartbeats: whoever does not answer by then is cut off.
+/// How long a round waits for the quorum: a few heartbeats, after which a peer counts as cut off.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Answer = Result<u64, ReadError>;
@@ -30,7 +30,7 @@ pub(crate) struct Reads {
 impl Reads {
     pub(crate) fn spawn(raft: MasterRaft) -> Self {
         let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<Answer>>(MAX_WAITING);
-        // A test's: answers as if a quorum had been asked.
+        // Injected bug for tests: skips the quorum check.
         let unasked = mooncake_raft_store::sabotage::is_broken("skip_read_index");
         tokio::spawn(async move {
             let mut batch = Vec::new();
@@ -41,7 +41,7 @@ impl Reads {
                 }
                 let answer = if unasked { Ok(0) } else { round(&raft).await };
                 for waiter in batch.drain(..) {
-                    // A reader that gave up is no longer there.
+                    // The reader may have given up.
                     let _ = waiter.send(answer.clone());
                 }
             }

@@ -1,17 +1,17 @@
 //! How a master learns that it was removed from its cluster, and remembers it.
 //!
-//! The leader stops talking to a master that it removed, so the removal may never arrive by the log. A master that
-//! knows itself to be a member and hears no leader therefore asks the other members it knows. Only a membership that
-//! its asker knows to be *committed*, newer than the one that names this master, and without it (or with another disk
-//! under its id), is a removal: whoever is merely behind, or cut off, tells nothing.
+//! The leader stops replicating to a removed master, which may thus never see its removal in the log. So a member that
+//! hears no leader probes the other members. Only a membership known to be *committed*, newer than the one that lists
+//! this master, and without it (or with another disk under its id) proves removal. A lagging or partitioned master
+//! proves nothing.
 //!
-//! One that was stopped after it read its removal in its own log, and before it had left its note, knows of no membership
-//! that names it. It takes a leader's word, of its own term or a later one, with a committed membership: a master that is
-//! being added, and whose log does not reach to that yet, is named by every leader from which it can have heard.
+//! A master that stopped after reading its removal from the log, but before writing its note, has no membership that
+//! lists it. It trusts the committed membership of a leader of its own term or later. This is safe for a joining master
+//! whose log lacks its addition: every leader that can have contacted it lists it.
 //!
-//! A removed master leaves a note in its data folder and ends. It could do no harm (its pre-votes are refused), but it
-//! would ask for votes for ever and answer stale reads; and the note keeps a supervisor from starting it again and again
-//! without anybody seeing why.
+//! A removed master writes a note in its data directory and exits. It is harmless (its pre-votes are refused), but
+//! would request votes and serve stale reads for ever. The note also prevents an unexplained restart loop under a
+//! supervisor.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, atomic::Ordering};
@@ -26,9 +26,8 @@ use super::handle::Handle;
 
 /// The leader has to be silent for this long before the others are asked.
 const SILENCE: Duration = Duration::from_secs(2);
-/// Between two rounds of questions.
+/// The time between probe rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// How long one question may take.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const NOTE_FILE: &str = "removed";
 
@@ -59,7 +58,7 @@ fn write_note(data_dir: &Path, text: &str) -> std::io::Result<()> {
     std::fs::File::open(data_dir)?.sync_all()
 }
 
-/// Follows the membership until this master is removed or dismissed; then leaves the note and says so once.
+/// Watches the membership until this master is removed or dismissed, then writes the note and reports once.
 ///
 /// `pristine`: the folder was empty at the start, so that it cannot have been a member's.
 pub(crate) fn watch(handle: Handle, data_dir: PathBuf, pristine: bool) -> watch::Receiver<Option<Arc<str>>> {
@@ -88,7 +87,7 @@ pub(crate) fn watch(handle: Handle, data_dir: PathBuf, pristine: bool) -> watch:
 enum Known {
     /// The newest membership here that names it is at this index.
     Member { at: u64 },
-    /// It comes back with a log whose membership, at this index, does not name it.
+    /// It restarted with a log whose membership, at this index, omits it.
     Unnamed { at: u64, term: u64 },
 }
 
@@ -106,7 +105,7 @@ async fn wait(handle: &Handle, pristine: bool) -> Option<String> {
         let at = membership.log_id().as_ref().map_or(0, |id| id.index());
         match (names(&membership, &me), member_at) {
             (true, _) => member_at = Some(at),
-            // By its own log. Before it was ever named it only reads what was before its time.
+            // Its own log shows the removal. Memberships from before it joined do not count.
             (false, Some(was)) if was < at && at <= committed => {
                 return Some(removed_text(&me, "its own log"));
             }
@@ -142,7 +141,7 @@ async fn wait(handle: &Handle, pristine: bool) -> Option<String> {
             return None;
         }
         if silent {
-            // Metrics change with every try to be elected; the others are not asked more often for that.
+            // Metrics change with every election attempt, which must not raise the probe rate.
             tokio::time::sleep(INTERVAL).await;
         }
     }
@@ -230,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn who_lost_its_note_takes_a_leaders_word_of_its_own_term() {
+    fn master_without_note_trusts_a_leader_of_its_own_term() {
         let leads = |answer: pb::ProbeResponse, term| pb::ProbeResponse {
             node_id: 1,
             leader_id: 1,
@@ -259,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn the_note_stays() {
+    fn removal_note_persists() {
         let folder = tempfile::tempdir().unwrap();
         assert_eq!(check_note(folder.path()), Ok(()));
         write_note(folder.path(), &removed_text(&me(), "master 1")).unwrap();

@@ -1,4 +1,4 @@
-//! The Raft service of the RPC port: checks who calls whom, then hands the call to openraft.
+//! The Raft service of the RPC port: checks caller and recipient, then passes the call to openraft.
 //!
 //! Guaranteed: nothing reaches openraft from a connection that was not opened for Raft, from a caller whose identity is
 //! not the connection's, from or to a disk that the membership does not know under that id. So a wiped master cannot
@@ -27,11 +27,11 @@ use super::{Identity, MasterRaft, PROPOSE_DEADLINE, StateReader, backoff, wire};
 use crate::clock::wall_ms;
 use crate::config::MAX_MEMBERS;
 
-/// Snapshots received at once: one from the leader, one that a deposed leader has not given up yet.
+/// Concurrent incoming snapshots: one from the leader, one still running from a deposed leader.
 const MAX_INCOMING_SNAPSHOTS: usize = 2;
-/// How long an incoming snapshot may stand still.
+/// How long an incoming snapshot may stall.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a master that is asked for on another one's behalf may take to answer.
+/// The timeout for a probe made on another master's behalf.
 const REACH_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Service {
@@ -82,8 +82,8 @@ impl Service {
         Status::failed_precondition(message)
     }
 
-    /// Whether the call may be made. One of a `leader` that knows this master by another disk says for certain that the
-    /// disk was wiped: a quorum elected who says so. Others may be left over from an older life of the cluster.
+    /// Authorises a call. Only a leader that knows this master by another disk proves a wipe, because a quorum elected
+    /// it. Other callers may be from a previous recovery epoch.
     pub(super) fn check<T>(
         &self,
         request: &Request<T>,
@@ -108,7 +108,7 @@ impl Service {
         })
     }
 
-    /// Asks at the addresses of members who answers there.
+    /// Probes which masters respond at members' addresses.
     async fn reach(&self, mut addresses: Vec<String>, membership: &Membership) -> Vec<pb::Reach> {
         addresses.truncate(MAX_MEMBERS);
         let ask = async |address: String| {
@@ -179,7 +179,7 @@ impl Service {
             let Some(Part::Data(bytes)) = frame.part else {
                 return Err(Status::invalid_argument("a snapshot frame without data"));
             };
-            // A sender's snapshot counts as a sign of life: nothing else may come while it is busy.
+            // Snapshot frames count as leader contact: a busy sender may send nothing else.
             self.heard_leader();
             receiver = blocking(move || {
                 let mut receiver: SnapshotReceiver = receiver;
@@ -204,7 +204,7 @@ fn purpose_is_raft<T>(request: &Request<T>) -> Result<&PeerInfo, Status> {
     }
 }
 
-/// What the kind of a call says about who makes it.
+/// The caller's role, as implied by the kind of call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
     /// A quorum elected it.
@@ -465,7 +465,7 @@ impl raft_server::Raft for Service {
         let membership = metrics.membership_config.membership();
         let (applied_index, state_digest) = if request.get_ref().with_state_digest {
             let reader = self.reader.clone();
-            // Not on an async thread: those of Raft have to be free for heartbeats, and the digest is over the whole state.
+            // The digest covers the whole state, and Raft's async threads must stay free for heartbeats.
             tokio::task::spawn_blocking(move || {
                 let (index, state) = {
                     let applied = reader.read();
@@ -508,7 +508,7 @@ impl raft_server::Raft for Service {
                 .log_id()
                 .as_ref()
                 .map_or(0, |id| id.index()),
-            // What is applied is committed; what is not yet may be too, and is told a moment later.
+            // Applied entries are committed. Later ones may be too, and are reported once applied.
             committed_index: metrics.last_applied.as_ref().map_or(0, |id| id.index()),
             last_log_term: last_log_id.map_or(0, |id| id.committed_leader_id().term),
             reach,
@@ -560,14 +560,14 @@ mod tests {
     }
 
     #[test]
-    fn only_known_disks_talk() {
+    fn calls_require_known_disks() {
         let members = membership();
         let judge = |peer: &PeerInfo, route: &pb::Route, members: &Membership| {
             judge(&identity(), peer, route, members).map_err(Refusal::into_message)
         };
         let good = route(1, "disk-1", 2, "disk-2");
         assert_eq!(judge(&peer("1", "disk-1"), &good, &members), Ok(()));
-        // An empty membership (a new member that was not told yet) takes anyone who names its disk.
+        // A new member with an empty membership accepts any caller that names its disk.
         assert_eq!(judge(&peer("1", "disk-1"), &good, &Membership::default()), Ok(()));
         // A member that this master has not learnt of yet.
         assert_eq!(
@@ -575,14 +575,14 @@ mod tests {
             Ok(())
         );
 
-        // Its own cluster knows the disk: it was restored or recovered, and whoever calls it by another one was not.
+        // Its own cluster knows the disk: this master was restored or recovered, and the caller was not.
         let old_life = judge(&peer("1", "disk-1"), &route(1, "disk-1", 2, "disk-old"), &members).unwrap_err();
         assert!(
             old_life.contains("Stop master 1 and delete its data directory"),
             "{old_life}"
         );
         assert!(!old_life.contains("come back as a new id"), "{old_life}");
-        // Wiped, it knows of no cluster; or one that knew its old disk filled its log before that was noticed.
+        // A wiped master has no membership, or received one with its old disk before the wipe was noticed.
         let renamed = {
             let nodes = [(
                 2,

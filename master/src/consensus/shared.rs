@@ -13,13 +13,13 @@ use tokio::sync::watch;
 
 pub(crate) struct Shared {
     pub(crate) identity: Identity,
-    /// Where this master is reached, as its own flags say.
+    /// This master's addresses, from its flags.
     pub(crate) address: MemberAddress,
     /// What `--initial-cluster` says, for comparison at bootstrap.
     pub(crate) initial_cluster: Vec<pb::Node>,
     /// Ready to be a member of a new cluster: started with `--bootstrap` on an empty disk.
     pub(crate) bootstrapping: watch::Sender<bool>,
-    /// Who called this master, while it knew no cluster yet, by another disk than it has.
+    /// Set if a leader addressed this master by another disk id before it joined.
     pub(crate) taken_for: watch::Sender<Option<TakenFor>>,
     /// When the leader was last heard of. Held for one assignment.
     pub(crate) leader_heard: Mutex<Option<Instant>>,
@@ -54,11 +54,10 @@ pub(crate) struct Shared {
 /// A leader has reported that its cluster knows this master's id with another disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TakenFor {
-    /// The disk that it knows.
+    /// The disk id in the membership.
     pub(crate) disk_id: String,
-    /// Who says so.
+    /// The leader's id.
     pub(crate) by: u64,
-    /// By which disk.
     pub(crate) by_disk: String,
 }
 
@@ -84,7 +83,7 @@ impl Shared {
         self.quorum_seen.lock().map(|at| at.elapsed())
     }
 
-    /// The leader (or, if that is this master, its quorum) was heard of at `at`.
+    /// Records contact with the leader, or with the quorum if this master leads.
     pub(crate) fn heard_leader(&self, at: Instant) {
         let mut heard = self.leader_heard.lock();
         *heard = (*heard).max(Some(at));

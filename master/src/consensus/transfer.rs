@@ -22,51 +22,51 @@ const ELECTION_SYNCS: Duration = Duration::from_secs(4);
 /// Why leadership was not transferred.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
-    /// There is nothing to hand over.
+    /// This master is not the leader.
     #[error("this master does not lead{}", known(.leader))]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<Master>,
     },
-    /// Nobody can take it.
+    /// No voter is eligible.
     #[error("no other voter answers and is close enough behind the log")]
     NoCandidate,
-    /// The one that was named does not answer.
+    /// The target does not respond.
     #[error("master {id} {}", silence(.silent))]
     Unreachable {
-        /// Who.
+        /// The target.
         id: NodeId,
-        /// For how long; `None`: it never answered this leader.
+        /// Time since its last response to this leader, if any.
         silent: Option<Duration>,
     },
-    /// The one that was named has too little of the log.
+    /// The target's log is too far behind.
     #[error("master {id} is {} log entries behind, the limit is {MAX_READY_LAG}", entries(.lag))]
     Behind {
-        /// Who.
+        /// The target.
         id: NodeId,
-        /// By how much, if that is known.
+        /// The lag in entries, if known.
         lag: Option<u64>,
     },
-    /// It left this master, but another one than was named was elected.
+    /// A master other than the target was elected.
     #[error("master {} was elected, not master {wanted}", .leader.id)]
     Elsewhere {
-        /// Who was named.
+        /// The target.
         wanted: NodeId,
-        /// Who leads now.
+        /// The new leader.
         leader: Master,
     },
     /// The id is not a voter, or is this master.
     #[error("master {0} is not another voter of this cluster")]
     BadTarget(NodeId),
-    /// The old leader may lead on, or the election takes longer.
+    /// The old leader may remain, or the election is still running.
     #[error("leadership did not move within {} ms", .0.as_millis())]
     TimedOut(Duration),
-    /// This master stops.
+    /// This master is stopping.
     #[error("this master stops")]
     Stopped,
 }
 
-/// In words: how long a master has not answered its leader.
+/// Formats how long a master has been silent.
 pub(super) fn silence(silent: &Option<Duration>) -> String {
     match silent {
         Some(silent) => format!("has not answered for {} s", silent.as_secs()),
@@ -74,15 +74,14 @@ pub(super) fn silence(silent: &Option<Duration>) -> String {
     }
 }
 
-/// In words: how many entries a master is behind.
+/// Formats a master's lag.
 pub(super) fn entries(lag: &Option<u64>) -> String {
     lag.map_or_else(|| "an unknown number of".into(), |lag| lag.to_string())
 }
 
 impl Handle {
-    /// Hands leadership to `to`, or to the voter that is closest behind the log, and waits until it is seen to have
-    /// moved. Writes are refused meanwhile, for about the time of one election round trip; so a voter that could not
-    /// take it is refused before.
+    /// Transfers leadership to `to`, or to the voter with the least lag, and waits for the new leader. Writes are
+    /// refused meanwhile, for about one election round trip, so an ineligible target is rejected first.
     pub async fn transfer_leader(&self, to: Option<NodeId>) -> Result<Master, TransferError> {
         let mut watch = self.leadership();
         let before = watch.borrow_and_update().clone();
@@ -114,7 +113,7 @@ impl Handle {
             return Err(TransferError::NotLeader { leader: now.leader });
         }
         judge_target(Some(target), &self.cluster().members, me)?;
-        // Proposals also wait for this master's own disk, which is no reason to stay.
+        // Proposals also wait for the local disk, which must not prevent the transfer.
         if paused.is_err() && self.is_behind(target) {
             return Err(TransferError::TimedOut(CATCH_UP_TIMEOUT));
         }
@@ -127,7 +126,7 @@ impl Handle {
             .await
             .map_err(|_| TransferError::Stopped)?;
         drop(paused);
-        // The followers' own election timers are the fallback: a leader that is handing over sends no heartbeats.
+        // The followers' election timers are the fallback: the leader sends no heartbeats from here on.
         let limit = self.inner.election_timeout * 4 + ELECTION_SYNCS;
         let moved = watch.wait_for(|now| {
             now.term > before.term && now.leader.as_ref().is_some_and(|leader| leader.id != me)
@@ -155,7 +154,7 @@ impl Handle {
     }
 }
 
-/// Who can take leadership over from `me`.
+/// Chooses or validates the transfer's target.
 fn judge_target(to: Option<NodeId>, members: &[Member], me: NodeId) -> Result<NodeId, TransferError> {
     let voters = || members.iter().filter(|member| member.is_voter && member.id != me);
     let fit = |member: &Member| {
@@ -181,7 +180,7 @@ fn judge_target(to: Option<NodeId>, members: &[Member], me: NodeId) -> Result<No
     }
 }
 
-/// Whether the one that was elected is the one that was meant.
+/// Checks that the requested master was elected.
 fn arrived(wanted: Option<NodeId>, leader: Master) -> Result<Master, TransferError> {
     match wanted {
         Some(wanted) if wanted != leader.id => Err(TransferError::Elsewhere { wanted, leader }),
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn leadership_goes_only_to_who_can_take_it() {
+    fn transfer_requires_an_eligible_target() {
         let members = [
             member(1, None, 0),
             member(2, Some(10), 7),
@@ -243,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn another_leader_than_was_named_is_no_success() {
+    fn transfer_fails_if_another_master_is_elected() {
         let leader = Master {
             id: 3,
             rpc_address: String::new(),

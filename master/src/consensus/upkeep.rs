@@ -44,7 +44,7 @@ async fn complete_change(handle: &Handle) {
     if !joint {
         return;
     }
-    tracing::warn!("completing a membership change that an earlier leader left in half");
+    tracing::warn!("completing a membership change that an earlier leader left unfinished");
     let nothing: ChangeMembers<NodeId, mooncake_raft_store::Node> = ChangeMembers::AddVoterIds([].into());
     if let Err(error) = inner.raft.change_membership(nothing, false).await {
         tracing::debug!(%error, "the change is not complete yet");

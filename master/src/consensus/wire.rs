@@ -1,7 +1,7 @@
-//! Between openraft's types and the messages of `raft.proto`.
+//! Converts between openraft's types and `raft.proto` messages.
 //!
-//! Guaranteed: what the `_to_pb` functions produce, the `_from_pb` ones give back unchanged. A message
-//! that lacks what it needs is an error that names the field, never a default: a missing term must not become term 0.
+//! Guaranteed: the `_to_pb` and `_from_pb` functions round-trip. A missing required field is an error that names it,
+//! never a default: a missing term must not become term 0.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use openraft::vote::RaftLeaderId as _;
 
 use super::early_election::Witness;
 
-/// A message that does not make sense.
+/// An invalid message.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed Raft message: {0}")]
 pub struct Malformed(pub &'static str);
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn every_payload_survives() {
+    fn every_payload_round_trips() {
         for payload in [
             EntryPayload::Blank,
             EntryPayload::Normal(Command(vec![])),
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn append_survives() {
+    fn append_round_trips() {
         for prev in [None, Some(log_id(1, 0)), Some(log_id(3, 8))] {
             let request = AppendEntriesRequest {
                 vote: Vote::new_committed(3, 2),
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn votes_survive() {
+    fn votes_round_trip() {
         for (vote, transfer) in [(Vote::new(5, 1), false), (Vote::new_committed(5, 2), true)] {
             let request = VoteRequest {
                 vote,
@@ -442,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn transfers_survive() {
+    fn transfers_round_trip() {
         let request = TransferLeaderRequest::new(Vote::new_committed(5, 2), 3, Some(log_id(5, 1)));
         assert_eq!(
             transfer_from_pb(&transfer_to_pb(pb::Route::default(), &request)).unwrap(),
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named_and_never_a_default() {
+    fn missing_fields_are_reported_not_defaulted() {
         assert!(vote_from_pb(None).is_err());
         assert!(entry_from_pb(pb::Entry::default()).is_err());
         let no_payload = pb::Entry {

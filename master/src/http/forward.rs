@@ -1,15 +1,13 @@
-//! Every master answers everything: what needs the leader is served here by the leader and passed on by the
-//! others.
+//! Every master accepts every request. Followers forward those that need the leader.
 //!
 //! Guaranteed:
-//! - One hop: a request that was passed on is never passed on again.
-//! - A request is repeated only if nothing was done, or if repeating it is harmless. Reads are; so are all
-//!   writes of this API, because a create always has its job id (made here, if the caller gave none, before
-//!   the request leaves), a second cancel is the first one's answer, and a change of the membership or of
-//!   leadership that finds its wish fulfilled does nothing.
-//! - While there is no leader a request is held for at most one election ([`crate::context::Options::hold`]).
-//!   Then: 503 `no_leader` if nothing can have happened, 504 `outcome_unknown` with the job id if it may have. So
-//!   too if a write was lost and its repeat is answered that nothing was done: that is true of the repeat only.
+//! - One hop: a forwarded request is never forwarded again.
+//! - A request is retried only if it had no effect or is idempotent. Reads are, and so are the retried writes: a create
+//!   always has a job id (generated before forwarding if the caller gave none), a second cancel gets the first one's
+//!   response, and a membership or leadership change that is already in effect does nothing.
+//! - Without a leader, a request is held for at most one election ([`crate::context::Options::hold`]). It then gets 503
+//!   `no_leader` if it cannot have taken effect, or else 504 `outcome_unknown` with the job id. A lost write also gets
+//!   504 if its retry reports no effect, which is true of the retry only.
 //! - A follower waits [`LEADER_WITHIN`] for a leader that has no quorum or is unreachable, and [`ANSWER_TIMEOUT`] for all
 //!   attempts together. Long polls and listings add their own wait to the latter.
 //!
@@ -57,8 +55,7 @@ use std::{
 };
 use tower::ServiceExt;
 
-/// How a follower tells the leader which job id to use if the body has none. Only looked at beside
-/// [`HEADER_FORWARDED_BY`].
+/// The job id that a follower generated, used if the body has none. Ignored without [`HEADER_FORWARDED_BY`].
 pub(super) const HEADER_GENERATED_JOB_ID: &str = "x-mooncake-generated-job-id";
 /// The disk id of the master that a forwarded request is meant for, whose address another may have taken over.
 const HEADER_FORWARDED_TO: &str = "x-mooncake-forwarded-to";
@@ -66,8 +63,7 @@ const HEADER_FORWARDED_FOR: &str = "x-forwarded-for";
 /// Addresses kept from that header.
 const MAX_FORWARDED_FOR: usize = 4;
 
-/// Longest time for an answer, beside the wait of a long poll: parsing the largest body and committing its
-/// parts take a few seconds.
+/// The response timeout, excluding a long poll's wait. Parsing and committing the largest body takes a few seconds.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle connections kept per master. Responses come in bursts of one commit, and a smaller pool would close the
 /// connections that the next requests need.
@@ -76,18 +72,18 @@ const POOL_IDLE_PER_HOST: usize = 2048;
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// After a transfer, the old leader's response may arrive later than the new leader's first heartbeat.
 const TRANSFER_GRACE: Duration = Duration::from_millis(250);
-/// Most sends of one request: leaders that die one after another must not keep it for ever.
+/// Maximum sends per request, so that successive leader failures cannot hold it for ever.
 const MAX_SENDS: u32 = 8;
-/// Pause before looking again, where no news of a new leader comes first.
+/// The retry delay, unless a new leader appears first.
 const PAUSE: Duration = Duration::from_millis(25);
-/// Largest answer that is passed on: a page of a thousand jobs is about a megabyte.
+/// Largest forwarded response. A page of a thousand jobs is about a megabyte.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 /// Longest wait for a stale read's `min_index`.
 const MIN_INDEX_WAIT: Duration = Duration::from_secs(2);
 /// Largest body where the API expects none.
 const MAX_EMPTY_BODY_BYTES: usize = 64 << 10;
 
-/// What a route is to forwarding.
+/// How a route is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     /// Changes nothing; may be read stale.
@@ -96,7 +92,7 @@ pub(super) enum Kind {
     Create,
     /// Cancels a job.
     Cancel,
-    /// Changes who the masters are, or who leads: a small body; repeating it changes nothing more.
+    /// Changes the membership or the leader. Idempotent, with a small body.
     Membership,
     /// Creates a job for a known model. Safe to send again, like [`Kind::Create`].
     DerivedJob,
@@ -104,7 +100,7 @@ pub(super) enum Kind {
     Lifecycle,
     /// Creates or revokes a token. Never sent again once it may have committed.
     Token,
-    /// A read whose answer is too large to be held: it is passed on as it comes.
+    /// A read whose response is too large to buffer, and is streamed.
     Download,
 }
 
@@ -114,12 +110,12 @@ impl Kind {
     }
 }
 
-/// What the first master prepared for the handler; an extension of the request.
+/// A request extension that the first master prepares for the handler.
 #[derive(Clone, Debug)]
 pub(super) struct Prepared {
-    /// Of a create; others have none that anybody looks at.
+    /// Ignored unless the route takes a body.
     pub body: HeldBody,
-    /// For a body without one.
+    /// Used if the body has no job id.
     pub generated_job_id: JobId,
 }
 
@@ -161,9 +157,9 @@ impl Forwarder {
 enum Decision {
     Serve,
     Forward(String),
-    /// No leader is known: look again.
+    /// No leader is known: retry.
     Wait,
-    /// It was passed on once: the first master looks again.
+    /// Already forwarded: the first master retries.
     Refuse,
 }
 
@@ -181,14 +177,14 @@ fn decide(own_id: u64, view: &Leadership, forwarded: bool) -> Decision {
     }
 }
 
-/// What became of a request that was sent.
+/// The outcome of forwarding a request.
 enum Sent {
     Answer(Response),
-    /// Nothing was done: it did not get there.
+    /// No effect: the request did not arrive.
     NotDone(String),
-    /// Nothing was done: the other master says so.
+    /// No effect, according to the other master.
     Declined(String),
-    /// Something may have been done.
+    /// It may have taken effect.
     Lost(String),
 }
 
@@ -261,7 +257,7 @@ async fn dispatch(
     let mut last = "no leader is known".to_owned();
     loop {
         let view = watch.borrow_and_update().clone();
-        // A repeated long poll goes on with what is left of its wait, and from what there was when it came.
+        // A retried long poll keeps its remaining wait and the job version from its arrival.
         let left = wait.map(|w| w.saturating_sub(arrived.elapsed()));
         let uri = match (left, parts.uri.query()) {
             (Some(left), Some(query)) if asked => with_query(&parts.uri, &params::again(query, left, since)),
@@ -283,7 +279,7 @@ async fn dispatch(
                             return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
                         }
                         None => return Ok(response),
-                        // Who passed it on decides.
+                        // The forwarding master decides.
                         Some(_) if forwarded => return Ok(response),
                         Some(elsewhere) => {
                             maybe_done |= elsewhere.maybe_done;
@@ -410,9 +406,9 @@ async fn leaderless(ctx: &MasterContext) {
     }
 }
 
-/// The version of the job that a long poll is about, as applied here when it comes: 0 if it is not known here (yet).
-/// It is no later than what a leader would have said, so that a poll which goes on from it at the next leader misses
-/// nothing; at worst it is answered at once with a change that came just before it.
+/// The locally applied version of a long poll's job on arrival, or 0 if unknown here. It is never newer than the
+/// leader's, so a poll resumed from it at the next leader misses nothing. At worst it returns immediately with a
+/// slightly earlier change.
 async fn version_now(ctx: &MasterContext, parts: &mut Parts, params: &Params) -> u64 {
     let id = match params.get("job_id") {
         Some(id) => Some(id.to_owned()),
@@ -503,19 +499,18 @@ async fn wait_applied(ctx: &MasterContext, min_index: u64) -> Result<(), ApiErro
     }
 }
 
-/// Resolves when there is another leader than `from` knew, or this master becomes it.
+/// Resolves when the leader differs from that in `from`, or this master becomes leader.
 async fn leader_changed(watch: &mut tokio::sync::watch::Receiver<Leadership>, from: &Leadership) {
     let changed = watch.wait_for(|view| {
         (view.is_serving && !from.is_serving) || (view.leader.is_some() && view.leader != from.leader)
     });
     if changed.await.is_err() {
-        // Consensus is gone; what waits beside this decides.
+        // Consensus has stopped; the caller's other futures decide.
         std::future::pending::<()>().await;
     }
 }
 
-/// Whether this answer to a repeat says that nothing was done, which is true of the repeat only: an earlier send of
-/// the same write was lost and may have done it.
+/// Whether a retry's response reports no effect, although an earlier, lost send of the same write may have committed.
 fn hides_outcome(kind: Kind, maybe_done: bool, status: StatusCode) -> bool {
     let nothing_done = matches!(
         status,
@@ -668,7 +663,7 @@ impl Forwarder {
                 Err(e) => return Sent::Lost(format!("the answer of the leader at {address} broke off: {e}")),
             };
             match head.status {
-                // Its own words for: nothing was done.
+                // This status means no effect.
                 StatusCode::SERVICE_UNAVAILABLE => Sent::Declined(format!(
                     "the master at {address} no longer leads, or has no quorum"
                 )),
@@ -694,7 +689,7 @@ impl Forwarder {
     }
 }
 
-/// Everything but what belongs to the connection it came on.
+/// Copies all but the hop-by-hop headers.
 fn copy_headers(from: &HeaderMap, to: &mut HeaderMap) {
     let named: Vec<HeaderName> = from
         .get_all(header::CONNECTION)

@@ -1,9 +1,8 @@
-//! Node sessions: one stream per client, facts up, orders down.
+//! Node sessions: one stream per client, for state reports and task assignments.
 //!
-//! Guaranteed: one live client per node id; an order only goes to a session whose registration is committed; the
-//! blobs that an order names go before it, once per session; heartbeats pass everything else in both directions.
-//! Not guaranteed: that an order arrives. What was sent counts for one session only, and the planner sends again
-//! in the next.
+//! Guaranteed: one live client per node id; assignments go only to sessions with a committed registration; an
+//! assignment's blobs precede it, once per session; heartbeats overtake other frames in both directions. Not
+//! guaranteed: that an assignment arrives. Sends count for one session only, and the planner resends in the next.
 
 mod identity;
 mod names;

@@ -39,21 +39,21 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-/// Sessions at once: ten times the largest fleet this is designed for, since each costs three small tasks.
+/// Maximum sessions: ten times the largest intended fleet, since each costs three small tasks.
 const MAX_SESSIONS: usize = 10_000;
 /// Longest wait for the first frame.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Frames that wait for the network, per session: with blobs at most a few MiB.
 const FRAME_QUEUE: usize = 8;
-/// Orders that wait behind blobs, per session. A full queue makes the planner try again.
+/// Assignments queued behind blobs, per session. A full queue makes the planner retry.
 const ORDER_QUEUE: usize = 256;
-/// Heartbeats that wait for the network: one on its way, one due, and the answer to the node's.
+/// Queued heartbeats: one in flight, one due, and the response to the node's.
 const HEARTBEAT_QUEUE: usize = 3;
 /// Frames from a node that wait for the reconciler to finish a plan.
 const MAX_BACKLOG: usize = 16;
-/// How often a session looks at its own silence within one session timeout, besides when that timeout is due.
+/// Silence checks per session timeout, in addition to the one at its expiry.
 const SILENCE_CHECKS: u32 = 4;
-/// A check that comes this late says that this process stood still, not the node.
+/// A check this late means that this process stalled, not the node.
 const OWN_STALL: Duration = Duration::from_secs(1);
 
 /// Serves the sessions that come in until `cancel`.
@@ -123,7 +123,7 @@ impl server::NodeSession for Service {
             inbound: request.into_inner(),
             frames,
             heartbeats,
-            // A child: the end of one session does not end the others.
+            // A child token, so that ending one session does not end the others.
             cancel: self.cancel.child_token(),
             pulls: JoinSet::new(),
             listings: self.listings.clone(),
@@ -133,7 +133,7 @@ impl server::NodeSession for Service {
             opening.run().await;
             drop(room);
         });
-        // Heartbeats pass blobs and orders.
+        // Heartbeats overtake other frames.
         let frames = stream::select_with_strategy(
             ReceiverStream::new(heartbeat_queue),
             ReceiverStream::new(frame_queue),
@@ -292,7 +292,7 @@ impl Opening {
         match why {
             End::Closed(why) => tracing::info!(%node, why, "node disconnected"),
             End::Violation(why) => {
-                tracing::warn!(%node, why, "closing the session: the node does not keep to the protocol");
+                tracing::warn!(%node, why, "closing the session: the node violated the protocol");
                 self.refuse("protocol", &why).await;
             }
             End::NotLeader => {
@@ -362,7 +362,7 @@ impl Opening {
                         heard = Instant::now();
                         health.heard_node(&self.peer.node_id, Contact::Session);
                         if let Some(node_frame::Body::Heartbeat(beat)) = &frame.body && !health.is_in_doubt() {
-                            // The node measures the round trip. Where the queue is full it hears from us anyway.
+                            // The node measures the round trip. If the queue is full, it gets a heartbeat anyway.
                             let _ = self.heartbeats.try_send(Body::Heartbeat(pb::Heartbeat {
                                 answers: beat.sequence,
                                 ..Default::default()
@@ -488,7 +488,7 @@ impl Opening {
             }
             Some(node_frame::Body::Pull(request)) => self.pull(node, request),
             Some(node_frame::Body::Register(_)) => return Err(Violation("Register was sent twice".into())),
-            // From a newer client: what is not known here is not needed here.
+            // Unknown frames from a newer client are safe to ignore.
             None => {}
         }
         Ok(None)

@@ -16,7 +16,7 @@ use tokio::sync::mpsc;
 
 /// How long a client may wait for a node id whose former owner may still come back.
 const TAKE_OVER_WAIT: Duration = Duration::from_secs(10);
-/// How often it looks.
+/// The poll interval during that wait.
 const TAKE_OVER_CHECK: Duration = Duration::from_millis(100);
 /// How long a new cluster may take to raise its version from 1.
 const VERSION_WAIT: Duration = Duration::from_secs(3);
@@ -32,7 +32,8 @@ fn refused(code: &'static str, message: impl Into<String>) -> NoSession {
 }
 
 impl Opening {
-    /// Claims the node id and gets the registration committed. `last_masters` are the disk ids of those that it last obeyed.
+    /// Claims the node id and commits the registration. `last_masters` holds the disk ids of the node's previous
+    /// masters.
     pub(super) async fn register(
         &self,
         node: &NodeId,
@@ -63,7 +64,7 @@ impl Opening {
             register.store_id, register.data_address, register.process_id
         );
         let number = loop {
-            // A former owner with another disk or address may only be late: it is waited for until it is suspected.
+            // A former owner with another disk or address may just be late, so wait until it is suspected.
             let late = self.ctx.consensus.state().node(node).is_some_and(|known| {
                 (known.store_id != register.store_id || known.about.data_address != about.data_address)
                     && known.status == NodeStatus::Up
@@ -123,8 +124,8 @@ impl Opening {
         Ok((number, leadership, incarnation))
     }
 
-    /// A node that listened to masters of a later epoch than the log knows: these here are left over from before a
-    /// restore or a recovery, and must not lead it.
+    /// Refuses a node that has seen a later recovery epoch than the log's: these masters predate a restore or recovery,
+    /// and must not lead it.
     fn check_epoch(&self, node: &NodeId, register: &pb::Register) -> Result<(), NoSession> {
         let highest: Fence = register.highest_fence.unwrap_or_default().into();
         let epoch = self.ctx.consensus.state().recovery_epoch();
@@ -208,7 +209,7 @@ impl Opening {
         if let Some((incarnation, true)) = known
             && !left
         {
-            // Nothing to write, but this master must really lead.
+            // Nothing to write, but leadership must be confirmed.
             return match self.ctx.consensus.read_index().await {
                 Ok(_) => Ok(incarnation),
                 Err(_) => Err(NoSession::Redirect),
@@ -237,7 +238,7 @@ impl Opening {
                 "invalid_register",
                 format!("what the node says of itself has {bytes} bytes: too much"),
             )),
-            // It comes back, here or to the next leader; registering twice is harmless.
+            // The node retries, here or at the next leader. Registering twice is harmless.
             Err(error) => {
                 tracing::debug!(%node, %error, "a registration was not committed");
                 Err(NoSession::Redirect)
