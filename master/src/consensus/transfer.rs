@@ -29,7 +29,9 @@ pub enum TransferError {
         leader: Option<Master>,
     },
     /// No voter is eligible.
-    #[error("no other voter answers and is close enough behind the log")]
+    #[error(
+        "no suitable voter: it must respond, have nearly the whole log, and reach a majority of the masters"
+    )]
     NoCandidate,
     /// The target does not respond.
     #[error("master {id} {}", silence(.silent))]
@@ -101,7 +103,7 @@ impl Handle {
             )
         };
         self.settle(settled).await;
-        let target = judge_target(to, &self.cluster().members, me)?;
+        let target = self.choose_target(to)?;
         let pause = async {
             let paused = self.inner.proposing.write().await;
             self.await_catch_up(target).await;
@@ -139,6 +141,18 @@ impl Handle {
             Ok(Err(_)) => Err(TransferError::Stopped),
             Err(_) => Err(TransferError::TimedOut(limit)),
         }
+    }
+
+    /// Only a voter that reaches a majority can win. One that is stopping is the last choice.
+    fn choose_target(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
+        let (me, mut members) = (self.identity().node_id, self.cluster().members);
+        judge_target(to, &members, me)?;
+        let voters = Vec::from_iter(self.stored_membership().voter_ids());
+        members.retain(|member| self.health().can_take_over(member.id, &voters));
+        let any = judge_target(to, &members, me).map_err(|_| TransferError::NoCandidate);
+        let stopping = self.health().stopping(me);
+        members.retain(|member| !stopping.contains(&member.id));
+        judge_target(to, &members, me).or(any)
     }
 
     fn is_behind(&self, id: NodeId) -> bool {

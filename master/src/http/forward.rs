@@ -651,7 +651,9 @@ impl Forwarder {
                     ));
                 }
             };
-            ctx.consensus.health().forwarded();
+            if response.status() != StatusCode::SERVICE_UNAVAILABLE {
+                ctx.consensus.health().forwarded();
+            }
             let (head, body) = response.into_parts();
             if kind == Kind::Download && head.status.is_success() {
                 let mut answer = Response::new(Body::new(body));

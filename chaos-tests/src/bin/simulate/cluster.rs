@@ -178,7 +178,11 @@ impl Cluster {
 
     fn exited(&mut self, host: Host, result: anyhow::Result<()>) {
         self.processes.remove(&host);
-        let Err(error) = result else { return };
+        let error = match result {
+            Ok(()) if self.signals.contains_key(&host) => anyhow::anyhow!("nothing has stopped it"),
+            Ok(()) => return,
+            Err(error) => error,
+        };
         // A master whose disk hangs fails to stop in time.
         let is_expected = error.downcast_ref::<server::RunError>().is_some_and(|error| {
             !self.signals.contains_key(&host) || (self.leaving == Some(host) && error.exit_code() == 3)

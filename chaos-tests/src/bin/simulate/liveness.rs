@@ -11,18 +11,18 @@ use std::{
 /// A cluster has this long to adapt after its faults change. It is then judged for [`WINDOW`].
 pub const SETTLE: Duration = Duration::from_secs(10);
 pub const WINDOW: Duration = Duration::from_secs(5);
-/// A running master responds to a read within this time, whatever has happened to the others.
+/// A running master responds to a request within this time, whatever has happened to the others.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(12);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a load balancer and a reader have seen of each master.
+/// What a load balancer and a caller have seen of each master.
 #[derive(Default)]
 pub struct Probes(Mutex<BTreeMap<Host, Seen>>);
 
 #[derive(Clone, Copy, Default)]
 struct Seen {
     ready_since: Option<Duration>,
-    last_read: Duration,
+    last_served: Duration,
     /// Since when no fault has kept it from responding.
     running_since: Option<Duration>,
 }
@@ -47,18 +47,20 @@ impl Probes {
 
     pub async fn run(self: Arc<Self>, http: reqwest::Client, host: Host) {
         let get = |path: &str, timeout| http.get(url(host) + path).timeout(timeout).send();
+        // This needs both a linearizable read and a commit, and changes nothing.
+        let write = || {
+            http.post(url(host) + "/api/v1/pins/probe/begin")
+                .timeout(RESPONSE_LIMIT)
+                .send()
+        };
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         loop {
             ticks.tick().await;
-            let (probes, read, sent) = (
-                self.clone(),
-                get("/api/v1/cluster/members", RESPONSE_LIMIT),
-                now(),
-            );
+            let (probes, request, sent) = (self.clone(), write(), now());
             tokio::spawn(async move {
-                let response = read.await;
+                let response = request.await;
                 probes.update(host, |seen| match response {
-                    Ok(response) if response.status().is_success() => seen.last_read = now(),
+                    Ok(response) if response.status().is_success() => seen.last_served = now(),
                     Err(_)
                         if now() >= sent + RESPONSE_LIMIT
                             && seen
@@ -67,7 +69,7 @@ impl Probes {
                     {
                         timeline::fail(
                             "requests_end",
-                            format!("master {host} has held a read for {RESPONSE_LIMIT:?}"),
+                            format!("master {host} has held a request for {RESPONSE_LIMIT:?}"),
                         );
                     }
                     _ => {}
@@ -82,15 +84,15 @@ impl Probes {
         }
     }
 
-    /// A master that has stayed ready since `start` must have served a read.
+    /// A master that has stayed ready since `start` must have served a request.
     pub fn check_ready_masters(&self, start: Duration) {
         for (host, seen) in &*self.0.lock() {
-            if seen.ready_since.is_some_and(|since| since < start) && seen.last_read < start {
+            if seen.ready_since.is_some_and(|since| since < start) && seen.last_served < start {
                 timeline::fail(
                     "ready_serves",
                     format!(
-                        "master {host} is ready, but served its last read at {:.1?}",
-                        seen.last_read
+                        "master {host} is ready, but served its last request at {:.1?}",
+                        seen.last_served
                     ),
                 );
             }

@@ -27,7 +27,7 @@ const LAST_FAULT: Duration = Duration::from_secs(45);
 /// The time for jobs to end after the callers have stopped. It exceeds a node's grace period and an attempt's backoff.
 const JOB_LIMIT_S: u32 = 90;
 /// The soak's checkers that do not apply: these nodes have no files, and `leadership_settles` judges the elections.
-const SKIPPED: [&str; 2] = ["staged", "elections"];
+const SKIPPED: [&str; 5] = ["staged", "one_version", "last_copy", "drained", "elections"];
 
 #[derive(Serialize, Deserialize)]
 pub struct Outcome {
@@ -156,10 +156,11 @@ impl Scenario {
         let generators = Vec::from_iter(GENERATORS.sample(&mut self.rng, count).copied());
         let replaces = self.rng.random_bool(0.4);
         while now() < LAST_FAULT && timeline::failure().is_none() {
-            if replaces && self.rng.random_bool(0.7) {
-                self.advance_replacement()?;
-            }
-            for _ in 0..self.rng.random_range(1..=3) {
+            for _ in 0..self.rng.random_range(1..=4) {
+                if replaces && self.rng.random_bool(0.5) {
+                    self.advance_replacement()?;
+                }
+
                 let leader = self.elections().last().map(|(_, elected)| elected.id as Host);
                 let fault = Fault::draw(&generators, self.masters(), leader, &mut self.rng);
                 self.inject(fault)?;
@@ -299,6 +300,23 @@ impl Scenario {
                 format!("a majority among {healthy:?} is connected, but has accepted no job for {WINDOW:?}"),
             );
         }
+        let reaches_all = |node| {
+            healthy
+                .iter()
+                .all(|master| !self.cluster.network.cut.contains(&(node, *master)))
+        };
+        let is_stranded = |host: &Host| reaches_all(*host) && self.nodes[host].lock().heard < start;
+        // After a replacement, a node may know only masters that are down.
+        if let Some(host) = NODES
+            .into_iter()
+            .find(is_stranded)
+            .filter(|_| self.replacement == Replacement::None)
+        {
+            timeline::fail(
+                "majority_serves",
+                format!("the node on host {host} reaches every master, but has no session"),
+            );
+        }
         // One transfer may still follow the nodes, or a removal.
         let elections = self.elections().iter().filter(|(at, _)| *at > start).count();
         if elections > 1 {
@@ -356,6 +374,7 @@ impl Scenario {
         };
         evidence.replay = Some(replay);
         evidence.elected = self.elections().into_iter().map(|(_, elected)| elected).collect();
+        anyhow::ensure!(!evidence.elected.is_empty(), "no election was found in the logs");
         for violation in checks::check(&evidence)
             .iter()
             .filter(|violation| !SKIPPED.contains(&violation.invariant))

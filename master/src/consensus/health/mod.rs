@@ -18,7 +18,7 @@ use mooncake_proto::{
     ids,
     pb::raft::HealthReport,
 };
-use mooncake_raft_store::{LogId, NodeId};
+use mooncake_raft_store::{LogId, Node, NodeId};
 use parking_lot::Mutex;
 use std::{
     collections::BTreeMap,
@@ -107,15 +107,28 @@ impl State {
         self.silent_until.is_some_and(|until| Instant::now() < until)
     }
 
+    fn responds(&self, id: NodeId) -> bool {
+        self.peers.get(&id).and_then(Peer::current_report).is_some()
+    }
+
+    /// False if the follower reports that it does not reach a majority of the voters.
+    fn can_take_over(&self, id: NodeId, voters: &[NodeId]) -> bool {
+        let reaches = |voter: &&NodeId| {
+            self.peers
+                .get(&id)
+                .is_none_or(|peer| !peer.unreachable.contains(voter))
+        };
+        voters.iter().filter(reaches).count() > voters.len() / 2
+    }
+
     /// The links that are down between followers that both respond, as caller and callee.
     fn down_links(&self) -> Vec<(NodeId, NodeId)> {
-        let responds = |id| self.peers.get(&id).and_then(Peer::current_report).is_some();
         let links = self
             .peers
             .iter()
             .flat_map(|(from, peer)| peer.unreachable.iter().map(|to| (*from, *to)));
         links
-            .filter(|(from, to)| responds(*from) && responds(*to))
+            .filter(|(from, to)| self.responds(*from) && self.responds(*to))
             .collect()
     }
 
@@ -205,6 +218,10 @@ impl Health {
     /// Records that one of the `fleet_size` nodes in the state has a session in a later recovery epoch.
     pub(crate) fn record_departure(&self, node: &str, fleet_size: usize) {
         self.0.lock().departures.record(node, fleet_size, Instant::now());
+    }
+
+    pub(super) fn can_take_over(&self, id: NodeId, voters: &[NodeId]) -> bool {
+        self.0.lock().can_take_over(id, voters)
     }
 
     pub(crate) fn down_links(&self) -> Vec<(NodeId, NodeId)> {
@@ -345,8 +362,8 @@ impl Handle {
         &self.inner.shared.health
     }
 
-    /// Calls `probe` with the HTTP address of each master that this one exchanges health reports with.
-    pub(crate) async fn probe_http<F: Future<Output = Probe>>(&self, probe: impl Fn(String) -> F) {
+    /// Calls `probe` for each master that this one exchanges health reports with.
+    pub(crate) async fn probe_http<F: Future<Output = Probe>>(&self, probe: impl Fn(Node) -> F) {
         let (term, members) = (
             self.inner.leadership.borrow().term,
             self.inner.shared.addresses.borrow().clone(),
@@ -355,11 +372,7 @@ impl Handle {
         let probes = members.into_iter().map(|(id, node)| async move {
             let is_up = health.with_peer(term, id, |peer| peer.current_report().is_some());
             let started = Instant::now();
-            let result = if is_up {
-                Some(probe(node.http_address).await)
-            } else {
-                None
-            };
+            let result = if is_up { Some(probe(node).await) } else { None };
             let has_failed = result.is_some_and(|result| health.0.lock().is_blocked(result, started));
             health.with_peer(term, id, |peer| {
                 peer.http_failing = has_failed.then(|| peer.http_failing.unwrap_or(started))
@@ -502,5 +515,14 @@ mod tests {
         assert!((0..rules::STUCK_MS / rules::TICK_MS).all(|_| sample(0).is_none()));
         assert_eq!(sample(0), Some(Code::MasterNotReplicating));
         assert_eq!(sample(1), None, "a snapshot is progress");
+    }
+
+    #[test]
+    fn follower_that_reaches_no_majority_cannot_take_over() {
+        let mut state = State::default();
+        for (unreachable, expected) in [(vec![4, 5], true), (vec![3, 4, 5], false)] {
+            state.peers.entry(2).or_default().unreachable = unreachable;
+            assert_eq!(state.can_take_over(2, &[1, 2, 3, 4, 5]), expected);
+        }
     }
 }

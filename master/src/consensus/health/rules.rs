@@ -92,6 +92,8 @@ pub(super) struct LeaderView<'a> {
     pub log_stall_ms: u64,
     /// The current reports of the other voters that have their log.
     pub others: BTreeMap<NodeId, HealthReport>,
+    /// The voters that it does not reach, although another follower does. They count as better once it is sick.
+    pub reached_by_others: BTreeSet<NodeId>,
     /// Whether it reaches their HTTP ports.
     pub reaches_http: bool,
     /// Two sets while the membership changes.
@@ -114,10 +116,10 @@ impl LeaderView<'_> {
             }
             None => return None,
         };
-        let is_better = |id: &&NodeId| {
-            self.others
-                .get(id)
-                .is_some_and(|other| other.recent_stall_ms <= ms.min(STUCK_MS) / MARGIN)
+        let is_healthy = |other: &HealthReport| other.recent_stall_ms <= ms.min(STUCK_MS) / MARGIN;
+        let is_better = |id: &&NodeId| match self.others.get(id) {
+            Some(other) => is_healthy(other),
+            None => ms >= SICK_MS && self.reached_by_others.contains(id),
         };
         let has_quorum =
             |voters: &BTreeSet<NodeId>| voters.iter().filter(is_better).count() > voters.len() / 2;
@@ -146,6 +148,7 @@ mod tests {
             log_stall_ms: 0,
             others: (2..).zip(others.iter().map(report)).collect(),
             reaches_http: true,
+            reached_by_others: BTreeSet::new(),
             voters,
         }
     }
@@ -218,5 +221,17 @@ mod tests {
             samples.map(|pending| stall.sample(pending) / TICK_MS),
             [0, 0, 0, 1, 2, 0, 0]
         );
+    }
+
+    #[test]
+    fn sick_leader_resigns_for_a_quorum_of_which_it_reaches_only_a_part() {
+        let voters = [[1, 2, 3].into()];
+        for (stall_ms, resigns) in [(SICK_MS - TICK_MS, false), (SICK_MS, true)] {
+            let view = LeaderView {
+                reached_by_others: [3].into(),
+                ..view([stall_ms, 0, 0], &[0], &voters)
+            };
+            assert_eq!(view.reason_to_resign(0).is_some(), resigns);
+        }
     }
 }

@@ -154,7 +154,15 @@ impl Watchdog {
             let peer = state.peers.get(&id).filter(|peer| peer.lost.is_none())?;
             Some((id, peer.current_report()?))
         };
+        let is_reached = |id: &NodeId| {
+            let mut reporting = state
+                .peers
+                .values()
+                .filter(|peer| peer.current_report().is_some());
+            *id != metrics.id && !state.responds(*id) && reporting.any(|peer| !peer.unreachable.contains(id))
+        };
         let view = LeaderView {
+            reached_by_others: membership.voter_ids().filter(is_reached).collect(),
             own: state.own,
             log_stall_ms: self.log.ms(),
             reaches_http: state.peers.values().all(|peer| peer.http_failing.is_none()),
@@ -185,13 +193,18 @@ impl Watchdog {
         state: &mut State,
         metrics: &RaftMetrics<TypeConfig>,
     ) -> Option<NodeId> {
-        let candidates = metrics.membership_config.voter_ids().filter_map(|id| {
-            let peer = state
-                .peers
-                .get(&id)
-                .filter(|peer| peer.sickness(id).is_none() && peer.http_failing.is_none())?;
-            (peer.current_report()?.recent_stall_ms <= STUCK_MS / MARGIN).then_some((id, &peer.reach))
-        });
+        let voters = Vec::from_iter(metrics.membership_config.voter_ids());
+        let candidates = voters
+            .iter()
+            .copied()
+            .filter(|id| state.can_take_over(*id, &voters))
+            .filter_map(|id| {
+                let peer = state
+                    .peers
+                    .get(&id)
+                    .filter(|peer| peer.sickness(id).is_none() && peer.http_failing.is_none())?;
+                (peer.current_report()?.recent_stall_ms <= STUCK_MS / MARGIN).then_some((id, &peer.reach))
+            });
         let better = candidates.filter(|(_, reach)| state.nodes.is_bypassed(reach, Instant::now()));
         let best = better.max_by_key(|(_, reach)| reach.count).map(|(id, _)| id);
         state.is_bypassed = best.is_some();

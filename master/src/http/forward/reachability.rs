@@ -1,10 +1,12 @@
 //! Checks that the masters reach each other's HTTP ports, which forwarding needs and Raft does not show.
 
-use super::connector::MasterConnector;
+use super::{HEADER_FORWARDED_TO, connector::MasterConnector};
 use crate::{consensus::health::Probe, context::MasterContext};
+use axum::http::{Request, StatusCode};
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use mooncake_raft_store::Node;
 use std::{error::Error, sync::Arc, time::Duration};
 use tokio::time::error::Elapsed;
 
@@ -17,11 +19,17 @@ pub(crate) async fn probe_masters(ctx: Arc<MasterContext>) {
     let client: &Client<_, Empty<Bytes>> = &Client::builder(TokioExecutor::new())
         .pool_max_idle_per_host(0)
         .build(MasterConnector(ctx.tls.clone()));
-    let probe = |address: String| async move {
-        let Ok(uri) = format!("http://{address}/livez").parse() else {
+    let probe = |node: Node| async move {
+        let request = Request::get(format!("http://{}/livez", node.http_address));
+        let Ok(request) = request
+            .header(HEADER_FORWARDED_TO, node.disk_id)
+            .body(Empty::new())
+        else {
             return Probe::Failed;
         };
-        match tokio::time::timeout(TIMEOUT, client.get(uri)).await {
+        match tokio::time::timeout(TIMEOUT, client.request(request)).await {
+            // Another master is at that address.
+            Ok(Ok(response)) if response.status() == StatusCode::SERVICE_UNAVAILABLE => Probe::Failed,
             Ok(Ok(_)) => Probe::Responded,
             // The TLS handshake waits for the other master's turn, whereas its kernel completes the TCP one.
             Ok(Err(error)) if error.source().is_some_and(|cause| cause.is::<Elapsed>()) => Probe::Slow,
