@@ -39,7 +39,7 @@ pub(crate) struct Log {
     /// Room for entries that are not durable yet, in bytes.
     pub(crate) room: Arc<Semaphore>,
     /// The way to the writer. The lock makes "change the tail, then queue" one step, so that the queue has the
-    /// order of the calls; it is held across the wait for truncation and purge, which nothing may overtake.
+    /// order of the calls; it is held across the wait for a change of the log's end, which nothing may overtake.
     pub(crate) queue: Mutex<mpsc::Sender<Op>>,
     /// Must be declared after `queue`: fields drop in order, and the thread runs until the sender is gone.
     pub(crate) writer: WriterThread,
@@ -361,7 +361,19 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> io::Result<()> {
         let queue = self.log.queue.lock().await;
-        if self.log.tail.bounds().0.is_some_and(|purged| purged >= log_id) {
+        let (purged, last) = self.log.tail.bounds();
+        if purged.is_some_and(|purged| purged >= log_id) {
+            return Ok(());
+        }
+        // Raft sends no heartbeat during this call. A purge that leaves the log's end as it is only frees space, so it need not wait.
+        if last.is_some_and(|last| last.index() > log_id.index() || last == log_id) {
+            self.log.fatal.check()?;
+            let slot = queue.reserve().await.map_err(|_| self.log.gone())?;
+            self.log.tail.hide(log_id);
+            slot.send(Op::Purge {
+                upto: log_id,
+                done: oneshot::channel().0,
+            });
             return Ok(());
         }
         self.log

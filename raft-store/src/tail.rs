@@ -202,6 +202,11 @@ impl Tail {
         state.first_cached = state.first_cached.min(from);
     }
 
+    /// Hides the entries up to `upto` from readers, ahead of their purge. The log must contain `upto`.
+    pub(crate) fn hide(&self, upto: LogId) {
+        self.state.write().purged = Some(upto);
+    }
+
     /// All entries up to `upto` are gone, on the disk too.
     pub(crate) fn purged(&self, upto: LogId) {
         let mut state = self.state.write();
@@ -212,7 +217,7 @@ impl Tail {
         {
             state.drop_first();
         }
-        state.purged = Some(upto);
+        state.purged = state.purged.max(Some(upto));
         if next_index(state.last.as_ref()) <= upto.index() {
             state.last = Some(upto);
         }

@@ -50,7 +50,7 @@ pub(super) fn judge_new(
         }
         return Ok(Judged::Member(id));
     }
-    if answer.initialised {
+    if answer.initialised && !is_interrupted_addition(answer, members) {
         return conflict(format!(
             "the data folder of master {id} at {rpc_address} belongs to a cluster already (or did, before it was removed \
              from it): stop it, and start it with an empty --data-dir"
@@ -104,6 +104,19 @@ pub(super) fn judge_new(
             disk_id: answer.disk_id.clone(),
         },
     ))
+}
+
+/// Whether the master has this cluster's log from a leader that failed before it had committed the addition.
+fn is_interrupted_addition(answer: &pb::ProbeResponse, members: &[Member]) -> bool {
+    answer.membership.as_ref().is_some_and(|membership| {
+        let has_disk = |disk_id: &String| membership.nodes.iter().any(|node| node.disk_id == *disk_id);
+        members.iter().any(|member| has_disk(&member.disk_id))
+            && !membership
+                .configs
+                .iter()
+                .any(|voters| voters.ids.contains(&answer.node_id))
+            && (!has_disk(&answer.disk_id) || answer.membership_index > answer.committed_index)
+    })
 }
 
 /// Checks that `address` is valid for `member` and that the master that responded there is that member.
@@ -515,5 +528,37 @@ mod tests {
             judge_reach(2, &to, &found("", "", true)),
             Err(ChangeError::Behind(_))
         ));
+    }
+
+    #[test]
+    fn addition_that_a_failover_has_discarded_can_be_retried() {
+        for (disks, voter, committed_index, is_accepted) in [
+            ("d1 d4", 1, 8, true),
+            ("d1", 1, 9, true),
+            ("d1 d4", 1, 9, false),
+            ("d1 d4", 4, 8, false),
+            ("other d4", 1, 8, false),
+        ] {
+            let node = |disk: &str| pb::Node {
+                disk_id: disk.into(),
+                ..Default::default()
+            };
+            let membership = pb::Membership {
+                configs: vec![pb::VoterSet { ids: vec![voter] }],
+                nodes: disks.split(' ').map(node).collect(),
+            };
+            let answer = pb::ProbeResponse {
+                initialised: true,
+                membership: Some(membership),
+                membership_index: 9,
+                committed_index,
+                ..probe(4)
+            };
+            assert_eq!(
+                judge_new("h4:1", None, &answer, &voters(&[0, 0]), 1).is_ok(),
+                is_accepted,
+                "{answer:?}"
+            );
+        }
     }
 }

@@ -311,7 +311,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        // openraft blocks while it syncs a purge of the log, and may then see its timer before the queued heartbeats.
+        // openraft blocks while it syncs a truncation of the log, and may then see its timer before the queued heartbeats.
         let heard = *self.shared.leader_heard.lock();
         let is_sick = self
             .shared

@@ -25,6 +25,7 @@ use super::{
 use crate::{
     consensus::{Leadership, ReadError},
     context::{LEADER_WITHIN, MasterContext},
+    work::Slots,
 };
 use axum::{
     body::Body,
@@ -276,7 +277,9 @@ async fn dispatch(
                     };
                     match response.extensions().get::<Elsewhere>() {
                         None if hides_outcome(kind, maybe_done, response.status()) => {
-                            return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
+                            return Err(
+                                given_up(&ctx.slots, kind, maybe_done, &last, &prepared, &parts).await
+                            );
                         }
                         None => return Ok(response),
                         // The forwarding master decides.
@@ -289,7 +292,7 @@ async fn dispatch(
                     }
                 }
                 Err(ReadError::Overloaded) if !kind.is_read() && maybe_done => {
-                    return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
+                    return Err(given_up(&ctx.slots, kind, maybe_done, &last, &prepared, &parts).await);
                 }
                 Err(ReadError::Overloaded) => {
                     let detail = "too many reads wait for the quorum; repeat the request later";
@@ -318,7 +321,7 @@ async fn dispatch(
                     () = leaderless(ctx) => {
                         ctx.metrics.forward_failures.inc();
                         let why = format!("the leader at {address} is unreachable or has no quorum");
-                        return Err(given_up(ctx, kind, true, &why, &prepared, &parts).await);
+                        return Err(given_up(&ctx.slots, kind, true, &why, &prepared, &parts).await);
                     }
                     () = is_lost => Sent::Lost(format!("the leader changed while {address} served it")),
                     () = ctx.stopping.cancelled(), if wait.is_some() => {
@@ -328,7 +331,7 @@ async fn dispatch(
                 match sent {
                     Sent::Answer(response) if hides_outcome(kind, maybe_done, response.status()) => {
                         ctx.metrics.forward_failures.inc();
-                        return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
+                        return Err(given_up(&ctx.slots, kind, maybe_done, &last, &prepared, &parts).await);
                     }
                     Sent::Answer(response) => {
                         ctx.metrics.forwarded.inc();
@@ -358,7 +361,7 @@ async fn dispatch(
             }
         }
         if Instant::now() >= hold_until.min(deadline) || sends >= MAX_SENDS || (is_sent_once && maybe_done) {
-            return Err(given_up(ctx, kind, maybe_done, &last, &prepared, &parts).await);
+            return Err(given_up(&ctx.slots, kind, maybe_done, &last, &prepared, &parts).await);
         }
         let pause = PAUSE.min(hold_until.saturating_duration_since(Instant::now()));
         tokio::select! {
@@ -523,7 +526,7 @@ fn hides_outcome(kind: Kind, maybe_done: bool, status: StatusCode) -> bool {
 }
 
 async fn given_up(
-    ctx: &MasterContext,
+    slots: &Slots,
     kind: Kind,
     maybe_done: bool,
     last: &str,
@@ -556,7 +559,7 @@ async fn given_up(
     }
     let job = match kind {
         Kind::Create | Kind::DerivedJob => Some(
-            super::create::peek_job_id(&ctx.slots, &prepared.body)
+            super::create::peek_job_id(slots, &prepared.body)
                 .await
                 .unwrap_or_else(|| prepared.generated_job_id.to_string()),
         ),

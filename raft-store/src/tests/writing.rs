@@ -7,6 +7,7 @@ use openraft::RaftLogReader as _;
 use openraft::storage::LeaderBoundedStreamError;
 
 use super::*;
+use crate::engine::{AsyncEngine, Change, Engine, Family, Records};
 
 fn big(term: u64, index: u64, size_bytes: usize) -> Entry {
     Entry {
@@ -39,7 +40,8 @@ async fn what_is_acknowledged_was_synced_and_committed_is_not() {
     snapshot(&mut machine).await;
     drop(machine);
     log.purge(log_id(1, 1)).await.unwrap();
-    synced("a purge");
+    log.save_vote(&Vote::new(9, 1)).await.unwrap();
+    synced("a purge and the next vote");
 
     let counts = store.write_counts();
     log.save_committed(Some(log_id(1, 2))).await.unwrap();
@@ -270,4 +272,49 @@ async fn dropping_the_last_handle_closes_the_database() {
             _ => drop((store, log, reader)),
         }
     }
+}
+
+struct HungDisk;
+
+impl Engine for HungDisk {
+    fn write(&self, _: Vec<Change>, _: bool) -> std::io::Result<()> {
+        Ok(())
+    }
+
+    fn scan(&self, _: Family, _: &[u8]) -> Records<'_> {
+        Box::new(std::iter::empty())
+    }
+}
+
+impl AsyncEngine for HungDisk {
+    fn delay(&self, _: bool) -> futures_util::future::BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn purge_within_the_log_does_not_wait_for_the_disk() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = Store::on_engine(folder.path(), options(), Arc::new(HungDisk)).unwrap();
+    let (mut log, limit) = (store.take_log_store().unwrap(), std::time::Duration::from_secs(1));
+    log.append(
+        (0..3).map(|index| entry(1, index)),
+        IOFlushed::signal(flush_signal().0),
+    )
+    .await
+    .unwrap();
+    tokio::time::timeout(limit, log.purge(log_id(1, 1)))
+        .await
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        log.get_log_reader().await.try_get_log_entries(..).await.unwrap(),
+        [entry(1, 2)]
+    );
+    assert!(
+        tokio::time::timeout(limit, log.purge(log_id(2, 9)))
+            .await
+            .is_err(),
+        "this one moves the end"
+    );
 }

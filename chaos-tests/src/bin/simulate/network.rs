@@ -51,6 +51,8 @@ thread_local! {
 
 pub fn listen(address: SocketAddr) -> io::Result<Rc<TcpListener>> {
     if let Some(listener) = LISTENERS.with_borrow(|all| all.get(&address).cloned()) {
+        // The connections that the last process did not accept.
+        while let Some(Ok(_)) = listener.accept().now_or_never() {}
         return Ok(listener);
     }
     let listener = Rc::new(

@@ -13,6 +13,18 @@ async fn roles<const N: usize>(bed: &mut Testbed) -> Result<[usize; N]> {
     Ok(array::from_fn(|step| (leader + step) % N))
 }
 
+async fn with_slow_disks() -> Result<Testbed> {
+    let mut bed = Testbed::prepare(TestbedOptions {
+        clients: 1,
+        balancer: None,
+        ..Default::default()
+    })
+    .await?;
+    bed.allow_slow_disks()?;
+    bed.cluster.start_all().await?;
+    Ok(bed)
+}
+
 #[tokio::test]
 async fn leader_of_five_without_a_quorum_holds_neither_elections_nor_requests() -> Result<()> {
     let mut bed = masters_only(|options| options.masters = 5).await?;
@@ -66,14 +78,7 @@ async fn cut_link_between_followers_is_named_and_costs_the_tolerance() -> Result
 
 #[tokio::test]
 async fn transfer_under_writes_waits_for_slow_disks() -> Result<()> {
-    let mut bed = Testbed::prepare(TestbedOptions {
-        clients: 1,
-        balancer: None,
-        ..Default::default()
-    })
-    .await?;
-    bed.allow_slow_disks()?;
-    bed.cluster.start_all().await?;
+    let mut bed = with_slow_disks().await?;
     let [leader, target, other] = roles(&mut bed).await?;
     for (master, ms) in [(leader, 150), (target, 300), (other, 150)] {
         bed.delay_syncs(master, ms)?;
@@ -98,6 +103,21 @@ async fn transfer_under_writes_waits_for_slow_disks() -> Result<()> {
     let ((), response) = tokio::try_join!(writes, transfer)?;
     assert_eq!(response.status(), 200, "{}", response.text().await?);
     leader_among(&bed, &[target]).await?;
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn follower_is_not_ready_while_the_quorum_needs_the_leaders_hung_disk() -> Result<()> {
+    let mut bed = with_slow_disks().await?;
+    let [leader, follower, down] = roles(&mut bed).await?;
+    bed.cluster.masters[down].kill();
+    bed.delay_syncs(leader, 60_000)?;
+    write(&bed, follower, "stuck").await?;
+    eventually("the follower is not ready", async || {
+        Ok(probe(&bed, follower, "/readyz").await == 503)
+    })
+    .await?;
     bed.finish();
     Ok(())
 }

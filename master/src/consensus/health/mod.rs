@@ -54,6 +54,8 @@ struct State {
     /// Each with its latest probe.
     runtimes: Vec<(tokio::runtime::Handle, Weak<Instant>)>,
     nodes: reach::NodeContacts,
+    /// For how long the leader's disk has stalled while no pending entry was committed.
+    leader_stall: Duration,
     departures: departures::Departures,
     /// How many nodes have left, while this master is superseded.
     superseded_by: Option<usize>,
@@ -396,7 +398,8 @@ impl Handle {
         Some(MasterProblem::new(me, Code::MasterSuperseded, cause))
     }
 
-    /// For how long this follower has reached the leader's RPC port, but not its HTTP port.
+    /// For how long this follower has reached the leader's RPC port, but could forward no write: because its HTTP port is
+    /// unreachable, or because the quorum needs its hung disk.
     pub(super) fn forwarding_outage(&self) -> Duration {
         let leader = self
             .inner
@@ -407,9 +410,10 @@ impl Handle {
             .map(|leader| leader.id);
         let state = self.health().0.lock();
         let failing = leader.and_then(|id| state.peers.get(&id)?.http_failing);
-        failing.map_or(Duration::ZERO, |since| {
+        let unreachable = failing.map_or(Duration::ZERO, |since| {
             since.max(state.forwarded.unwrap_or(since)).elapsed()
-        })
+        });
+        unreachable.max(state.leader_stall)
     }
 
     /// This master's sickness and, on the leader, every other loss of redundancy.

@@ -82,6 +82,7 @@ struct Watchdog {
     probe: Stall<Instant>,
     snapshot: Stall<Instant>,
     apply: Stall<u64>,
+    commit: Stall<Option<u64>>,
     work: Stall<Instant>,
     bypassed: Stall<u64>,
 }
@@ -119,12 +120,20 @@ impl Watchdog {
                 .expire(Instant::now())
                 .map(|silence| silence.as_millis() as u64),
         };
-        // Older nodes contact only the leader.
         let leader = leadership
             .leader
             .as_ref()
             .and_then(|leader| state.peers.get(&leader.id));
+        let committed = metrics.local_committed.map(|id| id.index());
+        let commit_stall_ms = self
+            .commit
+            .sample((committed < metrics.last_log_index).then_some(committed));
+        let leader_stall_ms = leader
+            .and_then(|leader| leader.current_report())
+            .map_or(0, |report| report.disk_stall_ms);
+        state.leader_stall = Duration::from_millis(commit_stall_ms.min(leader_stall_ms));
         let departed = state.departures.superseding(state.nodes.ids(), Instant::now());
+        // Older nodes contact only the leader.
         state.superseded_by =
             departed.filter(|count| leader.is_none_or(|leader| *count > leader.reach.count));
         let limit = QUORUM_WITHIN.max(inner.election_timeout);

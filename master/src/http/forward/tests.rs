@@ -49,7 +49,15 @@ async fn giving_up_tells_whether_something_may_have_happened() {
         generated_job_id: generated.clone(),
     };
     let case = async |kind, maybe_done, text| {
-        let error = given_up(kind, maybe_done, "it broke", &prepared(text), &parts).await;
+        let error = given_up(
+            &Slots::default(),
+            kind,
+            maybe_done,
+            "it broke",
+            &prepared(text),
+            &parts,
+        )
+        .await;
         (error.problem().status, error.problem().job_id.clone())
     };
     assert_eq!(case(Kind::Read, true, "").await, (503, None));
