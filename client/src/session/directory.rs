@@ -199,7 +199,12 @@ impl Directory {
     /// Records that the node has accepted this master's cluster as the successor.
     pub(super) fn join(&mut self, address: &str, found: MasterIdentity) {
         if !self.is_joining(&found) {
-            self.is_replaced = found.knows_node || self.role(address) == Role::Member;
+            self.is_replaced = match self.role(address) {
+                Role::Member => true,
+                // It may know the node from an earlier move.
+                Role::Added => false,
+                _ => found.knows_node,
+            };
             self.joining = Some(found);
         }
     }
@@ -342,11 +347,13 @@ mod tests {
     #[test]
     fn restored_or_rebuilt_cluster_supersedes_the_masters_but_a_move_does_not() {
         for (address, successor, superseded) in [
-            ("x", restored("9"), "b"),
+            ("s", restored("9"), "b"),
+            ("x", restored("9"), ""),
             ("a", cluster("9"), "b"),
             ("x", cluster("9"), ""),
         ] {
             let mut directory = after_replacement("a");
+            directory.roles.insert("x".into(), (Role::Added, String::new()));
             directory.join(address, successor);
             directory.join(address, restored("9"));
             directory.set_members(&masters("a9"));

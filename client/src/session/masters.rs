@@ -86,8 +86,8 @@ impl Masters {
             (Relation::Foreign, _) => {
                 self.is_foreign = true;
                 return Err(Status::failed_precondition(
-                    "it belongs to another cluster. To move this node there, add another name or address of that master \
-                     to --masters",
+                    "that master belongs to another cluster. To move this node there, add another name or address of it \
+                     to --masters, and restart the node",
                 ));
             }
             (Relation::Successor, Some(found)) => self
