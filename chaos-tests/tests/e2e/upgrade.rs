@@ -17,6 +17,7 @@ use mooncake_chaos::{Cluster, ClusterOptions, HttpSource, Model, testbed::comman
 use mooncake_testing::eventually;
 use std::{fs, path::Path};
 
+const CENTURY_S: u64 = 100 * 365 * 86_400;
 const FIXTURES: &str = "tests/fixtures";
 const NODES: [&str; 2] = ["localhost:25001", "localhost:25002"];
 
@@ -32,6 +33,10 @@ async fn unpack(release: &str) -> Result<Fleet> {
         masters: 1,
         clients: 2,
         node_ids: NODES.map(str::to_owned).into(),
+        // A fixture's records are as old as the fixture, and must not expire.
+        master_args: ["job", "id", "staging"]
+            .map(|kind| format!("--{kind}-retention-s={CENTURY_S}"))
+            .into(),
         ..ClusterOptions::default()
     })
     .await?;
