@@ -4,7 +4,7 @@
 //! lies behind: [`merge`] takes the earliest snapshot from which the log goes on without a gap.
 
 use anyhow::{Context, Result};
-use mooncake_raft_store::{LogId, Offline, OpenOptions, Store};
+use mooncake_raft_store::{Entry, LogId, Offline, OpenOptions, Store};
 use mooncake_state::{Command, State};
 use openraft::{EntryPayload, storage::RaftLogReader, storage::RaftLogStorage};
 use std::{
@@ -30,6 +30,22 @@ pub struct LogEntry {
     pub term: u64,
     /// None: it is one of Raft's own.
     pub command: Option<Command>,
+}
+
+impl LogEntry {
+    /// Decodes the command in a Raft entry.
+    #[doc(hidden)]
+    pub fn decode(entry: &Entry) -> Result<Self> {
+        let command = match &entry.payload {
+            EntryPayload::Normal(command) => Some(Command::decode(&command.0)?),
+            EntryPayload::Blank | EntryPayload::Membership(_) => None,
+        };
+        Ok(Self {
+            index: entry.log_id.index(),
+            term: entry.log_id.committed_leader_id().term,
+            command,
+        })
+    }
 }
 
 /// A snapshot: everything up to its index, as one state.
@@ -89,18 +105,8 @@ pub async fn read(folder: &Path, cluster_id: &str, node_id: u64) -> Result<DiskL
         let Some(last) = piece.last() else { break };
         at = last.log_id.index() + 1;
         for entry in piece {
-            let command = match &entry.payload {
-                EntryPayload::Normal(command) => Some(
-                    Command::decode(&command.0)
-                        .with_context(|| format!("entry {} of {}", entry.log_id, folder.display()))?,
-                ),
-                EntryPayload::Blank | EntryPayload::Membership(_) => None,
-            };
-            entries.push(LogEntry {
-                index: entry.log_id.index(),
-                term: entry.log_id.committed_leader_id().term,
-                command,
-            });
+            let decoded = LogEntry::decode(&entry);
+            entries.push(decoded.with_context(|| format!("entry {} of {}", entry.log_id, folder.display()))?);
         }
     }
     drop((reader, log));

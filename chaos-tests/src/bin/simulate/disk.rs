@@ -7,8 +7,6 @@ use mooncake_raft_store::{
     decode_entry, decode_log_id,
     engine::{AsyncEngine, Change, Engine, Family, Records},
 };
-use mooncake_state::Command;
-use openraft::EntryPayload;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
@@ -26,19 +24,8 @@ pub struct CommittedLog(Mutex<BTreeMap<u64, Vec<u8>>>);
 
 impl CommittedLog {
     pub fn entries(&self) -> anyhow::Result<Vec<LogEntry>> {
-        let decode = |(&index, record): (_, &Vec<u8>)| {
-            let entry = decode_entry(&record[FRAME_BYTES..])?;
-            let command = match &entry.payload {
-                EntryPayload::Normal(command) => Some(Command::decode(&command.0)?),
-                _ => None,
-            };
-            Ok(LogEntry {
-                index,
-                term: entry.log_id.committed_leader_id().term,
-                command,
-            })
-        };
-        self.0.lock().iter().map(decode).collect()
+        let decode = |record: &Vec<u8>| LogEntry::decode(&decode_entry(&record[FRAME_BYTES..])?);
+        self.0.lock().values().map(decode).collect()
     }
 }
 

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use std::{collections::BTreeMap, hash::Hasher, sync::Arc, time::Duration};
 
 const WARM_UP: Duration = Duration::from_secs(3);
-/// No fault begins after this time.
+/// No burst of faults begins after this time.
 const LAST_FAULT: Duration = Duration::from_secs(45);
 /// The time for jobs to end after the callers have stopped. It exceeds a node's grace period and an attempt's backoff.
 const JOB_LIMIT_S: u32 = 90;

@@ -19,13 +19,25 @@ use std::time::Duration;
 
 /// Three masters, a client for jobs to name, no balancer: requests go to each master by name.
 pub(crate) async fn masters_only(change: impl FnOnce(&mut TestbedOptions)) -> Result<Testbed> {
+    Testbed::start(options(change)).await
+}
+
+/// Like [`masters_only`], with disks whose syncs can be delayed.
+async fn with_slow_disks(change: impl FnOnce(&mut TestbedOptions)) -> Result<Testbed> {
+    let mut bed = Testbed::prepare(options(change)).await?;
+    bed.allow_slow_disks()?;
+    bed.cluster.start_all().await?;
+    Ok(bed)
+}
+
+fn options(change: impl FnOnce(&mut TestbedOptions)) -> TestbedOptions {
     let mut options = TestbedOptions {
         clients: 1,
         balancer: None,
         ..Default::default()
     };
     change(&mut options);
-    Testbed::start(options).await
+    options
 }
 
 /// Blocks of models as small as these.

@@ -1,8 +1,8 @@
 //! A connected majority serves, and every other master says that it cannot.
 
-use super::{calm, leader_among, masters_only, probe, view, whole, write};
+use super::{calm, leader_among, masters_only, probe, view, whole, with_slow_disks, write};
 use anyhow::Result;
-use mooncake_chaos::{Testbed, TestbedOptions, testbed::master_host};
+use mooncake_chaos::{Testbed, testbed::master_host};
 use mooncake_testing::eventually;
 use std::{array, time::Duration};
 
@@ -11,18 +11,6 @@ async fn roles<const N: usize>(bed: &mut Testbed) -> Result<[usize; N]> {
     whole(bed).await?;
     let leader = bed.cluster.leader().await?;
     Ok(array::from_fn(|step| (leader + step) % N))
-}
-
-async fn with_slow_disks() -> Result<Testbed> {
-    let mut bed = Testbed::prepare(TestbedOptions {
-        clients: 1,
-        balancer: None,
-        ..Default::default()
-    })
-    .await?;
-    bed.allow_slow_disks()?;
-    bed.cluster.start_all().await?;
-    Ok(bed)
 }
 
 #[tokio::test]
@@ -78,7 +66,7 @@ async fn cut_link_between_followers_is_named_and_costs_the_tolerance() -> Result
 
 #[tokio::test]
 async fn transfer_under_writes_waits_for_slow_disks() -> Result<()> {
-    let mut bed = with_slow_disks().await?;
+    let mut bed = with_slow_disks(|_| {}).await?;
     let [leader, target, other] = roles(&mut bed).await?;
     for (master, ms) in [(leader, 150), (target, 300), (other, 150)] {
         bed.delay_syncs(master, ms)?;
@@ -109,7 +97,7 @@ async fn transfer_under_writes_waits_for_slow_disks() -> Result<()> {
 
 #[tokio::test]
 async fn follower_is_not_ready_while_the_quorum_needs_the_leaders_hung_disk() -> Result<()> {
-    let mut bed = with_slow_disks().await?;
+    let mut bed = with_slow_disks(|_| {}).await?;
     let [leader, follower, down] = roles(&mut bed).await?;
     bed.cluster.masters[down].kill();
     bed.delay_syncs(leader, 60_000)?;

@@ -1,9 +1,9 @@
 //! Followers whose disks are slow keep the quorum; those whose disks hang do not.
 
-use super::{leader_among, probe, whole, write};
+use super::{leader_among, probe, whole, with_slow_disks, write};
 use anyhow::{Result, ensure};
 use futures_util::future::try_join_all;
-use mooncake_chaos::{ClusterOptions, Nemesis, Testbed, TestbedOptions, Who};
+use mooncake_chaos::{ClusterOptions, Nemesis, Testbed, Who};
 use mooncake_testing::eventually;
 use std::{
     path::PathBuf,
@@ -21,15 +21,7 @@ async fn start(more_args: &[&str]) -> Result<(Testbed, usize)> {
     };
     let mut master_args = timers.timer_args();
     master_args.extend(more_args.iter().map(ToString::to_string));
-    let mut bed = Testbed::prepare(TestbedOptions {
-        clients: 1,
-        balancer: None,
-        master_args,
-        ..Default::default()
-    })
-    .await?;
-    bed.allow_slow_disks()?;
-    bed.cluster.start_all().await?;
+    let mut bed = with_slow_disks(|options| options.master_args = master_args).await?;
     whole(&mut bed).await?;
     let leader = bed.cluster.leader().await?;
     Ok((bed, leader))
