@@ -39,9 +39,17 @@ async fn what_is_acknowledged_was_synced_and_committed_is_not() {
     apply(&mut machine, (0..2).map(|index| entry(1, index)).collect()).await;
     snapshot(&mut machine).await;
     drop(machine);
+    let syncs = store.write_counts().syncs;
     log.purge(log_id(1, 1)).await.unwrap();
-    log.save_vote(&Vote::new(9, 1)).await.unwrap();
-    synced("a purge and the next vote");
+    // A purge within the log returns before its sync.
+    let next_sync = async {
+        while store.write_counts().syncs == syncs {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(30), next_sync)
+        .await
+        .expect("the purge was never synced");
 
     let counts = store.write_counts();
     log.save_committed(Some(log_id(1, 2))).await.unwrap();
