@@ -114,7 +114,7 @@ impl MasterContext {
 
     pub(crate) fn with_tls(consensus: Handle, options: Options, tls: Option<Tls>) -> Arc<Self> {
         Arc::new(Self {
-            metrics: Metrics::new(),
+            metrics: Metrics::register(consensus.versions()),
             sessions: Sessions::default(),
             wake: Notify::new(),
             audit: OnceLock::new(),

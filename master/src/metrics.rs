@@ -1,7 +1,7 @@
 //! What `/metrics` shows: `master_…` is about this process, `mooncake_…` about what the cluster does. No metric
 //! has a job or a model as a label, so their number does not grow with use.
 
-use crate::{consensus::supported_version, context::MasterContext};
+use crate::{context::MasterContext, resources::Versions};
 use axum::http::Method;
 use mooncake_proto::api::{JobStatus, NodeStatus, WaitReason};
 use prometheus_client::{
@@ -112,6 +112,10 @@ impl Default for Metrics {
 impl Metrics {
     /// Registers everything.
     pub fn new() -> Self {
+        Self::register(Versions::default())
+    }
+
+    pub(crate) fn register(versions: Versions) -> Self {
         let mut registry = Registry::default();
         let build = Info::new(vec![
             ("version", mooncake_program::version()),
@@ -121,9 +125,9 @@ impl Metrics {
         registry.register(
             "master_supported_cluster_version",
             "Highest cluster version that this master supports",
-            ConstGauge::new(i64::from(supported_version())),
+            ConstGauge::new(i64::from(versions.supported)),
         );
-        if let Some(version) = crate::consensus::version_hold() {
+        if let Some(version) = versions.hold {
             let help = "This master's --max-cluster-version, if it is set";
             registry.register(
                 "master_max_cluster_version",

@@ -4,7 +4,7 @@
 use std::process::ExitCode;
 
 use crate::config::{ConfigError, Settings};
-use crate::{consensus, offline, server};
+use crate::{offline, resources::Resources, server};
 use mooncake_program::{
     listen::wait_for_host,
     logging,
@@ -18,10 +18,11 @@ const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off
 /// Runs the program with this process's arguments. `supported_cluster_version`: the newest cluster version that this build
 /// can run under.
 pub fn main(supported_cluster_version: u32) -> ExitCode {
-    consensus::set_supported_version(supported_cluster_version);
+    let mut resources = Resources::default();
+    resources.versions.supported = supported_cluster_version;
     let arguments: Vec<_> = std::env::args_os().collect();
     if offline::is_command(&arguments) {
-        return offline::run(arguments);
+        return offline::execute(arguments, resources.versions);
     }
     ignore_hangups();
     let Settings {
@@ -60,8 +61,8 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
     }
     if let Some(version) = max_cluster_version {
         tracing::info!(version, "holding the cluster version (--max-cluster-version)");
-        consensus::set_version_hold(version);
     }
+    resources.versions.hold = max_cluster_version;
     raise_open_files();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -70,7 +71,7 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let code = match runtime.block_on(server::run(config)) {
+    let code = match runtime.block_on(async { server::serve(config, resources, server::signals()?).await }) {
         Ok(()) => 0,
         Err(error) => {
             tracing::error!("{error}");

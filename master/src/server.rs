@@ -68,11 +68,16 @@ impl RunError {
 
 /// Runs the master until a signal or a failure.
 pub async fn run(config: Config) -> Result<(), RunError> {
+    serve(config, Resources::default(), signals()?).await
+}
+
+/// The signals that stop this process.
+pub(crate) fn signals() -> Result<BoxStream<'static, Stop>, RunError> {
     let signals = Signals::new().map_err(|error| RunError::Setup(format!("waiting for signals: {error}")))?;
     let signals = futures_util::stream::unfold(signals, |mut signals| async {
         Some((signals.next().await, signals))
     });
-    serve(config, Resources::default(), signals.boxed()).await
+    Ok(signals.boxed())
 }
 
 /// Builds a master, and runs it until it fails or `signals` stops it.

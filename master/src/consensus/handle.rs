@@ -549,6 +549,10 @@ impl Handle {
         let _ = tokio::time::timeout(SETTLE, wait).await;
     }
 
+    pub(crate) fn versions(&self) -> super::Versions {
+        self.inner.shared.versions
+    }
+
     /// Builds a snapshot now.
     pub async fn trigger_snapshot(&self) -> Result<(), ProposeError> {
         self.inner

@@ -12,7 +12,7 @@ use mooncake_raft_store::{LogId, StateMachine};
 use mooncake_state::{Reply, State};
 use tokio::sync::broadcast;
 
-use super::version;
+use super::Versions;
 
 /// The version byte of an encoded reply. Replies never leave the process that applied the entry.
 const REPLY_VERSION: u8 = 1;
@@ -32,13 +32,14 @@ pub enum Change {
 #[derive(Debug)]
 pub struct Machine {
     state: State,
+    versions: Versions,
     changes: broadcast::Sender<Change>,
     too_old: OnceLock<Arc<str>>,
 }
 
 impl Machine {
     /// Creates a machine with an empty state, and the channel that announces its changes.
-    pub(crate) fn new() -> (Self, broadcast::Sender<Change>) {
+    pub(crate) fn new(versions: Versions) -> (Self, broadcast::Sender<Change>) {
         let (changes, _) = broadcast::channel(CHANGE_QUEUE);
         let state = State::new();
         #[cfg(feature = "sabotage")]
@@ -50,6 +51,7 @@ impl Machine {
         (
             Self {
                 state,
+                versions,
                 changes: changes.clone(),
                 too_old: OnceLock::new(),
             },
@@ -91,7 +93,8 @@ impl StateMachine for Machine {
                  start that version on this master"
             ))
         })?;
-        version::check(self.state.cluster_version())
+        self.versions
+            .check(self.state.cluster_version())
             .map_err(|why| self.give_up(format!("log entry {log_id}: {why}")))?;
         tracing::trace!(index, reply = ?applied.reply, "applied");
         if !applied.jobs.is_empty() {
@@ -117,7 +120,9 @@ impl StateMachine for Machine {
             )),
             error => error.to_string(),
         })?;
-        version::check(state.cluster_version()).map_err(|why| self.give_up(why))?;
+        self.versions
+            .check(state.cluster_version())
+            .map_err(|why| self.give_up(why))?;
         Ok(state)
     }
 
@@ -140,12 +145,12 @@ mod tests {
 
     #[test]
     fn applies_an_entry_and_restores_it_from_a_snapshot() {
-        let (mut machine, _changes) = Machine::new();
+        let (mut machine, _changes) = Machine::new(Versions::default());
         let reply = machine.apply(log_id(1, 1), &tick(5_000)).unwrap();
         assert_eq!(decode_reply(&reply).unwrap(), Reply::Done);
         assert_eq!(machine.state().time_ms(), 5_000);
 
-        let (mut other, changes) = Machine::new();
+        let (mut other, changes) = Machine::new(Versions::default());
         let mut changes = changes.subscribe();
         let copy = other.decode(&Machine::encode(&machine.image())).unwrap();
         other.replace(copy);
@@ -155,7 +160,7 @@ mod tests {
 
     #[test]
     fn a_bad_snapshot_keeps_the_old_state() {
-        let (mut machine, _changes) = Machine::new();
+        let (mut machine, _changes) = Machine::new(Versions::default());
         machine.apply(log_id(1, 1), &tick(5_000)).unwrap();
         assert!(machine.decode(&[1, 2, 3]).is_err());
         assert!(machine.too_old().is_none(), "it is damaged, and not new");
@@ -164,19 +169,19 @@ mod tests {
 
     #[test]
     fn data_from_a_newer_release_is_refused_and_reported() {
-        let (mut machine, _changes) = Machine::new();
+        let (mut machine, _changes) = Machine::new(Versions::default());
         let why = machine.apply(log_id(1, 1), &[200, 1, 2, 3]).unwrap_err();
         assert!(why.contains("written by a newer version"), "{why}");
         assert_eq!(machine.too_old().map(|said| said.to_string()), Some(why));
 
-        let (machine, _changes) = Machine::new();
+        let (machine, _changes) = Machine::new(Versions::default());
         let why = machine.decode(&[200, 1, 2, 3]).unwrap_err();
         assert!(why.contains("written by a newer version"), "{why}");
         assert_eq!(machine.too_old().map(|said| said.to_string()), Some(why));
 
-        let (mut machine, _changes) = Machine::new();
+        let (mut machine, _changes) = Machine::new(Versions::default());
         let raise = Command::SetClusterVersion {
-            version: version::supported() + 1,
+            version: machine.versions.supported + 1,
             now_ms: 1,
         };
         assert!(machine.too_old().is_none());

@@ -70,12 +70,13 @@ pub use mooncake_raft_store::Identity;
 pub(crate) use removal::check_note as check_removal_note;
 pub(crate) use rivals::FormerMembers;
 pub use transfer::TransferError;
-pub(crate) use version::{
-    check as check_version, hold as version_hold, set_hold as set_version_hold,
-    set_supported as set_supported_version, supported as supported_version,
-};
 
-use crate::{clock::Clock, config::MemberAddress, resources::Resources, threads::Threads};
+use crate::{
+    clock::Clock,
+    config::MemberAddress,
+    resources::{Resources, Versions},
+    threads::Threads,
+};
 use peers::Peers;
 
 /// openraft with our types.
@@ -383,7 +384,7 @@ async fn start_on_runtime(
         .map_err(|why| StartError::Config(format!("--data-dir: {why}")))?;
     removal::check_note(&options.data_dir).map_err(StartError::Removed)?;
     let data_dir = options.data_dir.clone();
-    let (machine, changes) = Machine::new();
+    let (machine, changes) = Machine::new(resources.versions);
     let (store, state_machine) = tokio::task::spawn_blocking(move || -> Result<_, OpenError> {
         let store = match resources.engine {
             Some(engine) => Store::on_engine(&data_dir, open, engine)?,
@@ -434,6 +435,7 @@ async fn start_on_runtime(
     let shared = Arc::new(shared::Shared {
         identity: identity.clone(),
         address: options.address.clone(),
+        versions: resources.versions,
         initial_cluster: options.initial_cluster.iter().map(list).collect(),
         bootstrapping: watch::Sender::new(options.bootstrap && pristine),
         taken_for: watch::Sender::new(None),

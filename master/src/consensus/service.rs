@@ -482,7 +482,7 @@ impl raft_server::Raft for Service {
         let reach = self.reach(request.into_inner().reach_addresses, membership).await;
         let last_log_id = self.shared.log_end.last();
         let identity = &self.shared.identity;
-        Ok(super::version::response(pb::ProbeResponse {
+        Ok(self.shared.versions.response(pb::ProbeResponse {
             node_id: identity.node_id,
             disk_id: identity.disk_id.clone(),
             cluster_id: identity.cluster_id.clone(),
@@ -500,8 +500,11 @@ impl raft_server::Raft for Service {
             http_address: self.shared.address.http.clone(),
             // An older leader does not read the hold. A master that has yet to join must not look too old for the cluster.
             supported_cluster_version: super::version::limit(
-                super::version::supported(),
-                super::version::hold().filter(|_| knows_a_cluster(&metrics.membership_config)),
+                self.shared.versions.supported,
+                self.shared
+                    .versions
+                    .hold
+                    .filter(|_| knows_a_cluster(&metrics.membership_config)),
             ),
             membership_index: metrics
                 .membership_config

@@ -1,6 +1,6 @@
 //! What the Raft service, the network and the handle share.
 
-use super::{Identity, health::Health, rivals::RivalCall, stats::Stats};
+use super::{Identity, Versions, health::Health, rivals::RivalCall, stats::Stats};
 use crate::{clock::Clock, config::MemberAddress};
 use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{LogEnd, Node, NodeId};
@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 pub(crate) struct Shared {
     pub(crate) identity: Identity,
+    pub(crate) versions: Versions,
     /// This master's addresses, from its flags.
     pub(crate) address: MemberAddress,
     /// What `--initial-cluster` says, for comparison at bootstrap.

@@ -57,7 +57,7 @@ async fn raise_version(handle: &Handle) {
     let Ok(current) = tokio::task::spawn_blocking(move || reader.state().cluster_version()).await else {
         return;
     };
-    let own_limit = version::limit(version::supported(), version::hold());
+    let own_limit = version::limit(handle.versions().supported, handle.versions().hold);
     if current >= own_limit {
         return;
     }

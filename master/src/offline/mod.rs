@@ -14,6 +14,7 @@ mod restore;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+use crate::resources::Versions;
 use mooncake_state::{Reply, State, log::Mutation};
 
 use cli::{EpochFlags, Offline};
@@ -26,10 +27,14 @@ pub fn is_command(arguments: &[OsString]) -> bool {
 
 /// Runs the command: its report goes to standard output.
 pub fn run(arguments: Vec<OsString>) -> ExitCode {
+    execute(arguments, Versions::default())
+}
+
+pub(crate) fn execute(arguments: Vec<OsString>, versions: Versions) -> ExitCode {
     let done = match cli::parse(arguments) {
-        Offline::Recover(flags) => recover::run(&flags),
-        Offline::Restore(flags) => restore::run(&flags),
-        Offline::Snapshot(cli::SnapshotCommand::Verify { file }) => restore::verify(&file),
+        Offline::Recover(flags) => recover::run(&flags, versions),
+        Offline::Restore(flags) => restore::run(&flags, versions),
+        Offline::Snapshot(cli::SnapshotCommand::Verify { file }) => restore::verify(&file, versions),
     };
     match done {
         Ok(report) => {

@@ -15,7 +15,8 @@ use openraft::vote::RaftLeaderId as _;
 
 use super::cli::RecoverFlags;
 use super::{contents, next_epoch, now_s, raise_epoch};
-use crate::consensus::{FormerMembers, check_removal_note, check_version};
+use crate::consensus::{FormerMembers, check_removal_note};
+use crate::resources::Versions;
 
 /// Why a log cannot be read to its end.
 enum ReadError {
@@ -35,7 +36,7 @@ struct Life {
     membership: StoredMembership,
 }
 
-pub(super) fn run(flags: &RecoverFlags) -> Result<String, String> {
+pub(super) fn run(flags: &RecoverFlags, versions: Versions) -> Result<String, String> {
     let dir = flags.data_dir.display();
     check_removal_note(&flags.data_dir).map_err(|why| {
         format!(
@@ -59,7 +60,7 @@ pub(super) fn run(flags: &RecoverFlags) -> Result<String, String> {
     let Life {
         mut state,
         membership,
-    } = read(&folder).map_err(|error| match error {
+    } = read(&folder, versions).map_err(|error| match error {
         ReadError::Open(error) => error.to_string(),
         ReadError::Entry(why) => format!("data folder {dir}: {why}. Nothing was changed"),
     })?;
@@ -177,7 +178,7 @@ fn dry_run(folder: &Offline, last: LogId, state: &State, before: &[NodeId]) -> S
 }
 
 /// The state and the membership at the end of the log.
-fn read(folder: &Offline) -> Result<Life, ReadError> {
+fn read(folder: &Offline, versions: Versions) -> Result<Life, ReadError> {
     let mut life = match folder.snapshot()? {
         None => Life {
             state: State::new(),
@@ -190,7 +191,9 @@ fn read(folder: &Offline) -> Result<Life, ReadError> {
             membership: meta.last_membership,
         },
     };
-    check_version(life.state.cluster_version()).map_err(ReadError::Entry)?;
+    versions
+        .check(life.state.cluster_version())
+        .map_err(ReadError::Entry)?;
     folder.entries(|entry: Entry| {
         let at = entry.log_id;
         match entry.payload {
@@ -201,7 +204,7 @@ fn read(folder: &Offline) -> Result<Life, ReadError> {
                         "log entry {at} cannot be read by this program ({error}): use the version that wrote it"
                     ))
                 })?;
-                check_version(life.state.cluster_version()).map_err(ReadError::Entry)?;
+                versions.check(life.state.cluster_version()).map_err(ReadError::Entry)?;
             }
             EntryPayload::Membership(membership) => {
                 life.membership = StoredMembership::new(Some(at), membership);

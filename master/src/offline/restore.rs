@@ -16,9 +16,10 @@ use mooncake_state::State;
 use super::cli::RestoreFlags;
 use super::{contents, next_epoch, now_s, raise_epoch};
 use crate::config::{InitialCluster, MAX_CLUSTER_ID_BYTES};
-use crate::consensus::{FormerMembers, check_version};
+use crate::consensus::FormerMembers;
+use crate::resources::Versions;
 
-pub(super) fn run(flags: &RestoreFlags) -> Result<String, String> {
+pub(super) fn run(flags: &RestoreFlags, versions: Versions) -> Result<String, String> {
     let id = flags.node_id;
     let members = &flags.initial_cluster;
     if !members.0.contains_key(&id) {
@@ -34,7 +35,7 @@ pub(super) fn run(flags: &RestoreFlags) -> Result<String, String> {
             now_s()
         ));
     }
-    let (backup, mut state) = open(&flags.snapshot)?;
+    let (backup, mut state) = open(&flags.snapshot, versions)?;
     let info = &backup.info;
     let cluster_id = flags
         .cluster_id
@@ -102,8 +103,8 @@ pub(super) fn run(flags: &RestoreFlags) -> Result<String, String> {
 }
 
 /// Checks everything that a restore relies on.
-pub(super) fn verify(path: &Path) -> Result<String, String> {
-    let (backup, state) = open(path)?;
+pub(super) fn verify(path: &Path, versions: Versions) -> Result<String, String> {
+    let (backup, state) = open(path, versions)?;
     let info = &backup.info;
     Ok(format!(
         "{} is a whole backup.\n\
@@ -130,11 +131,11 @@ pub(super) fn verify(path: &Path) -> Result<String, String> {
     ))
 }
 
-fn open(path: &Path) -> Result<(Backup, State), String> {
+fn open(path: &Path, versions: Versions) -> Result<(Backup, State), String> {
     let failed = |why: String| format!("backup {}: {why}", path.display());
     let file = File::open(path).map_err(|error| failed(error.to_string()))?;
     let backup = backup::read(BufReader::new(file)).map_err(|error| failed(error.to_string()))?;
-    check_version(backup.info.cluster_version).map_err(failed)?;
+    versions.check(backup.info.cluster_version).map_err(failed)?;
     let meta = decode_snapshot_meta(&backup.meta).map_err(|error| failed(error.to_string()))?;
     let last = meta
         .last_log_id

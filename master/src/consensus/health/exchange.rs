@@ -140,7 +140,7 @@ impl health_server::Health for Service {
             .failing_links
             .iter()
             .filter(|(_, since)| since.elapsed() >= links::DOWN_AFTER);
-        Ok(version::response(HealthReport {
+        Ok(shared.versions.response(HealthReport {
             unreachable_masters: down.map(|(id, _)| *id).collect(),
             http_failing_ms: caller.map_or(0, super::Peer::http_failing_ms),
             is_stopping: state.is_stopping,

@@ -472,7 +472,7 @@ impl Handle {
         let (me, members) = (self.identity().node_id, self.cluster().members);
         let state = self.health().0.lock();
         let hold = |id| match id == me {
-            true => super::version::hold(),
+            true => self.versions().hold,
             false => state.peers.get(&id)?.hold,
         };
         Vec::from_iter(
