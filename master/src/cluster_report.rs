@@ -13,18 +13,18 @@ pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterR
     report.version_holds = consensus.version_holds();
     let (membership, health) = (consensus.stored_membership(), consensus.health());
     let stopping = health.stopping(consensus.identity().node_id);
-    report.failure_tolerance =
-        report
-            .count_tolerance(&stopping)
-            .map(|_| match &membership.membership().get_joint_config()[..] {
-                [voters] => links::tolerance(
-                    &report.healthy_voters(&stopping),
-                    voters.len() / 2 + 1,
-                    &health.down_links(),
-                ),
-                // A membership change needs two quorums.
-                _ => 0,
-            });
+    let leads = report.health.status.leader_id == Some(consensus.identity().node_id);
+    report.failure_tolerance = (leads && report.health.has_quorum == Some(true)).then(|| {
+        match &membership.membership().get_joint_config()[..] {
+            [voters] => links::tolerance(
+                &report.healthy_voters(&stopping),
+                voters.len() / 2 + 1,
+                &health.down_links(),
+            ),
+            // A membership change needs two quorums.
+            _ => 0,
+        }
+    });
     if consensus.leadership().borrow().is_serving {
         report.connected_nodes = Some(ctx.sessions.count() as u64);
         let cut_off = consensus.health().cut_off_nodes().into_iter();

@@ -8,12 +8,13 @@
 //! - Without a leader, a request is held for at most one election ([`crate::context::Options::hold`]). It then gets 503
 //!   `no_leader` if it cannot have taken effect, or else 504 `outcome_unknown` with the job id. A lost write also gets
 //!   504 if its retry reports no effect, which is true of the retry only.
-//! - A follower waits [`LEADER_WITHIN`] for a leader that has no quorum or is unreachable, and [`ANSWER_TIMEOUT`] for all
+//! - A follower waits [`LEADER_WITHIN`] for a leader that has no quorum or is unreachable, and [`RESPONSE_TIMEOUT`] for all
 //!   attempts together. Long polls and listings add their own wait to the latter.
 //!
 //! Forwarded requests are encrypted only if the cluster uses TLS.
 
 mod connector;
+mod forwarder;
 pub(super) mod reachability;
 
 use super::{
@@ -30,24 +31,16 @@ use crate::{
 use axum::{
     body::Body,
     extract::{FromRequestParts, Path, Request, State},
-    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header, request::Parts},
+    http::{HeaderMap, HeaderValue, StatusCode, Uri, request::Parts},
     middleware::{Next, from_fn_with_state},
     response::{IntoResponse, Response},
     routing::get,
 };
-use bytes::Bytes;
-use connector::MasterConnector;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper_util::{
-    client::legacy::Client,
-    rt::{TokioExecutor, TokioTimer},
-};
+use forwarder::{Forwarder, Sent};
 use mooncake_proto::{
-    api::{HEADER_APPLIED_INDEX, HEADER_FORWARDED_BY, ProblemCode},
-    http::RemoteAddress,
+    api::{HEADER_APPLIED_INDEX, HEADER_FORWARDED_BY, MasterProblem, ProblemCode},
     ids::JobId,
     manifest::{MAX_BODY_BYTES, MAX_TARGETS_BYTES},
-    text::chain,
 };
 use std::{
     net::IpAddr,
@@ -65,20 +58,13 @@ const HEADER_FORWARDED_FOR: &str = "x-forwarded-for";
 const MAX_FORWARDED_FOR: usize = 4;
 
 /// The response timeout, excluding a long poll's wait. Parsing and committing the largest body takes a few seconds.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Idle connections kept per master. Responses come in bursts of one commit, and a smaller pool would close the
-/// connections that the next requests need.
-const POOL_IDLE_PER_HOST: usize = 2048;
-/// Idle connections are closed before the other end does it.
-const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a transfer, the old leader's response may arrive later than the new leader's first heartbeat.
 const TRANSFER_GRACE: Duration = Duration::from_millis(250);
 /// Maximum sends per request, so that successive leader failures cannot hold it for ever.
 const MAX_SENDS: u32 = 8;
 /// The retry delay, unless a new leader appears first.
 const PAUSE: Duration = Duration::from_millis(25);
-/// Largest forwarded response. A page of a thousand jobs is about a megabyte.
-const MAX_ANSWER_BYTES: usize = 64 << 20;
 /// Longest wait for a stale read's `min_index`.
 const MIN_INDEX_WAIT: Duration = Duration::from_secs(2);
 /// Largest body where the API expects none.
@@ -137,22 +123,6 @@ impl Forwarding {
     }
 }
 
-/// The pooled client.
-struct Forwarder {
-    client: Client<MasterConnector, Full<Bytes>>,
-}
-
-impl Forwarder {
-    fn new(tls: Option<mooncake_tls::Tls>) -> Self {
-        let client = Client::builder(TokioExecutor::new())
-            .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .pool_max_idle_per_host(POOL_IDLE_PER_HOST)
-            .build(MasterConnector(tls));
-        Self { client }
-    }
-}
-
 /// What to do with a request now.
 #[derive(Debug, PartialEq, Eq)]
 enum Decision {
@@ -176,17 +146,6 @@ fn decide(own_id: u64, view: &Leadership, forwarded: bool) -> Decision {
         // No leader; or this master was elected and has not applied all that its predecessors acknowledged.
         _ => Decision::Wait,
     }
-}
-
-/// The outcome of forwarding a request.
-enum Sent {
-    Answer(Response),
-    /// No effect: the request did not arrive.
-    NotDone(String),
-    /// No effect, according to the other master.
-    Declined(String),
-    /// It may have taken effect.
-    Lost(String),
 }
 
 /// The middleware of every route that needs the leader.
@@ -247,7 +206,7 @@ async fn dispatch(
     let forwarded = parts.headers.contains_key(HEADER_FORWARDED_BY);
     let own_id = ctx.consensus.identity().node_id;
     let own_wait = wait.or((kind == Kind::Create).then_some(crate::intake::REQUEST_WAIT));
-    let deadline = arrived + ANSWER_TIMEOUT + own_wait.unwrap_or_default();
+    let deadline = arrived + RESPONSE_TIMEOUT + own_wait.unwrap_or_default();
     let mut watch = ctx.consensus.leadership();
     let mut hold_until = Instant::now() + ctx.options.hold;
     // A deletion that may have committed is not sent again: it could hit content that was distributed since.
@@ -316,8 +275,11 @@ async fn dispatch(
                         tokio::time::sleep(TRANSFER_GRACE).await;
                     }
                 };
+                let send = forwarder.send(ctx, kind, &address, &parts, uri, &prepared);
                 let sent = tokio::select! {
-                    sent = forwarder.send(ctx, kind, &address, &parts, uri, &prepared, timeout) => sent,
+                    sent = tokio::time::timeout(timeout, send) => sent.unwrap_or_else(|_| {
+                        Sent::Lost(format!("the leader at {address} did not respond within {} s", timeout.as_secs()))
+                    }),
                     () = leaderless(ctx) => {
                         ctx.metrics.forward_failures.inc();
                         let why = format!("the leader at {address} is unreachable or has no quorum");
@@ -329,11 +291,11 @@ async fn dispatch(
                     }
                 };
                 match sent {
-                    Sent::Answer(response) if hides_outcome(kind, maybe_done, response.status()) => {
+                    Sent::Response(response) if hides_outcome(kind, maybe_done, response.status()) => {
                         ctx.metrics.forward_failures.inc();
                         return Err(given_up(&ctx.slots, kind, maybe_done, &last, &prepared, &parts).await);
                     }
-                    Sent::Answer(response) => {
+                    Sent::Response(response) => {
                         ctx.metrics.forwarded.inc();
                         return Ok(response);
                     }
@@ -392,12 +354,15 @@ pub(super) fn check_recipient(ctx: &MasterContext, headers: &HeaderMap) -> Resul
 }
 
 pub(super) fn refuse_if_superseded(ctx: &MasterContext) -> Result<(), ApiError> {
-    ctx.consensus.superseded().map_or(Ok(()), |problem| {
-        Err(ApiError::new(
-            ProblemCode::NotCaughtUp,
-            format!("{}. {}", problem.cause, problem.remedy),
-        ))
-    })
+    ctx.consensus.superseded().map(unavailable).map_or(Ok(()), Err)
+}
+
+/// The response of a master that this problem keeps from serving.
+pub(super) fn unavailable(problem: MasterProblem) -> ApiError {
+    ApiError::new(
+        ProblemCode::NotCaughtUp,
+        format!("{}. {}", problem.cause, problem.remedy),
+    )
 }
 
 /// Returns once this follower has had no usable leader for [`LEADER_WITHIN`], counted from this call at the earliest.
@@ -443,11 +408,11 @@ async fn prepare(bodies: &BodyBudget, kind: Kind, parts: &Parts, body: Body) -> 
             HeldBody::default()
         }
     };
-    let passed_on = parts
+    let forwarded_id = parts
         .headers
         .get(HEADER_GENERATED_JOB_ID)
         .filter(|_| parts.headers.contains_key(HEADER_FORWARDED_BY));
-    let generated_job_id = passed_on
+    let generated_job_id = forwarded_id
         .and_then(|v| JobId::parse(v.to_str().ok()?).ok())
         .unwrap_or_else(JobId::generate);
     Ok(Prepared {
@@ -580,136 +545,6 @@ fn with_query(uri: &Uri, query: &str) -> Uri {
     format!("{}?{query}", uri.path())
         .parse()
         .unwrap_or_else(|_| uri.clone())
-}
-
-/// Headers that belong to one connection whether `Connection` names them or not (RFC 9110, 7.6.1), and what the
-/// client computes itself.
-fn is_hop_by_hop(name: &HeaderName) -> bool {
-    const NAMES: [&str; 11] = [
-        "connection",
-        "proxy-connection",
-        "keep-alive",
-        "proxy-authenticate",
-        "proxy-authorization",
-        "te",
-        "trailer",
-        "transfer-encoding",
-        "upgrade",
-        "content-length",
-        "expect",
-    ];
-    NAMES.contains(&name.as_str()) || name == header::HOST
-}
-
-impl Forwarder {
-    #[allow(
-        clippy::too_many_arguments,
-        reason = "what one hop needs, each from another place"
-    )]
-    async fn send(
-        &self,
-        ctx: &MasterContext,
-        kind: Kind,
-        address: &str,
-        parts: &Parts,
-        uri: Uri,
-        prepared: &Prepared,
-        deadline: Duration,
-    ) -> Sent {
-        let path = uri.path_and_query().map_or("/", |p| p.as_str());
-        let mut request = match axum::http::Request::builder()
-            .method(parts.method.clone())
-            .uri(format!("http://{address}{path}"))
-            .body(Full::new(prepared.body.bytes.clone()))
-        {
-            Ok(request) => request,
-            Err(e) => return Sent::NotDone(format!("cannot address the leader at {address}: {e}")),
-        };
-        copy_headers(&parts.headers, request.headers_mut());
-        if let Some(RemoteAddress(peer)) = parts.extensions.get()
-            && let Ok(address) = HeaderValue::from_str(&peer.ip().to_string())
-        {
-            request.headers_mut().append(HEADER_FORWARDED_FOR, address);
-        }
-        request.headers_mut().insert(
-            HEADER_FORWARDED_BY,
-            HeaderValue::from(ctx.consensus.identity().node_id),
-        );
-        if let Ok(id) = HeaderValue::from_str(prepared.generated_job_id.as_str()) {
-            request.headers_mut().insert(HEADER_GENERATED_JOB_ID, id);
-        }
-        let exchange = async {
-            let response = match self.client.request(request).await {
-                Ok(response) => response,
-                Err(e) if e.is_connect() => {
-                    return Sent::NotDone(format!(
-                        "the leader at {address} cannot be reached: {}",
-                        chain(&e)
-                    ));
-                }
-                Err(e) => {
-                    return Sent::Lost(format!(
-                        "the connection to the leader at {address} broke: {}",
-                        chain(&e)
-                    ));
-                }
-            };
-            if response.status() != StatusCode::SERVICE_UNAVAILABLE {
-                ctx.consensus.health().forwarded();
-            }
-            let (head, body) = response.into_parts();
-            if kind == Kind::Download && head.status.is_success() {
-                let mut answer = Response::new(Body::new(body));
-                copy_headers(&head.headers, answer.headers_mut());
-                return Sent::Answer(answer);
-            }
-            let body = match Limited::new(body, MAX_ANSWER_BYTES).collect().await {
-                Ok(body) => body.to_bytes(),
-                Err(e) => return Sent::Lost(format!("the answer of the leader at {address} broke off: {e}")),
-            };
-            match head.status {
-                // This status means no effect.
-                StatusCode::SERVICE_UNAVAILABLE => Sent::Declined(format!(
-                    "the master at {address} no longer leads, or has no quorum"
-                )),
-                // It lost the leadership meanwhile: the next leader knows.
-                StatusCode::GATEWAY_TIMEOUT => {
-                    Sent::Lost(format!("the leader at {address} does not know the outcome"))
-                }
-                status => {
-                    let mut answer = Response::new(Body::from(body));
-                    *answer.status_mut() = status;
-                    copy_headers(&head.headers, answer.headers_mut());
-                    Sent::Answer(answer)
-                }
-            }
-        };
-        match tokio::time::timeout(deadline, exchange).await {
-            Ok(sent) => sent,
-            Err(_) => Sent::Lost(format!(
-                "the leader at {address} did not answer within {} s",
-                deadline.as_secs()
-            )),
-        }
-    }
-}
-
-/// Copies all but the hop-by-hop headers.
-fn copy_headers(from: &HeaderMap, to: &mut HeaderMap) {
-    let named: Vec<HeaderName> = from
-        .get_all(header::CONNECTION)
-        .iter()
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(','))
-        .filter_map(|option| option.trim().parse().ok())
-        // Otherwise a caller could remove its address, which a load balancer has added, from the audit log.
-        .filter(|name| name != HEADER_FORWARDED_FOR)
-        .collect();
-    for (name, value) in from {
-        if !is_hop_by_hop(name) && !named.contains(name) {
-            to.append(name.clone(), value.clone());
-        }
-    }
 }
 
 #[cfg(test)]

@@ -140,24 +140,17 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
         (false, true) => &ctx.reads,
         (false, false) => &ctx.writes,
     };
-    let mut response = if let Err(error) = forward::check_recipient(&ctx, request.headers()) {
-        let (parts, body) = request.into_parts();
-        body::refuse(&parts.headers, body).await;
-        error.into_response()
-    } else if probe {
-        caught(next.run(request)).await
-    } else {
-        match permits.clone().try_acquire_owned() {
-            Ok(_permit) => caught(next.run(request)).await,
-            Err(_) => {
-                let (parts, body) = request.into_parts();
-                body::refuse(&parts.headers, body).await;
-                ApiError::new(
-                    ProblemCode::Overloaded,
-                    "this master serves as many requests as it can; repeat the request later",
-                )
-                .into_response()
-            }
+    let admitted = forward::check_recipient(&ctx, request.headers()).and_then(|()| {
+        let detail = "this master serves as many requests as it can; repeat the request later";
+        let permit = (!probe).then(|| permits.clone().try_acquire_owned()).transpose();
+        permit.map_err(|_| ApiError::new(ProblemCode::Overloaded, detail))
+    });
+    let mut response = match admitted {
+        Ok(_permit) => caught(next.run(request)).await,
+        Err(error) => {
+            let (parts, body) = request.into_parts();
+            body::refuse(&parts.headers, body).await;
+            error.into_response()
         }
     };
     stamp(&ctx, &mut response);

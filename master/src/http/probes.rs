@@ -58,10 +58,7 @@ fn not_ready(ctx: &MasterContext) -> Option<ApiError> {
         ));
     }
     if let Some(problem) = ctx.consensus.sickness() {
-        return Some(ApiError::new(
-            ProblemCode::NotCaughtUp,
-            format!("{}. {}", problem.cause, problem.remedy),
-        ));
+        return Some(super::forward::unavailable(problem));
     }
     let why = ctx.consensus.readiness(LEADER_WITHIN).err()?;
     let code = match why {

@@ -1,5 +1,6 @@
 use super::*;
 use crate::consensus::Master;
+use bytes::Bytes;
 
 fn led_by(leader: Option<u64>, is_serving: bool) -> Leadership {
     let leader = leader.map(|id| Master {
@@ -99,20 +100,4 @@ fn an_answer_that_nothing_was_done_hides_nothing() {
             "{kind:?} {maybe_done} {status}"
         );
     }
-}
-
-#[test]
-fn hop_by_hop_headers_stay() {
-    let mut from = HeaderMap::new();
-    from.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    from.insert(header::CONNECTION, HeaderValue::from_static("close, X-One"));
-    from.append(header::CONNECTION, HeaderValue::from_static("x-two"));
-    from.insert("x-one", HeaderValue::from_static("1"));
-    from.insert("x-two", HeaderValue::from_static("2"));
-    from.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-    from.insert(header::HOST, HeaderValue::from_static("a"));
-    let mut to = HeaderMap::new();
-    copy_headers(&from, &mut to);
-    assert_eq!(to.len(), 1);
-    assert!(to.contains_key(header::CONTENT_TYPE));
 }

@@ -1,0 +1,188 @@
+//! Sends one request to another master, and says whether it may have taken effect.
+
+use super::{HEADER_FORWARDED_FOR, HEADER_GENERATED_JOB_ID, Kind, Prepared, connector::MasterConnector};
+use crate::context::MasterContext;
+use axum::{
+    body::Body,
+    http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header, request::Parts},
+    response::Response,
+};
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_util::{
+    client::legacy::Client,
+    rt::{TokioExecutor, TokioTimer},
+};
+use mooncake_proto::{api::HEADER_FORWARDED_BY, http::RemoteAddress, text::chain};
+use std::time::Duration;
+
+/// Idle connections kept per master. Responses come in bursts of one commit, and a smaller pool would close the
+/// connections that the next requests need.
+const POOL_IDLE_PER_HOST: usize = 2048;
+/// Idle connections are closed before the other end does it.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Largest forwarded response. A page of a thousand jobs is about a megabyte.
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
+
+/// The outcome of forwarding a request.
+pub(super) enum Sent {
+    Response(Response),
+    /// No effect: the request did not arrive.
+    NotDone(String),
+    /// No effect, according to the other master.
+    Declined(String),
+    /// It may have taken effect.
+    Lost(String),
+}
+
+/// The pooled client.
+pub(super) struct Forwarder {
+    client: Client<MasterConnector, Full<Bytes>>,
+}
+
+impl Forwarder {
+    pub(super) fn new(tls: Option<mooncake_tls::Tls>) -> Self {
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+            .pool_max_idle_per_host(POOL_IDLE_PER_HOST)
+            .build(MasterConnector(tls));
+        Self { client }
+    }
+
+    pub(super) async fn send(
+        &self,
+        ctx: &MasterContext,
+        kind: Kind,
+        address: &str,
+        parts: &Parts,
+        uri: Uri,
+        prepared: &Prepared,
+    ) -> Sent {
+        let path = uri.path_and_query().map_or("/", |p| p.as_str());
+        let mut request = match axum::http::Request::builder()
+            .method(parts.method.clone())
+            .uri(format!("http://{address}{path}"))
+            .body(Full::new(prepared.body.bytes.clone()))
+        {
+            Ok(request) => request,
+            Err(e) => return Sent::NotDone(format!("cannot address the leader at {address}: {e}")),
+        };
+        copy_headers(&parts.headers, request.headers_mut());
+        if let Some(RemoteAddress(peer)) = parts.extensions.get()
+            && let Ok(address) = HeaderValue::from_str(&peer.ip().to_string())
+        {
+            request.headers_mut().append(HEADER_FORWARDED_FOR, address);
+        }
+        request.headers_mut().insert(
+            HEADER_FORWARDED_BY,
+            HeaderValue::from(ctx.consensus.identity().node_id),
+        );
+        if let Ok(id) = HeaderValue::from_str(prepared.generated_job_id.as_str()) {
+            request.headers_mut().insert(HEADER_GENERATED_JOB_ID, id);
+        }
+
+        let response = match self.client.request(request).await {
+            Ok(response) => response,
+            Err(e) if e.is_connect() => {
+                return Sent::NotDone(format!(
+                    "the leader at {address} cannot be reached: {}",
+                    chain(&e)
+                ));
+            }
+            Err(e) => {
+                return Sent::Lost(format!(
+                    "the connection to the leader at {address} broke: {}",
+                    chain(&e)
+                ));
+            }
+        };
+        if response.status() != StatusCode::SERVICE_UNAVAILABLE {
+            ctx.consensus.health().forwarded();
+        }
+        let (head, body) = response.into_parts();
+        if kind == Kind::Download && head.status.is_success() {
+            let mut response = Response::new(Body::new(body));
+            copy_headers(&head.headers, response.headers_mut());
+            return Sent::Response(response);
+        }
+        let body = match Limited::new(body, MAX_RESPONSE_BYTES).collect().await {
+            Ok(body) => body.to_bytes(),
+            Err(e) => return Sent::Lost(format!("the response of the leader at {address} broke off: {e}")),
+        };
+        match head.status {
+            // This status means no effect.
+            StatusCode::SERVICE_UNAVAILABLE => Sent::Declined(format!(
+                "the master at {address} no longer leads, or has no quorum"
+            )),
+            // It lost the leadership meanwhile: the next leader knows.
+            StatusCode::GATEWAY_TIMEOUT => {
+                Sent::Lost(format!("the leader at {address} does not know the outcome"))
+            }
+            status => {
+                let mut response = Response::new(Body::from(body));
+                *response.status_mut() = status;
+                copy_headers(&head.headers, response.headers_mut());
+                Sent::Response(response)
+            }
+        }
+    }
+}
+
+/// Copies all but the hop-by-hop headers.
+fn copy_headers(from: &HeaderMap, to: &mut HeaderMap) {
+    let named: Vec<HeaderName> = from
+        .get_all(header::CONNECTION)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|value| value.split(','))
+        .filter_map(|option| option.trim().parse().ok())
+        // Otherwise a caller could remove its address, which a load balancer has added, from the audit log.
+        .filter(|name| name != HEADER_FORWARDED_FOR)
+        .collect();
+    for (name, value) in from {
+        if !is_hop_by_hop(name) && !named.contains(name) {
+            to.append(name.clone(), value.clone());
+        }
+    }
+}
+
+/// Headers that belong to one connection whether `Connection` names them or not (RFC 9110, 7.6.1), and what the
+/// client computes itself.
+fn is_hop_by_hop(name: &HeaderName) -> bool {
+    const NAMES: [&str; 11] = [
+        "connection",
+        "proxy-connection",
+        "keep-alive",
+        "proxy-authenticate",
+        "proxy-authorization",
+        "te",
+        "trailer",
+        "transfer-encoding",
+        "upgrade",
+        "content-length",
+        "expect",
+    ];
+    NAMES.contains(&name.as_str()) || name == header::HOST
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hop_by_hop_headers_are_not_forwarded() {
+        let mut from = HeaderMap::new();
+        from.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        from.insert(header::CONNECTION, HeaderValue::from_static("close, X-One"));
+        from.append(header::CONNECTION, HeaderValue::from_static("x-two"));
+        from.insert("x-one", HeaderValue::from_static("1"));
+        from.insert("x-two", HeaderValue::from_static("2"));
+        from.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+        from.insert(header::HOST, HeaderValue::from_static("a"));
+        let mut to = HeaderMap::new();
+        copy_headers(&from, &mut to);
+        assert_eq!(to.len(), 1);
+        assert!(to.contains_key(header::CONTENT_TYPE));
+    }
+}
