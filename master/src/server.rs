@@ -179,7 +179,7 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
         bootstrap: config.bootstrap,
     };
     let (consensus, sessions) = Consensus::new(options, rpc_listener, resources).await?;
-    tell_of_other_addresses(&consensus.handle(), &own);
+    warn_if_address_changed(&consensus.handle(), &own);
     let options = context::Options {
         cluster_id: config.cluster_id.clone(),
         require_checksums: config.require_checksums,
@@ -232,7 +232,7 @@ impl Running {
             reason = self.serving.failed() => return Err(RunError::Failed(reason)),
             error = self.consensus.bootstrap_failed() => return Err(RunError::Bootstrap(error)),
         };
-        tracing::info!(signal = %name, "stopping; a second signal stops at once");
+        tracing::info!(signal = %name, "stopping; a second signal stops immediately");
         let stop = self.stop(&handle);
         tokio::select! {
             stopped = stop => stopped,
@@ -246,7 +246,7 @@ impl Running {
         if handle.cluster().members.len() > 1 {
             // Load balancers notice that this master is not ready before anything changes.
             tokio::time::sleep(self.config.drain).await;
-            hand_over(handle).await;
+            transfer_before_exit(handle).await;
         }
         self.serving.stop().await;
         let stalled = || "Raft did not stop. Check the disk of the data directory".to_owned();
@@ -260,19 +260,19 @@ impl Running {
 }
 
 /// Transfers leadership before exit, so that the cluster need not wait for an election timeout.
-async fn hand_over(handle: &Handle) {
+async fn transfer_before_exit(handle: &Handle) {
     for _ in 0..TRANSFER_ATTEMPTS {
         match handle.transfer_leader(None).await {
             Ok(leader) => {
-                tracing::info!(leader = leader.id, "leadership handed over");
+                tracing::info!(leader = leader.id, "transferred leadership");
                 return;
             }
             Err(TransferError::NotLeader { .. }) => return,
             Err(error @ (TransferError::NoCandidate | TransferError::Stopped)) => {
-                tracing::warn!(%error, "leadership is not handed over");
+                tracing::warn!(%error, "stopping without a leadership transfer");
                 return;
             }
-            Err(error) => tracing::warn!(%error, "handing leadership over failed"),
+            Err(error) => tracing::warn!(%error, "the leadership transfer failed"),
         }
     }
 }
@@ -308,7 +308,7 @@ fn unspecified(address: &str) -> bool {
 }
 
 /// Addresses are stored in the membership: restarting with new flags does not change what the others dial.
-fn tell_of_other_addresses(handle: &Handle, own: &MemberAddress) {
+fn warn_if_address_changed(handle: &Handle, own: &MemberAddress) {
     let me = handle.identity().node_id;
     let Some(known) = handle
         .cluster()

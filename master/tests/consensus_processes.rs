@@ -547,7 +547,7 @@ async fn the_binary_elects_hands_over_and_comes_back() {
         stopped.log.lock().unwrap()
     );
     assert!(
-        stopped.said("leadership handed over"),
+        stopped.said("transferred leadership"),
         "{:#?}",
         stopped.log.lock().unwrap()
     );
@@ -725,7 +725,7 @@ async fn a_second_signal_does_not_wait() {
     let _two = Binary::start(&setup, 2, &drain);
     agreed_leader(&setup, &[1, 2]).await;
     one.signal("TERM");
-    one.says("a second signal stops at once").await;
+    one.says("a second signal stops immediately").await;
     one.signal("TERM");
     let status = one.end().await;
     assert_eq!(status.code(), Some(1));

@@ -198,7 +198,7 @@ impl Handle {
                     detail: format!("master {id} is not a member"),
                 });
             }
-            Removal::HandOver => {
+            Removal::TransferFirst => {
                 drop(one);
                 return Err(match self.transfer_leader(None).await {
                     Ok(next) => {
@@ -208,7 +208,7 @@ impl Handle {
                     Err(TransferError::NotLeader { leader }) => ChangeError::NotLeader { leader },
                     Err(TransferError::Stopped) => ChangeError::Stopped,
                     Err(why) => ChangeError::QuorumAtRisk(format!(
-                        "master {id} leads and has to hand leadership over before it is removed, which failed: {why}. \
+                        "master {id} leads and has to transfer leadership before it is removed, which failed: {why}. \
                          Nothing was changed"
                     )),
                 });

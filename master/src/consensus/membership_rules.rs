@@ -260,7 +260,7 @@ pub(super) enum Removal {
     /// Not a member.
     Done,
     /// The leader.
-    HandOver,
+    TransferFirst,
     /// Counts for no quorum.
     Learner,
     /// A voter other than the leader.
@@ -296,7 +296,7 @@ pub(super) fn judge_removal(id: NodeId, members: &[Member], me: NodeId) -> Resul
         )));
     }
     Ok(match id == me {
-        true => Removal::HandOver,
+        true => Removal::TransferFirst,
         false => Removal::Voter,
     })
 }
@@ -457,7 +457,7 @@ mod tests {
             Ok(Removal::Voter),
             "the dead one"
         );
-        assert_eq!(judge_removal(1, &voters(&[0, 0]), 1), Ok(Removal::HandOver));
+        assert_eq!(judge_removal(1, &voters(&[0, 0]), 1), Ok(Removal::TransferFirst));
         assert_eq!(judge_removal(7, &voters(&[0, 0]), 1), Ok(Removal::Done));
         let refused = judge_removal(2, &voters(&[0, 9]), 1);
         assert!(

@@ -158,7 +158,7 @@ impl Peers {
         let since = health.failing_since.take();
         if health.logged.take().is_some() {
             let lost_ms = since.map_or(0, |since| since.elapsed().as_millis() as u64);
-            tracing::info!(peer = target, lost_ms, "master {target} answers again");
+            tracing::info!(peer = target, lost_ms, "master {target} responds again");
         }
     }
 
@@ -207,7 +207,7 @@ impl Peers {
                     peer = target,
                     address,
                     error,
-                    "master {target} at {address} does not answer"
+                    "master {target} at {address} does not respond"
                 );
             }
         }

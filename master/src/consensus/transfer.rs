@@ -119,7 +119,7 @@ impl Handle {
         if paused.is_err() && self.is_behind(target) {
             return Err(TransferError::TimedOut(CATCH_UP_TIMEOUT));
         }
-        tracing::info!(to = target, "handing leadership over");
+        tracing::info!(to = target, "transferring leadership");
         *self.inner.shared.transfer.lock() = Some((now.term, Instant::now()));
         self.inner
             .raft

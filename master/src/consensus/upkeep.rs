@@ -82,7 +82,7 @@ async fn raise_version(handle: &Handle) {
     let Some(answers) = answers.into_iter().collect::<Option<Vec<_>>>() else {
         tracing::debug!(
             current,
-            "the cluster's version is not raised: not every master answers"
+            "the cluster's version is not raised: not every master responds"
         );
         return;
     };

@@ -55,7 +55,7 @@ impl OrderSender {
                 }
                 sent.insert(digest);
             }
-            tracing::debug!(node = %self.node, model = %order.model, fence = ?order.fence, "sending an order");
+            tracing::debug!(node = %self.node, model = %order.model, fence = ?order.fence, "sending a task assignment");
             self.ctx.metrics.orders.inc();
             let frame = Body::Order(wire::session::Order {
                 share,
@@ -224,7 +224,7 @@ impl OrderSender {
 
     async fn blob(&self, digest: Digest) -> bool {
         let Some(bytes) = self.ctx.consensus.state().blob(&digest).cloned() else {
-            tracing::warn!(node = %self.node, %digest, "a blob that an order names is gone");
+            tracing::warn!(node = %self.node, %digest, "a blob that a task assignment names is gone");
             return false;
         };
         for frame in blob_frames(digest, &bytes) {
