@@ -10,7 +10,7 @@
 //! not recorded.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{LogId, Node, NodeId, TypeConfig};
@@ -21,7 +21,7 @@ use super::Master;
 use super::handle::{Handle, Member, leader_of};
 use super::membership_rules::{
     Judged, Removal, judge_move, judge_new, judge_promotion, judge_reach, judge_removal, living_voters,
-    settled,
+    settled, without_older_responses,
 };
 use super::transfer::TransferError;
 use crate::config::{MemberAddress, check_address};
@@ -188,9 +188,13 @@ impl Handle {
         let one = self.one_change()?;
         self.leads()?;
         let me = self.identity().node_id;
-        self.settle(|members| settled(members, me)).await;
+        // A voter that has just died would make the change impossible to commit, and that stops all writes.
+        let asked = Instant::now();
+        let confirmed = |members: &[Member]| without_older_responses(members, id, asked.elapsed());
+        let _ = self.inner.raft.trigger().heartbeat().await;
+        self.settle(|members| settled(&confirmed(members), me)).await;
         let (members, at) = self.members();
-        let change: Change = match judge_removal(id, &members, me)? {
+        let change: Change = match judge_removal(id, &confirmed(&members), me)? {
             Removal::Done => {
                 return Ok(Changed {
                     id,

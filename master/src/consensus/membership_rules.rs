@@ -1,5 +1,7 @@
 //! Pure validation of membership changes, without I/O.
 
+use std::time::Duration;
+
 use mooncake_proto::api::ALIVE_WITHIN;
 use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{Node, NodeId};
@@ -175,6 +177,17 @@ pub(super) fn settled(members: &[Member], me: NodeId) -> bool {
     members.iter().filter(|member| member.is_voter).all(|member| {
         missing(member, me).is_none() || member.silent.is_some_and(|silent| silent >= ALIVE_WITHIN)
     })
+}
+
+/// The members as if those that stay had never responded, unless they did within `age` or are known to be down.
+pub(super) fn without_older_responses(members: &[Member], leaving: NodeId, age: Duration) -> Vec<Member> {
+    let mut members = members.to_vec();
+    for member in members.iter_mut().filter(|member| member.id != leaving) {
+        member
+            .silent
+            .take_if(|silent| (age..ALIVE_WITHIN).contains(silent));
+    }
+    members
 }
 
 /// The voters that a promotion needs: responsive and caught up.

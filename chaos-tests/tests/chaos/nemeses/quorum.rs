@@ -109,3 +109,21 @@ async fn follower_is_not_ready_while_the_quorum_needs_the_leaders_hung_disk() ->
     bed.finish();
     Ok(())
 }
+
+#[tokio::test]
+async fn removal_does_not_count_on_a_voter_that_has_just_died() -> Result<()> {
+    let mut bed = masters_only(calm).await?;
+    let [leader, follower, down] = roles(&mut bed).await?;
+    bed.cluster.masters[down].kill();
+    let url = format!("{}/api/v1/cluster/remove", bed.cluster.endpoints[leader]);
+    let request = bed
+        .cluster
+        .http
+        .post(url)
+        .json(&serde_json::json!({"id": follower + 1}));
+    let refusal = request.send().await?.text().await?;
+    assert!(refusal.contains("writes would stop"), "{refusal}");
+    assert_eq!(write(&bed, leader, "after").await?, 201);
+    bed.finish();
+    Ok(())
+}
