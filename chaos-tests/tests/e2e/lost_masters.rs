@@ -289,5 +289,16 @@ async fn unrelated_cluster_at_a_former_address_keeps_running_and_gets_a_node_onl
     eventually("the node moves", async || {
         Ok(cluster.master_metric(2, "master_node_sessions").await? == 1)
     })
+    .await?;
+    cluster.masters[..2]
+        .iter_mut()
+        .try_for_each(|master| master.start())?;
+    eventually("the former cluster says where it is", async || {
+        Ok(cluster
+            .ctl(&[0, 1], &["doctor"])
+            .await?
+            .1
+            .contains("has a session, but"))
+    })
     .await
 }

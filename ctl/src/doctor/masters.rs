@@ -119,6 +119,13 @@ pub(super) fn members(survey: &Survey, check: &mut Check) {
             _ => check.fail(code.as_str(), cause.clone(), code.remedy()),
         }
     }
+    if survey
+        .problems
+        .iter()
+        .any(|problem| problem.code == MasterProblemCode::MasterSuperseded)
+    {
+        return check.skip("the other masters: stop the superseded ones first");
+    }
     for Master { view, host } in &survey.masters {
         if survey
             .problems

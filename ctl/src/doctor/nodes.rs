@@ -73,6 +73,13 @@ pub(super) fn status(survey: &Survey, check: &mut Check) {
             );
             check.fail("node_disconnected", cause,
                 "Check the firewall and its route to the leader's RPC port. Meanwhile, `mooncakectl cluster transfer ID` moves leadership");
+        } else if host
+            .scrape
+            .as_ref()
+            .is_ok_and(|scrape| scrape.gauge("session_registered") == Some(1))
+        {
+            check.fail("node_disconnected", format!("{} has a session, but not with this cluster's leader", host.name),
+                "If you have moved it to another cluster, run `mooncakectl nodes remove NODE` here. Otherwise, check its --masters");
         } else if host.scrape.is_ok() {
             let reason = refusal.as_deref().unwrap_or("it cannot connect to the leader");
             check.fail("node_disconnected", format!("{} is running but has no session: {reason}", host.name),

@@ -291,7 +291,8 @@ impl MasterProblemCode {
                 "Check the firewall and the routes between their RPC ports. An election may need that link"
             }
             Self::MasterSuperseded => {
-                "Stop this master and delete its data directory. If the recovery was a mistake, stop the recovered \
+                "Take a backup of this cluster, which may have writes that the other lacks. Then stop this master and delete \
+                 its data directory. If the recovery was a mistake, stop the recovered \
                  masters instead, and run `mooncake_master recover` on this cluster to get the nodes back"
             }
             Self::Other => "Run `mooncakectl cluster status`",

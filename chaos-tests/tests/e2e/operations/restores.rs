@@ -375,6 +375,22 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     for &old in &lost {
         let sessions = bed.cluster.master_metric(old, "master_node_sessions").await?;
         assert_eq!(sessions, 0, "an old master commands a node");
+        let url = format!("{}/readyz", bed.cluster.endpoints[old]);
+        let refusal = bed.cluster.http.get(url).send().await?.text().await?;
+        assert!(refusal.contains("is superseded"), "{refusal}");
+    }
+    let (_, advice, _) = bed.cluster.ctl(&lost, &["doctor"]).await?;
+    assert!(
+        advice.contains("master_superseded") && !advice.contains("cluster replace"),
+        "{advice}"
+    );
+    // A restart undoes that, now that no node has a session with the other cluster.
+    for &old in &lost {
+        bed.cluster.masters[old].kill();
+        bed.cluster.masters[old].start()?;
+        bed.cluster.wait_live(old).await?;
+    }
+    for &old in &lost {
         eventually("the old master serves again", async || {
             Ok(bed
                 .cluster

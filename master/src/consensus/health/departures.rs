@@ -2,6 +2,7 @@
 //!
 //! A node that has joined the new cluster keeps reporting that to its former masters. A master is **superseded** while more
 //! of its nodes report that than still reach it. So a cluster that has the nodes is never stopped, and nothing is stored.
+//! Reports do not expire on a superseded master, because the nodes also fall silent while the new cluster is down.
 
 use std::{
     collections::HashMap,
@@ -17,6 +18,7 @@ pub(super) struct Departures {
     reports: HashMap<String, Instant>,
     fleet_size: usize,
     started: Instant,
+    is_superseded: bool,
 }
 
 impl Default for Departures {
@@ -25,6 +27,7 @@ impl Default for Departures {
             reports: HashMap::new(),
             fleet_size: 0,
             started: Instant::now(),
+            is_superseded: false,
         }
     }
 }
@@ -35,20 +38,28 @@ impl Departures {
         self.fleet_size = fleet_size;
     }
 
+    /// The node has a session in this cluster again.
+    pub(super) fn forget(&mut self, node: &str) {
+        self.reports.remove(node);
+    }
+
     /// How many nodes have left, if this master is superseded. `contacts` are the nodes that have reached it lately.
     pub(super) fn superseding<'a>(
         &mut self,
         contacts: impl Iterator<Item = &'a str>,
         now: Instant,
     ) -> Option<usize> {
-        self.reports.retain(|_, at| now.duration_since(*at) < REPORT_TTL);
+        if !std::mem::take(&mut self.is_superseded) {
+            self.reports.retain(|_, at| now.duration_since(*at) < REPORT_TTL);
+        }
         let departed = Some(self.reports.len()).filter(|count| *count > 0)?;
         // After a start, the other nodes may not have called yet.
         let remaining = match now.duration_since(self.started) < REPORT_TTL {
             true => self.fleet_size.saturating_sub(departed),
             false => contacts.filter(|node| !self.reports.contains_key(*node)).count(),
         };
-        (departed > remaining).then_some(departed)
+        self.is_superseded = departed > remaining;
+        self.is_superseded.then_some(departed)
     }
 }
 
@@ -57,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn master_is_superseded_only_while_most_running_nodes_report_a_successor() {
+    fn master_is_superseded_once_most_running_nodes_report_a_successor() {
         for (departed, contacts, uptime_s, expected) in [
             ("", "", 60, None),
             ("a", "b c", 60, None),
@@ -79,8 +90,21 @@ mod tests {
             );
             assert_eq!(
                 departures.superseding(contacts.split_whitespace(), now + REPORT_TTL),
-                None
+                expected,
+                "after the reports have stopped"
             );
         }
+    }
+
+    #[test]
+    fn superseded_master_serves_again_when_it_has_nodes() {
+        let mut departures = Departures::default();
+        let now = departures.started + REPORT_TTL;
+        departures.record("a", 2, now);
+        for (contacts, expected) in [("", Some(1)), ("b", None), ("", Some(1))] {
+            assert_eq!(departures.superseding(contacts.split_whitespace(), now), expected);
+        }
+        departures.forget("a");
+        assert_eq!(departures.superseding(["a"].into_iter(), now), None);
     }
 }

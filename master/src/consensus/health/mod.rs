@@ -214,7 +214,11 @@ impl Health {
     }
 
     pub(crate) fn heard_node(&self, node: &str, contact: Contact) {
-        self.0.lock().nodes.record(node, contact, Instant::now());
+        let mut state = self.0.lock();
+        state.nodes.record(node, contact, Instant::now());
+        if contact != Contact::Search {
+            state.departures.forget(node);
+        }
     }
 
     /// Records that one of the `fleet_size` nodes in the state has a session in a later recovery epoch.
@@ -418,8 +422,11 @@ impl Handle {
 
     /// This master's sickness and, on the leader, every other loss of redundancy.
     pub(crate) fn problems(&self) -> Vec<MasterProblem> {
+        // The remedies of its other problems would repair a cluster that must be stopped.
+        if let Some(problem) = self.superseded() {
+            return vec![problem];
+        }
         let mut problems = Vec::from_iter(self.health().own_sickness(self.identity().node_id));
-        problems.extend(self.superseded());
         let rival = *self.inner.shared.rival.borrow();
         if let Some(call) = rival.filter(|call| call.at.elapsed() < ALIVE_WITHIN) {
             let (me, leader) = (self.identity().node_id, call.leader);

@@ -134,8 +134,10 @@ impl Watchdog {
         state.leader_stall = Duration::from_millis(commit_stall_ms.min(leader_stall_ms));
         let departed = state.departures.superseding(state.nodes.ids(), Instant::now());
         // Older nodes contact only the leader.
-        state.superseded_by =
-            departed.filter(|count| leader.is_none_or(|leader| *count > leader.reach.count));
+        let sessions = leader.map_or(0, |leader| {
+            leader.reach.count.saturating_sub(leader.reach.searching.len())
+        });
+        state.superseded_by = departed.filter(|count| *count > sessions);
         let limit = QUORUM_WITHIN.max(inner.election_timeout);
         state.is_in_doubt = leadership.is_serving && silence.is_none_or(|silence| silence > limit);
         if state.is_in_doubt {
