@@ -84,6 +84,10 @@ impl Directory {
         }))
     }
 
+    pub(super) fn configured(&self) -> &[String] {
+        &self.configured
+    }
+
     pub(super) fn members(&self) -> &[Master] {
         &self.members
     }

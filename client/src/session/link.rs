@@ -89,6 +89,8 @@ pub(super) enum LinkEnd {
     Stopped,
     /// The outcome for the dialer, and what to log.
     Ended(Ended, String),
+    /// The master belongs to another cluster, with what to log.
+    Foreign(String),
     /// The master refuses this node.
     Refused { code: String, message: String },
 }
@@ -131,7 +133,7 @@ pub(super) async fn run(
         connected = masters.connect(address) => match connected {
             Ok(channel) => channel,
             Err(status) if status.code() == tonic::Code::FailedPrecondition => {
-                return LinkEnd::Refused { code: "foreign_cluster".into(), message: status.message().into() };
+                return LinkEnd::Foreign(status.message().into());
             }
             Err(status) => return open_failure(&status),
         },

@@ -21,12 +21,9 @@ pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node's way to its masters. An attempt is [`Self::next_address`], [`Self::connect`] and [`Self::ended`].
 pub struct Masters {
     hello: Arc<HelloConfig>,
-    configured: Vec<String>,
     dialer: Dialer,
     pub(super) directory: watch::Sender<Directory>,
     is_redirected: bool,
-    /// This attempt has found a foreign cluster, which is no reason to try the other addresses less often.
-    is_foreign: bool,
     dialed: Instant,
     welcomed: Option<Instant>,
 }
@@ -38,9 +35,7 @@ impl Masters {
             hello,
             dialer: Dialer::new(configured.clone(), rand::random::<u32>() as usize),
             directory: watch::Sender::new(Directory::new(&configured, stored)),
-            configured,
             is_redirected: false,
-            is_foreign: false,
             dialed: Instant::now(),
             welcomed: None,
         }
@@ -53,10 +48,11 @@ impl Masters {
         let (address, pause) = self.dialer.next(rand::random());
         tokio::time::sleep(pause).await;
         self.dialed = Instant::now();
-        if !self.is_redirected && self.configured.contains(&address) {
+        let directory = self.directory.borrow();
+        if !self.is_redirected && directory.configured().contains(&address) {
             return address;
         }
-        self.directory.borrow().route(&address)
+        directory.route(&address)
     }
 
     /// Connects, if the node may register with the master at this address. A foreign cluster is a `FailedPrecondition`.
@@ -84,7 +80,6 @@ impl Masters {
                 ));
             }
             (Relation::Foreign, _) => {
-                self.is_foreign = true;
                 return Err(Status::failed_precondition(
                     "that master belongs to another cluster. To move this node there, add another name or address of it \
                      to --masters, and restart the node",
@@ -114,7 +109,7 @@ impl Masters {
     pub fn adopt(&self, policy: &mut Policy) {
         self.directory
             .send_modify(|directory| directory.set_members(&policy.masters));
-        policy.configured_masters.clone_from(&self.configured);
+        policy.configured_masters = self.directory.borrow().configured().to_vec();
         policy.known_addresses = self.directory.borrow().known_addresses();
     }
 
@@ -124,11 +119,7 @@ impl Masters {
             Some(at) => self.dialer.lasted(at.elapsed()),
             None => self.dialer.failed_after(self.dialed.elapsed()),
         }
-        self.dialer.ended(if std::mem::take(&mut self.is_foreign) {
-            &Ended::Unreachable
-        } else {
-            ended
-        });
+        self.dialer.ended(ended);
     }
 }
 

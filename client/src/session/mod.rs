@@ -227,7 +227,7 @@ async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
                 incarnation: welcome.incarnation,
             });
         });
-        match end.await {
+        let (ended, code, message) = match end.await {
             LinkEnd::Stopped => return,
             LinkEnd::Ended(ended, why) => {
                 log.ended(&address, &ended, &why);
@@ -239,17 +239,19 @@ async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
                     }
                     registered
                 });
+                continue;
             }
-            LinkEnd::Refused { code, message } => {
-                log.refused(&address, &code, &message);
-                masters.ended(&Ended::Refused);
-                status.send_replace(Status::Refused {
-                    address: address.clone(),
-                    code,
-                    message,
-                });
-            }
-        }
+            // That is no reason to try the other addresses less often.
+            LinkEnd::Foreign(message) => (Ended::Unreachable, "foreign_cluster".into(), message),
+            LinkEnd::Refused { code, message } => (Ended::Refused, code, message),
+        };
+        log.refused(&address, &code, &message);
+        masters.ended(&ended);
+        status.send_replace(Status::Refused {
+            address,
+            code,
+            message,
+        });
     }
 }
 
