@@ -7,9 +7,11 @@
 //! Not guaranteed: that the cluster is well right after [`Injected::heal`]; wait for what you need.
 
 mod inject;
+mod liveness;
 mod operate;
 mod sickness;
 
+pub use liveness::{PROBE_PATH, RESPONSE_LIMIT, wait_settled};
 pub use operate::wait_purged;
 pub use sickness::{Patient, Sick, Sickness};
 

@@ -58,6 +58,8 @@ pub enum Sickness {
     SlowNames,
     /// A master dies while every look-up fails after 5 s. Needs [`Testbed::use_host_names`].
     DeadNames,
+    /// A master reaches one fewer than it needs for a quorum. Others die until the rest are a bare majority.
+    NoQuorum,
 }
 
 /// A sickness in effect. Drop or heal it before the testbed.
@@ -85,6 +87,7 @@ impl Sickness {
             Self::WronglyRestored => "wrongly-restored",
             Self::SlowNames => "slow-names-and-kill",
             Self::DeadNames => "dead-names-and-kill",
+            Self::NoQuorum => "no-quorum",
         };
         match patient {
             Patient::Leader => format!("{what}-leader"),
@@ -125,6 +128,17 @@ impl Sickness {
             Self::BlockedLog => guard = Some(process.block_log()?),
             Self::Deaf | Self::Mute | Self::DeafToNodes | Self::DeafToMostNodes => {
                 undo.push(self.cut(bed, &host)?)
+            }
+            Self::NoQuorum => {
+                let count = bed.cluster.masters.len();
+                let others = Vec::from_iter((0..count).filter(|master| *master != victim));
+                for &down in others.iter().skip(count / 2 + 1) {
+                    bed.cluster.masters[down].kill();
+                    undo.push(Undo::StartMaster(down));
+                }
+                for &far in others.iter().take(2) {
+                    undo.push(Undo::Rules(bed.network.cut_both(&host, &master_host(far))?));
+                }
             }
             Self::WronglyRestored => operate::restore_alone(bed, victim).await?,
             Self::SlowNames | Self::DeadNames => {

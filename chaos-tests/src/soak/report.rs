@@ -280,7 +280,10 @@ impl Report {
             ),
             ("unknown outcomes", self.sum(|r| r.unknown_outcomes).to_string()),
             ("longest time without a write", format!("{longest} ms")),
-            ("slowest convergence after healing", format!("{slowest} ms")),
+            (
+                "slowest convergence after a fault or its healing",
+                format!("{slowest} ms"),
+            ),
             (
                 "rounds with snapshots and purged logs",
                 self.sum(|r| r.snapshots.is_some().into()).to_string(),

@@ -8,7 +8,7 @@ use crate::{
     checks::{self, Convergence, Elected, Evidence, Served, downloads::most_covered, log},
     cluster::{NODE_DOWN, SNAPSHOT_INSTALLED},
     history::{Concern, History, Phase},
-    nemesis::{Injected, Nemesis, Patient, Sickness},
+    nemesis::{Injected, Nemesis, Patient, Sickness, wait_settled},
     process::Process,
     source::HttpSource,
     testbed::{BalancerKind, Testbed, TestbedOptions},
@@ -328,7 +328,19 @@ async fn faults(
         tokio::time::sleep(hold).await;
         let id = format!("liveness-{step}");
         let job = bed.complete_new_job(models, &id, 0);
-        convergence.push(timed(options, format!("the onset of {name}"), "a new job", job).await);
+        let masters = async {
+            match sickness {
+                // Its requests wait for the state's lock.
+                Sickness::Stuck("apply") => Ok(()),
+                _ => wait_settled(&bed.cluster).await,
+            }
+        };
+        let onset = format!("the onset of {name}");
+        let (job, masters) = tokio::join!(
+            timed(options, onset.clone(), "a new job", job),
+            timed(options, onset, "settled masters", masters)
+        );
+        convergence.extend([job, masters]);
         sick.heal(bed).await?;
         history.event(&name, Phase::Healed, concerns.clone(), "");
         if !recover(options, bed, history, &name, concerns, convergence).await {

@@ -85,6 +85,11 @@ pub(super) fn sicknesses(seed: u64) -> impl Iterator<Item = (Sickness, Patient)>
         all.push((Stuck("apply"), Follower));
     }
     all.shuffle(&mut StdRng::seed_from_u64(seed));
+    // First in every other round, because a round has time for only a few.
+    all.insert(
+        if seed.is_multiple_of(2) { 0 } else { all.len() },
+        (NoQuorum, Leader),
+    );
     all.into_iter().cycle()
 }
 

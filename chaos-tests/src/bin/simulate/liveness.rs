@@ -1,6 +1,7 @@
 //! What must keep working while faults persist.
 
 use crate::{cluster::url, interpose::now, network::Host, timeline};
+use mooncake_chaos::nemesis::{PROBE_PATH, RESPONSE_LIMIT};
 use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,8 +12,6 @@ use std::{
 /// A cluster has this long to adapt after its faults change. It is then judged for [`WINDOW`].
 pub const SETTLE: Duration = Duration::from_secs(10);
 pub const WINDOW: Duration = Duration::from_secs(5);
-/// A running master responds to a request within this time, whatever has happened to the others.
-const RESPONSE_LIMIT: Duration = Duration::from_secs(12);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What a load balancer and a caller have seen of each master.
@@ -47,12 +46,7 @@ impl Probes {
 
     pub async fn run(self: Arc<Self>, http: reqwest::Client, host: Host) {
         let get = |path: &str, timeout| http.get(url(host) + path).timeout(timeout).send();
-        // This needs both a linearizable read and a commit, and changes nothing.
-        let write = || {
-            http.post(url(host) + "/api/v1/pins/probe/begin")
-                .timeout(RESPONSE_LIMIT)
-                .send()
-        };
+        let write = || http.post(url(host) + PROBE_PATH).timeout(RESPONSE_LIMIT).send();
         let mut ticks = tokio::time::interval(PROBE_INTERVAL);
         loop {
             ticks.tick().await;

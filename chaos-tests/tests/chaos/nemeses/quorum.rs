@@ -2,7 +2,7 @@
 
 use super::{calm, leader_among, masters_only, probe, view, whole, with_slow_disks, write};
 use anyhow::Result;
-use mooncake_chaos::{Testbed, testbed::master_host};
+use mooncake_chaos::{Testbed, nemesis::wait_settled, testbed::master_host};
 use mooncake_testing::eventually;
 use std::{array, time::Duration};
 
@@ -24,6 +24,7 @@ async fn leader_of_five_without_a_quorum_holds_neither_elections_nor_requests() 
     let majority = [middle, left, right];
     let leader = leader_among(&bed, &majority).await?;
     assert_eq!(write(&bed, leader, "majority").await?, 201);
+    wait_settled(&bed.cluster).await?;
 
     let followers = Vec::from_iter(majority.into_iter().filter(|master| *master != leader));
     bed.cluster.masters[old].kill();
