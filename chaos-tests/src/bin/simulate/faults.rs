@@ -69,6 +69,17 @@ pub const GENERATORS: &[Generator] = &[
     |_, rng| Fault::NodeRestart(rng.random_range(NODES)),
 ];
 
+/// Leaves only a bare majority intact, without the leader. Each other master dies, or loses some of its links.
+pub fn around_majority(mut masters: Vec<Host>, leader: Option<Host>, rng: &mut StdRng) -> Vec<Fault> {
+    masters.shuffle(rng);
+    masters.sort_by_key(|host| Some(*host) == leader);
+    let minority = &masters[masters.len() / 2 + 1..];
+    Vec::from_iter(minority.iter().map(|&host| match rng.random_bool(0.3) {
+        true => Fault::Kill(vec![host]),
+        false => Fault::Cut(links(&[host], &some_of(&masters, rng))),
+    }))
+}
+
 /// At least one, if there is any.
 fn some_of(hosts: &[Host], rng: &mut StdRng) -> Vec<Host> {
     let count = rng.random_range(1..=hosts.len().max(1));

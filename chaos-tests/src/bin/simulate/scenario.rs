@@ -150,19 +150,27 @@ impl Scenario {
         elections
     }
 
+    fn leader(&self) -> Option<Host> {
+        self.elections().last().map(|(_, elected)| elected.id as Host)
+    }
+
     /// Bursts of faults, some of which last long enough to judge liveness.
     fn inject_faults(&mut self) -> Result<()> {
         let count = self.rng.random_range(2..=8);
         let generators = Vec::from_iter(GENERATORS.sample(&mut self.rng, count).copied());
         let replaces = self.rng.random_bool(0.4);
         while now() < LAST_FAULT && timeline::failure().is_none() {
+            if self.active.is_empty() && self.cluster.setup.masters == 5 && self.rng.random_bool(0.2) {
+                for fault in faults::around_majority(self.masters(), self.leader(), &mut self.rng) {
+                    self.inject(fault)?;
+                }
+                self.check_liveness();
+            }
             for _ in 0..self.rng.random_range(1..=4) {
                 if replaces && self.rng.random_bool(0.5) {
                     self.advance_replacement()?;
                 }
-
-                let leader = self.elections().last().map(|(_, elected)| elected.id as Host);
-                let fault = Fault::draw(&generators, self.masters(), leader, &mut self.rng);
+                let fault = Fault::draw(&generators, self.masters(), self.leader(), &mut self.rng);
                 self.inject(fault)?;
                 self.pause();
             }
