@@ -20,8 +20,8 @@ use openraft::{ChangeMembers, Precondition};
 use super::Master;
 use super::handle::{Handle, Member, leader_of};
 use super::membership_rules::{
-    Judged, Removal, judge_move, judge_new, judge_promotion, judge_reach, judge_removal, living_voters,
-    settled, without_older_responses,
+    Judged, Removal, awaits_response, judge_move, judge_new, judge_promotion, judge_reach, judge_removal,
+    living_voters, settled,
 };
 use super::transfer::TransferError;
 use crate::config::{MemberAddress, check_address};
@@ -30,6 +30,7 @@ use crate::config::{MemberAddress, check_address};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change may take before its outcome is called unknown: two log entries, each on a quorum's disks.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
+const RESPONSE_POLL: Duration = Duration::from_millis(10);
 
 type Change = ChangeMembers<NodeId, Node>;
 /// Held while the membership is changed.
@@ -188,13 +189,15 @@ impl Handle {
         let one = self.one_change()?;
         self.leads()?;
         let me = self.identity().node_id;
-        // A voter that has just died would make the change impossible to commit, and that stops all writes.
+        self.settle(|members| settled(members, me)).await;
+        // A voter that has just died could make the change impossible to commit, and that stops all writes.
         let asked = Instant::now();
-        let confirmed = |members: &[Member]| without_older_responses(members, id, asked.elapsed());
-        let _ = self.inner.raft.trigger().heartbeat().await;
-        self.settle(|members| settled(&confirmed(members), me)).await;
+        while awaits_response(&self.cluster().members, id, asked.elapsed()) {
+            tokio::time::sleep(RESPONSE_POLL).await;
+        }
+        self.leads()?;
         let (members, at) = self.members();
-        let change: Change = match judge_removal(id, &confirmed(&members), me)? {
+        let change: Change = match judge_removal(id, &members, me)? {
             Removal::Done => {
                 return Ok(Changed {
                     id,

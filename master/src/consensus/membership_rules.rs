@@ -179,15 +179,13 @@ pub(super) fn settled(members: &[Member], me: NodeId) -> bool {
     })
 }
 
-/// The members as if those that stay had never responded, unless they did within `age` or are known to be down.
-pub(super) fn without_older_responses(members: &[Member], leaving: NodeId, age: Duration) -> Vec<Member> {
-    let mut members = members.to_vec();
-    for member in members.iter_mut().filter(|member| member.id != leaving) {
-        member
-            .silent
-            .take_if(|silent| (age..ALIVE_WITHIN).contains(silent));
-    }
+/// Whether a voter that stays has neither responded within `waited` nor been silent for long enough to count as down.
+pub(super) fn awaits_response(members: &[Member], leaving: NodeId, waited: Duration) -> bool {
     members
+        .iter()
+        .filter(|member| member.is_voter && member.id != leaving)
+        .filter_map(|member| member.silent)
+        .any(|silent| (waited..ALIVE_WITHIN).contains(&silent))
 }
 
 /// The voters that a promotion needs: responsive and caught up.
