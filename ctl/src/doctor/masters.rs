@@ -73,6 +73,14 @@ fn splits(survey: &Survey, check: &mut Check) {
     }
 }
 
+/// Such a cluster must be stopped, so the usual remedies would do harm.
+fn is_superseded(survey: &Survey) -> bool {
+    survey
+        .problems
+        .iter()
+        .any(|problem| problem.code == MasterProblemCode::MasterSuperseded)
+}
+
 pub(super) fn quorum(survey: &Survey, check: &mut Check) {
     splits(survey, check);
     let error = match &survey.confirmed {
@@ -80,6 +88,7 @@ pub(super) fn quorum(survey: &Survey, check: &mut Check) {
             check.summary = format!("master {} leads in term {}", cluster.served_by, cluster.term);
             return;
         }
+        Err(_) if is_superseded(survey) => return check.skip("a superseded cluster needs no quorum"),
         Err(error) => error,
     };
     let voters = || {
@@ -119,11 +128,7 @@ pub(super) fn members(survey: &Survey, check: &mut Check) {
             _ => check.fail(code.as_str(), cause.clone(), code.remedy()),
         }
     }
-    if survey
-        .problems
-        .iter()
-        .any(|problem| problem.code == MasterProblemCode::MasterSuperseded)
-    {
+    if is_superseded(survey) {
         return check.skip("the other masters: stop the superseded ones first");
     }
     for Master { view, host } in &survey.masters {

@@ -4,6 +4,7 @@
 //! of its nodes report that than still reach it. So a cluster that has the nodes is never stopped, and nothing is stored.
 //! Reports do not expire on a superseded master, because the nodes also fall silent while the new cluster is down.
 
+use super::Contact;
 use std::{
     collections::HashMap,
     time::{Duration, Instant},
@@ -44,21 +45,28 @@ impl Departures {
     }
 
     /// How many nodes have left, if this master is superseded. `contacts` are the nodes that have reached it lately.
+    /// Older nodes contact only the leader, so its sessions count too.
     pub(super) fn superseding<'a>(
         &mut self,
-        contacts: impl Iterator<Item = &'a str>,
+        contacts: impl Iterator<Item = (&'a str, Contact)>,
+        leader_sessions: usize,
         now: Instant,
     ) -> Option<usize> {
-        if !std::mem::take(&mut self.is_superseded) {
+        let was_superseded = std::mem::take(&mut self.is_superseded);
+        if !was_superseded {
             self.reports.retain(|_, at| now.duration_since(*at) < REPORT_TTL);
         }
         let departed = Some(self.reports.len()).filter(|count| *count > 0)?;
+        // A node that is searching may be one that has left without a report.
+        let contacts = contacts.filter(|(_, contact)| !was_superseded || *contact != Contact::Search);
         // After a start, the other nodes may not have called yet.
         let remaining = match now.duration_since(self.started) < REPORT_TTL {
             true => self.fleet_size.saturating_sub(departed),
-            false => contacts.filter(|node| !self.reports.contains_key(*node)).count(),
+            false => contacts
+                .filter(|(node, _)| !self.reports.contains_key(*node))
+                .count(),
         };
-        self.is_superseded = departed > remaining;
+        self.is_superseded = departed > remaining.max(leader_sessions);
         self.is_superseded.then_some(departed)
     }
 }
@@ -79,17 +87,18 @@ mod tests {
             ("a b", "", 1, Some(2)),
         ] {
             let mut departures = Departures::default();
+            let sessions = || contacts.split_whitespace().map(|node| (node, Contact::Session));
             let now = departures.started + Duration::from_secs(uptime_s);
             departed
                 .split_whitespace()
                 .for_each(|node| departures.record(node, 3, now));
             assert_eq!(
-                departures.superseding(contacts.split_whitespace(), now),
+                departures.superseding(sessions(), 0, now),
                 expected,
                 "{departed}; {contacts}"
             );
             assert_eq!(
-                departures.superseding(contacts.split_whitespace(), now + REPORT_TTL),
+                departures.superseding(sessions(), 0, now + REPORT_TTL),
                 expected,
                 "after the reports have stopped"
             );
@@ -101,10 +110,18 @@ mod tests {
         let mut departures = Departures::default();
         let now = departures.started + REPORT_TTL;
         departures.record("a", 2, now);
-        for (contacts, expected) in [("", Some(1)), ("b", None), ("", Some(1))] {
-            assert_eq!(departures.superseding(contacts.split_whitespace(), now), expected);
+        for (contact, leader_sessions, expected) in [
+            (None, 1, None),
+            (Some(Contact::Search), 0, None),
+            (None, 0, Some(1)),
+            (Some(Contact::Search), 0, Some(1)),
+            (Some(Contact::Standby), 0, None),
+            (None, 0, Some(1)),
+        ] {
+            let contacts = contact.map(|contact| ("b", contact)).into_iter();
+            assert_eq!(departures.superseding(contacts, leader_sessions, now), expected);
         }
         departures.forget("a");
-        assert_eq!(departures.superseding(["a"].into_iter(), now), None);
+        assert_eq!(departures.superseding([].into_iter(), 0, now), None);
     }
 }

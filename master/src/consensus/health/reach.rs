@@ -77,8 +77,10 @@ impl NodeContacts {
         contacts.map(|(_, at)| now.duration_since(*at)).min()
     }
 
-    pub(super) fn ids(&self) -> impl Iterator<Item = &str> {
-        self.0.keys().map(String::as_str)
+    pub(super) fn latest(&self) -> impl Iterator<Item = (&str, Contact)> {
+        self.0
+            .iter()
+            .map(|(node, (contact, _))| (node.as_str(), *contact))
     }
 
     /// This master's own reach.

@@ -132,12 +132,12 @@ impl Watchdog {
             .and_then(|leader| leader.current_report())
             .map_or(0, |report| report.disk_stall_ms);
         state.leader_stall = Duration::from_millis(commit_stall_ms.min(leader_stall_ms));
-        let departed = state.departures.superseding(state.nodes.ids(), Instant::now());
-        // Older nodes contact only the leader.
         let sessions = leader.map_or(0, |leader| {
             leader.reach.count.saturating_sub(leader.reach.searching.len())
         });
-        state.superseded_by = departed.filter(|count| *count > sessions);
+        state.superseded_by = state
+            .departures
+            .superseding(state.nodes.latest(), sessions, Instant::now());
         let limit = QUORUM_WITHIN.max(inner.election_timeout);
         state.is_in_doubt = leadership.is_serving && silence.is_none_or(|silence| silence > limit);
         if state.is_in_doubt {
