@@ -55,10 +55,11 @@ fn build(directory: &Path) -> Result<()> {
     // The same selection as in scripts/build.sh, so that the dependencies have the same features.
     command.args(["build", "--workspace"]);
     command.args(PRODUCT.map(|program| format!("--bin={program}")));
-    command.arg(match directory.ends_with("release") {
-        true => "--release",
-        false => "--example=next_cluster_version",
-    });
+    match directory.ends_with("release") {
+        // As in the packages, without the features that the simulator's dependencies turn on.
+        true => command.args(["--release", "--exclude=mooncake-chaos"]),
+        false => command.arg("--example=next_cluster_version"),
+    };
     if cfg!(feature = "sabotage") {
         command.arg("--features=mooncake-client/failpoints,mooncake-master/sabotage");
     }
