@@ -92,7 +92,7 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
             check.warn(
                 "pin_link_inherited",
                 format!(
-                    "{} has links from before the masters were lost, which get no updates: {count}",
+                    "{} has links from its former cluster, which get no updates: {count}",
                     host.name
                 ),
                 "Create those pins again so that they select the node, or delete ROOT/pins/NAME there. Its log names them",

@@ -179,11 +179,16 @@ async fn dispatch(
     if !kind.is_read() && parts.method != axum::http::Method::DELETE {
         params.none()?;
     }
-    // An operator needs the status and a backup of a superseded cluster.
-    if !(kind.is_read() && parts.uri.path().starts_with("/api/v1/cluster")) {
+    let consistency = params.consistency()?;
+    // An operator needs a superseded cluster's status and data, but a routine backup must come from its successor.
+    let is_for_inspection = match kind {
+        Kind::Read => parts.uri.path().starts_with("/api/v1/cluster"),
+        Kind::Download => matches!(consistency, Consistency::Stale { .. }),
+        _ => false,
+    };
+    if !is_for_inspection {
         refuse_if_superseded(ctx)?;
     }
-    let consistency = params.consistency()?;
     if let (true, Consistency::Stale { min_index }) = (kind.is_read(), consistency) {
         if ctx.consensus.may_have_rival() {
             let detail = "this master was restored or recovered, and is checking for its former cluster; ask another one, or later";

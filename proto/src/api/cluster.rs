@@ -284,16 +284,16 @@ impl MasterProblemCode {
             }
             Self::TooFewVoters => "Add a third with `mooncakectl cluster add RPC_ADDRESS --promote`",
             Self::ClusterSplit => {
-                "Two clusters are serving. Nodes obey the one with the higher recovery epoch, so stop the masters of \
-                 the other. First take a backup of both: each has writes that the other lacks"
+                "Two clusters are running. Nodes obey the one with the higher recovery epoch, so stop the masters of \
+                 the other. First back up both with --stale: each has writes that the other lacks"
             }
             Self::MasterLinkDown => {
                 "Check the firewall and the routes between their RPC ports. An election may need that link"
             }
             Self::MasterSuperseded => {
-                "Take a backup of this cluster, which may have writes that the other lacks. Then stop this master and delete \
-                 its data directory. If the recovery was a mistake, stop the recovered \
-                 masters instead, and run `mooncake_master recover` on this cluster to get the nodes back"
+                "If the recovery was a mistake, stop the recovered masters and run `mooncake_master recover` here. \
+                 Otherwise, save this master's writes with `mooncakectl cluster snapshot save --stale`, stop it, and \
+                 delete its data directory"
             }
             Self::Other => "Run `mooncakectl cluster status`",
         }

@@ -330,7 +330,7 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     }
     for &old in &lost {
         eventually("the old master refuses callers", async || {
-            for path in ["readyz", "leaderz", "api/v1/nodes"] {
+            for path in ["readyz", "leaderz", "api/v1/nodes", "api/v1/cluster/snapshot"] {
                 let Ok(response) = bed
                     .cluster
                     .http
@@ -347,6 +347,21 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
             Ok(true)
         })
         .await?;
+    }
+    // A backup comes from the new cluster, unless it is asked to be stale.
+    for (name, flags, expected) in [("new.mcb", &[][..], epoch), ("old.mcb", &["--stale"], 0)] {
+        let file = bed.cluster.data_dirs[survivor]
+            .with_file_name(name)
+            .display()
+            .to_string();
+        let command = [&["cluster", "snapshot", "save", &file], flags].concat();
+        let saved = ctl(&bed.cluster, &[lost[0], survivor], &command).await?;
+        assert!(
+            saved
+                .to_string()
+                .contains(&format!("\"recovery_epoch\":{expected}")),
+            "{saved:#}"
+        );
     }
     // They call the survivor by the disk that it no longer has. Both logs say who has to go: not the survivor.
     let survivors_log = eventually("the survivor says who is left over", async || {

@@ -136,7 +136,8 @@ impl Opening {
             "old_recovery_epoch",
             format!(
                 "node {node} belongs to the recovery epoch {}, this master's cluster has {epoch}: it has obeyed masters that were \
-                 restored or recovered later. Find out which cluster is the right one. If it is the other, stop these masters. If it \
+                 restored or recovered later. If you are moving it here, stop it and delete its whole --root. \
+                 Otherwise, find out which cluster is the right one. If it is the other, stop these masters. If it \
                  is this one, stop the other and recover this one with --recovery-epoch above {} (and --force-epoch, if that is far from the time)",
                 highest.recovery_epoch, highest.recovery_epoch
             ),
