@@ -396,7 +396,7 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     }
     let (_, advice, _) = bed.cluster.ctl(&lost, &["doctor"]).await?;
     assert!(
-        advice.contains("master_superseded") && !advice.contains("cluster replace"),
+        advice.contains("is superseded") && !advice.contains("cluster replace"),
         "{advice}"
     );
     // A restart undoes that, now that no node has a session with the other cluster.
