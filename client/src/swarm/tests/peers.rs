@@ -134,8 +134,7 @@ async fn the_only_holder_is_asked_again_for_a_block_that_it_could_not_read() {
 
 /// How many blocks of 60 come from `a`, the seed of the first ten, if then the list changes to what `next` makes of it and
 /// of another one, which is slow, has all, and says so before `a` says it of the last fifty.
-/// Also returns how many were still missing once `a` had them all.
-async fn from_the_first_seed(next: impl Fn(PeerAddress, PeerAddress) -> Vec<PeerAddress>) -> (u64, u64) {
+async fn from_the_first_seed(next: impl Fn(PeerAddress, PeerAddress) -> Vec<PeerAddress>) -> u64 {
     let (m, bytes, seal) = model_of(60);
     let slow = Options {
         config: SwarmConfig {
@@ -160,7 +159,6 @@ async fn from_the_first_seed(next: impl Fn(PeerAddress, PeerAddress) -> Vec<Peer
     b.wait_for("a block of the other one", |x| x.have_count() > 10)
         .await;
     a.fill(&bytes, 10..60);
-    let missing = 60 - u64::from(b.artifact.have_count());
     finish(task).await.unwrap();
     b.assert_equals(&bytes);
     assert_eq!(
@@ -168,14 +166,14 @@ async fn from_the_first_seed(next: impl Fn(PeerAddress, PeerAddress) -> Vec<Peer
         1,
         "the connection was kept"
     );
-    (a.swarm.stats().uploaded_blocks.load(Ordering::Relaxed), missing)
+    a.swarm.stats().uploaded_blocks.load(Ordering::Relaxed)
 }
 
 /// It has all, and somebody else has too: to new nodes it is one of two. What was begun goes on as it was.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_that_is_one_no_more_stays_one_for_what_was_begun() {
     // A node that took it for one of two would ask it for half of the rest, or more.
-    let (from_seed, _) = from_the_first_seed(|a, c| vec![a, c]).await;
+    let from_seed = from_the_first_seed(|a, c| vec![a, c]).await;
     assert!(
         from_seed <= 10 + 12,
         "{from_seed} blocks; it helps out late, and the endgame asks for 4 twice"
@@ -184,12 +182,9 @@ async fn a_seed_that_is_one_no_more_stays_one_for_what_was_begun() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_seed_whose_place_another_takes_is_one_of_many() {
-    let (from_first, missing) = from_the_first_seed(|a, c| vec![a, PeerAddress { seed: true, ..c }]).await;
+    let from_first = from_the_first_seed(|a, c| vec![a, PeerAddress { seed: true, ..c }]).await;
     // The other one may send 16 blocks at once before its limit holds.
-    assert!(
-        from_first >= 10 + (missing / 2).min(20),
-        "{from_first} blocks, with {missing} missing"
-    );
+    assert!(from_first >= 10 + 20, "{from_first} blocks");
 }
 
 /// Of two that have all one is lost.
