@@ -74,7 +74,7 @@ fn splits(survey: &Survey, check: &mut Check) {
 }
 
 /// Such a cluster must be stopped, so the usual remedies would do harm.
-fn is_superseded(survey: &Survey) -> bool {
+pub(super) fn is_superseded(survey: &Survey) -> bool {
     survey
         .problems
         .iter()
