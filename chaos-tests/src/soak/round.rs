@@ -328,19 +328,25 @@ async fn faults(
         tokio::time::sleep(hold).await;
         let id = format!("liveness-{step}");
         let job = bed.complete_new_job(models, &id, 0);
+        let onset = format!("the onset of {name}");
         let masters = async {
             match sickness {
-                // Its requests wait for the state's lock.
-                Sickness::Stuck("apply") => Ok(()),
-                _ => wait_settled(&bed.cluster).await,
+                // This master is as good as frozen: its request threads wait for the state's lock.
+                Sickness::Stuck("apply") => None,
+                _ => Some(
+                    timed(
+                        options,
+                        onset.clone(),
+                        "settled masters",
+                        wait_settled(&bed.cluster),
+                    )
+                    .await,
+                ),
             }
         };
-        let onset = format!("the onset of {name}");
-        let (job, masters) = tokio::join!(
-            timed(options, onset.clone(), "a new job", job),
-            timed(options, onset, "settled masters", masters)
-        );
-        convergence.extend([job, masters]);
+        let (job, masters) = tokio::join!(timed(options, onset.clone(), "a new job", job), masters);
+        convergence.push(job);
+        convergence.extend(masters);
         sick.heal(bed).await?;
         history.event(&name, Phase::Healed, concerns.clone(), "");
         if !recover(options, bed, history, &name, concerns, convergence).await {
