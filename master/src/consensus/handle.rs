@@ -41,7 +41,7 @@ pub const MAX_READY_LAG: u64 = mooncake_proto::api::MAX_READY_LAG;
 /// elect a replacement.
 pub const QUORUM_WITHIN: Duration = Duration::from_secs(1);
 /// How long a new leader waits for first responses before it counts masters as silent: many heartbeats.
-const SETTLE: Duration = Duration::from_secs(1);
+pub(super) const SETTLE: Duration = Duration::from_secs(1);
 
 /// Consensus, for the rest of the process. Cheap to clone, usable from any runtime.
 #[derive(Clone)]
@@ -535,8 +535,8 @@ impl Handle {
         }
     }
 
-    /// Waits, at most [`SETTLE`], until what this leader knows of the others is enough for `settled`.
-    pub(super) async fn settle(&self, settled: impl Fn(&[Member]) -> bool) {
+    /// Waits, at most for `limit`, until what this leader knows of the others is enough for `settled`.
+    pub(super) async fn settle(&self, limit: Duration, settled: impl Fn(&[Member]) -> bool) {
         let mut metrics = self.inner.raft.metrics();
         let wait = async {
             // Rechecked after each change, including a response from another master.
@@ -546,7 +546,7 @@ impl Handle {
                 }
             }
         };
-        let _ = tokio::time::timeout(SETTLE, wait).await;
+        let _ = tokio::time::timeout(limit, wait).await;
     }
 
     pub(crate) fn versions(&self) -> super::Versions {

@@ -12,13 +12,13 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use mooncake_proto::pb::raft as pb;
+use mooncake_proto::{api::ALIVE_WITHIN, pb::raft as pb};
 use mooncake_raft_store::{LogId, Node, NodeId, TypeConfig};
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{ChangeMembers, Precondition};
 
 use super::Master;
-use super::handle::{Handle, Member, leader_of};
+use super::handle::{Handle, Member, SETTLE, leader_of};
 use super::membership_rules::{
     Judged, Removal, awaits_response, judge_move, judge_new, judge_promotion, judge_reach, judge_removal,
     living_voters, settled,
@@ -30,7 +30,6 @@ use crate::config::{MemberAddress, check_address};
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a change may take before its outcome is called unknown: two log entries, each on a quorum's disks.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
-const RESPONSE_POLL: Duration = Duration::from_millis(10);
 
 type Change = ChangeMembers<NodeId, Node>;
 /// Held while the membership is changed.
@@ -164,7 +163,7 @@ impl Handle {
         let one = self.one_change()?;
         self.leads()?;
         let me = self.identity().node_id;
-        self.settle(|members| settled(members, me)).await;
+        self.settle(SETTLE, |members| settled(members, me)).await;
         let (members, at) = self.members();
         if !judge_promotion(id, &members, me)? {
             return Ok(Changed {
@@ -189,12 +188,13 @@ impl Handle {
         let one = self.one_change()?;
         self.leads()?;
         let me = self.identity().node_id;
-        self.settle(|members| settled(members, me)).await;
+        self.settle(SETTLE, |members| settled(members, me)).await;
         // A voter that has just died could make the change impossible to commit, and that stops all writes.
         let asked = Instant::now();
-        while awaits_response(&self.cluster().members, id, asked.elapsed()) {
-            tokio::time::sleep(RESPONSE_POLL).await;
-        }
+        self.settle(ALIVE_WITHIN, |members| {
+            !awaits_response(members, id, asked.elapsed())
+        })
+        .await;
         self.leads()?;
         let (members, at) = self.members();
         let change: Change = match judge_removal(id, &members, me)? {

@@ -9,7 +9,7 @@ use mooncake_raft_store::NodeId;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::Master;
-use super::handle::{Handle, MAX_READY_LAG, Member, known};
+use super::handle::{Handle, MAX_READY_LAG, Member, SETTLE, known};
 
 /// A follower that was silent for this long is not a candidate for a transfer of leadership.
 const TRANSFER_MAX_SILENCE: Duration = Duration::from_secs(1);
@@ -102,7 +102,7 @@ impl Handle {
                     | TransferError::NoCandidate)
             )
         };
-        self.settle(settled).await;
+        self.settle(SETTLE, settled).await;
         let target = self.choose_target(to)?;
         let pause = async {
             let paused = self.inner.proposing.write().await;

@@ -19,7 +19,8 @@ pub(super) struct Departures {
     reports: HashMap<String, Instant>,
     fleet_size: usize,
     started: Instant,
-    is_superseded: bool,
+    /// How many nodes have left, while this master is superseded.
+    superseded_by: Option<usize>,
 }
 
 impl Default for Departures {
@@ -28,7 +29,7 @@ impl Default for Departures {
             reports: HashMap::new(),
             fleet_size: 0,
             started: Instant::now(),
-            is_superseded: false,
+            superseded_by: None,
         }
     }
 }
@@ -44,15 +45,19 @@ impl Departures {
         self.reports.remove(node);
     }
 
-    /// How many nodes have left, if this master is superseded. `contacts` are the nodes that have reached it lately.
+    pub(super) fn superseded_by(&self) -> Option<usize> {
+        self.superseded_by
+    }
+
+    /// Updates and returns [`Self::superseded_by`]. `contacts` are the nodes that have reached it lately.
     /// Older nodes contact only the leader, so its sessions count too.
-    pub(super) fn superseding<'a>(
+    pub(super) fn evaluate<'a>(
         &mut self,
         contacts: impl Iterator<Item = (&'a str, Contact)>,
         leader_sessions: usize,
         now: Instant,
     ) -> Option<usize> {
-        let was_superseded = std::mem::take(&mut self.is_superseded);
+        let was_superseded = self.superseded_by.take().is_some();
         if !was_superseded {
             self.reports.retain(|_, at| now.duration_since(*at) < REPORT_TTL);
         }
@@ -66,8 +71,8 @@ impl Departures {
                 .filter(|(node, _)| !self.reports.contains_key(*node))
                 .count(),
         };
-        self.is_superseded = departed > remaining.max(leader_sessions);
-        self.is_superseded.then_some(departed)
+        self.superseded_by = (departed > remaining.max(leader_sessions)).then_some(departed);
+        self.superseded_by
     }
 }
 
@@ -93,12 +98,12 @@ mod tests {
                 .split_whitespace()
                 .for_each(|node| departures.record(node, 3, now));
             assert_eq!(
-                departures.superseding(sessions(), 0, now),
+                departures.evaluate(sessions(), 0, now),
                 expected,
                 "{departed}; {contacts}"
             );
             assert_eq!(
-                departures.superseding(sessions(), 0, now + REPORT_TTL),
+                departures.evaluate(sessions(), 0, now + REPORT_TTL),
                 expected,
                 "after the reports have stopped"
             );
@@ -119,9 +124,18 @@ mod tests {
             (None, 0, Some(1)),
         ] {
             let contacts = contact.map(|contact| ("b", contact)).into_iter();
-            assert_eq!(departures.superseding(contacts, leader_sessions, now), expected);
+            assert_eq!(departures.evaluate(contacts, leader_sessions, now), expected);
         }
         departures.forget("a");
-        assert_eq!(departures.superseding([].into_iter(), 0, now), None);
+        assert_eq!(departures.evaluate([].into_iter(), 0, now), None);
+    }
+
+    #[test]
+    fn reports_expire_on_a_serving_master() {
+        let mut departures = Departures::default();
+        let now = departures.started + REPORT_TTL;
+        departures.record("a", 2, now);
+        assert_eq!(departures.evaluate([].into_iter(), 1, now), None);
+        assert_eq!(departures.evaluate([].into_iter(), 0, now + REPORT_TTL), None);
     }
 }

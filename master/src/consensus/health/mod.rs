@@ -57,8 +57,6 @@ struct State {
     /// For how long the leader's disk has stalled while no pending entry was committed.
     leader_stall: Duration,
     departures: departures::Departures,
-    /// How many nodes have left, while this master is superseded.
-    superseded_by: Option<usize>,
     /// The other followers that this one does not reach, and since when.
     failing_links: BTreeMap<NodeId, Instant>,
     /// When a forwarded request last got a response.
@@ -395,7 +393,10 @@ impl Handle {
 
     /// Set while a restore or recovery has taken this master's nodes.
     pub(crate) fn superseded(&self) -> Option<MasterProblem> {
-        let (me, count) = (self.identity().node_id, self.health().0.lock().superseded_by?);
+        let (me, count) = (
+            self.identity().node_id,
+            self.health().0.lock().departures.superseded_by()?,
+        );
         let cause = format!(
             "master {me} is superseded: a cluster that was restored or recovered later has {count} of its nodes"
         );

@@ -135,9 +135,9 @@ impl Watchdog {
         let sessions = leader.map_or(0, |leader| {
             leader.reach.count.saturating_sub(leader.reach.searching.len())
         });
-        state.superseded_by = state
+        state
             .departures
-            .superseding(state.nodes.latest(), sessions, Instant::now());
+            .evaluate(state.nodes.latest(), sessions, Instant::now());
         let limit = QUORUM_WITHIN.max(inner.election_timeout);
         state.is_in_doubt = leadership.is_serving && silence.is_none_or(|silence| silence > limit);
         if state.is_in_doubt {
