@@ -111,7 +111,7 @@ impl ApiError {
     }
 
     pub fn not_leader() -> Self {
-        let detail = "this master lost the leadership before it did anything; repeat the request";
+        let detail = "this master lost the leadership before it did anything; retry the request";
         Self {
             elsewhere: Some(Elsewhere { maybe_done: false }),
             ..Self::new(ProblemCode::NoLeader, detail)
@@ -149,7 +149,7 @@ impl From<ProposeError> for ApiError {
             ProposeError::OutcomeUnknown { reason } => Self::outcome_unknown(&reason),
             ProposeError::Overloaded => Self::new(
                 ProblemCode::Overloaded,
-                "too many writes wait for the log; repeat the request later",
+                "too many writes wait for the log; retry the request later",
             ),
             error @ ProposeError::TooLarge { .. } => Self::new(ProblemCode::Internal, error.to_string()),
         }

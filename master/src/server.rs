@@ -236,7 +236,7 @@ impl Running {
         let stop = self.stop(&handle);
         tokio::select! {
             stopped = stop => stopped,
-            Some(name) = signals.next() => Err(RunError::Failed(format!("stopped at once by a second signal ({name})").into())),
+            Some(name) = signals.next() => Err(RunError::Failed(format!("stopped immediately by a second signal ({name})").into())),
         }
     }
 

@@ -178,7 +178,7 @@ async fn members_come_and_go() -> Result<()> {
 
     // With one of three voters dead, none of the others may go.
     bed.cluster.masters[other].kill();
-    let says = ["(409)", "writes would stop", "has not answered for"];
+    let says = ["(409)", "writes would stop", "has not responded for"];
     silent(&bed.cluster, leader, other, 4000).await?;
     refused(&bed.cluster, &[leader], &["cluster", "remove", "4"], &says).await?;
 
@@ -302,7 +302,7 @@ async fn leadership_goes_where_it_is_sent() -> Result<()> {
     silent(&cluster, leader, gone, 1000).await?;
     let before = ctl(&cluster, &[leader], &["cluster", "status"]).await?["term"].clone();
     let gone_id = (gone + 1).to_string();
-    let says = ["(409)", "was not handed over", "has not answered for"];
+    let says = ["(409)", "was not handed over", "has not responded for"];
     refused(&cluster, &[leader], &["cluster", "transfer", &gone_id], &says).await?;
     let status = ctl(&cluster, &[leader], &["cluster", "status"]).await?;
     assert_eq!(status["term"], before, "nobody was asked to stand: {status:#}");

@@ -88,7 +88,7 @@ async fn a_moved_follower_rejoins_after_set_address() -> Result<()> {
     for (args, message) in [
         (["9", rpc, http], "not a member"),
         ([id, &cluster.rpc_addresses[leader], http], "not master"),
-        ([id, &closed, http], "no master answers"),
+        ([id, &closed, http], "no master responds"),
         ([id, rpc, &closed], "cannot connect"),
         ([id, rpc, rpc], "is the RPC port"),
         ([id, rpc, leader_http], "is the HTTP address of master"),

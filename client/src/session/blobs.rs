@@ -15,7 +15,7 @@ pub const MAX_BLOBS_BYTES: usize = 96 << 20;
 /// Most parts of one blob: a manifest comes from a request body of at most 64 MiB and parts are about half a
 /// frame.
 const MAX_PARTS: u32 = 4096;
-/// Blobs that are arriving at once: the master sends one after the other.
+/// Blobs that are arriving concurrently: the master sends one after the other.
 const MAX_ARRIVING: usize = 64;
 
 struct Whole {
@@ -81,7 +81,7 @@ impl Blobs {
             self.total_bytes -= old.bytes.len();
         }
         if !self.arriving.contains_key(&digest) && self.arriving.len() >= MAX_ARRIVING {
-            return Err(BlobError::Malformed("too many blobs arrive at once"));
+            return Err(BlobError::Malformed("too many blobs arrive concurrently"));
         }
         let clock = self.clock;
         let arriving = self.arriving.entry(digest).or_insert_with(|| Arriving {

@@ -10,7 +10,7 @@ use std::time::Duration;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// The longest pause while masters cannot be reached.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// The longest pause while masters answer that there is no leader yet: an election takes well under a second
+/// The longest pause while masters respond that there is no leader yet: an election takes well under a second
 /// and the node should be there soon after it.
 const LONGEST_PAUSE_IN_ELECTION: Duration = Duration::from_millis(250);
 /// The pause after every responding master refused the node, which needs an operator.
@@ -36,9 +36,9 @@ pub enum Ended {
     Lost,
     /// The leader is elsewhere.
     Redirected(String),
-    /// The master answers, but knows no leader.
+    /// The master responds, but knows no leader.
     NoLeader,
-    /// It cannot be reached, or does not answer.
+    /// It cannot be reached, or does not respond.
     Unreachable,
     /// It refuses this node.
     Refused,

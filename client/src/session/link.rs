@@ -121,7 +121,7 @@ pub(super) async fn run(
     };
     let Some(register) = register else {
         return unreachable(format!(
-            "this node's own store did not answer within {} s: is its disk stuck?",
+            "this node's own store did not respond within {} s: is its disk stuck?",
             FACTS_TIMEOUT.as_secs()
         ));
     };
@@ -147,7 +147,7 @@ pub(super) async fn run(
     let mut inbound = match opened {
         Ok(Ok(response)) => response.into_inner(),
         Ok(Err(status)) => return open_failure(&status),
-        Err(_) => return unreachable(format!("no answer within {} s", OPEN_TIMEOUT.as_secs())),
+        Err(_) => return unreachable(format!("no response within {} s", OPEN_TIMEOUT.as_secs())),
     };
     let first = tokio::select! {
         () = fixed.stop.cancelled() => return LinkEnd::Stopped,
@@ -156,12 +156,12 @@ pub(super) async fn run(
     let welcome = match first {
         Err(_) => {
             return unreachable(format!(
-                "no answer to the registration within {} s",
+                "no response to the registration within {} s",
                 WELCOME_TIMEOUT.as_secs()
             ));
         }
         Ok(Err(status)) => return open_failure(&status),
-        Ok(Ok(None)) => return unreachable("the master closed the session without an answer"),
+        Ok(Ok(None)) => return unreachable("the master closed the session without a response"),
         Ok(Ok(Some(frame))) => match frame.body {
             Some(MasterBody::Welcome(welcome)) => welcome,
             Some(MasterBody::Redirect(r)) => return redirected(r),

@@ -140,7 +140,7 @@ pub(super) async fn identify(
         Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(None),
         Ok(Err(status)) => Err(status),
         Err(_) => Err(Status::deadline_exceeded(format!(
-            "no answer within {} s",
+            "no response within {} s",
             OPEN_TIMEOUT.as_secs()
         ))),
     };

@@ -1,7 +1,7 @@
 //! How long heartbeats take from this node to its master and back.
 //!
-//! A master answers each heartbeat at once, on the way that its own heartbeats go, so the time holds both processes'
-//! queues and the network. A heartbeat that is never answered (the session broke, the master is of an older version)
+//! A master echoes each heartbeat immediately, on the stream of its own heartbeats, so the time includes both processes'
+//! queues and the network. A heartbeat that gets no response (the session broke, the master is of an older version)
 //! is not in the numbers.
 
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use std::{collections::VecDeque, sync::Arc, time::Instant};
 const BUCKETS: [f64; 12] = [
     0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0,
 ];
-/// Heartbeats remembered until their answer: more than a session lets pass in silence.
+/// Heartbeats remembered until their response: more than a session lets pass in silence.
 const MAX_WAITING: usize = 64;
 
 /// Of all sessions of this process; clones share their numbers.
@@ -38,7 +38,7 @@ impl RoundTrips {
         self.seconds.clone()
     }
 
-    /// A session begins: answers to the last one's heartbeats do not come any more.
+    /// A session begins: responses to the last one's heartbeats do not come any more.
     pub(super) fn restart(&self) {
         self.waiting.lock().clear();
     }
@@ -53,7 +53,7 @@ impl RoundTrips {
 
     pub(super) fn answered(&self, sequence: u64, at: Instant) {
         let mut waiting = self.waiting.lock();
-        // Answers come in order; what is before it was lost.
+        // Responses come in order, so any earlier ones were lost.
         while let Some(&(first, sent)) = waiting.front() {
             if first > sequence {
                 return;
@@ -89,7 +89,7 @@ mod tests {
         for (sequence, ms) in [(1, 0), (2, 1_000), (3, 2_000)] {
             trips.sent(sequence, at(ms));
         }
-        // The first answer was lost; the second is counted from its own heartbeat; nothing twice; nothing unknown.
+        // The first response was lost; the second is counted from its own heartbeat; nothing twice; nothing unknown.
         for sequence in [2, 2, 1, 7] {
             trips.answered(sequence, at(1_030));
         }
@@ -102,7 +102,7 @@ mod tests {
         trips.answered(8, at(3_001));
         assert!(
             text(&trips).contains("t_count 1"),
-            "an answer of the session before"
+            "a response from the previous session"
         );
         for sequence in 0..1_000 {
             trips.sent(sequence, at(0));

@@ -65,7 +65,7 @@ pub enum BootstrapError {
     },
     /// An `--initial-cluster` address has the wrong master.
     #[error(
-        "--initial-cluster says that master {wanted} is at {address}, but master {found} answers there: correct the addresses"
+        "--initial-cluster says that master {wanted} is at {address}, but master {found} responds there: correct the addresses"
     )]
     WrongMaster {
         /// The configured id.
@@ -200,7 +200,7 @@ async fn probe(peers: &Peers, id: NodeId, address: &MemberAddress) -> Result<pb:
             }
             Err(text)
         }
-        Err(_) => Err(format!("no answer within {} s", PROBE_TIMEOUT.as_secs())),
+        Err(_) => Err(format!("no response within {} s", PROBE_TIMEOUT.as_secs())),
     }
 }
 
@@ -275,7 +275,7 @@ fn judge(
     })
 }
 
-/// Master `id` as the answering master's cluster knows it.
+/// Master `id` as the responding master's cluster knows it.
 fn member(answer: &pb::ProbeResponse, id: NodeId) -> Option<&pb::Node> {
     let membership = answer.membership.as_ref().filter(|_| answer.initialised)?;
     membership.nodes.iter().find(|node| node.id == id)

@@ -212,7 +212,7 @@ impl LeaderMonitor {
 /// The result of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
-    /// There are too few witnesses. The attempt is repeated a few times.
+    /// There are too few witnesses. The attempt is retried a few times.
     NoQuorum,
     OtherCandidate,
     Started,

@@ -303,7 +303,7 @@ impl Handle {
             Ok(Ok(Ok(written))) => {
                 let reply = decode_reply(&written.data.0).map_err(|error| ProposeError::OutcomeUnknown {
                     // Committed, but the reply cannot be decoded. Impossible within one process.
-                    reason: format!("the state machine's answer cannot be read: {error}"),
+                    reason: format!("the state machine's response cannot be read: {error}"),
                 })?;
                 Ok(Proposed {
                     term: written.log_id.committed_leader_id().term,
@@ -408,7 +408,7 @@ impl Handle {
     pub fn quorum_silence(&self) -> Option<Duration> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        // openraft notes a quorum when followers answer, and when something is written. A sole voter has nobody to ask.
+        // openraft notes a quorum when followers respond, and when something is written. A sole voter has nobody to ask.
         if metrics.state == ServerState::Leader && metrics.membership_config.voter_ids().eq([metrics.id]) {
             return Some(Duration::ZERO);
         }

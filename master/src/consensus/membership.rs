@@ -56,7 +56,7 @@ pub enum ChangeError {
         leader: Option<Master>,
     },
     /// Another change is running.
-    #[error("another change of the membership is under way; see the cluster's status and repeat the request")]
+    #[error("another change of the membership is under way; see the cluster's status and retry the request")]
     InProgress,
     /// No such master.
     #[error("master {0} is not a member of this cluster")]
@@ -87,7 +87,7 @@ impl Handle {
             .map_err(|why| ChangeError::Conflict(format!("the address '{rpc_address}': {why}")))?;
         self.inner.peers.ask(rpc_address, PROBE_TIMEOUT).await.map_err(|why| {
             ChangeError::Unreachable(format!(
-                "no master answers at {rpc_address}: {why}. Is mooncake_master started there, is this its RPC port, and \
+                "no master responds at {rpc_address}: {why}. Is mooncake_master started there, is this its RPC port, and \
                  have both the same --cluster-id and --cluster-secret-file?"
             ))
         })

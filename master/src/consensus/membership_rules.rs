@@ -31,7 +31,7 @@ pub(super) fn judge_new(
     let conflict = |why: String| Err(ChangeError::Conflict(why));
     if expected.is_some_and(|expected| expected != id) {
         return conflict(format!(
-            "at {rpc_address} answers master {id}, not master {}: correct the address or the id",
+            "{rpc_address} belongs to master {id}, not master {}: correct the address or the id",
             expected.unwrap_or_default()
         ));
     }
@@ -166,7 +166,7 @@ fn missing(member: &Member, me: NodeId) -> Option<String> {
     match member.lag {
         Some(lag) if lag <= MAX_READY_LAG => None,
         lag => Some(format!(
-            "master {id} answers, but is {} entries behind: writes would wait for it",
+            "master {id} responds, but is {} entries behind: writes would wait for it",
             entries(&lag)
         )),
     }
@@ -228,7 +228,7 @@ pub(super) fn judge_promotion(id: NodeId, members: &[Member], me: NodeId) -> Res
     let (all, living) = (voters.len() + 1, voters.len() + 1 - missing.len());
     if living < quorum(all) {
         return Err(ChangeError::QuorumAtRisk(format!(
-            "with master {id} there would be {all} voters, of which {} must answer and keep up, but {living} do ({}). Bring \
+            "with master {id} there would be {all} voters, of which {} must respond and keep up, but {living} do ({}). Bring \
              the others back, or remove those that are gone, first",
             quorum(all),
             missing.join("; ")
@@ -259,7 +259,7 @@ pub(super) fn judge_reach(from: NodeId, to: &Member, found: &[pb::Reach]) -> Res
             found.error
         ),
         false => format!(
-            "at {address}, as master {from} sees it, answers another master than {id} (disk {} instead of {}): the address \
+            "at {address}, master {from} finds a master other than {id} (disk {} instead of {}): the address \
              must lead to the same machine from everywhere",
             found.disk_id, to.disk_id
         ),
@@ -299,7 +299,7 @@ pub(super) fn judge_removal(id: NodeId, members: &[Member], me: NodeId) -> Resul
     let living = left.len() - missing.len();
     if living < quorum(left.len()) {
         return Err(ChangeError::QuorumAtRisk(format!(
-            "without master {id} there would be {} voters, of which {} must answer and keep up, but {living} do ({}): writes \
+            "without master {id} there would be {} voters, of which {} must respond and keep up, but {living} do ({}): writes \
              would stop. Bring those back, wait for them, or remove them first",
             left.len(),
             quorum(left.len()),
@@ -411,9 +411,9 @@ mod tests {
         assert!(conflict(judge("h4:1", &taken)).contains("master 2"));
         assert!(
             matches!(judge("h2:1", &taken), Ok(Judged::New(4, _))),
-            "in the place of a master that does not answer there any more"
+            "in the place of a master that does not respond there any more"
         );
-        assert!(conflict(judge_new("h4:1", Some(5), &probe(4), &members, 1)).contains("answers master 4"));
+        assert!(conflict(judge_new("h4:1", Some(5), &probe(4), &members, 1)).contains("belongs to master 4"));
         assert!(conflict(judge_new("h4:1", None, &probe(4), &members, 2)).contains("upgrade it first"));
     }
 
@@ -431,7 +431,7 @@ mod tests {
                 member(4, false, Some(0), MAX_READY_LAG + 234),
                 "1234 log entries behind",
             ),
-            (member(4, false, Some(9), 0), "not answered for 9 s"),
+            (member(4, false, Some(9), 0), "not responded for 9 s"),
             (member(4, false, None, 0), "is it started"),
         ] {
             assert!(matches!(with(learner), Err(ChangeError::Behind(text)) if text.contains(why)));
@@ -442,7 +442,7 @@ mod tests {
         );
         let mut half_dead = voters(&[0, 9, 9]);
         half_dead.push(member(5, false, Some(0), 0));
-        assert_eq!(judge_promotion(5, &half_dead, 1), Ok(true), "3 of 5 answer");
+        assert_eq!(judge_promotion(5, &half_dead, 1), Ok(true), "3 of 5 respond");
         let mut worse = voters(&[9, 9, 9]);
         worse.push(member(5, false, Some(0), 0));
         assert!(matches!(
@@ -472,19 +472,19 @@ mod tests {
         assert_eq!(judge_removal(7, &voters(&[0, 0]), 1), Ok(Removal::Done));
         let refused = judge_removal(2, &voters(&[0, 9]), 1);
         assert!(
-            matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("(master 3 has not answered for 9 s)")),
+            matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("(master 3 has not responded for 9 s)")),
             "{refused:?}"
         );
         assert!(matches!(
             judge_removal(1, &voters(&[]), 1),
             Err(ChangeError::QuorumAtRisk(_))
         ));
-        // It answers, and has just come back with an old log.
+        // It responds, and has just come back with an old log.
         let mut behind = voters(&[0, 0]);
         behind[2].lag = Some(MAX_READY_LAG + 1);
         let refused = judge_removal(2, &behind, 1);
         assert!(
-            matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("master 3 answers, but is 1001 entries behind")),
+            matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("master 3 responds, but is 1001 entries behind")),
             "{refused:?}"
         );
         assert_eq!(judge_removal(3, &behind, 1), Ok(Removal::Voter));
@@ -532,7 +532,7 @@ mod tests {
         );
         let why = judge_reach(2, &to, &found("d9", "", false)).unwrap_err();
         assert!(
-            matches!(&why, ChangeError::Unreachable(why) if why.contains("answers another master")),
+            matches!(&why, ChangeError::Unreachable(why) if why.contains("finds a master other than")),
             "{why}"
         );
         assert!(matches!(

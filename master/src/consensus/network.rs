@@ -207,7 +207,7 @@ impl Peer {
     }
 
     fn timed_out(&self, lane: Lane, action: RPCTypes, timeout: Duration) -> RPCError<TypeConfig> {
-        let text = format!("no answer within {} ms", timeout.as_millis());
+        let text = format!("no response within {} ms", timeout.as_millis());
         self.peers
             .failed(self.target, &self.address(), lane, false, &text);
         RPCError::Timeout(Timeout {

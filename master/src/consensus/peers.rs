@@ -144,7 +144,7 @@ impl Peers {
         match tokio::time::timeout(timeout, client.probe(request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(status)) => Err(describe(&status).0),
-            Err(_) => Err(format!("no answer within {} s", timeout.as_secs())),
+            Err(_) => Err(format!("no response within {} s", timeout.as_secs())),
         }
     }
 

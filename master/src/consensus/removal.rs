@@ -218,7 +218,7 @@ mod tests {
             ("it is named", answer(&with, 9, 9)),
             ("not committed: it may be taken back", answer(&without, 9, 8)),
             (
-                "from before its time: who answers is behind",
+                "from before its time: the responder is behind",
                 answer(&without, 4, 9),
             ),
             ("the same one", answer(&without, 5, 9)),

@@ -174,7 +174,7 @@ impl Service {
         loop {
             let next = tokio::time::timeout(FRAME_TIMEOUT, frames.message())
                 .await
-                .map_err(|_| Status::deadline_exceeded("the snapshot stands still"))??;
+                .map_err(|_| Status::deadline_exceeded("the snapshot transfer has stalled"))??;
             let Some(frame) = next else { break };
             let Some(Part::Data(bytes)) = frame.part else {
                 return Err(Status::invalid_argument("a snapshot frame without data"));

@@ -71,8 +71,8 @@ pub enum TransferError {
 /// Formats how long a master has been silent.
 pub(super) fn silence(silent: &Option<Duration>) -> String {
     match silent {
-        Some(silent) => format!("has not answered for {} s", silent.as_secs()),
-        None => "has not answered this leader yet: is it started, and does its disk work?".into(),
+        Some(silent) => format!("has not responded for {} s", silent.as_secs()),
+        None => "has not responded to this leader yet: is it started, and does its disk work?".into(),
     }
 }
 
@@ -238,7 +238,7 @@ mod tests {
             assert_eq!(to(Some(bad)), Err(TransferError::BadTarget(bad)));
         }
         for (id, says) in [
-            (3, "master 3 has not answered for 9 s"),
+            (3, "master 3 has not responded for 9 s"),
             (4, "master 4 is 1001 log entries behind"),
             (5, "is it started"),
         ] {

@@ -143,7 +143,7 @@ impl BodyBudget {
             Ok(Ok(permit)) => Ok(permit),
             _ => Err(ApiError::new(
                 ProblemCode::Overloaded,
-                "this master holds as many bytes of request bodies as it can; repeat the request later",
+                "this master holds as many bytes of request bodies as it can; retry the request later",
             )),
         }
     }

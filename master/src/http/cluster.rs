@@ -189,7 +189,7 @@ async fn transfer(
         )),
         // Not done as asked, and not undone: asked for it again, the one that leads now hands over to the right one.
         Err(error @ TransferError::Elsewhere { .. }) => Err(ApiError::outcome_unknown_with(format!(
-            "{error}; repeat the request"
+            "{error}; retry the request"
         ))),
         Err(error @ (TransferError::NoCandidate | TransferError::Behind { .. })) => Err(ApiError::new(
             ProblemCode::MemberBehind,
@@ -242,8 +242,7 @@ fn change_error(error: ChangeError) -> ApiError {
         ChangeError::NotLeader { .. } | ChangeError::Stopped => return ApiError::not_leader(),
         ChangeError::OutcomeUnknown(why) => {
             return ApiError::outcome_unknown_with(format!(
-                "{why}; look at the cluster's status, or repeat the request: one that finds its wish fulfilled changes \
-                 nothing"
+                "{why}; check the cluster's status, or retry the request, which is idempotent"
             ));
         }
         ChangeError::InProgress => ProblemCode::ChangeInProgress,
@@ -277,7 +276,7 @@ fn parse<T: DeserializeOwned>(headers: &HeaderMap, prepared: &Prepared) -> Resul
 async fn snapshot(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
     Params::parse(uri.query())?.only(&[])?;
     let permit = ctx.slots.backups.clone().try_acquire_owned().map_err(|_| {
-        let detail = format!("{MAX_BACKUPS} backups are being taken already; repeat the request later");
+        let detail = format!("{MAX_BACKUPS} backups are being taken already; retry the request later");
         ApiError::new(ProblemCode::Overloaded, detail)
     })?;
     let stats = ctx.consensus.stats().clone();

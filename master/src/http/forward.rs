@@ -259,7 +259,7 @@ async fn dispatch(
                     return Err(given_up(&ctx.slots, kind, maybe_done, &last, &prepared, &parts).await);
                 }
                 Err(ReadError::Overloaded) => {
-                    let detail = "too many reads wait for the quorum; repeat the request later";
+                    let detail = "too many reads wait for the quorum; retry the request later";
                     return Err(ApiError::new(ProblemCode::Overloaded, detail));
                 }
                 // The first master holds the request.
@@ -506,11 +506,11 @@ async fn given_up(
     if kind.is_read() || !maybe_done {
         return ApiError::new(
             ProblemCode::NoLeader,
-            format!("{last}; nothing was done, repeat the request"),
+            format!("{last}; nothing was done, retry the request"),
         );
     }
     if parts.uri.path().starts_with("/api/v1/pins") {
-        return ApiError::outcome_unknown_with(format!("{last}. Check the pin, or repeat the request"));
+        return ApiError::outcome_unknown_with(format!("{last}. Check the pin, or retry the request"));
     }
     if kind == Kind::Lifecycle {
         return ApiError::outcome_unknown_with(format!(
@@ -524,7 +524,7 @@ async fn given_up(
     }
     if kind == Kind::Membership {
         return ApiError::outcome_unknown_with(format!(
-            "{last}; look at the cluster's status, or repeat the request: one that finds its wish fulfilled changes nothing"
+            "{last}; check the cluster's status, or retry the request, which is idempotent"
         ));
     }
     let job = match kind {

@@ -141,7 +141,7 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
         (false, false) => &ctx.writes,
     };
     let admitted = forward::check_recipient(&ctx, request.headers()).and_then(|()| {
-        let detail = "this master serves as many requests as it can; repeat the request later";
+        let detail = "this master serves as many requests as it can; retry the request later";
         let permit = (!probe).then(|| permits.clone().try_acquire_owned()).transpose();
         permit.map_err(|_| ApiError::new(ProblemCode::Overloaded, detail))
     });

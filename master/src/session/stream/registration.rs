@@ -232,7 +232,7 @@ impl Opening {
                 )),
                 other => Err(refused(
                     "not_registered",
-                    format!("the state machine answered {other:?}"),
+                    format!("the state machine returned {other:?}"),
                 )),
             },
             Err(ProposeError::TooLarge { bytes }) => Err(refused(
