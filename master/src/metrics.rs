@@ -1,7 +1,7 @@
 //! What `/metrics` shows: `master_…` is about this process, `mooncake_…` about what the cluster does. No metric
 //! has a job or a model as a label, so their number does not grow with use.
 
-use crate::{consensus::Versions, context::MasterContext};
+use crate::{context::MasterContext, resources::Versions};
 use axum::http::Method;
 use mooncake_proto::api::{JobStatus, NodeStatus, WaitReason};
 use prometheus_client::{

@@ -70,9 +70,13 @@ pub use mooncake_raft_store::Identity;
 pub(crate) use removal::check_note as check_removal_note;
 pub(crate) use rivals::FormerMembers;
 pub use transfer::TransferError;
-pub(crate) use version::Versions;
 
-use crate::{clock::Clock, config::MemberAddress, resources::Resources, threads::Threads};
+use crate::{
+    clock::Clock,
+    config::MemberAddress,
+    resources::{Resources, Versions},
+    threads::Threads,
+};
 use peers::Peers;
 
 /// openraft with our types.

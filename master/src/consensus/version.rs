@@ -1,29 +1,11 @@
 //! The newest cluster version that this build supports, and the versions that other masters report.
 
+use crate::resources::Versions;
 use mooncake_proto::pb::raft as pb;
-use mooncake_state::SUPPORTED_CLUSTER_VERSION;
 use tonic::Response;
 
 /// The metadata key for a master's hold (`--max-cluster-version`), because the released responses cannot gain a field.
 const HOLD_KEY: &str = "mooncake-max-cluster-version";
-
-/// The cluster versions that a master accepts.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Versions {
-    /// The newest that its program can run under.
-    pub supported: u32,
-    /// Its `--max-cluster-version`, which keeps the cluster from rising further while it is a member.
-    pub hold: Option<u32>,
-}
-
-impl Default for Versions {
-    fn default() -> Self {
-        Self {
-            supported: SUPPORTED_CLUSTER_VERSION,
-            hold: None,
-        }
-    }
-}
 
 impl Versions {
     /// Checks that this program can run under the cluster version. The error gives the remedy.

@@ -14,7 +14,7 @@ mod restore;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use crate::consensus::Versions;
+use crate::resources::Versions;
 use mooncake_state::{Reply, State, log::Mutation};
 
 use cli::{EpochFlags, Offline};

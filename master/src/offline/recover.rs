@@ -15,8 +15,8 @@ use openraft::vote::RaftLeaderId as _;
 
 use super::cli::RecoverFlags;
 use super::{contents, next_epoch, now_s, raise_epoch};
-use crate::consensus::Versions;
 use crate::consensus::{FormerMembers, check_removal_note};
+use crate::resources::Versions;
 
 /// Why a log cannot be read to its end.
 enum ReadError {

@@ -17,7 +17,7 @@ use super::cli::RestoreFlags;
 use super::{contents, next_epoch, now_s, raise_epoch};
 use crate::config::{InitialCluster, MAX_CLUSTER_ID_BYTES};
 use crate::consensus::FormerMembers;
-use crate::consensus::Versions;
+use crate::resources::Versions;
 
 pub(super) fn run(flags: &RestoreFlags, versions: Versions) -> Result<String, String> {
     let id = flags.node_id;
