@@ -53,7 +53,7 @@ pub async fn run(cli: &Globals, Command::Doctor(args): &Command) -> Result<(), F
     let endpoints = survey::endpoints(cli, &api).await;
     let survey = Survey::collect(cli, &api, &endpoints).await?;
     let mut checks = vec![Check::run("access", |check| masters::access(&endpoints, check))];
-    let refuses_requests = |survey: &Survey| survey.confirmed.is_err() && masters::is_superseded(survey);
+    let refuses_requests = |survey: &Survey| survey.nodes.is_err() && masters::is_superseded(survey);
     checks.extend(CHECKS.map(|(name, inspect)| {
         Check::run(name, |check| match &survey {
             Some(survey) if refuses_requests(survey) && !matches!(name, "quorum" | "masters") => {

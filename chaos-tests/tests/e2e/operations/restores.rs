@@ -399,7 +399,10 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
         advice.contains("is superseded") && !advice.contains("cluster replace"),
         "{advice}"
     );
-    assert!(!advice.contains("not_caught_up"), "{advice}");
+    assert!(
+        advice.contains("this cluster is superseded") && !advice.contains("Service Unavailable"),
+        "{advice}"
+    );
     // A restart undoes that, now that no node has a session with the other cluster.
     for &old in &lost {
         bed.cluster.masters[old].kill();
