@@ -227,3 +227,29 @@ async fn a_leader_whose_http_port_is_blocked_resigns_and_one_without_its_directo
     bed.finish();
     Ok(())
 }
+
+#[tokio::test]
+async fn follower_that_cannot_forward_to_the_leader_is_not_ready() -> Result<()> {
+    let (mut bed, models) = start().await?;
+    let follower = (bed.cluster.leader().await? + 1) % 3;
+    let others = [1, 2].map(|step| (follower + step) % 3);
+    let from = bed.network.host(&master_host(follower))?.address;
+    for master in others {
+        bed.network
+            .add_rule(&master_host(master), Rule::RefusePort { from, port: 9003 })?;
+    }
+    eventually("it is not ready", async || {
+        Ok(probe(&bed, follower, "/readyz").await == 503)
+    })
+    .await?;
+    bed.complete_new_job(&models, "elsewhere", 0).await?;
+    assert_eq!(probe(&bed, follower, "/readyz").await, 503);
+
+    bed.network.heal()?;
+    eventually("it is ready again", async || {
+        Ok(probe(&bed, follower, "/readyz").await == 200)
+    })
+    .await?;
+    bed.finish();
+    Ok(())
+}
