@@ -181,6 +181,9 @@ pub struct PlacementSeen {
     pub requested: bool,
     /// The final folder, once staged.
     pub local_path: Option<String>,
+    /// It is shown as staged, but with the error that its copy is lost.
+    #[serde(default)]
+    pub is_lost: bool,
 }
 
 /// One line of a list.
@@ -347,6 +350,7 @@ impl JobSeen {
                     attempt: p.attempt,
                     requested: p.requested,
                     local_path: p.local_path,
+                    is_lost: p.state == PlacementState::Staged && p.last_error.is_some(),
                 }
             })
             .collect();

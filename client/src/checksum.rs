@@ -3,18 +3,90 @@
 //! One core hashes a whole file, which limits a download. Without the processor's SHA instructions, `ring` is faster
 //! than `sha2`.
 
-use mooncake_proto::{digest::Digest, manifest::Checksum};
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256};
+use md5::{Digest as _, Md5};
+use mooncake_proto::{
+    digest::Digest,
+    manifest::{Checksum, ExtraDigest, FileHash},
+};
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512};
 
 pub(crate) type Hasher = ring::digest::Context;
 
-/// The hasher for a file's declared digest, the digest's prefix, and its hex digits.
-pub(crate) fn declared(checksum: &Checksum, size_bytes: u64) -> Option<(Hasher, &'static str, String)> {
-    if let Some(digest) = checksum.sha256() {
-        return Some((Hasher::new(&SHA256), "sha256:", digest.to_string()));
+/// Compares a file's content with the digest in its manifest.
+#[derive(Clone)]
+pub(crate) struct FileCheck {
+    state: HashState,
+    /// The algorithm's prefix in messages.
+    prefix: &'static str,
+    expected_hex: String,
+    /// False if the checksum only looks like a digest, so that a mismatch proves no damage.
+    pub(crate) is_binding: bool,
+}
+
+#[derive(Clone)]
+enum HashState {
+    Sha(Hasher),
+    Md5(Md5),
+}
+
+impl FileCheck {
+    /// `None` unless [`Checksum::is_digest`].
+    pub(crate) fn declared(checksum: &Checksum, size_bytes: u64) -> Option<Self> {
+        let (hasher, prefix, expected_hex) = match checksum.sha256() {
+            Some(digest) => (Hasher::new(&SHA256), "sha256:", digest.to_string()),
+            None => (
+                git_blob(size_bytes),
+                Checksum::GIT_BLOB_PREFIX,
+                checksum.git_blob_id()?.to_ascii_lowercase(),
+            ),
+        };
+        Some(Self {
+            state: HashState::Sha(hasher),
+            prefix,
+            expected_hex,
+            is_binding: true,
+        })
     }
-    let id = checksum.git_blob_id()?.to_ascii_lowercase();
-    Some((git_blob(size_bytes), Checksum::GIT_BLOB_PREFIX, id))
+
+    /// `None` unless the checksum is an [`ExtraDigest`].
+    pub(crate) fn extra(checksum: &Checksum) -> Option<Self> {
+        let digest = ExtraDigest::of(checksum)?;
+        let sha = |algorithm| HashState::Sha(Hasher::new(algorithm));
+        let (state, prefix) = match digest.hash {
+            FileHash::Md5 => (HashState::Md5(Md5::new()), "md5:"),
+            FileHash::Sha1 => (sha(&SHA1_FOR_LEGACY_USE_ONLY), "sha1:"),
+            FileHash::Sha256 => (sha(&SHA256), "sha256:"),
+            FileHash::Sha512 => (sha(&SHA512), "sha512:"),
+        };
+        Some(Self {
+            state,
+            prefix,
+            expected_hex: digest.hex,
+            is_binding: digest.is_labeled,
+        })
+    }
+
+    pub(crate) fn update(&mut self, bytes: &[u8]) {
+        match &mut self.state {
+            HashState::Sha(hasher) => hasher.update(bytes),
+            HashState::Md5(hasher) => hasher.update(bytes),
+        }
+    }
+
+    /// The error gives the expected and the actual digest.
+    pub(crate) fn finish(self) -> Result<(), String> {
+        let actual = match self.state {
+            HashState::Sha(hasher) => hex(hasher),
+            HashState::Md5(hasher) => format!("{:032x}", u128::from_be_bytes(hasher.finalize().into())),
+        };
+        match actual == self.expected_hex {
+            true => Ok(()),
+            false => Err(format!(
+                "expected {0}{1}, got {0}{actual}",
+                self.prefix, self.expected_hex
+            )),
+        }
+    }
 }
 
 /// The hasher for the git id of a file of this size.

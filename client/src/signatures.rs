@@ -9,7 +9,7 @@
 //! manifest's SHA-256 checksums as they are.
 
 use crate::{
-    checksum::Hasher,
+    checksum::{FileCheck, Hasher},
     source::{
         Trust,
         limits::{HASH_PIECE_BYTES, HASH_STEP_BYTES},
@@ -140,11 +140,9 @@ impl Verifier {
                 &artifact.manifest().files[index],
             );
             // A peer sent corrupt blocks, which the seal will show.
-            if let Some((mut hasher, _, expected)) =
-                crate::checksum::declared(&file.checksum, file.size_bytes)
-            {
+            if let Some(mut hasher) = FileCheck::declared(&file.checksum, file.size_bytes) {
                 hasher.update(&bundle);
-                (crate::checksum::hex(hasher) == expected).then_some(())?;
+                hasher.finish().ok()?;
             }
             self.check_bundle(bundle, artifact.manifest().clone(), Some(origin))
                 .await

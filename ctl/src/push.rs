@@ -20,7 +20,7 @@ use files::{Base, Files};
 use mooncake_program::{backoff, input};
 use mooncake_proto::{
     api::{
-        JobPreview, JobSnapshot, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason,
+        JobPreview, JobSnapshot, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason, WarningCode,
         parse_pin_name,
     },
     ids::{JobId, ModelRef, NodeId},
@@ -281,7 +281,8 @@ async fn request(api: &Api, args: &PushArgs, manifest: ManifestSpec) -> Result<P
 async fn create(api: &Api, request: &mut PushRequest) -> Result<JobId, Failure> {
     request.job_id = Some(format!("push-{}", JobId::generate()));
     let mut job: JobSnapshot = api.create_push(request).await?;
-    job.warnings.retain(|warning| warning.code != "source_not_read");
+    job.warnings
+        .retain(|warning| !warning.is(WarningCode::SourceNotRead));
     output::warn(&job.warnings);
     Ok(job.job_id)
 }

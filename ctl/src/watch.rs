@@ -7,7 +7,7 @@ use crate::{
     output::{self, meter::Meter, name, waiting::Reported},
 };
 use mooncake_proto::{
-    api::{JobDetails, JobSnapshot, JobStatus, PlacementState, Warning},
+    api::{JobDetails, JobSnapshot, JobStatus, PlacementState, Warning, WarningCode},
     ids::JobId,
     text::escape,
 };
@@ -56,7 +56,7 @@ pub(crate) async fn created(
     match job
         .warnings
         .iter()
-        .find(|warning| warning.code == "source_unreadable")
+        .find(|warning| warning.is(WarningCode::SourceUnreadable))
     {
         Some(warning) => Err(Failure::Job(
             escape(&format!("job {id} cannot succeed: {}", warning.detail)).into(),

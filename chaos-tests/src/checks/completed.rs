@@ -1,4 +1,4 @@
-//! `completed` if and only if every requested placement is staged: in every answer and along the committed log.
+//! `completed` if and only if every requested placement is staged and not lost: in every answer and along the committed log.
 
 use super::{Evidence, Findings};
 use crate::history::JobSeen;
@@ -7,7 +7,7 @@ use mooncake_proto::api::{JobStatus, PlacementState};
 /// What contradicts it in one snapshot.
 fn fault(seen: &JobSeen) -> Option<String> {
     let mut requested = seen.placements.iter().filter(|p| p.requested);
-    let all = requested.all(|p| p.state == PlacementState::Staged);
+    let all = requested.all(|p| p.state == PlacementState::Staged && !p.is_lost);
     let completed = seen.status == JobStatus::Completed;
     (all != completed && !seen.placements.is_empty()).then(|| {
         format!(

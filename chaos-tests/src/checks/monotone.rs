@@ -67,7 +67,9 @@ fn state_rank(state: PlacementState) -> u8 {
     match state {
         PlacementState::Planned => 0,
         PlacementState::Acquiring => 1,
-        PlacementState::Staged | PlacementState::Failed => 2,
+        PlacementState::Staged => 2,
+        // A lost copy may not return. The state's invariants check that nothing else fails a staged placement.
+        PlacementState::Failed => 3,
     }
 }
 
@@ -85,7 +87,7 @@ pub(super) fn back(a: &JobSeen, b: &JobSeen) -> Option<String> {
             return Some(format!("the placement on {} is gone", was.node));
         };
         let (old, new) = (state_rank(was.state), state_rank(is.state));
-        if new < old || (old == 2 && was.state != is.state) {
+        if new < old {
             return Some(format!("{} is {:?} after {:?}", was.node, is.state, was.state));
         }
         if is.attempt < was.attempt {

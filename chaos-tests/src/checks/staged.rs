@@ -28,7 +28,7 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut missing = BTreeSet::new();
     for seen in evidence.ops.iter().filter_map(|op| op.seen()) {
         for p in &seen.placements {
-            if p.state != PlacementState::Staged {
+            if p.state != PlacementState::Staged || p.is_lost {
                 continue;
             }
             match &p.local_path {

@@ -36,6 +36,7 @@ pub fn placement(node: &str, state: PlacementState, attempt: u64) -> PlacementSe
         attempt,
         requested: true,
         local_path: None,
+        is_lost: false,
     }
 }
 

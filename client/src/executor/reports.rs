@@ -192,6 +192,10 @@ impl Entry {
                     .and_then(|l| l.bucket_location.get())
                     .cloned()
                     .unwrap_or_default();
+                if let Some(result) = live.and_then(|l| l.artifact.get()?.extra_digests.lock().clone()) {
+                    (report.extra_digests_checked, report.unmatched_file) =
+                        (true, result.err().unwrap_or_default());
+                }
                 // This node computed and checked every block's digest, after verifying the declared checksums.
                 report.checksum_verified = true;
                 pb::TaskOutcome::Acquired

@@ -9,7 +9,7 @@ use super::{
     limits::{self, Buffer},
 };
 use crate::{
-    checksum::{Hasher, declared, hex},
+    checksum::FileCheck,
     store::{Reader, ReaderGuard},
     task::TaskFailure,
 };
@@ -24,7 +24,7 @@ pub(super) struct Running(Arc<Mutex<Option<Prefix>>>);
 
 /// The hash of the blocks before `next`.
 struct Prefix {
-    hasher: Hasher,
+    hasher: FileCheck,
     next: u32,
 }
 
@@ -63,9 +63,6 @@ pub(super) async fn absorb(
 
 /// The verification of one file's declared digest.
 pub(super) struct Check {
-    /// The algorithm's prefix in messages.
-    name: &'static str,
-    expected: String,
     _recent: Option<ReaderGuard>,
 }
 
@@ -77,14 +74,13 @@ impl Check {
         let is_repair = artifact.sealed_digest(next).is_some();
         let first = artifact.blocks().locate(next);
         let is_proven = is_repair || first.is_some_and(|range| artifact.is_proven_by_donor(range.file));
-        let (hasher, name, expected) =
-            declared(&file.checksum, file.size_bytes).filter(|_| !is_proven && context.share.is_none())?;
+        let hasher = context
+            .file_check(&file.checksum, file.size_bytes)
+            .filter(|_| !is_proven && context.share.is_none())?;
         *file.digest.0.lock().await = Some(Prefix { hasher, next });
         // A local source's blocks are hashed before they are written.
         let is_local = matches!(file.location, Location::Path(_));
         Some(Self {
-            name,
-            expected,
             _recent: (!is_local).then(|| artifact.keep_recent(Reader::Checksum)),
         })
     }
@@ -101,12 +97,12 @@ impl Check {
             fetched.cancelled().await;
         }
         let mut progress = context.artifact.progress();
-        let actual = loop {
+        let hasher = loop {
             let no_more = fetched.is_cancelled();
             progress.borrow_and_update();
             let prefix = file.digest.lock().await.expect("set by `start`");
             if prefix.next == file.blocks.end {
-                break hex(prefix.hasher.clone());
+                break prefix.hasher.clone();
             } else if context.artifact.has(prefix.next) {
                 read_back(context, file, prefix).await?;
             } else if no_more {
@@ -122,30 +118,31 @@ impl Check {
                 }
             }
         };
-        if actual == self.expected {
+        let Err(difference) = context.conclude(&file.path, hasher) else {
             return Ok(());
-        }
+        };
         // The transfer may yet find that the source has changed, which explains more.
         fetched.cancelled().await;
         Err(
             match context.validator_changes.lock().remove(&file.blocks.start) {
                 Some(how) => file.changed(format!("{how}, and the checksum does not match")),
-                None => mismatch(file, self.name, &self.expected, &actual),
+                None => mismatch(file, &difference),
             },
         )
     }
 }
 
 /// Checks the declared digest, if there is one, of a file that is in memory.
-pub(super) fn check_bytes(file: &SourceFile, bytes: &[u8]) -> Result<(), TaskFailure> {
-    let Some((mut hasher, prefix, expected)) = declared(&file.checksum, file.size_bytes) else {
+pub(super) fn check_bytes(context: &Context, file: &SourceFile, bytes: &[u8]) -> Result<(), TaskFailure> {
+    let Some(mut hasher) = context.file_check(&file.checksum, file.size_bytes) else {
         return Ok(());
     };
     hasher.update(bytes);
-    match hex(hasher) {
-        actual if actual == expected => Ok(()),
-        actual => Err(mismatch(file, prefix, &expected, &actual)),
-    }
+    context
+        .conclude(&file.path, hasher)
+        .map_err(|difference| mismatch(file, &difference))?;
+    context.counters.add_checked(file.size_bytes);
+    Ok(())
 }
 
 /// Hashes the run of held blocks after `prefix`, at most [`limits::HASH_STEP_BYTES`].
@@ -178,9 +175,9 @@ async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> 
         .await
 }
 
-fn mismatch(file: &SourceFile, prefix: &str, expected: &str, actual: &str) -> TaskFailure {
+fn mismatch(file: &SourceFile, difference: &str) -> TaskFailure {
     let what = format!(
-        "'{}' from {} does not have the declared checksum: expected {prefix}{expected}, got {prefix}{actual}; what was \
+        "'{}' from {} does not have the declared checksum: {difference}; what was \
          read of it is discarded",
         file.path, file.location
     );

@@ -72,7 +72,6 @@ use crate::{
 use context::{Context, SourceFile, disk_failure};
 use futures_util::FutureExt;
 use mooncake_proto::{
-    digest::Digest,
     etag,
     failure::Code,
     manifest::{Checksum, SIGNATURE_FILE, Seal, Sources},
@@ -123,6 +122,10 @@ pub(crate) async fn download(
             return compare(proven, expected_seal);
         }
         let carried_over = run(&context, &sources, &mut files).await?;
+        if !context.sealed && context.artifact.manifest().has_extra_digests() {
+            *context.artifact.extra_digests.lock() =
+                Some(context.unmatched_file.get().cloned().map_or(Ok(()), Err));
+        }
         seal(&context, expected_seal, carried_over).await
     };
     // Even a panic must not leave the blocks of a discarded file behind.
@@ -224,7 +227,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
     let mut files = Vec::new();
     for (index, (file, source)) in manifest.files.iter().zip(&sources.0).enumerate() {
         if file.size_bytes == 0 {
-            no_bytes(&file.path, &file.checksum)?;
+            no_bytes(context, &file.path, &file.checksum)?;
             continue;
         }
         let location = Location::parse(source).map_err(|mut failure| {
@@ -283,18 +286,14 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
 }
 
 /// An empty file has no source, but it may have a checksum.
-fn no_bytes(path: &str, checksum: &Checksum) -> Result<(), TaskFailure> {
-    match checksum {
-        Checksum::Sha256(declared) if *declared != Digest::sha256(b"") => {
-            let message = format!(
-                "'{path}' is empty, but its declared checksum, sha256:{declared}, is not the one of an empty file \
-                 (sha256:{}): correct the size or the checksum in the manifest",
-                Digest::sha256(b"")
-            );
-            Err(TaskFailure::fatal(Code::ChecksumMismatch, message))
-        }
-        _ => Ok(()),
-    }
+fn no_bytes(context: &Context, path: &str, checksum: &Checksum) -> Result<(), TaskFailure> {
+    // The first release sealed models without reading other spellings of a digest.
+    let Some(check) = context.file_check(checksum, 0).filter(|_| !context.sealed) else {
+        return Ok(());
+    };
+    context.conclude(path, check).map_err(|difference| {
+let message = format!("'{path}' is empty, but its declared checksum is not the one of an empty file ({difference}): correct the size or the checksum in the manifest");
+TaskFailure::fatal(Code::ChecksumMismatch, message) })
 }
 
 /// Transfers one file, and again from its start if its resumed blocks prove wrong.

@@ -140,7 +140,7 @@ impl Artifact {
     /// Takes the blocks of an adopted file that matches its declared checksum, so that they need no transfer.
     pub(super) fn take_adopted_file(self: &Arc<Self>, index: usize, pace: Pace<'_>) -> Option<()> {
         let entry = &self.manifest.files[index];
-        let (mut hasher, _, expected) = checksum::declared(&entry.checksum, entry.size_bytes)?;
+        let mut hasher = checksum::FileCheck::declared(&entry.checksum, entry.size_bytes)?;
         let (file, mut bytes) = (
             self.descriptor(&*self.bind(index).ok()?, Access::Read).ok()?,
             Vec::new(),
@@ -155,7 +155,7 @@ impl Artifact {
             read(block, &mut bytes)?;
             hasher.update(&bytes);
         }
-        (checksum::hex(hasher) == expected).then_some(())?;
+        hasher.finish().ok()?;
         for block in self.blocks.of_file(index) {
             read(block, &mut bytes)?;
             self.write_block(block, &self.algorithm.digest(&bytes), &bytes)

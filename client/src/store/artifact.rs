@@ -58,6 +58,8 @@ pub struct Artifact {
     pub(super) adoption: Option<Adoption>,
     /// Whether this process has verified every file against the digests in the model's signature.
     pub(crate) matches_signature: AtomicBool,
+    /// Set once a download has computed the extra digests. The error is the path of a file that does not match.
+    pub(crate) extra_digests: Mutex<Option<Result<(), String>>>,
     /// The cached summary, with the value of [`Self::replacements`] when it was computed.
     pub(super) summary: Mutex<Option<(u64, mooncake_proto::api::ModelSummary)>>,
     /// A directory of links to this copy's files. Locking that directory leases the copy. A leaf lock.
@@ -323,6 +325,7 @@ impl Artifact {
             dir: parts.dir,
             adoption: None,
             matches_signature: false.into(),
+            extra_digests: Mutex::default(),
             summary: Mutex::default(),
             commit_dir: Mutex::default(),
             refused_pins: Mutex::default(),

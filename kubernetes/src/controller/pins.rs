@@ -15,7 +15,7 @@ use kube::{
     runtime::events::EventType,
 };
 use mooncake_api::Error;
-use mooncake_proto::api::{Fleet, Labels, NodeStatus, PinApplied, PinDetails, ProblemCode};
+use mooncake_proto::api::{Fleet, Labels, NodeStatus, PinApplied, PinDetails, ProblemCode, WarningCode};
 use serde_json::json;
 use std::{
     collections::{HashMap, HashSet},
@@ -225,7 +225,7 @@ async fn apply(
     for warning in applied
         .warnings
         .iter()
-        .filter(|warning| warning.code != "missing_nodes")
+        .filter(|warning| !warning.is(WarningCode::MissingNodes))
     {
         notify(&ctx, &pin, EventType::Warning, "SourceWarning", &warning.detail).await;
     }

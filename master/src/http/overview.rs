@@ -143,7 +143,7 @@ fn job_nodes<'a>(
     state
         .live_jobs_of(model)
         .flat_map(|(_, job)| job.nodes().zip(&job.views))
-        .filter_map(move |(node, view)| (view.state == wanted).then_some(node))
+        .filter_map(move |(node, view)| (view.effective_state() == wanted).then_some(node))
 }
 
 fn transfers(state: &Replicated, live: &dyn Live) -> Transfers {

@@ -459,7 +459,7 @@ async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), wire
             .and_then(|job| Some((job, &job.views[job.position(node)?])));
         let (job, view) =
             found.ok_or_else(|| failure(Code::Unavailable, format!("job {id} was pruned. Try again")))?;
-        if view.state == PlacementState::Staged {
+        if view.effective_state() == PlacementState::Staged {
             return Ok(());
         }
         if view.is_finished() || !job.is_live() {

@@ -48,9 +48,8 @@ pub(super) fn amendments(
         let open = open.map(|(node, _)| node);
         let Some(record) = open
             .clone()
-            .next()
-            .and_then(|node| version.job_on(node))
-            .filter(|record| record.id == *id)
+            .filter_map(|node| version.job_on(node))
+            .find(|record| record.id == *id)
         else {
             continue;
         };

@@ -64,7 +64,7 @@ impl Update<'_> {
         let view = job.and_then(|job| state.job(&job.id)?.views.get(job.view as usize));
         let running_since_ms = view.and_then(|view| {
             view.acquiring_ms
-                .filter(|_| view.state == PlacementState::Acquiring)
+                .filter(|_| view.effective_state() == PlacementState::Acquiring)
         });
         state.is_staged(&self.version.content.model, node)
             || running_since_ms.is_some_and(|ms| Some(ms) < before_ms)

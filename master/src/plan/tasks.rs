@@ -133,10 +133,11 @@ impl<'a> Plan<'a> {
             })
     }
 
-    /// The first job in the line whose seed can acquire, now or when what keeps it busy has ended. If that seed is between
-    /// two attempts, it is waited for.
+    /// The first queued job whose seed has a free slot. A source that has failed goes behind the others. If the seed is between
+    /// two attempts, the download waits for it.
     fn next_seed(&mut self, model: &ModelRef, artifact: &Artifact) -> Option<(&'a JobId, &'a Job)> {
-        let jobs = self.state.live_jobs_of(model);
+        let state = self.state;
+        let jobs = state.live_jobs_of(model);
         let candidates: Vec<_> = jobs
             .filter(|(_, job)| job.may_download() && self.ready(&job.seed).is_some())
             .filter(|(_, job)| !self.state.is_deleting(model, &job.seed))
@@ -144,7 +145,7 @@ impl<'a> Plan<'a> {
         let roomy = candidates.into_iter().filter(|(_, job)| {
             *self.downloads_on(&job.seed) < MAX_ACQUISITIONS && self.has_place_for_download(model, &job.seed)
         });
-        let (id, job) = roomy.min_by_key(|(id, job)| (rank(job), *id))?;
+        let (id, job) = roomy.min_by_key(|(id, job)| (state.last_failed_download(id), rank(job), *id))?;
         let waits = artifact
             .placements
             .get(&job.seed)

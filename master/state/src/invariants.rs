@@ -30,6 +30,7 @@ pub fn check(state: &State) -> Check {
     one_download(state)?;
     histories_follow_the_diagram(state)?;
     completed_means_staged(state)?;
+    counted_copies_exist(state)?;
     failed_says_why(state)?;
     staged_is_sealed(state)?;
     live_jobs_can_end(state)?;
@@ -109,7 +110,10 @@ pub fn histories_follow_the_diagram(state: &State) -> Check {
         ensure(times.is_sorted(), || format!("job {id}: times {times:?}"))?;
         for (node, view) in job.nodes().zip(&job.views) {
             let where_ = || format!("job {id} on {node}: {view:?}");
-            ensure(view.is_finished() == view.finished_ms.is_some(), where_)?;
+            ensure(
+                (view.is_finished() || view.is_lost()) == view.finished_ms.is_some(),
+                where_,
+            )?;
             ensure(
                 view.state != PlacementState::Acquiring || view.acquiring_ms.is_some(),
                 where_,
@@ -133,7 +137,7 @@ pub fn histories_follow_the_diagram(state: &State) -> Check {
 pub fn completed_means_staged(state: &State) -> Check {
     for (id, job) in state.jobs() {
         let staged = requested(job).all(|v| {
-            v.state == PlacementState::Staged
+            v.effective_state() == PlacementState::Staged
                 && v.local_path.is_some()
                 && v.staged_bytes == job.total_size_bytes
         });
@@ -143,6 +147,22 @@ pub fn completed_means_staged(state: &State) -> Check {
         ensure(job.status == JobStatus::Completed || !staged, || {
             format!("job {id} is staged but {:?}", job.status)
         })?;
+    }
+    Ok(())
+}
+
+/// A live job counts no target's copy that is known to be lost, and so cannot complete with one.
+fn counted_copies_exist(state: &State) -> Check {
+    for (id, job) in state
+        .jobs()
+        .filter(|(_, job)| job.is_live() && state.has_outcomes())
+    {
+        for (node, view) in job.targets.iter().zip(&job.views) {
+            let is_counted = view.effective_state() == PlacementState::Staged && state.node(node).is_some();
+            ensure(!is_counted || state.is_staged(&job.model, node), || {
+                format!("job {id} counts the lost copy on {node}")
+            })?;
+        }
     }
     Ok(())
 }
@@ -163,10 +183,9 @@ pub fn failed_says_why(state: &State) -> Check {
             ensure(view.state != PlacementState::Failed || says, || {
                 format!("job {id}: {view:?}")
             })?;
-            ensure(
-                view.state != PlacementState::Staged || view.last_error.is_none(),
-                || format!("job {id}: {view:?}"),
-            )?;
+            ensure(state.has_outcomes() || !view.is_lost(), || {
+                format!("job {id}: {view:?}")
+            })?;
         }
     }
     Ok(())
@@ -412,7 +431,7 @@ pub fn terminal_jobs_absorb(before: &State, after: &State) -> Check {
     Ok(())
 }
 
-/// Status, state and attempt never go back as a caller sees them, and a finished view never changes.
+/// Status, state and attempt never go back as a caller sees them, and only the loss of its copy changes a finished view.
 pub fn views_only_advance(before: &State, after: &State) -> Check {
     for (id, old) in before.jobs() {
         let Some(new) = after.job(id) else { continue };
@@ -429,7 +448,9 @@ pub fn views_only_advance(before: &State, after: &State) -> Check {
             old.targets.len()
         };
         for (a, b) in old.views[..kept].iter().zip(&new.views) {
-            let advances = if a.is_finished() {
+            let was_lost =
+                a.state == PlacementState::Staged && a.failures < b.failures && after.has_outcomes();
+            let advances = if a.is_finished() && !was_lost {
                 a == b
             } else {
                 a.state <= b.state && a.attempt <= b.attempt

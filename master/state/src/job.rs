@@ -32,6 +32,10 @@ record! {
             6 => cause: Option<Cause>,
             /// The causes of its placements' errors.
             7 => node_causes: BTreeMap<NodeId, Cause>,
+            /// The downloads from the job's sources that failed while it was live.
+            8 => failed_downloads: u32,
+            /// The attempt number of the last of them.
+            9 => last_failed_download: u64,
         }
     }
 }
@@ -94,7 +98,7 @@ pub struct Job {
     pub priority: i8,
 }
 
-/// One placement as one job sees it. Frozen once `finished_ms` is set or the job is terminal.
+/// One placement as one job sees it. Frozen once it has failed or the job is terminal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     /// The placement's state for this job. It never goes back.
@@ -113,7 +117,7 @@ pub struct View {
     pub local_path: Option<String>,
     /// The node itself verified every byte.
     pub checksum_verified: bool,
-    /// Why the placement, or its latest attempt, failed.
+    /// Why the placement, or its latest attempt, failed. A staged placement has an error only while its copy is lost.
     pub last_error: Option<String>,
     /// When it was `planned`.
     pub planned_ms: u64,
@@ -185,9 +189,26 @@ impl Job {
 }
 
 impl View {
-    /// Whether the placement is staged or failed, which is final.
+    /// Whether the job no longer waits for the placement: it has failed, or is staged and not lost.
     pub fn is_finished(&self) -> bool {
-        matches!(self.state, PlacementState::Staged | PlacementState::Failed)
+        matches!(
+            self.effective_state(),
+            PlacementState::Staged | PlacementState::Failed
+        )
+    }
+
+    /// Whether the copy was staged, is known to be gone or damaged, and has not been staged again.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.state == PlacementState::Staged && self.last_error.is_some()
+    }
+
+    /// The state that decisions go by. Callers see `state`, which stays `staged` while a lost copy is fetched again.
+    pub fn effective_state(&self) -> PlacementState {
+        if self.is_lost() {
+            PlacementState::Acquiring
+        } else {
+            self.state
+        }
     }
 }
 
@@ -391,6 +412,14 @@ impl State {
     /// Whether the job's targets must reread every byte.
     pub fn rereads(&self, id: &JobId) -> bool {
         self.job_options(id).is_some_and(|options| options.reread)
+    }
+
+    /// The attempt number of the latest failed download from the job's sources, or 0.
+    pub fn last_failed_download(&self, id: &JobId) -> u64 {
+        self.data
+            .jobs
+            .get(id)
+            .map_or(0, |record| record.last_failed_download)
     }
 
     /// The job's intent, if it was created with one.

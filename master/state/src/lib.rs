@@ -4,7 +4,7 @@
 //! - **Pure.** No clock, randomness, I/O or iteration over hash maps: the same commands in the same order give the same
 //!   [`State::digest`] on every master.
 //! - **Idempotent.** Applying a command twice equals applying it once, even with others in between if it is fenced.
-//! - **Final states.** Nothing changes a terminal job, or a job's [`View`] of a placement that is `staged` or `failed`.
+//! - **Final states.** Nothing changes a terminal job, or a job's [`View`] of a placement that has failed.
 //! - **Fenced.** A report counts only if its artifact (model version), generation, node, incarnation and attempt all
 //!   match. Otherwise the reply is [`Reply::Stale`] and the digest stays the same.
 //! - Every history of a job or a view is a path through the API's state diagrams. States that are passed in one step all

@@ -128,6 +128,8 @@ variants! {
             default {
                 /// See [`State::bucket_copies`].
                 3 => bucket_location: Option<String>,
+                /// `None` if the manifest has no extra digests, or the node did not compute them.
+                4 => extra_digests: Option<ExtraDigests>,
             }
         }
         /// The attempt published the final directory.
@@ -339,6 +341,17 @@ record! {
             16 => resume_reloads: bool,
         }
     }
+}
+
+/// What a model's first download found out about its [`mooncake_proto::manifest::ExtraDigest`]s.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ExtraDigests {
+    /// The download has not ended, or an earlier release did it.
+    Unchecked,
+    /// Every file has its digest.
+    Matched,
+    /// The checksum of the file at this path looks like a SHA-256 in base64, but is not the file's.
+    Unmatched(String),
 }
 
 /// What a new job stages, and where.

@@ -1,6 +1,6 @@
 //! Model versions: their content, their sources, and why the cluster has them.
 
-use crate::{PinContent, Placement, State};
+use crate::{PinContent, Placement, State, log::ExtraDigests};
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::{JobId, ModelRef, NodeId},
@@ -26,6 +26,8 @@ record! {
             7 => is_pushed: bool,
             /// Where its files are objects: the URL of a bucket's directory, a space, and a digest of the endpoint.
             8 => bucket_location: Option<String>,
+            /// Set if its manifest has extra digests.
+            9 => extra_digests: Option<ExtraDigests>,
         }
     }
 }
@@ -167,6 +169,14 @@ impl State {
     pub fn is_sealed(&self, model: &ModelRef) -> bool {
         self.artifact(model)
             .is_some_and(|artifact| artifact.seal.is_some())
+    }
+
+    /// Whether the model's download has verified the extra digests in its manifest.
+    pub fn matches_extra_digests(&self, model: &ModelRef) -> bool {
+        self.data
+            .models
+            .get(model)
+            .is_some_and(|record| record.extra_digests == Some(ExtraDigests::Matched))
     }
 
     /// The model versions that have live jobs.

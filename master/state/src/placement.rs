@@ -1,6 +1,6 @@
 //! Placements, each of which is one model version on one node, and the attempts to stage them.
 
-use crate::{Artifact, State};
+use crate::{Artifact, Job, State};
 use mooncake_proto::{
     api::{NodeStatus, PlacementState},
     digest::Digest,
@@ -23,7 +23,7 @@ pub struct Placement {
     /// The job for which a download was authorized, and whose sources it reads.
     pub job: Option<JobId>,
     /// The digest of the source list that the download reads. Set exactly while the download runs and is not `whole`. The
-    /// blob is kept that long even if the job ends, because other jobs share the download.
+    /// blob is kept that long even if the job ends, because before cluster version 15 the download outlives it.
     pub sources: Option<Digest>,
     /// The node has verified every block, but may not have published the copy. For the seed, true from the seal on.
     pub whole: bool,
@@ -183,15 +183,21 @@ impl State {
         artifact.seal.is_some() && self.holders(artifact).next().is_some()
     }
 
-    /// Whether the placement's running task is still needed. A download serves every live job of its artifact, whichever
-    /// started it. Once sealed it only has to publish, which is always needed. A replication serves the jobs that wait
-    /// for this node.
+    /// Whether the placement's running task is still needed. A download continues while a live job names its sources. Once
+    /// sealed it only has to publish, which is always needed. A replication serves the jobs that wait for this node.
     pub fn is_wanted(&self, model: &ModelRef, node: &NodeId, placement: &Placement) -> bool {
         match placement.kind {
             TaskKind::Acquire if placement.whole => true,
-            TaskKind::Acquire => self.index.live_by_model.contains_key(model),
+            TaskKind::Acquire => self
+                .live_jobs_of(model)
+                .any(|(_, job)| self.answers_for(job, placement.sources)),
             TaskKind::Replicate => self.is_waited_for(model, node),
         }
+    }
+
+    /// Whether an attempt that reads these sources, or none, is the job's own.
+    pub(crate) fn answers_for(&self, job: &Job, sources: Option<Digest>) -> bool {
+        !self.has_outcomes() || sources.is_none_or(|sources| sources == job.sources)
     }
 
     /// Whether a live job waits for the model to be on the node.

@@ -28,8 +28,10 @@ pub const RECORDS_CLUSTER_VERSION: u32 = 12;
 pub const NETWORKS_CLUSTER_VERSION: u32 = 13;
 /// The cluster version that introduces ordered pushes and reloads, retries on request, and the paths of moved stores.
 pub const RELOADS_CLUSTER_VERSION: u32 = 14;
+/// The cluster version from which jobs stage lost copies again, answer only for their own sources, and record extra digests.
+pub const OUTCOMES_CLUSTER_VERSION: u32 = 15;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = RELOADS_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = OUTCOMES_CLUSTER_VERSION;
 
 impl State {
     /// Whether the cluster version is at least [`LIFECYCLE_CLUSTER_VERSION`].
@@ -60,5 +62,10 @@ impl State {
     /// Whether the cluster version is at least [`TEAMS_CLUSTER_VERSION`].
     pub fn has_teams(&self) -> bool {
         self.cluster_version() >= TEAMS_CLUSTER_VERSION
+    }
+
+    /// Whether the cluster version is at least [`OUTCOMES_CLUSTER_VERSION`].
+    pub fn has_outcomes(&self) -> bool {
+        self.cluster_version() >= OUTCOMES_CLUSTER_VERSION
     }
 }

@@ -266,7 +266,7 @@ impl State {
 /// The reported progress of a view that can still change.
 fn live_progress(job: &Job, at: usize, node: &NodeId, live: &dyn Live) -> Option<LiveProgress> {
     let view = &job.views[at];
-    let running = job.is_live() && view.state == PlacementState::Acquiring;
+    let running = job.is_live() && view.effective_state() == PlacementState::Acquiring;
     running.then(|| live.progress(&job.model, node)).flatten()
 }
 
@@ -327,7 +327,7 @@ fn task_view(job: &Job, at: usize, node: &NodeId, live: &dyn Live) -> Option<Tas
     let view = &job.views[at];
     let kind = view.kind?;
     let seen = live_progress(job, at, node, live);
-    let state = match view.state {
+    let state = match view.effective_state() {
         PlacementState::Staged => TaskState::Succeeded,
         _ if kind == TaskKind::Acquire && view.acquired => TaskState::Succeeded,
         PlacementState::Failed => TaskState::Failed,

@@ -390,6 +390,7 @@ fn entries_of_cluster_version_13_are_frozen() {
         report: report(),
         seal: seal(Algorithm::Blake3),
         bucket_location: Some("s3://models/chat/ 0123456789abcdef".into()),
+        extra_digests: None,
     };
     for (name, mutation) in [
         ("26_authorise_network_download", download),
@@ -425,6 +426,30 @@ fn entries_of_cluster_version_14_are_frozen() {
         let entry = mutation.at(1_000);
         let bytes = entry.encode(RELOADS_CLUSTER_VERSION).unwrap();
         check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
+        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+    }
+}
+
+#[test]
+fn entries_of_cluster_version_15_are_frozen() {
+    use log::ExtraDigests::{Matched, Unmatched};
+    let sealed = |extra_digests| {
+        log::Mutation::Seal {
+            report: report(),
+            seal: seal(Algorithm::Blake3),
+            bucket_location: None,
+            extra_digests,
+        }
+        .at(1_000)
+    };
+    for (name, result) in [("matched", Matched), ("unmatched", Unmatched("w.bin".into()))] {
+        let entry = sealed(Some(result));
+        assert_eq!(
+            entry.encode(RELOADS_CLUSTER_VERSION),
+            sealed(None).encode(RELOADS_CLUSTER_VERSION)
+        );
+        let bytes = entry.encode(OUTCOMES_CLUSTER_VERSION).unwrap();
+        check_file(&format!("{NUMBERED}/28_seal_{name}.hex"), &bytes);
         assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
     }
 }

@@ -20,6 +20,7 @@ mod tokens;
 mod transfer;
 mod views;
 mod waiting;
+mod warning;
 
 pub use access::*;
 pub use bodies::*;
@@ -45,6 +46,7 @@ pub use tokens::*;
 pub use transfer::*;
 pub use views::*;
 pub use waiting::*;
+pub use warning::WarningCode;
 
 /// Header on every answer: the master (its Raft id) that served it.
 pub const HEADER_SERVED_BY: &str = "x-mooncake-served-by";

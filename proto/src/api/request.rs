@@ -132,7 +132,8 @@ pub struct FileSpec {
     /// Exact.
     #[schema(required = true, nullable = false)]
     pub size_bytes: Option<u64>,
-    /// `sha256:<hex>`, bare hex or `git-blob-sha1:<hex>`. Another kind checks nothing, and causes a warning.
+    /// `sha256:`, `sha512:`, `sha1:` or `md5:` and the digest in hex or base64, a bare SHA-256, or `git-blob-sha1:<hex>`.
+    /// Another kind checks nothing, and causes a warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksum: Option<String>,
     /// An absolute path, or the URL of a file, web server, hub, registry or bucket. Optional for an empty file.
@@ -176,7 +177,7 @@ pub struct ChunkLayout {
 /// The number of copies that the caller expects.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ReplicaPolicy {
-    /// Refused above the number of distinct nodes named; a warning below it.
+    /// Refused above the number of distinct nodes named. A warning below it, or above the number of targets.
     pub target_replica_count: Option<u64>,
 }
 

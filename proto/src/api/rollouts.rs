@@ -144,7 +144,7 @@ pub struct UpdateBegun {
 }
 
 /// The code of the warning that a request left the pin alone because of [`super::PinRequest::unless_superseded`].
-pub const SUPERSEDED: &str = "superseded";
+pub const SUPERSEDED: &str = super::WarningCode::Superseded.name();
 
 /// Replaces the list of nodes on which engines use a pin. Those that it matches get it, also beyond its `count`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]

@@ -12,18 +12,23 @@
 mod blocks;
 mod checksum;
 mod distinct;
+mod extra_digest;
 mod faults;
 mod objects;
 mod validate;
 
 pub use blocks::{BlockMap, BlockRange, block_size_for, root};
 pub use checksum::Checksum;
+#[doc(hidden)]
+pub use extra_digest::{ExtraDigest, FileHash};
 pub use faults::{Fault, Faults, MAX_FAULTS};
 pub use objects::ObjectIds;
 pub use validate::{
     DEFAULT_MAX_ATTEMPTS, Examined, MAX_ATTEMPTS, MAX_DEADLINE_S, ValidJob, ValidateOptions, examine,
     validate,
 };
+#[doc(hidden)]
+pub use validate::{Terms, ValidManifest, validate_manifest, validate_targets};
 
 use crate::{
     codec::{self, CodecError},
@@ -131,6 +136,14 @@ impl Manifest {
     /// Number of chunks (objects) in all files.
     pub fn object_count(&self) -> u64 {
         self.files.iter().map(|f| f.chunk_count).sum()
+    }
+
+    /// Whether some file's checksum is an [`ExtraDigest`].
+    #[doc(hidden)]
+    pub fn has_extra_digests(&self) -> bool {
+        self.files
+            .iter()
+            .any(|file| ExtraDigest::of(&file.checksum).is_some())
     }
 
     /// Finds an object by its id: (file index, chunk index).

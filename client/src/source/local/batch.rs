@@ -90,10 +90,7 @@ pub(in crate::source) async fn copy(
         )?;
         context.counters.add_fetched(file.size_bytes);
         check_unchanged(&source, &file, version)?;
-        hash::check_bytes(&file, &buffer.bytes[start..])?;
-        if file.checksum.is_digest() {
-            context.counters.add_checked(file.size_bytes);
-        }
+        hash::check_bytes(context, &file, &buffer.bytes[start..])?;
         blocks.push((file.blocks.start, start..buffer.bytes.len()));
         Ok(())
     })

@@ -13,7 +13,7 @@ use mooncake_proto::{
 };
 use mooncake_state::{
     Cause, Failure, Fence, ReportId, State,
-    log::{Entry, Mutation},
+    log::{Entry, ExtraDigests, Mutation},
 };
 use std::time::Instant;
 
@@ -205,10 +205,18 @@ impl Facts {
                 }
                 let bucket_location =
                     Some(report.bucket_location).filter(|text| (1..=MAX_URL_BYTES).contains(&text.len()));
+                let extra_digests =
+                    report
+                        .extra_digests_checked
+                        .then(|| match report.unmatched_file.is_empty() {
+                            true => ExtraDigests::Matched,
+                            false => ExtraDigests::Unmatched(convert::bounded(report.unmatched_file)),
+                        });
                 Mutation::Seal {
                     report: id,
                     seal,
                     bucket_location,
+                    extra_digests,
                 }
                 .at(now_ms)
             }

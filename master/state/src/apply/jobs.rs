@@ -3,11 +3,13 @@
 use super::Apply;
 use crate::{
     CAUSES_CLUSTER_VERSION, Cause, Job, Reply, State, TaskKind, View,
+    log::ExtraDigests,
     rules::{self, JobFacts},
 };
 use mooncake_proto::{
-    api::{JobStatus, PlacementState, Warning},
+    api::{JobStatus, PlacementState, Warning, WarningCode},
     ids::{JobId, ModelRef, NodeId},
+    text::cut,
 };
 
 /// The most warnings with one code that a job collects while it runs.
@@ -25,7 +27,7 @@ impl Apply<'_> {
             return;
         };
         let view = &mut self.job_mut(id).views[at];
-        view.state = PlacementState::Acquiring;
+        view.state = view.state.max(PlacementState::Acquiring);
         view.acquiring_ms.get_or_insert(now);
         view.attempt = attempt;
         view.kind = Some(kind);
@@ -33,8 +35,8 @@ impl Apply<'_> {
         self.touch(id);
     }
 
-    /// Freezes a view as staged or failed, and records any skipped state with the same time. Returns the view's index,
-    /// unless it was already frozen.
+    /// Ends a view as staged or failed, and records any skipped state with the same time. Returns the view's index,
+    /// unless it had already ended.
     pub(super) fn finish_view(
         &mut self,
         id: &JobId,
@@ -52,9 +54,12 @@ impl Apply<'_> {
         if state == PlacementState::Staged {
             view.acquiring_ms.get_or_insert(now);
             view.last_error = None;
+        } else if view.is_lost() {
+            (view.local_path, view.checksum_verified, view.staged_bytes) = (None, false, 0);
         }
-        view.state = state;
-        view.finished_ms = Some(now);
+        if view.state != state {
+            (view.state, view.finished_ms) = (state, Some(now));
+        }
         with(view);
         if state == PlacementState::Staged {
             self.set_cause(id, Some(node), None);
@@ -65,14 +70,74 @@ impl Apply<'_> {
 
     /// Counts the node's staged placement for the job.
     pub(super) fn count_staged(&mut self, id: &JobId, node: &NodeId) {
-        let artifact = &self.state.data.models[&self.state.data.jobs[id].job.model].artifact;
-        let (total, placement) = (artifact.total_size_bytes, artifact.placements[node].clone());
-        self.finish_view(id, node, PlacementState::Staged, |view| {
+        let record = &self.state.data.models[&self.state.data.jobs[id].job.model];
+        let (total, placement) = (
+            record.artifact.total_size_bytes,
+            record.artifact.placements[node].clone(),
+        );
+        let doubt = record.extra_digests.as_ref().and_then(checksum_warning);
+        let is_unmatched = matches!(record.extra_digests, Some(ExtraDigests::Unmatched(_)));
+        let counted = self.finish_view(id, node, PlacementState::Staged, |view| {
             view.attempt = view.attempt.max(placement.fence.attempt);
             view.staged_bytes = total;
             view.local_path = placement.local_path;
-            view.checksum_verified = placement.checksum_verified;
+            view.checksum_verified = placement.checksum_verified && !is_unmatched;
         });
+        if let Some(doubt) = counted.and(doubt)
+            && !self.state.data.jobs[id].job.warnings.contains(&doubt)
+        {
+            self.job_mut(id).warnings.push(doubt);
+        }
+    }
+
+    /// The node's copy is gone or damaged. If the job has counted it, the job waits for it again, or fails the placement.
+    pub(super) fn reopen_view(&mut self, id: &JobId, node: &NodeId, reason: &str) {
+        let (state, job) = (&*self.state, &self.state.data.jobs[id].job);
+        let is_counted = |at: &usize| job.is_requested(*at) && job.views[*at].state == PlacementState::Staged;
+        let Some(at) = job
+            .position(node)
+            .filter(is_counted)
+            .filter(|_| state.has_outcomes())
+        else {
+            return;
+        };
+        let is_repair = state
+            .job_options(id)
+            .is_some_and(|options| options.existing_copies);
+        let obstacle = if state.is_down(node) {
+            Some("The node is down")
+        } else if state.is_draining(node) && !is_repair {
+            Some("The node is draining")
+        } else {
+            (job.views[at].failures >= job.max_attempts).then_some("No attempt is left. Check the disk")
+        };
+        self.mark(&job.model.clone());
+        // Counting the loss bounds the loop on a disk that loses every copy.
+        self.job_mut(id).views[at].failures += 1;
+        let error = format!("the staged copy was lost: {reason}");
+        self.set_error(id, at, &error, None);
+        self.warn(id, WarningCode::CopyLost, format!("node {node}: {error}"));
+        self.touch(id);
+        if let Some(obstacle) = obstacle {
+            self.fail_view(id, node, &format!("{error}. {obstacle}"), None);
+        }
+    }
+
+    /// Applies the rules of [`crate::OUTCOMES_CLUSTER_VERSION`] to the jobs that are running when the cluster reaches it.
+    pub(super) fn review_live_jobs(&mut self) {
+        for model in Vec::from_iter(self.state.wanted_models().cloned()) {
+            for id in self.live_jobs(&model) {
+                for node in self.state.data.jobs[&id].job.targets.clone() {
+                    if self.state.node(&node).is_some() && !self.state.is_staged(&model, &node) {
+                        self.reopen_view(&id, &node, "the node no longer has it");
+                    }
+                }
+            }
+            for node in Vec::from_iter(self.state.data.models[&model].artifact.downloaders().cloned()) {
+                self.release_placement(&model, &node);
+            }
+            self.mark(&model);
+        }
     }
 
     /// Replaces the error of the job's view number `at`, together with its cause.
@@ -89,14 +154,10 @@ impl Apply<'_> {
         self.job_record(id).set_cause(node, cause.cloned());
     }
 
-    pub(super) fn warn(&mut self, id: &JobId, code: &str, detail: String) {
+    pub(super) fn warn(&mut self, id: &JobId, code: WarningCode, detail: String) {
         let warnings = &mut self.job_mut(id).warnings;
-        if warnings.iter().filter(|w| w.code == code).count() < MAX_WARNINGS_PER_CODE {
-            warnings.push(Warning {
-                code: code.into(),
-                pointer: None,
-                detail,
-            });
+        if warnings.iter().filter(|w| w.is(code)).count() < MAX_WARNINGS_PER_CODE {
+            warnings.push(Warning::new(code, detail));
             self.touch(id);
         }
     }
@@ -136,7 +197,10 @@ impl Apply<'_> {
                 self.fail_job(&id, &error, None);
                 continue;
             }
-            let requested: Vec<_> = job.views[..job.targets.len()].iter().map(|v| v.state).collect();
+            let requested: Vec<_> = job.views[..job.targets.len()]
+                .iter()
+                .map(View::effective_state)
+                .collect();
             let seed = job
                 .position(&job.seed)
                 .map_or(PlacementState::Planned, |at| job.views[at].state);
@@ -181,7 +245,7 @@ impl Apply<'_> {
         let views: Vec<_> = job
             .nodes()
             .cloned()
-            .zip(job.views.iter().map(|v| v.state))
+            .zip(job.views.iter().map(View::effective_state))
             .collect();
         for (at, (node, state)) in views.iter().enumerate() {
             match state {
@@ -301,6 +365,23 @@ impl Apply<'_> {
             }
         }
         Reply::Done
+    }
+}
+
+fn checksum_warning(digests: &ExtraDigests) -> Option<Warning> {
+    match digests {
+        ExtraDigests::Matched => None,
+        ExtraDigests::Unchecked => Some(Warning::new(
+            WarningCode::ChecksumNotChecked,
+            "no download is known to have compared the files with their MD5, SHA-1, SHA-512 or base64 checksums. To check them, upgrade the seed, delete the model and distribute it again",
+        )),
+        ExtraDigests::Unmatched(path) => Some(Warning::new(
+            WarningCode::ChecksumNotMatched,
+            format!(
+                "the checksum of '{}' looks like a SHA-256 in base64, but the file has another. Prefix it with sha256: to make such a job fail",
+                cut(path)
+            ),
+        )),
     }
 }
 

@@ -20,7 +20,7 @@ mod teams;
 mod tokens;
 
 use crate::{
-    Applied, Artifact, Author, Cause, Job, PLACEMENT_CLUSTER_VERSION, Reply, State,
+    Applied, Artifact, Author, Cause, Job, OUTCOMES_CLUSTER_VERSION, PLACEMENT_CLUSTER_VERSION, Reply, State,
     job::JobRecord,
     log::{Entry, Mutation},
     model::ModelRecord,
@@ -170,7 +170,8 @@ impl Apply<'_> {
                 report,
                 seal,
                 bucket_location,
-            } => self.seal(report, seal, bucket_location.as_ref()),
+                extra_digests,
+            } => self.seal(report, seal, bucket_location.as_ref(), extra_digests.as_ref()),
             ReportStaged {
                 report,
                 seal,
@@ -189,7 +190,7 @@ impl Apply<'_> {
             } => self.report_held(report, seal, local_path),
             ReportLost { report, damage } => match damage {
                 Some(reason) => self.report_damage(report, reason),
-                None => self.report_lost(report),
+                None => self.report_lost(report, "the node no longer has it"),
             },
             RecordUnusableCopy { report, reason } => done(self.record_unusable_copy(report, reason)),
             DeleteModel {
@@ -284,6 +285,9 @@ impl Apply<'_> {
         self.state.data.cluster_version = version;
         if current < PLACEMENT_CLUSTER_VERSION {
             self.name_pins();
+        }
+        if current < OUTCOMES_CLUSTER_VERSION && self.state.has_outcomes() {
+            self.review_live_jobs();
         }
         Reply::Done
     }

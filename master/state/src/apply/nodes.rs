@@ -3,7 +3,7 @@
 use super::{Apply, stale};
 use crate::{Cause, Failure, Node, NodeAbout, Reply, bytes::Shared, job::NODE_DOWN, node::NodeRecord};
 use mooncake_proto::{
-    api::{Labels, NodeStatus},
+    api::{Labels, NodeStatus, PlacementState, WarningCode},
     ids::{ModelRef, NodeId},
 };
 use std::collections::BTreeMap;
@@ -28,7 +28,8 @@ impl Apply<'_> {
             Some(node) => node.incarnation + 1,
             None => floor + 1,
         };
-        if self.state.node(id).is_some_and(|n| n.incarnation != incarnation) {
+        let is_new_disk = self.state.node(id).is_none_or(|n| n.incarnation != incarnation);
+        if is_new_disk && self.state.node(id).is_some() {
             self.forget_incarnation(id);
         }
         let about = NodeAbout {
@@ -58,6 +59,15 @@ impl Apply<'_> {
                     .insert(id.clone(), Shared::new(NodeRecord::new(node))),
             ),
         }
+        if is_new_disk {
+            for job in Vec::from_iter(self.state.live_jobs_on(id).map(|(job, _)| job.clone())) {
+                self.reopen_view(
+                    &job,
+                    id,
+                    "the node returned with another disk, or after its removal",
+                );
+            }
+        }
         if !stayed {
             self.note_join(id);
         }
@@ -65,7 +75,7 @@ impl Apply<'_> {
         Reply::Registered { incarnation }
     }
 
-    /// Drops the copies and attempts of a node that returned with another disk. Frozen views stay.
+    /// Drops the copies and attempts of a node that returned with another disk.
     fn forget_incarnation(&mut self, id: &NodeId) {
         self.forget_roles(id);
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
@@ -149,6 +159,17 @@ impl Apply<'_> {
         let cause = self.state.has_rollouts().then(|| Cause::new(NODE_DOWN, ""));
         for job in jobs {
             self.fail_view(&job, id, &message, cause.as_ref());
+            let record = &self.state.data.jobs[&job].job;
+            let mut targets = record.targets.iter().zip(&record.views);
+            if self.state.has_outcomes()
+                && targets.any(|(node, view)| node == id && view.state == PlacementState::Staged)
+            {
+                self.warn(
+                    &job,
+                    WarningCode::CopyOffline,
+                    format!("node {id} went down after it staged its copy: {reason}"),
+                );
+            }
         }
     }
 

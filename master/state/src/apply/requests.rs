@@ -5,10 +5,10 @@ use crate::{
     CreateJob, Job, JobIntent, JobOptions, Provenance, Purpose, Reply, View,
     bytes::Shared,
     job::{Creator, JobRecord, Owner},
-    log::JobRequest,
+    log::{ExtraDigests, JobRequest},
 };
 use mooncake_proto::{
-    api::{JobStatus, NodeStatus, PlacementState},
+    api::{JobStatus, NodeStatus, PlacementState, WarningCode},
     digest::Digest,
     ids::{JobId, NodeId},
     manifest::{BLOCK_SIZE_RANGE, MAX_TARGETS, Manifest, PRIORITY_RANGE, Sources},
@@ -111,6 +111,11 @@ impl Apply<'_> {
                 create.block_size_bytes,
                 create.algorithm,
             );
+        }
+        if self.state.has_outcomes() && manifest.has_extra_digests() {
+            self.model_record(&create.model)
+                .extra_digests
+                .get_or_insert(ExtraDigests::Unchecked);
         }
         self.refer(sources, &sources_bytes);
         if options.generation.is_none() {
@@ -353,7 +358,7 @@ impl Apply<'_> {
         if origin.is_none() || self.state.data.models[model].artifact.seal.is_none() && !reuses {
             self.set_origin(model, job.sources, &job.seed);
         }
-        let unchecked = job.warnings.iter().any(|w| w.code == "checksum_not_checked");
+        let unchecked = job.warnings.iter().any(|w| w.is(WarningCode::ChecksumNotChecked));
         if reuses && (unchecked || origin.is_some_and(|sources| sources != job.sources)) {
             let consequence = match unchecked {
                 true => {
@@ -362,10 +367,14 @@ impl Apply<'_> {
                 }
                 false => "The declared checksums are the same",
             };
+            let unless = match self.state.has_outcomes() && !self.state.is_sealed(model) {
+                true => "that job's download fails or is canceled",
+                false => "that copy is lost",
+            };
             let detail = format!(
-                "{model} is reused from an earlier job; this job's source is not read unless that copy is lost. {consequence}"
+                "{model} is reused from an earlier job; this job's source is not read unless {unless}. {consequence}"
             );
-            self.warn(id, "source_not_read", detail);
+            self.warn(id, WarningCode::SourceNotRead, detail);
         }
     }
 }

@@ -3,11 +3,11 @@
 use super::Apply;
 use crate::{Failure, METADATA_CLUSTER_VERSION, View};
 use mooncake_proto::{
+    api::WarningCode,
     failure::Code,
     ids::{JobId, NodeId},
 };
 
-const SEED_REPLACED: &str = "seed_replaced";
 /// The most seeds that a job replaces after failures that may be an outage of the source. Each uses all its attempts.
 const MAX_SLOW_REPLACEMENTS: usize = 3;
 
@@ -50,7 +50,11 @@ impl Apply<'_> {
     /// The job's seed has used its last attempt. Returns whether a spare seed takes over.
     pub(super) fn replace_failed_seed(&mut self, id: &JobId, failure: &Failure) -> bool {
         let job = &self.state.data.jobs[id].clone().job;
-        let replaced = job.warnings.iter().filter(|w| w.code == SEED_REPLACED).count();
+        let replaced = job
+            .warnings
+            .iter()
+            .filter(|w| w.is(WarningCode::SeedReplaced))
+            .count();
         // The next seed may have other trusted keys, or none.
         let is_untrusted = failure.code == Code::SignatureRefused.name()
             && self.state.cluster_version() >= METADATA_CLUSTER_VERSION;
@@ -92,7 +96,7 @@ impl Apply<'_> {
 
     fn set_seed(&mut self, id: &JobId, seed: NodeId, why: String) {
         let now = self.now;
-        self.warn(id, SEED_REPLACED, why);
+        self.warn(id, WarningCode::SeedReplaced, why);
         self.state
             .index
             .remove_job_nodes(id, &self.state.data.jobs[id].job);

@@ -4,10 +4,11 @@ use super::{Apply, stale};
 use crate::{
     Artifact, Cause, Failure, Fence, MAX_AUTHORISE_NODES, NETWORKS_CLUSTER_VERSION, Placement, ReplicateTo,
     Reply, ReportId, TaskKind,
+    log::ExtraDigests,
     rules::{self, Outcome},
 };
 use mooncake_proto::{
-    api::{NodeStatus, PlacementState},
+    api::{NodeStatus, PlacementState, WarningCode},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
     manifest::Seal,
@@ -135,7 +136,7 @@ impl Apply<'_> {
         let detail = format!(
             "node {node} also downloads from the source, because its network reaches no node that has the model"
         );
-        self.warn(job, "network_download", detail);
+        self.warn(job, WarningCode::NetworkDownload, detail);
         Ok(())
     }
 
@@ -295,7 +296,13 @@ impl Apply<'_> {
             .ok_or_else(|| stale("no attempt was ever authorised there"))
     }
 
-    pub(super) fn seal(&mut self, report: &ReportId, seal: &Seal, bucket_location: Option<&String>) -> Reply {
+    pub(super) fn seal(
+        &mut self,
+        report: &ReportId,
+        seal: &Seal,
+        bucket_location: Option<&String>,
+        extra_digests: Option<&ExtraDigests>,
+    ) -> Reply {
         let placement = match self.check_task_report(report) {
             Ok(placement) => placement,
             Err(reply) => return reply,
@@ -321,6 +328,7 @@ impl Apply<'_> {
         // Only the first download has read every byte from where it says. A later one may have had them already.
         if record.artifact.seal.is_none() {
             record.bucket_location = bucket_location.cloned();
+            record.extra_digests = extra_digests.cloned().or(record.extra_digests.take());
         }
         let artifact = self.artifact_mut(model);
         artifact.seal = Some(*seal);
@@ -435,7 +443,7 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    pub(super) fn report_lost(&mut self, report: &ReportId) -> Reply {
+    pub(super) fn report_lost(&mut self, report: &ReportId, reason: &str) -> Reply {
         let placement = match self.check_task_report(report) {
             Ok(placement) => placement,
             Err(reply) => return reply,
@@ -452,11 +460,14 @@ impl Apply<'_> {
         self.end_attempt(model, node, &failure, 0);
         let placement = self.placement_mut(model, node);
         placement.whole = false;
-        if placement.state == PlacementState::Staged {
-            placement.state = PlacementState::Planned;
-        }
         placement.local_path = None;
         placement.checksum_verified = false;
+        if placement.state == PlacementState::Staged {
+            placement.state = PlacementState::Planned;
+            for id in self.live_jobs(model) {
+                self.reopen_view(&id, node, reason);
+            }
+        }
         self.reserve(model, node, 0);
         self.mark(model);
         Reply::Done
@@ -465,13 +476,13 @@ impl Apply<'_> {
     pub(super) fn report_damage(&mut self, report: &ReportId, reason: &str) -> Reply {
         let (model, node) = (&report.model, &report.node);
         let was_staged = self.state.is_staged(model, node);
-        let reply = self.report_lost(report);
+        let reply = self.report_lost(report, reason);
         if reply.is_refusal() || !was_staged {
             return reply;
         }
         self.placement_mut(model, node).last_error = Some(reason.to_owned());
         for id in self.live_jobs(model) {
-            self.warn(&id, "copy_damaged", format!("node {node}: {reason}"));
+            self.warn(&id, WarningCode::CopyDamaged, format!("node {node}: {reason}"));
             let job = self.job_mut(&id);
             // A copy that is damaged again after this job wrote it uses up an attempt, which bounds repair loops.
             let rewritten = |at: &usize| job.views[*at].state == PlacementState::Acquiring;
@@ -503,7 +514,7 @@ impl Apply<'_> {
             if !checked {
                 let detail =
                     format!("node {node} did not check its existing copy. Upgrade its mooncake_client");
-                self.warn(id, "copy_not_checked", detail);
+                self.warn(id, WarningCode::CopyNotChecked, detail);
             }
             self.count_staged(id, node);
         }
@@ -599,7 +610,7 @@ impl Apply<'_> {
         let (kind, whole, in_a_row) = (placement.kind, placement.whole, placement.failures);
         // Set now, so that the node does not count as running a task while its jobs are evaluated.
         placement.state = PlacementState::Failed;
-        let download_job = placement.job.clone();
+        let (download_job, attempt) = (placement.job.clone(), placement.fence.attempt);
         artifact.end_download(node);
         let total = artifact.total_size_bytes;
         if let Some(sources) = read {
@@ -616,13 +627,24 @@ impl Apply<'_> {
         {
             self.warn(
                 &id,
-                "network_download_failed",
+                WarningCode::NetworkDownloadFailed,
                 format!("node {node}: {}", failure.message),
             );
         }
         let cause = self.cause.take().unwrap_or_else(|| Cause::new(&failure.code, ""));
-        let mut again = false;
+        // The consecutive failures as each job that allows another attempt counts them.
+        let mut retries = Vec::new();
         for id in self.live_jobs(model) {
+            let is_own = self.state.answers_for(&self.state.data.jobs[&id].job, read);
+            let mut in_a_row = in_a_row;
+            if downloading && self.state.has_outcomes() {
+                let record = self.job_record(&id);
+                if is_own {
+                    (record.failed_downloads, record.last_failed_download) =
+                        (record.failed_downloads + 1, attempt);
+                }
+                in_a_row = in_a_row.min(record.failed_downloads);
+            }
             let job = &self.state.data.jobs[&id].job;
             let Some(at) = job.position(node) else { continue };
             let (view, is_seed, max_attempts) = (&job.views[at], job.seed == *node, job.max_attempts);
@@ -630,6 +652,10 @@ impl Apply<'_> {
             let open = !view.is_finished();
             let concerned = open || (is_seed && downloading);
             if !concerned {
+                continue;
+            }
+            if !is_own {
+                retries.push(in_a_row);
                 continue;
             }
             // A failed download counts only for jobs that this node seeds, and only while no copy is available. A failed
@@ -643,7 +669,7 @@ impl Apply<'_> {
                 retryable: failure.retryable,
             };
             let before = if open {
-                view.state
+                view.effective_state()
             } else {
                 PlacementState::Acquiring
             };
@@ -651,20 +677,20 @@ impl Apply<'_> {
                 && rules::placement_state(before, kind, is_seed || whole, outcome, failures, max_attempts)
                     == Some(PlacementState::Failed);
             if failed && downloading && self.replace_failed_seed(&id, failure) {
-                again |= self.state.data.jobs[&id].job.is_open(node);
+                retries.extend(self.state.data.jobs[&id].job.is_open(node).then_some(in_a_row));
                 continue;
             }
             if open {
                 let view = &mut self.job_mut(&id).views[at];
                 view.failures += u32::from(counts);
-                if !whole {
+                if !whole && !view.is_lost() {
                     view.staged_bytes = verified_bytes.min(total);
                 }
                 self.set_error(&id, at, &failure.message, Some(&cause));
                 self.touch(&id);
             }
             if !failed {
-                again = true;
+                retries.push(in_a_row);
             } else if downloading && seeded {
                 self.fail_job(
                     &id,
@@ -677,7 +703,7 @@ impl Apply<'_> {
         }
         let now = self.now;
         let placement = self.placement_mut(model, node);
-        if again {
+        if let Some(in_a_row) = retries.into_iter().min() {
             placement.state = PlacementState::Planned;
             placement.not_before_ms = now + rules::retry_delay_ms(in_a_row);
         } else {
@@ -716,10 +742,30 @@ impl Apply<'_> {
         if self.state.is_wanted(model, node, placement) {
             return;
         }
-        self.artifact_mut(model).end_download(node);
-        self.set_sources(model, node, None);
-        self.placement_mut(model, node).state = PlacementState::Planned;
-        self.reserve(model, node, 0);
+        // Extra seeds read their shares from the same sources, so their tasks start again too.
+        let job = placement
+            .job
+            .as_ref()
+            .filter(|_| self.state.has_outcomes() && !self.state.is_available(artifact));
+        let shared = job
+            .and_then(|id| self.state.job_options(id))
+            .filter(|options| options.extra_seeds > 0);
+        let is_replicating = |seed: &&NodeId| {
+            artifact
+                .placements
+                .get(*seed)
+                .is_some_and(|p| (p.state, p.kind) == (PlacementState::Acquiring, TaskKind::Replicate))
+        };
+        let extra_seeds = shared
+            .into_iter()
+            .flat_map(|options| &options.spare_seeds)
+            .filter(is_replicating);
+        for node in &Vec::from_iter(extra_seeds.chain([node]).cloned()) {
+            self.artifact_mut(model).end_download(node);
+            self.set_sources(model, node, None);
+            self.placement_mut(model, node).state = PlacementState::Planned;
+            self.reserve(model, node, 0);
+        }
     }
 
     /// Sets the source list that the placement's download reads, and keeps a reference to that blob meanwhile.

@@ -55,7 +55,7 @@ impl TryFrom<Command> for Entry {
             Command::CreateJobWithPriority { create, priority } => {
                 create_job(create, priority, JobOptions::default(), JobIntent::default())
             }
-            Command::Seal { report, seal, .. } => Mutation::Seal { report, seal, bucket_location: None },
+            Command::Seal { report, seal, .. } => Mutation::Seal { report, seal, bucket_location: None, extra_digests: None },
             Command::ReportLost { report, .. } => Mutation::ReportLost { report, damage: None },
             Command::Tick { .. } => Mutation::ExpireJobs { causes: Vec::new() },
             Command::Expire { causes, .. } => Mutation::ExpireJobs { causes },

@@ -4,7 +4,7 @@ use crate::{
     log::{Entry, JobRequest, Mutation, PinChange},
     *,
 };
-use mooncake_proto::api::{MaxReloading, Warning};
+use mooncake_proto::api::{MaxReloading, Warning, WarningCode};
 
 impl Entry {
     /// The entry as a cluster at this version can store it. Fields that only describe the request are left out if they
@@ -30,8 +30,13 @@ impl Entry {
                 let required = NETWORKS_CLUSTER_VERSION;
                 return Err(Reply::Gated { required });
             }
-            Mutation::Seal { bucket_location, .. } if version < NETWORKS_CLUSTER_VERSION => {
-                *bucket_location = None
+            Mutation::Seal {
+                bucket_location,
+                extra_digests,
+                ..
+            } => {
+                bucket_location.take_if(|_| version < NETWORKS_CLUSTER_VERSION);
+                extra_digests.take_if(|_| version < OUTCOMES_CLUSTER_VERSION);
             }
             Mutation::ExpireJobs { causes } if version < ACCESS_CLUSTER_VERSION => causes.clear(),
             Mutation::ReportLost { damage, .. } if version < LIFECYCLE_CLUSTER_VERSION => *damage = None,
@@ -68,7 +73,7 @@ impl JobRequest {
         }
         if version < PRIORITY_CLUSTER_VERSION && std::mem::take(&mut self.priority) != 0 {
             self.create.warnings.push(Warning {
-                code: "priority_ignored".into(),
+                code: WarningCode::PriorityIgnored.name().into(),
                 pointer: Some("/priority".into()),
                 detail: format!(
                     "the cluster is at version {version}: jobs have priorities from version {PRIORITY_CLUSTER_VERSION} on, \

@@ -3,6 +3,7 @@
 mod creating;
 mod ending;
 mod nodes;
+mod outcomes;
 mod seeding;
 
 use super::*;

@@ -6,7 +6,7 @@ use super::{
     rules::{check_path, check_source},
 };
 use crate::{
-    api::{FileSpec, ManifestSpec, ModelSpec},
+    api::{FileSpec, ManifestSpec, ModelSpec, WarningCode},
     text::cut,
 };
 use std::collections::{BTreeMap, HashSet};
@@ -225,13 +225,14 @@ impl Validator {
         let checksum = Checksum::parse(&text);
         let shown = cut(&text);
         let shown = shown.escape_debug();
-        if let Some(why) = checksum.near_miss() {
+        let is_extra = ExtraDigest::of(&checksum).is_some();
+        if let Some(why) = checksum.near_miss().filter(|_| !is_extra) {
             // Applies to new jobs only: a job that an earlier release accepted can still be retried.
             let detail = format!("'{shown}' is malformed: {why}. Correct it or leave it out");
             self.policy.push(pointer, "invalid_checksum", detail);
         } else if checksum.source_version().is_some() && !self.options.require_checksums {
-            const CODE: &str = "source_has_no_checksums";
-            if !self.warnings.iter().any(|warning| warning.code == CODE) {
+            const CODE: WarningCode = WarningCode::SourceHasNoChecksums;
+            if !self.warnings.iter().any(|warning| warning.is(CODE)) {
                 let detail = "the source provides no checksums; files are checked by size and by ETag or modification time";
                 self.warn("/manifest/files", CODE, detail);
             }
@@ -245,10 +246,10 @@ impl Validator {
             if self.options.require_checksums {
                 let detail = format!("{what}, and this cluster requires one");
                 self.policy.push(pointer, "checksum_required", detail);
-            } else if size != Some(0) {
+            } else if size != Some(0) && !is_extra {
                 self.warn(
                     pointer,
-                    "checksum_not_checked",
+                    WarningCode::ChecksumNotChecked,
                     format!("{what}: the file's checksum cannot be compared with the source; only its size is checked there"),
                 );
             }

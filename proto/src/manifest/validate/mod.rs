@@ -5,7 +5,7 @@ mod rules;
 
 use super::*;
 use crate::{
-    api::{CreateJobRequest, ModelSpec, Warning},
+    api::{CreateJobRequest, JobPolicy, ManifestSpec, ModelSpec, Warning, WarningCode},
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, NodeId},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -102,9 +102,7 @@ pub fn validate(request: CreateJobRequest, options: ValidateOptions) -> Result<V
 pub fn examine(request: CreateJobRequest, options: ValidateOptions) -> Result<Examined, Faults> {
     let mut v = Validator {
         options,
-        faults: Faults::default(),
-        policy: Faults::default(),
-        warnings: Vec::new(),
+        ..Validator::default()
     };
     let job = v.job(request);
     match job {
@@ -123,6 +121,59 @@ pub fn examine(request: CreateJobRequest, options: ValidateOptions) -> Result<Ex
     }
 }
 
+/// The result of [`validate_manifest`].
+pub type ValidManifest = (Manifest, Sources, Vec<Warning>);
+
+/// Validates a manifest that has no job around it.
+pub fn validate_manifest(spec: ManifestSpec, options: ValidateOptions) -> Result<ValidManifest, Faults> {
+    let mut v = Validator {
+        options,
+        ..Validator::default()
+    };
+    // The name of a listing comes from the request's `model`.
+    let name = ModelSpec {
+        model_id: spec.model_id.clone(),
+        revision: spec.revision.clone(),
+        format: spec.format.clone(),
+        provider: spec.provider.clone(),
+    };
+    let model = v.model(name, "/model");
+    let (valid, warnings) = (v.manifest(spec, model), std::mem::take(&mut v.warnings));
+    v.finish(valid.map(|(manifest, sources)| (manifest, sources, warnings)))
+}
+
+/// Checks that a job's targets are distinct and within the limits.
+pub fn validate_targets(targets: &[NodeId]) -> Result<(), Faults> {
+    let mut v = Validator::default();
+    v.targets(Some(targets.iter().map(NodeId::to_string).collect()));
+    v.finish(Some(()))
+}
+
+/// A job's policy and priority, with the defaults filled in. See [`ValidJob`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub struct Terms {
+    pub max_attempts: u32,
+    pub deadline_s: Option<u64>,
+    pub priority: i8,
+}
+
+impl Terms {
+    /// Validates the request's fields.
+    pub fn new(policy: Option<JobPolicy>, priority: Option<i64>) -> Result<Self, Faults> {
+        let mut v = Validator::default();
+        let terms = v.terms(policy, priority);
+        v.finish(Some(terms))
+    }
+}
+
+impl Default for Terms {
+    fn default() -> Self {
+        Validator::default().terms(None, None)
+    }
+}
+
+#[derive(Default)]
 struct Validator {
     options: ValidateOptions,
     faults: Faults,
@@ -136,14 +187,16 @@ impl Validator {
         self.faults.push(pointer, code, detail);
     }
 
-    fn warn(&mut self, pointer: impl Into<String>, code: &str, detail: impl Into<String>) {
+    fn warn(&mut self, pointer: impl Into<String>, code: WarningCode, detail: impl Into<String>) {
         if self.warnings.len() < MAX_WARNINGS {
-            self.warnings.push(Warning {
-                code: code.into(),
-                pointer: Some(pointer.into()),
-                detail: detail.into(),
-            });
+            self.warnings.push(Warning::new(code, detail).at(pointer));
         }
+    }
+
+    /// Fails with every error so far, including violations of the site's policy.
+    fn finish<T>(mut self, value: Option<T>) -> Result<T, Faults> {
+        self.faults.append(self.policy);
+        value.filter(|_| self.faults.is_empty()).ok_or(self.faults)
     }
 
     fn required<T>(&mut self, value: Option<T>, pointer: impl Into<String>) -> Option<T> {
@@ -189,16 +242,44 @@ impl Validator {
             } else if want < named {
                 self.warn(
                     pointer,
-                    "replica_count_below_nodes",
+                    WarningCode::ReplicaCountBelowNodes,
                     format!(
                         "{want} replicas are wanted, {named} distinct nodes are named: every target is staged"
                     ),
                 );
+            } else if want > targets.len() as u64 {
+                let detail = format!(
+                    "{want} replicas are wanted, but the job guarantees only one on each of its {given} targets. Add the seed to target_nodes"
+                );
+                // Warnings about checksums must not crowd this one out.
+                self.warnings
+                    .push(Warning::new(WarningCode::ReplicaCountAboveTargets, detail).at(pointer));
             }
             target_replica_count = want;
         }
 
-        let policy = request.policy.unwrap_or_default();
+        let Terms {
+            max_attempts,
+            deadline_s,
+            priority,
+        } = self.terms(request.policy, request.priority);
+        let (manifest, sources) = manifest?;
+        Some(ValidJob {
+            job_id,
+            manifest,
+            sources,
+            seed: seed?,
+            targets: targets?,
+            target_replica_count,
+            max_attempts,
+            deadline_s,
+            priority,
+            warnings: Vec::new(),
+        })
+    }
+
+    fn terms(&mut self, policy: Option<JobPolicy>, priority: Option<i64>) -> Terms {
+        let policy = policy.unwrap_or_default();
         let max_attempts = policy.max_attempts.unwrap_or(DEFAULT_MAX_ATTEMPTS);
         if !(1..=MAX_ATTEMPTS).contains(&max_attempts) {
             self.fault(
@@ -217,7 +298,7 @@ impl Validator {
             );
         }
 
-        let priority = match request.priority.map_or(Ok(0), i8::try_from) {
+        let priority = match priority.map_or(Ok(0), i8::try_from) {
             Ok(priority) if PRIORITY_RANGE.contains(&priority) => priority,
             _ => {
                 let (least, most) = (PRIORITY_RANGE.start(), PRIORITY_RANGE.end());
@@ -226,19 +307,11 @@ impl Validator {
             }
         };
 
-        let (manifest, sources) = manifest?;
-        Some(ValidJob {
-            job_id,
-            manifest,
-            sources,
-            seed: seed?,
-            targets: targets?,
-            target_replica_count,
+        Terms {
             max_attempts,
             deadline_s: policy.deadline_s,
             priority,
-            warnings: Vec::new(),
-        })
+        }
     }
 
     fn node(&mut self, text: &str, pointer: &str) -> Option<NodeId> {

@@ -1,0 +1,244 @@
+//! A job completes with no copy that is known to be lost, and answers only for its own sources.
+
+use super::*;
+use log::{ExtraDigests, JobRequest, Mutation};
+use mooncake_proto::api::WarningCode;
+
+impl World {
+    fn at_version(version: u32) -> Self {
+        let mut world = Self::new(3);
+        world.commit(Mutation::SetClusterVersion { version });
+        world
+    }
+
+    fn commit(&mut self, mutation: Mutation) {
+        let bytes = mutation
+            .at(self.now)
+            .encode(self.state.cluster_version())
+            .unwrap();
+        let reply = self.apply(Command::decode(&bytes).unwrap());
+        assert!(!reply.is_refusal(), "{reply:?}");
+    }
+
+    fn warns(&self, job: usize, code: WarningCode) -> bool {
+        self.job(job).warnings.iter().any(|warning| warning.is(code))
+    }
+}
+
+/// Job 0 is staged on nodes 0 and 1, and waits for node 2.
+fn waiting_for_one(version: u32) -> World {
+    let mut w = World::at_version(version);
+    w.create(0, 0, 0, &[0, 1, 2]);
+    w.acquire(0, 0, 0);
+    w.replicate(0, &[1, 2]);
+    w.seal(0, 0, 0);
+    w.staged(0, 0);
+    w.staged(0, 1);
+    w
+}
+
+fn remove(w: &mut World) {
+    w.kill(1);
+    w.commit(Mutation::RemoveNode {
+        node: node(1),
+        force: false,
+    });
+}
+
+fn drain(w: &mut World) {
+    w.commit(Mutation::SetDraining {
+        node: node(1),
+        draining: true,
+    });
+}
+
+#[test]
+fn completion_waits_until_a_lost_copy_is_staged_again() {
+    let losses: [fn(&mut World); 4] = [
+        |w| _ = w.lost(0, 1),
+        |w| {
+            w.commit(Mutation::ReportLost {
+                report: w.report(0, 1),
+                damage: Some("bit rot".into()),
+            })
+        },
+        |w| _ = w.register(1, "new disk", 1),
+        |w| {
+            remove(w);
+            w.register(1, "new disk", 0);
+        },
+    ];
+    for (lose, version) in losses
+        .into_iter()
+        .flat_map(|lose| [(lose, RELOADS_CLUSTER_VERSION), (lose, OUTCOMES_CLUSTER_VERSION)])
+    {
+        let mut w = waiting_for_one(version);
+        lose(&mut w);
+        w.commit(Mutation::SetClusterVersion {
+            version: OUTCOMES_CLUSTER_VERSION,
+        });
+        w.staged(0, 2);
+        w.replicate(0, &[1]);
+        assert_eq!(
+            (w.job_status(0), w.views(0)),
+            (J::Replicating, vec![P::Staged; 3])
+        );
+        assert!(w.warns(0, WarningCode::CopyLost));
+        w.staged(0, 1);
+        assert_eq!(w.job_status(0), J::Completed);
+    }
+}
+
+#[test]
+fn lost_copy_that_cannot_return_fails_its_placement() {
+    let endings: [fn(&mut World); 4] = [
+        |w| {
+            w.lost(0, 1);
+            w.kill(1);
+        },
+        |w| {
+            w.lost(0, 1);
+            w.replicate(0, &[1]);
+            w.fail(0, 1, "disk_full", false);
+        },
+        |w| {
+            drain(w);
+            w.lost(0, 1);
+        },
+        |w| {
+            for _ in 0..w.job(0).max_attempts {
+                w.lost(0, 1);
+                w.replicate(0, &[1]);
+                w.staged(0, 1);
+            }
+            w.lost(0, 1);
+        },
+    ];
+    for end in endings {
+        let mut w = waiting_for_one(OUTCOMES_CLUSTER_VERSION);
+        end(&mut w);
+        assert_eq!(w.job_status(0), J::Replicating);
+        w.staged(0, 2);
+        assert_eq!(
+            (w.job_status(0), w.views(0)),
+            (J::Failed, vec![P::Staged, P::Failed, P::Staged])
+        );
+        let view = &w.job(0).views[1];
+        assert_eq!((&view.local_path, view.checksum_verified), (&None, false));
+    }
+}
+
+#[test]
+fn staged_node_that_is_down_or_removed_adds_only_a_warning() {
+    for leave in [
+        |w: &mut World| w.kill(1),
+        |w: &mut World| {
+            drain(w);
+            remove(w);
+        },
+    ] {
+        let mut w = waiting_for_one(OUTCOMES_CLUSTER_VERSION);
+        leave(&mut w);
+        w.staged(0, 2);
+        assert_eq!(w.job_status(0), J::Completed);
+        assert!(w.warns(0, WarningCode::CopyOffline));
+    }
+}
+
+#[test]
+fn failed_download_counts_only_for_the_jobs_that_named_its_source() {
+    for (version, other) in [
+        (RELOADS_CLUSTER_VERSION, J::Failed),
+        (OUTCOMES_CLUSTER_VERSION, J::Seeding),
+    ] {
+        let mut w = World::at_version(version);
+        w.create(0, 0, 0, &[0]);
+        w.create_with(1, 0, 0, 0, &[0], |job| {
+            job.sources = BlobRef::Inline(sources(0).encode().into())
+        });
+        w.create(2, 0, 0, &[0]);
+        w.acquire(0, 0, 0);
+        w.fail(0, 0, "source_forbidden", false);
+        assert_eq!(
+            [0, 1, 2].map(|job| w.job_status(job)),
+            [J::Failed, J::Failed, other]
+        );
+        assert_eq!(w.job(2).views[0].last_error.is_some(), other == J::Failed);
+    }
+}
+
+#[test]
+fn failures_of_other_sources_do_not_lengthen_the_retry_delay() {
+    let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
+    (0..4).for_each(|job| w.create(job, 0, 0, &[0]));
+    for job in 0..3 {
+        w.acquire(job, 0, 0);
+        w.fail(0, 0, "source_unavailable", true);
+    }
+    assert_eq!(w.placement(0, 0).not_before_ms, w.now + rules::retry_delay_ms(1));
+    assert_eq!(
+        [0, 1, 2, 3].map(|job| w.state.last_failed_download(&job_id(job))),
+        [1, 2, 3, 0]
+    );
+}
+
+#[test]
+fn every_seed_leaves_a_source_whose_jobs_have_all_ended() {
+    let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
+    let mut request = Box::new(JobRequest::new(create_command(0, 0, 0, 0, &[0, 1, 2]).into()));
+    (request.options.spare_seeds, request.options.extra_seeds) = (vec![node(1)], 1);
+    w.commit(Mutation::CreateJob { request });
+    w.create_with(1, 0, 0, 0, &[0], |job| {
+        job.sources = BlobRef::Inline(sources(0).encode().into())
+    });
+    w.create(2, 0, 0, &[0, 1, 2]);
+    w.acquire(0, 0, 0);
+    w.replicate(0, &[1, 2]);
+    for (job, seeds) in [(0, P::Acquiring), (1, P::Planned)] {
+        w.commit(Mutation::CancelJob {
+            job: job_id(job),
+            progress: Vec::new(),
+        });
+        assert_eq!(
+            [0, 1, 2].map(|i| w.placement(0, i).state),
+            [seeds, seeds, P::Acquiring]
+        );
+    }
+    w.acquire(2, 0, 0);
+}
+
+#[test]
+fn job_reports_what_the_download_found_out_about_extra_digests() {
+    for (extra_digests, is_verified, warning) in [
+        (Some(ExtraDigests::Matched), true, None),
+        (
+            Some(ExtraDigests::Unmatched("model.bin".into())),
+            false,
+            Some("checksum_not_matched"),
+        ),
+        (None, true, Some("checksum_not_checked")),
+    ] {
+        let (mut w, mut manifest) = (World::at_version(OUTCOMES_CLUSTER_VERSION), manifest(0, 0));
+        manifest.files[0].checksum = Checksum::parse(&format!("{}=", "A".repeat(43)));
+        w.create_with(0, 0, 0, 0, &[0, 1], |job| {
+            job.manifest = BlobRef::Inline(manifest.encode().into())
+        });
+        w.acquire(0, 0, 0);
+        w.replicate(0, &[1]);
+        w.commit(Mutation::Seal {
+            report: w.report(0, 0),
+            seal: seal(0),
+            bucket_location: None,
+            extra_digests,
+        });
+        w.staged(0, 0);
+        w.staged(0, 1);
+        assert!(
+            w.job(0)
+                .views
+                .iter()
+                .all(|view| view.checksum_verified == is_verified)
+        );
+        assert!(w.job(0).warnings.iter().map(|warning| &*warning.code).eq(warning));
+    }
+}

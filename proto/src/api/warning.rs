@@ -1,0 +1,101 @@
+//! The codes of the warnings that masters give or act on.
+
+use super::Warning;
+
+/// What a warning describes.
+#[derive(PartialEq)]
+enum Subject {
+    /// The request or its files, and so every job that runs it.
+    Request,
+    /// The cluster during one job or one update of a pin.
+    Run,
+}
+
+macro_rules! codes {
+    ($($variant:ident = $name:literal, $subject:ident;)*) => {
+        /// The kind of a [`Warning`]. It is sent and stored by name, so that a code from a later release survives.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[non_exhaustive]
+        pub enum WarningCode {
+            $(#[doc = concat!("`", $name, "`")] $variant,)*
+        }
+
+        impl WarningCode {
+            /// The stable name.
+            pub const fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+        }
+
+        fn subject(name: &str) -> Subject {
+            match name {
+                $($name => Subject::$subject,)*
+                // A listing's findings about the files.
+                _ => Subject::Request,
+            }
+        }
+    };
+}
+
+codes! {
+    ChecksumNotChecked = "checksum_not_checked", Request;
+    FiltersDropped = "filters_dropped", Request;
+    MissingFile = "missing_file", Request;
+    MissingShard = "missing_shard", Request;
+    ModelIdDropped = "model_id_dropped", Request;
+    NameNotMoved = "name_not_moved", Request;
+    PinLeavesScope = "pin_leaves_scope", Request;
+    PriorityIgnored = "priority_ignored", Request;
+    ReplicaCountAboveTargets = "replica_count_above_targets", Request;
+    ReplicaCountBelowNodes = "replica_count_below_nodes", Request;
+    SourceHasNoChecksums = "source_has_no_checksums", Request;
+    SourceUnversioned = "source_unversioned", Request;
+    TruncatedFile = "truncated_file", Request;
+    UnknownMember = "unknown_member", Request;
+    BaseIgnored = "base_ignored", Run;
+    ChecksumNotMatched = "checksum_not_matched", Run;
+    CopyDamaged = "copy_damaged", Run;
+    CopyLost = "copy_lost", Run;
+    CopyNotChecked = "copy_not_checked", Run;
+    CopyOffline = "copy_offline", Run;
+    FewerSeeds = "fewer_seeds", Run;
+    MissingNodes = "missing_nodes", Run;
+    NetworkDownload = "network_download", Run;
+    NetworkDownloadFailed = "network_download_failed", Run;
+    SeedReplaced = "seed_replaced", Run;
+    SignatureRefused = "signature_refused", Run;
+    SourceNotRead = "source_not_read", Run;
+    SourceUnreadable = "source_unreadable", Run;
+    Superseded = "superseded", Run;
+    UpdateQueued = "update_queued", Run;
+}
+
+impl Warning {
+    /// A warning that refers to no field of the request.
+    pub fn new(code: WarningCode, detail: impl Into<String>) -> Self {
+        Self {
+            code: code.name().into(),
+            pointer: None,
+            detail: detail.into(),
+        }
+    }
+
+    /// Sets the JSON pointer to the field that the warning is about.
+    #[must_use]
+    pub fn at(mut self, pointer: impl Into<String>) -> Self {
+        self.pointer = Some(pointer.into());
+        self
+    }
+
+    /// Whether the warning has this code.
+    pub fn is(&self, code: WarningCode) -> bool {
+        self.code == code.name()
+    }
+
+    /// Whether the warning still holds when its job is retried.
+    pub fn describes_request(&self) -> bool {
+        subject(&self.code) == Subject::Request
+    }
+}
