@@ -7,9 +7,13 @@ use tokio::sync::Semaphore;
 
 pub(crate) const MAX_BACKUPS: usize = 2;
 
+/// Up to this size, parsing costs less than a hop to another thread.
+const INLINE_PARSE_BYTES: usize = 32 << 10;
+const SMALL_PARSE_BYTES: usize = 1 << 20;
+
 /// How much of each kind of work one master does concurrently.
 pub(crate) struct Slots {
-    pub small_parses: Arc<Semaphore>,
+    small_parses: Arc<Semaphore>,
     /// Of bodies, listings and manifests. Each takes a few times its size.
     pub large_parses: Arc<Semaphore>,
     /// Each can be as large as a request body.
@@ -52,6 +56,25 @@ impl Default for Slots {
             backup_encodings: slots(1),
             unknown_tokens: slots(128),
         }
+    }
+}
+
+impl Slots {
+    /// Runs `work`, whose time and memory grow with `bytes`, where it does not hold up smaller requests.
+    pub async fn parse<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        if bytes <= INLINE_PARSE_BYTES {
+            return Ok(work());
+        }
+        let slots = if bytes <= SMALL_PARSE_BYTES {
+            &self.small_parses
+        } else {
+            &self.large_parses
+        };
+        at_most(slots.clone(), "parser", work).await
     }
 }
 

@@ -8,6 +8,7 @@ use super::forward::forwarded_for;
 use crate::{
     caller::{Access, Caller},
     context::MasterContext,
+    request::json::read_json,
 };
 use axum::{
     http::{header, request::Parts},
@@ -152,11 +153,7 @@ impl<'a> Entry<'a> {
     }
 
     fn target(&self, response: Option<&Response>) -> Map<String, Value> {
-        let body = self
-            .body
-            .0
-            .get()
-            .and_then(|body| serde_json::from_slice(body).ok());
+        let body = self.body.0.get().and_then(|body| Some(read_json(body).ok()?.0));
         let mut target: Map<String, Value> = body.unwrap_or_default();
         // A pin's targets are nested.
         if let Some(Value::Object(settings)) = target.remove("settings") {

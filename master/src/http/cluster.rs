@@ -1,13 +1,7 @@
 //! The masters themselves: members, leadership, backup.
 
 use super::{
-    ReadAt,
-    auth::scoped,
-    body::check_content_type,
-    error::ApiError,
-    forward::{Kind, Prepared},
-    json_at,
-    params::Params,
+    ReadAt, auth::scoped, error::ApiError, forward::Kind, json::JsonBody, json_at, params::Params,
     routes::Routes,
 };
 use crate::{
@@ -19,10 +13,9 @@ use crate::{
     work::{MAX_BACKUPS, at_most},
 };
 use axum::{
-    Extension,
     body::Body,
     extract::State,
-    http::{HeaderMap, HeaderValue, Uri, header},
+    http::{HeaderValue, Uri, header},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
@@ -32,9 +25,7 @@ use mooncake_proto::{
         TransferLeadership,
     },
     http::LEAST_BYTES_PER_S,
-    text::cut,
 };
-use serde::de::DeserializeOwned;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
@@ -96,10 +87,8 @@ async fn members(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Resp
 )]
 async fn add(
     State(ctx): State<Arc<MasterContext>>,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(AddMember { rpc_address, id }, _): JsonBody<AddMember>,
 ) -> Result<Response, ApiError> {
-    let AddMember { rpc_address, id } = parse(&headers, &prepared)?;
     answer(&ctx, ctx.consensus.add_learner(&rpc_address, id).await)
 }
 
@@ -111,10 +100,8 @@ async fn add(
 )]
 async fn promote(
     State(ctx): State<Arc<MasterContext>>,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(MemberId { id }, _): JsonBody<MemberId>,
 ) -> Result<Response, ApiError> {
-    let MemberId { id } = parse(&headers, &prepared)?;
     answer(&ctx, ctx.consensus.promote(id).await)
 }
 
@@ -126,10 +113,8 @@ async fn promote(
 )]
 async fn remove(
     State(ctx): State<Arc<MasterContext>>,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(MemberId { id }, _): JsonBody<MemberId>,
 ) -> Result<Response, ApiError> {
-    let MemberId { id } = parse(&headers, &prepared)?;
     answer(&ctx, ctx.consensus.remove(id).await)
 }
 
@@ -141,10 +126,8 @@ async fn remove(
 )]
 async fn transfer(
     State(ctx): State<Arc<MasterContext>>,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(wish, _): JsonBody<TransferLeadership>,
 ) -> Result<Response, ApiError> {
-    let wish: TransferLeadership = parse(&headers, &prepared)?;
     if wish.to.is_none() && wish.from.is_none() {
         let detail = "name `to`, who shall lead, or `from`, who shall lead no more: without either a repeated request \
                       would move leadership twice";
@@ -210,10 +193,8 @@ async fn transfer(
 )]
 async fn set_address(
     State(ctx): State<Arc<MasterContext>>,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(request, _): JsonBody<SetAddress>,
 ) -> Result<Response, ApiError> {
-    let request: SetAddress = parse(&headers, &prepared)?;
     let address = MemberAddress {
         rpc: request.rpc_address,
         http: request.http_address,
@@ -253,17 +234,6 @@ fn change_error(error: ChangeError) -> ApiError {
         ChangeError::QuorumAtRisk(_) => ProblemCode::QuorumAtRisk,
     };
     ApiError::new(code, error.to_string())
-}
-
-fn parse<T: DeserializeOwned>(headers: &HeaderMap, prepared: &Prepared) -> Result<T, ApiError> {
-    check_content_type(headers)?;
-    serde_json::from_slice(&prepared.body.bytes).map_err(|error| {
-        let detail = format!(
-            "the body is not what this request takes: {}",
-            cut(&error.to_string())
-        );
-        ApiError::new(ProblemCode::InvalidJson, detail)
-    })
 }
 
 /// Download a backup.

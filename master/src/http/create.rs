@@ -1,12 +1,10 @@
-//! `POST /api/v1/model-distribution/jobs`.
-//!
-//! Order of checks: JSON → everything that depends on the request alone → the job id → the site's policy and the
-//! nodes → the log. So a repeat of an accepted request is answered from the job, whatever has become of the cluster
-//! and of its settings since.
+//! `POST /api/v1/model-distribution/jobs`, and what the routes that create jobs share.
 
 mod pin;
 mod push;
 mod source;
+#[cfg(test)]
+mod tests;
 
 pub(super) use pin::ResolvedPin;
 
@@ -15,7 +13,7 @@ use super::{
     body::HeldBody,
     error::ApiError,
     forward::{Kind, Prepared},
-    jobs::snapshot_of,
+    jobs::status_response,
     json_at,
     openapi::JobOrPreview,
     routes::Routes,
@@ -23,46 +21,41 @@ use super::{
 use crate::{
     caller::Access,
     context::MasterContext,
-    intake::{self, Parsed, Refused, SlowListings, unknown_nodes},
-    request::JobRequest,
-    work::{Slots, at_most},
+    intake::{self, Digests, Identity, Outcome, Request, Resolved, SeedChoice, SlowListings},
+    request::{JobRequest, json::read_json},
+    work::Slots,
 };
 use axum::{
     Extension,
     extract::State,
-    http::{HeaderValue, StatusCode, header},
-    response::Response,
+    http::{StatusCode, header},
+    response::{IntoResponse, Response},
 };
-use bytes::Bytes;
 use mooncake_proto::{
     api::{JobDetails, ManifestJob, Role, SourceJob, Warning},
     digest::Digest,
     ids::{JobId, NodeId},
-    manifest::ValidateOptions,
+    manifest::{Faults, Terms, ValidJob, ValidateOptions, examine},
     text::cut,
 };
-use std::sync::Arc;
-use tokio::sync::Semaphore;
+use mooncake_state::State as Replicated;
+use std::{mem::take, sync::Arc};
 use utoipa_axum::routes;
 
-/// Bodies up to this size are parsed where they are: a hop to another thread costs more than they do. The size of the
-/// body is the measure of the work, because parsing and validating take time and memory by the bytes that came, not
-/// by the chunks and ids that these ask for (see [`mooncake_proto::manifest::examine`]).
-const PARSE_INLINE_BYTES: usize = 32 << 10;
-/// Bodies over this size are parsed one at a time: each takes a few times its size while it lasts.
-const PARSE_ALONE_BYTES: usize = 1 << 20;
-/// Most nodes that download one model together.
-const MAX_SEEDS: u32 = 16;
-
-/// A request, validated as far as that is possible without the cluster.
 enum Body {
-    Source(Box<SourceJob>),
-    Manifest(Box<Parsed>),
+    Source(Box<SourceJob>, Vec<Warning>),
+    Manifest(Box<ManifestBody>),
 }
 
-enum ParseError {
-    Json(ApiError),
-    Refused(Refused),
+/// A valid request with a manifest.
+struct ManifestBody {
+    job_id: Option<String>,
+    digests: Digests,
+    dry_run: bool,
+    request: Request,
+    version: Resolved,
+    /// Violations of `--require-checksums`, which applies only to new jobs.
+    policy: Faults,
 }
 
 pub(super) fn register(api: &mut Routes) {
@@ -85,162 +78,173 @@ async fn create(
     Extension(listings): Extension<Arc<SlowListings>>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
-    let Prepared {
-        body,
-        generated_job_id,
-    } = prepared;
-    let options = ValidateOptions {
-        require_checksums: ctx.options.require_checksums,
-    };
-    let parsed = parse_somewhere(&ctx.slots, body.bytes.clone(), options).await?;
-    // A source request stays in memory during its listing, and so keeps its share of the limit on bodies.
-    let _held = matches!(parsed, Ok(Body::Source(_))).then_some(body);
-    let mut parsed = match parsed {
-        Ok(Body::Manifest(parsed)) => *parsed,
-        Ok(Body::Source(request)) => {
-            return source::create(&ctx, &listings, &access, *request, &generated_job_id).await;
-        }
-        Err(ParseError::Json(error)) => return Err(error),
-        Err(ParseError::Refused(refused)) => {
-            let state = ctx.consensus.state();
-            let Refused {
-                mut faults,
-                seed,
-                targets,
-            } = refused;
-            let seed = seed.as_deref().and_then(|s| NodeId::parse(s).ok());
-            let targets = targets.iter().map(|t| NodeId::parse(t).ok());
-            unknown_nodes(&state, seed.as_ref(), targets, &mut faults);
-            return Err(ApiError::faults(faults));
+    let (bytes, state, require_checksums) = (
+        prepared.body.bytes.clone(),
+        ctx.consensus.state(),
+        ctx.options.require_checksums,
+    );
+    let read = move || parse(&bytes, ValidateOptions { require_checksums }, &state);
+    let mut job = match ctx.slots.parse(prepared.body.bytes.len(), read).await?? {
+        Body::Manifest(job) => job,
+        Body::Source(job, unknown) => {
+            return source::create(&ctx, &listings, &access, &prepared, *job, unknown).await;
         }
     };
-    let job = parsed.valid.job_id.clone().unwrap_or(generated_job_id);
-    access.set_dry_run(parsed.dry_run);
-    parsed.refuse_push()?;
-    parsed.authorize(&ctx, &access).await?;
-    let base = parsed.requested_base.take();
-    parsed.set_base(&ctx.consensus.state(), &access, base);
-    if parsed.intent.any_seed {
-        parsed.choose_seed(&ctx).await;
-    } else if parsed.dry_run {
-        parsed.check_path(&ctx, Some(&parsed.valid.seed.clone())).await;
-    }
-    submit(&ctx, &access, &job, parsed).await
+    let (identity, state) = (
+        identity(&prepared, job.job_id.take(), job.digests, job.dry_run)?,
+        ctx.consensus.state(),
+    );
+    // Outside the scope, it must not show whether the id is taken.
+    access.set_dry_run(job.dry_run);
+    access.check_model(&state, &job.version.model)?;
+    let resolve = async {
+        let targets = job.request.targets.iter().flatten().map(NodeId::as_str);
+        unknown_nodes(&state, job.request.seeds[0].as_str(), targets, &mut job.policy);
+        match job.policy.is_empty() {
+            true => Ok((job.request, job.version)),
+            false => Err(job.policy.into()),
+        }
+    };
+    create_job(&ctx, &access, identity, resolve).await
 }
 
-/// Creates the job, or previews it in a dry run.
-async fn submit(
+/// [`intake::create_job`] and its response.
+pub(super) async fn create_job(
     ctx: &MasterContext,
     access: &Access,
-    job: &JobId,
-    mut parsed: Parsed,
+    identity: Identity,
+    resolve: impl Future<Output = Result<(Request, Resolved), ApiError>>,
 ) -> Result<Response, ApiError> {
-    parsed.decide_name(ctx, false).await?;
-    let preview = match parsed.dry_run {
-        true => Some(parsed.preview(ctx).await?),
-        false => None,
+    let (status, id) = match intake::create_job(ctx, access, identity, Box::pin(resolve)).await? {
+        Outcome::Created(id) => (StatusCode::CREATED, id),
+        Outcome::Existing(id) => (StatusCode::OK, id),
+        Outcome::Preview(preview) => return Ok(json_at(ctx.consensus.state().applied_index, &preview)),
     };
-    let created = intake::submit(ctx, access, job, parsed).await?;
-    match preview {
-        Some(preview) => Ok(json_at(ctx.consensus.state().applied_index, &preview)),
-        None => answer(ctx, access, job, created),
-    }
+    let location = [(header::LOCATION, format!("/api/v1/model-distribution/jobs/{id}"))];
+    Ok((status, location, status_response(ctx, access, &id, true)?).into_response())
 }
 
-pub(super) fn job_id(given: Option<&str>, generated: &JobId) -> Result<JobId, ApiError> {
-    given
-        .map_or_else(|| Ok(generated.clone()), JobId::parse)
-        .map_err(|why| ApiError::invalid("/job_id", cut(&why)))
+pub(super) fn identity(
+    prepared: &Prepared,
+    job_id: Option<String>,
+    digests: Digests,
+    dry_run: bool,
+) -> Result<Identity, ApiError> {
+    let id = job_id.map_or_else(|| Ok(prepared.generated_job_id.clone()), |id| JobId::parse(&id));
+    let id = id.map_err(|why| ApiError::invalid("/job_id", cut(&why)))?;
+    Ok(Identity { id, digests, dry_run })
 }
 
-async fn parse_somewhere(
-    slots: &Slots,
-    bytes: Bytes,
-    options: ValidateOptions,
-) -> Result<Result<Body, ParseError>, ApiError> {
-    if bytes.len() <= PARSE_INLINE_BYTES {
-        return Ok(parse(&bytes, options));
-    }
-    let room = parsers(slots, bytes.len());
-    at_most(room, "parser of the request", move || parse(&bytes, options)).await
-}
-
-/// Who parses bodies of this size.
-fn parsers(slots: &Slots, bytes: usize) -> Arc<Semaphore> {
-    match bytes > PARSE_ALONE_BYTES {
-        true => slots.large_parses.clone(),
-        false => slots.small_parses.clone(),
-    }
-}
-
-fn parse(bytes: &[u8], options: ValidateOptions) -> Result<Body, ParseError> {
-    Ok(match JobRequest::parse(bytes).map_err(ParseError::Json)? {
-        (JobRequest::Source(job), _) => Body::Source(job),
-        (JobRequest::Manifest(job), unknown) => Body::Manifest(validate(*job, unknown, options)?.into()),
+/// Takes time and memory by the size of the body, not by the chunks and ids that it asks for.
+fn parse(bytes: &[u8], options: ValidateOptions, state: &Replicated) -> Result<Body, ApiError> {
+    Ok(match JobRequest::parse(bytes)? {
+        (JobRequest::Source(job), unknown) => Body::Source(job, unknown),
+        (JobRequest::Manifest(job), unknown) => {
+            Body::Manifest(validate(*job, unknown, options, state)?.into())
+        }
     })
 }
 
+/// `state` only adds unknown nodes to the errors of an invalid request.
 fn validate(
     mut job: ManifestJob,
-    unknown: Vec<Warning>,
+    warnings: Vec<Warning>,
     options: ValidateOptions,
-) -> Result<Parsed, ParseError> {
-    let extra = extra_seeds(job.seeds).map_err(ParseError::Json)?;
-    let (base, chosen_by, dry_run) = (job.base.take(), job.chosen_by.take(), job.dry_run == Some(true));
-    let is_incomplete = job.incomplete == Some(true);
-    let mut parsed = intake::validate(job.into(), unknown, options).map_err(ParseError::Refused)?;
-    (parsed.requested_base, parsed.dry_run) = (base, dry_run);
-    parsed.reported_defect = is_incomplete.then(|| Warning {
-        code: "truncated_file".into(),
-        pointer: None,
-        detail: "a file is damaged, or a shard is missing".into(),
-    });
-    if let Some(chosen_by) = chosen_by {
-        if chosen_by.count == Some(0) {
-            return Err(ParseError::Json(ApiError::invalid(
-                "/chosen_by/count",
-                "must be at least 1",
-            )));
-        }
-        let selector = chosen_by.selector.or(chosen_by.count.map(|_| Default::default()));
-        if let Some(selector) = &selector {
-            pin::check_selector(selector)
-                .map_err(|why| ParseError::Json(ApiError::invalid("/chosen_by/selector", why)))?;
-        }
-        parsed.intent.selector = selector;
-        parsed.intent.count = chosen_by.count;
-        parsed.intent.any_seed = chosen_by.any_seed;
+    state: &Replicated,
+) -> Result<ManifestBody, ApiError> {
+    let extra_seeds = intake::extra_seeds(job.seeds)?;
+    let (base, chosen_by) = (job.base.take(), job.chosen_by.take().unwrap_or_default());
+    let (dry_run, is_incomplete) = (job.dry_run == Some(true), job.incomplete == Some(true));
+    let (seed, targets) = (job.seed_node_id.clone(), job.target_nodes.clone());
+    let examined = examine(job.into(), options).map_err(|mut faults| {
+        let targets = targets.iter().flatten().map(String::as_str);
+        unknown_nodes(state, &seed.unwrap_or_default(), targets, &mut faults);
+        faults
+    })?;
+    if chosen_by.count == Some(0) {
+        return Err(ApiError::invalid("/chosen_by/count", "must be at least 1"));
     }
-    if extra > 0 {
-        parsed.request_digest = Digest::sha256(format!("{} {extra}", parsed.request_digest).as_bytes());
-        let others = parsed
-            .valid
-            .targets
-            .iter()
-            .filter(|node| **node != parsed.valid.seed);
-        parsed.set_seeds(others.take(extra as usize).cloned().collect(), extra);
+    let checked = chosen_by.selector.iter().try_for_each(pin::check_selector);
+    checked.map_err(|why| ApiError::invalid("/chosen_by/selector", why))?;
+
+    let mut job = examined.job;
+    let mut version = Resolved::new(&job.manifest, &job.sources, take(&mut job.warnings));
+    version.is_incomplete = is_incomplete;
+    let digests = digests(&mut job, extra_seeds);
+    let spares = job.targets.iter().filter(|node| **node != job.seed);
+    let mut request = Request {
+        seeds: Vec::from_iter(
+            [&job.seed]
+                .into_iter()
+                .chain(spares.take(extra_seeds as usize))
+                .cloned(),
+        ),
+        seed_choice: SeedChoice::Named,
+        targets: Some(job.targets),
+        terms: Terms {
+            max_attempts: job.max_attempts,
+            deadline_s: job.deadline_s,
+            priority: job.priority,
+        },
+        replica_count: Some(job.target_replica_count),
+        base,
+        warnings,
+        ..Request::default()
+    };
+    request.select(chosen_by.selector, chosen_by.count);
+    (request.options.extra_seeds, request.intent.any_seed) = (extra_seeds, chosen_by.any_seed);
+    if chosen_by.any_seed {
+        request.intent.preferred_seed = request.intent.selector.is_none().then_some(job.seed);
+        request.seed_choice = SeedChoice::Search(Vec::from_iter(request.intent.preferred_seed.clone()));
     }
-    Ok(parsed)
+    Ok(ManifestBody {
+        job_id: job.job_id.map(|id| id.0),
+        digests,
+        dry_run,
+        request,
+        version,
+        policy: examined.policy,
+    })
 }
 
-fn extra_seeds(seeds: Option<u32>) -> Result<u32, ApiError> {
-    match seeds.unwrap_or(1) {
-        seeds @ 1..=MAX_SEEDS => Ok(seeds - 1),
-        seeds => Err(ApiError::invalid(
-            "/seeds",
-            format!("{seeds} is not between 1 and {MAX_SEEDS}"),
-        )),
+/// Sorts the job's files, because their order is no part of the canonical digest.
+fn digests(job: &mut ValidJob, extra_seeds: u32) -> Digests {
+    let digest = |job: &ValidJob| match extra_seeds {
+        0 => job.request_digest(),
+        _ => Digest::sha256(format!("{} {extra_seeds}", job.request_digest()).as_bytes()),
+    };
+    let mut digests = Digests::from(digest(job));
+    if !job.manifest.files.is_sorted_by_key(|file| &file.path) {
+        let mut files = Vec::from_iter(job.manifest.files.drain(..).zip(job.sources.0.drain(..)));
+        files.sort_unstable_by(|(a, _), (b, _)| a.path.cmp(&b.path));
+        (job.manifest.files, job.sources.0) = files.into_iter().unzip();
+        digests.canonical = digest(job);
+    }
+    digests
+}
+
+/// Adds a validation error for each well-formed node id that is not registered.
+fn unknown_nodes<'a>(
+    state: &Replicated,
+    seed: &'a str,
+    targets: impl Iterator<Item = &'a str>,
+    faults: &mut Faults,
+) {
+    for (at, text) in [seed].into_iter().chain(targets).enumerate() {
+        if let Some(node) = NodeId::parse(text).ok().filter(|node| state.node(node).is_none()) {
+            let pointer = at.checked_sub(1).map(|at| format!("/target_nodes/{at}"));
+            let detail =
+                format!("no node '{node}' has ever registered; GET /api/v1/nodes lists those that have");
+            faults.push(pointer.unwrap_or("/seed_node_id".into()), "unknown_node", detail);
+        }
     }
 }
 
-/// The body's own job id. To find it, all of the body is read over, which takes time for a large one.
+/// The job id in a body that is not otherwise parsed.
 pub(super) async fn peek_job_id(slots: &Slots, body: &HeldBody) -> Option<String> {
-    if body.bytes.len() <= PARSE_INLINE_BYTES {
-        return peek(&body.bytes);
-    }
     let held = body.clone();
-    let room = parsers(slots, held.bytes.len());
-    at_most(room, "parser of the request", move || peek(&held.bytes))
+    slots
+        .parse(body.bytes.len(), move || peek(&held.bytes))
         .await
         .ok()?
 }
@@ -250,38 +254,6 @@ fn peek(bytes: &[u8]) -> Option<String> {
     struct Peek {
         job_id: Option<String>,
     }
-    let peek: Peek = serde_json::from_slice(bytes).ok()?;
-    peek.job_id.filter(|id| JobId::parse(id).is_ok())
+    let (Peek { job_id }, _) = read_json(bytes).ok()?;
+    job_id.filter(|id| JobId::parse(id).is_ok())
 }
-
-/// The response to a request whose job id is already known.
-pub(super) fn existing_job(
-    ctx: &MasterContext,
-    access: &Access,
-    job: &JobId,
-    request_digest: Digest,
-) -> Option<Result<Response, ApiError>> {
-    match intake::exists(&ctx.consensus.state(), job, request_digest) {
-        Ok(exists) => exists.then(|| answer(ctx, access, job, false)),
-        Err(error) => Some(Err(error)),
-    }
-}
-
-pub(super) fn answer(
-    ctx: &MasterContext,
-    access: &Access,
-    job: &JobId,
-    created: bool,
-) -> Result<Response, ApiError> {
-    let mut response = snapshot_of(ctx, access, job, true)?;
-    if created {
-        *response.status_mut() = StatusCode::CREATED;
-    }
-    if let Ok(location) = HeaderValue::from_str(&format!("/api/v1/model-distribution/jobs/{job}")) {
-        response.headers_mut().insert(header::LOCATION, location);
-    }
-    Ok(response)
-}
-
-#[cfg(test)]
-mod tests;

@@ -17,7 +17,7 @@ use mooncake_proto::{
     ids::JobId,
     text::cut,
 };
-use mooncake_state::{Live, Reply, State as Replicated, log::Mutation};
+use mooncake_state::{Job, Live, Reply, State as Replicated, log::Mutation};
 use std::{pin::pin, sync::Arc, time::Duration};
 use tokio::time::Instant;
 use utoipa_axum::routes;
@@ -108,13 +108,13 @@ async fn one(
     let since = params.since()?;
     let linearizable = consistency == Consistency::Linearizable;
     if wait.is_zero() {
-        snapshot_of(ctx, access, &id, linearizable)
+        status_response(ctx, access, &id, linearizable)
     } else {
         long_poll(ctx, access, &id, wait, since, linearizable).await
     }
 }
 
-/// Answers once the job's version is above `since` (none: above what it is now), the job has ended, or `wait`
+/// Responds once the job's version is above `since` (none: above what it is now), the job has ended, or `wait`
 /// is over.
 async fn long_poll(
     ctx: &MasterContext,
@@ -141,7 +141,7 @@ async fn long_poll(
         };
         let since = *since.get_or_insert(version);
         if version > since || ended {
-            return snapshot_of(ctx, access, id, linearizable);
+            return status_response(ctx, access, id, linearizable);
         }
         tokio::select! {
             () = notified => {}
@@ -155,11 +155,11 @@ async fn long_poll(
     if linearizable && ctx.consensus.read_index().await.is_err() {
         return Err(ApiError::not_leader());
     }
-    snapshot_of(ctx, access, id, linearizable)
+    status_response(ctx, access, id, linearizable)
 }
 
-/// The snapshot as applied here, with live progress where this master leads.
-pub(super) fn snapshot_of(
+/// The job status as applied here, with live progress if this master leads.
+pub(super) fn status_response(
     ctx: &MasterContext,
     access: &Access,
     id: &JobId,
@@ -228,7 +228,14 @@ pub(super) fn visible(state: &Replicated, access: &Access, mut wait: Wait) -> Wa
     wait
 }
 
-pub(super) fn not_found(id: &JobId) -> ApiError {
+/// A job that the caller may change.
+pub(super) fn own_job<'a>(state: &'a Replicated, access: &Access, id: &JobId) -> Result<&'a Job, ApiError> {
+    let job = state.job(id).filter(|job| access.acts_on(&job.model));
+    let job = job.ok_or_else(|| not_found(id))?;
+    access.check_job(state, id).map(|()| job)
+}
+
+fn not_found(id: &JobId) -> ApiError {
     let detail = format!("there is no job '{id}'; GET /api/v1/model-distribution/jobs lists those there are");
     ApiError::new(ProblemCode::JobNotFound, detail).with_job(id.as_str())
 }
@@ -284,16 +291,12 @@ async fn cancel(
     let progress = {
         let facts = ctx.sessions.facts();
         let state = ctx.consensus.state();
-        let job = state
-            .job(&id)
-            .filter(|job| access.acts_on(&job.model))
-            .ok_or_else(|| not_found(&id))?;
-        access.check_job(&state, &id)?;
+        let job = own_job(&state, &access, &id)?;
         match job.status {
             JobStatus::Canceled => {
                 drop(state);
                 drop(facts);
-                return snapshot_of(&ctx, &access, &id, true);
+                return status_response(&ctx, &access, &id, true);
             }
             status if status.is_terminal() => return Err(terminal(&id, status)),
             _ => job
@@ -319,16 +322,12 @@ async fn cancel(
     match reply {
         Reply::JobNotFound => Err(not_found(&id)),
         Reply::JobTerminal { status } => Err(terminal(&id, status)),
-        // Also where another cancel came between the look and the command.
+        // Also if another cancel came between the check and the entry.
         Reply::Done => {
             tracing::info!(job = %id, "job canceled");
-            snapshot_of(&ctx, &access, &id, true)
+            status_response(&ctx, &access, &id, true)
         }
-        other => Err(ApiError::new(
-            ProblemCode::Internal,
-            format!("the state machine answered {other:?} to a cancel"),
-        )
-        .with_job(id.as_str())),
+        other => Err(ApiError::refused(other).with_job(id.as_str())),
     }
 }
 

@@ -4,19 +4,14 @@ use super::{
     auth::scoped,
     error::ApiError,
     forward::{Kind, Prepared},
+    json::JsonBody,
     json_at,
-    lifecycle::body,
     nodes::node_id,
     params::{Params, Segment},
     routes::Routes,
 };
 use crate::context::MasterContext;
-use axum::{
-    Extension,
-    extract::State,
-    http::{HeaderMap, Uri},
-    response::Response,
-};
+use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{LabelNode, NodeLabels, Role},
     ids::NodeId,
@@ -59,7 +54,7 @@ async fn get(State(ctx): Context, Segment(node): Segment, uri: Uri) -> Result<Re
 async fn change(
     State(ctx): Context,
     Segment(node): Segment,
-    headers: HeaderMap,
+    JsonBody(body, _): JsonBody<LabelNode>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let node = node_id(&node)?;
@@ -69,7 +64,7 @@ async fn change(
     }
     let LabelNode {
         assigned, managed, ..
-    } = body(&headers, &prepared)?;
+    } = body;
     for (key, value) in &assigned {
         check(key, value.as_deref().unwrap_or_default())
             .map_err(|why| ApiError::invalid("/assigned", why))?;

@@ -2,38 +2,37 @@
 
 use super::{
     auth::scoped,
-    body::check_content_type,
-    create::{answer, existing_job, job_id},
+    create::{create_job, identity},
     error::ApiError,
     forward::{Kind, Prepared},
-    jobs::{not_found, parse_id},
+    jobs::{own_job, parse_id},
+    json::{JsonBody, Warned},
     json_at,
     params::{Params, Segment},
     routes::Routes,
 };
-use crate::{caller::Access, context::MasterContext, intake, placement::Download, request::json::read_json};
-use axum::{
-    Extension,
-    extract::State,
-    http::{HeaderMap, Uri},
-    response::Response,
+use crate::{
+    caller::Access,
+    context::MasterContext,
+    intake::{self, Request, Resolved, SeedChoice},
+    placement::Download,
 };
+use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{
         DeleteModel, DeletionList, JobDetails, JobStatus, ModelDeleted, NodeStatus, PendingDeletion,
-        ProblemCode, RetryJob, Role, VerifyModel,
+        ProblemCode, RetryJob, Role, VerifyModel, Warning, WarningCode,
     },
     codec,
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
-    manifest::MAX_TARGETS,
+    manifest::{MAX_TARGETS, Terms},
     text::cut,
 };
 use mooncake_state::{
-    BlobRef, CreateJob, DeleteScope, JobOptions, Reply,
-    log::{Entry, JobRequest, Mutation},
+    DeleteScope, Reply, State as Replicated,
+    log::{Entry, Mutation},
 };
-use serde::de::DeserializeOwned;
 use std::{collections::BTreeSet, sync::Arc};
 use utoipa_axum::routes;
 
@@ -57,26 +56,29 @@ pub(super) fn register(api: &mut Routes) {
 )]
 async fn verify(
     State(ctx): Context,
-    headers: HeaderMap,
     Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
+    JsonBody(VerifyModel { model, nodes, job_id }, warnings): JsonBody<VerifyModel>,
 ) -> Result<Response, ApiError> {
-    let VerifyModel {
-        model,
-        nodes,
-        job_id: id,
-    } = body(&headers, &prepared)?;
-    let id = job_id(id.as_deref(), &prepared.generated_job_id)?;
-    let mut nodes = BTreeSet::from_iter(nodes);
+    let nodes = BTreeSet::from_iter(nodes);
     let digest = Digest::sha256(&codec::encode(1, &("verify", &model, &nodes)));
-    if let Some(response) = existing_job(&ctx, &access, &id, digest) {
-        return response;
-    }
+    let identity = identity(&prepared, job_id, digest.into(), false)?;
+    let resolve = verification(&ctx, &access, model, nodes, warnings);
+    create_job(&ctx, &access, identity, resolve).await
+}
+
+async fn verification(
+    ctx: &MasterContext,
+    access: &Access,
+    model: ModelRef,
+    mut nodes: BTreeSet<NodeId>,
+    warnings: Vec<Warning>,
+) -> Result<(Request, Resolved), ApiError> {
     let state = ctx.consensus.state();
     let artifact = state
         .artifact(&model)
         .filter(|_| access.acts_on(&model))
-        .ok_or_else(|| model_not_found(&access, &model))?;
+        .ok_or_else(|| model_not_found(access, &model))?;
     let has_copy =
         |node: &NodeId| state.is_staged(&model, node) || ctx.sessions.facts().lists_as_damaged(&model, node);
     if let Some(node) = nodes.iter().find(|node| !has_copy(node)) {
@@ -101,31 +103,24 @@ async fn verify(
         return Err(ApiError::new(ProblemCode::NoMatchingNodes, detail));
     }
     check_count(nodes.len())?;
-    let derived = state.derive_job(
-        id.clone(),
-        digest,
-        &model,
-        nodes.into_iter().collect(),
-        ctx.now_ms(),
-    );
-    let (create, options) = derived.ok_or_else(|| model_not_found(&access, &model))?;
-    let options = JobOptions {
-        reread: true,
-        existing_copies: true,
-        // If every copy turns out to be damaged, the source is read again.
-        spare_seeds: seeds(&ctx, &create, std::slice::from_ref(&create.seed)).await,
-        ..options
-    };
-    start_job(
-        &ctx,
-        &access,
-        &id,
-        JobRequest {
-            options,
-            ..JobRequest::new(create)
-        },
-    )
-    .await
+    let version = Resolved::from_state(&state, &model, state.origin_sources(&model))?;
+    let (targets, mut request) = (Vec::from_iter(nodes), Request::default());
+    request.seeds = vec![state.original_seed(&model).unwrap_or(&targets[0]).clone()];
+    // If every copy turns out to be damaged, the source is read again.
+    if let Some(source) = version.first_source() {
+        let download = Download {
+            model: Some(&model),
+            size_bytes: version.size_bytes,
+            targets: &targets,
+            preferred: &request.seeds,
+            ..Download::default()
+        };
+        let spares = intake::find_seeds(ctx, source, &download).await;
+        request.seeds.extend(spares);
+    }
+    (request.targets, request.warnings) = (Some(targets), warnings);
+    (request.options.reread, request.options.existing_copies) = (true, true);
+    Ok((request, version))
 }
 
 /// Retry a failed or canceled job as a new job.
@@ -141,139 +136,64 @@ async fn verify(
 async fn retry(
     State(ctx): Context,
     Segment(old): Segment,
-    headers: HeaderMap,
     Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
+    body: Result<JsonBody<Option<RetryJob>>, ApiError>,
 ) -> Result<Response, ApiError> {
     let old = parse_id(&old)?;
-    let request = match prepared.body.bytes.is_empty() {
-        true => RetryJob::default(),
-        false => body::<Option<_>>(&headers, &prepared)?.unwrap_or_default(),
+    let job_id = match prepared.body.bytes.is_empty() {
+        true => None,
+        false => body?.0.unwrap_or_default().job_id,
     };
-    let id = job_id(request.job_id.as_deref(), &prepared.generated_job_id)?;
     let digest = Digest::sha256(&codec::encode(1, &("retry", &old)));
-    if let Some(response) = existing_job(&ctx, &access, &id, digest) {
-        return response;
-    }
-    let state = ctx.consensus.state();
-    let job = state
-        .job(&old)
-        .filter(|job| access.acts_on(&job.model))
-        .ok_or_else(|| not_found(&old))?;
-    access.check_job(&state, &old)?;
-    let is_sealed = state.is_sealed(&job.model);
-    if !is_sealed && access.only_uses(&state, &job.model.model_id) {
-        return Err(access.shared_denied(&job.model.model_id, "Create a new job for its hub repository"));
-    }
-    let refuse = |why: &str| {
-        ApiError::new(
-            ProblemCode::NotRetryable,
-            format!("cannot retry job '{old}': {why}"),
-        )
-    };
-    if !matches!(job.status, JobStatus::Failed | JobStatus::Canceled) {
-        return Err(refuse("only failed and canceled jobs can be retried"));
-    }
-    if !is_sealed && state.is_pushed(&job.model) {
-        return Err(refuse(
-            "its files have to be uploaded. Run `mooncakectl push` again",
-        ));
-    }
-    let mut intent = state.job_intent(&old).cloned().unwrap_or_default();
-    intent.purpose = Default::default();
-    let mut targets = job.targets.clone();
-    if intent.selector.is_some() {
-        targets = intake::matching_nodes(&ctx, &intent)?;
-        intake::choose_targets(
-            &ctx,
-            (&job.model, job.total_size_bytes),
-            &mut targets,
-            intent.count,
-        );
-        check_count(targets.len())?;
-    }
-    if !state
-        .job_options(&old)
-        .is_some_and(|options| options.existing_copies)
-    {
-        intake::check_cordons(&state, &job.model, &targets)?;
-    }
-    let (mut create, derived) = state
-        .derive_job(id.clone(), digest, &job.model, targets, ctx.now_ms())
-        .filter(|(_, options)| options.generation == Some(job.generation))
-        .ok_or_else(|| refuse("its model was deleted, replaced or has expired. Create a new job"))?;
-    if state.blob(&job.sources).is_none() {
-        return Err(refuse("its source URLs are no longer stored. Create a new job"));
-    }
-    create.sources = BlobRef::Stored(job.sources);
-    create.seed = job.seed.clone();
-    create.max_attempts = job.max_attempts;
-    create.deadline_ms = job
-        .deadline_ms
-        .map(|at| create.now_ms + at.saturating_sub(job.created_ms()));
-    // Warnings about the request still apply; those about the earlier run do not.
-    create.warnings = job
-        .warnings
-        .iter()
-        .filter(|w| !w.code.starts_with("copy_") && w.code != "seed_replaced")
-        .cloned()
-        .collect();
-    let mut options = JobOptions {
-        generation: derived.generation,
-        ..state.job_options(&old).cloned().unwrap_or_default()
-    };
-    if intent.any_seed {
-        // If seeds failed, continue with the spares that the job did not reach.
-        let mut preferred = Vec::from_iter(intent.preferred_seed.clone());
-        if job.warnings.iter().any(|w| w.code == "seed_replaced") {
-            preferred.extend(
-                options
-                    .spare_seeds
-                    .iter()
-                    .filter(|node| **node != job.seed)
-                    .cloned(),
-            );
-        }
-        let mut seeds = seeds(&ctx, &create, &preferred).await.into_iter();
-        // Peers supply a model that the cluster has, and then the seed must not be a node that has left.
-        create.seed = seeds.next().unwrap_or_else(|| create.targets[0].clone());
-        options.spare_seeds = seeds.collect();
-    }
-    start_job(
-        &ctx,
-        &access,
-        &id,
-        JobRequest {
-            priority: job.priority,
-            options,
-            intent,
-            ..JobRequest::new(create)
-        },
-    )
-    .await
+    let identity = identity(&prepared, job_id, digest.into(), false)?;
+    let resolve = async { retry_request(&ctx.consensus.state(), &access, &old) };
+    create_job(&ctx, &access, identity, resolve).await
 }
 
-/// Nodes that may read the job's source, best first.
-async fn seeds(ctx: &MasterContext, create: &CreateJob, preferred: &[NodeId]) -> Vec<NodeId> {
-    let state = ctx.consensus.state();
-    let size_bytes = state
-        .artifact(&create.model)
-        .map_or(0, |artifact| artifact.total_size_bytes);
-    let source = match &create.sources {
-        BlobRef::Stored(sources) => state.first_source(sources),
-        BlobRef::Inline(_) => None,
+/// The request that created the job `old`, without what happened in its run.
+fn retry_request(state: &Replicated, access: &Access, old: &JobId) -> Result<(Request, Resolved), ApiError> {
+    let job = own_job(state, access, old)?;
+    let refuse = |why: &str| {
+        let detail = format!("cannot retry job '{old}': {why}");
+        Err(ApiError::new(ProblemCode::NotRetryable, detail))
     };
-    let download = Download {
-        model: Some(&create.model),
-        size_bytes,
-        targets: &create.targets,
-        preferred,
-        ..Download::default()
-    };
-    match source {
-        Some(source) => intake::find_seeds(ctx, &source, &download).await,
-        None => Vec::new(),
+    if !matches!(job.status, JobStatus::Failed | JobStatus::Canceled) {
+        return refuse("only failed and canceled jobs can be retried");
+    } else if !state.is_sealed(&job.model) && state.is_pushed(&job.model) {
+        return refuse("its files have to be uploaded. Run `mooncakectl push` again");
+    } else if state.artifact(&job.model).map(|known| known.generation) != Some(job.generation) {
+        return refuse("its model was deleted, replaced or has expired. Create a new job");
+    } else if state.blob(&job.sources).is_none() {
+        return refuse("its source URLs are no longer stored. Create a new job");
     }
+    let deadline_ms = job.deadline_ms.map(|at| at.saturating_sub(job.created_ms()));
+    let mut request = Request {
+        intent: state.job_intent(old).cloned().unwrap_or_default(),
+        options: state.job_options(old).cloned().unwrap_or_default(),
+        terms: Terms {
+            max_attempts: job.max_attempts,
+            deadline_s: deadline_ms.map(|ms| ms.div_ceil(1000)),
+            priority: job.priority,
+        },
+        warnings: Vec::from_iter(job.warnings.iter().filter(|w| w.describes_request()).cloned()),
+        ..Request::default()
+    };
+    request.intent.purpose = Default::default();
+    request.targets = request.intent.selector.is_none().then(|| job.targets.clone());
+    let spares = request.options.spare_seeds.drain(..).filter(|id| *id != job.seed);
+    if request.intent.any_seed {
+        // If seeds failed, continue with the spares that the job did not reach.
+        let was_replaced = job.warnings.iter().any(|w| w.is(WarningCode::SeedReplaced));
+        let preferred = request.intent.preferred_seed.iter().cloned();
+        request.seed_choice = SeedChoice::Search(preferred.chain(spares.filter(|_| was_replaced)).collect());
+    } else {
+        request.seeds = [job.seed.clone()].into_iter().chain(spares).collect();
+    }
+    Ok((
+        request,
+        Resolved::from_state(state, &job.model, Some(job.sources))?,
+    ))
 }
 
 /// Delete copies of a model.
@@ -284,9 +204,8 @@ async fn seeds(ctx: &MasterContext, create: &CreateJob, preferred: &[NodeId]) ->
 )]
 async fn delete(
     State(ctx): Context,
-    headers: HeaderMap,
     Extension(access): Extension<Access>,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(body, warnings): JsonBody<DeleteModel>,
 ) -> Result<Response, ApiError> {
     let DeleteModel {
         model,
@@ -294,7 +213,7 @@ async fn delete(
         nodes,
         generation,
         dry_run,
-    } = body(&headers, &prepared)?;
+    } = body;
     check_count(nodes.len())?;
     let scope = match (all, nodes.is_empty()) {
         (true, true) => DeleteScope::All,
@@ -345,7 +264,7 @@ async fn delete(
         .await?;
         tracing::info!(%model, nodes = deletion.nodes.len(), name_freed = deletion.frees_name, "model deleted");
     }
-    let deleted = ModelDeleted {
+    let body = ModelDeleted {
         model_ref: model,
         generation,
         total_size_bytes: artifact.total_size_bytes,
@@ -353,7 +272,10 @@ async fn delete(
         name_freed: deletion.frees_name,
         dry_run,
     };
-    Ok(json_at(ctx.consensus.state().applied_index, &deleted))
+    Ok(json_at(
+        ctx.consensus.state().applied_index,
+        &Warned { body, warnings },
+    ))
 }
 
 /// List the deletions that nodes have not confirmed.
@@ -385,34 +307,12 @@ async fn deletions(
     ))
 }
 
-async fn start_job(
-    ctx: &MasterContext,
-    access: &Access,
-    id: &JobId,
-    request: JobRequest,
-) -> Result<Response, ApiError> {
-    let reply = commit(ctx, access.sign(request.into()))
-        .await
-        .map_err(|error| error.with_job(id.as_str()))?;
-    let created = reply == Reply::Job { created: true };
-    if created {
-        tracing::info!(job = %id, "job created");
-        ctx.metrics.jobs_created.inc();
-    }
-    answer(ctx, access, id, created)
-}
-
 /// Commits the entry. A refusal is an error.
 pub(super) async fn commit(ctx: &MasterContext, command: Entry) -> Result<Reply, ApiError> {
     match ctx.consensus.commit(&command).await? {
         reply if reply.is_refusal() => Err(ApiError::refused(reply)),
         reply => Ok(reply),
     }
-}
-
-pub(super) fn body<T: DeserializeOwned>(headers: &HeaderMap, prepared: &Prepared) -> Result<T, ApiError> {
-    check_content_type(headers)?;
-    read_json(&prepared.body.bytes)
 }
 
 fn check_count(nodes: usize) -> Result<(), ApiError> {

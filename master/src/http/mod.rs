@@ -1,9 +1,7 @@
-//! The HTTP API. Any master answers anything: see [`forward`].
+//! The HTTP API. Any master accepts any request: see [`forward`].
 //!
-//! Guaranteed for every answer, errors included: the headers that name the master that served it, its term and
-//! the log index it had applied; errors are problem documents, that of a panic too. A caller's mistake is never
-//! logged above debug, and what an answer repeats of the caller's text is bounded.
-//! Not guaranteed: that a live byte count never goes back.
+//! Every response has headers with the master that served it, its term and its applied log index. Errors, including
+//! panics, are problem documents. A caller's mistake is never logged above debug, and responses quote only bounded text.
 
 pub(crate) mod admin_file;
 mod audit;
@@ -15,9 +13,11 @@ mod create;
 mod error;
 mod forward;
 mod jobs;
+mod json;
 mod labels;
 mod lifecycle;
 mod listener;
+mod location;
 mod nodes;
 mod openapi;
 mod overview;
@@ -78,12 +78,12 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     api.into_router().layer(Extension(Arc::<SlowListings>::default()))
 }
 
-/// What every route has around it.
+/// Adds the middleware of every route.
 fn finish(ctx: Arc<MasterContext>, routes: Router<Arc<MasterContext>>) -> Router {
     routes
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
-        // Bodies are bounded by `body`, with a better answer.
+        // Bodies are bounded by `body`, with a better error.
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn_with_state(ctx.clone(), around))
         .layer(from_fn_with_state(ctx.clone(), ui::cors))
@@ -95,7 +95,7 @@ fn finish(ctx: Arc<MasterContext>, routes: Router<Arc<MasterContext>>) -> Router
 #[derive(Clone, Copy, Debug)]
 struct ReadAt(u64);
 
-/// A JSON answer read at an applied index.
+/// A JSON response read at an applied index.
 fn json_at(index: u64, body: &impl serde::Serialize) -> Response {
     let mut response = axum::Json(body).into_response();
     response.extensions_mut().insert(ReadAt(index));
@@ -145,6 +145,7 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
         let permit = (!probe).then(|| permits.clone().try_acquire_owned()).transpose();
         permit.map_err(|_| ApiError::new(ProblemCode::Overloaded, detail))
     });
+    let prefix = location::prefix(request.headers());
     let mut response = match admitted {
         Ok(_permit) => caught(next.run(request)).await,
         Err(error) => {
@@ -153,6 +154,7 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
             error.into_response()
         }
     };
+    location::add_prefix(prefix, response.headers_mut());
     stamp(&ctx, &mut response);
     let status = response.status().as_u16();
     ctx.metrics.request(
@@ -166,9 +168,8 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
     response
 }
 
-/// A handler that panics is answered for: without this its caller sees a closed connection and cannot tell what for.
-/// Nothing that handlers share is left half changed by one, since no lock is held across what may panic and the
-/// state is written by consensus alone.
+/// Turns a panic into a response. No shared data is left half changed: handlers hold no lock across code that may panic, and
+/// only consensus writes the state.
 async fn caught(handler: impl Future<Output = Response>) -> Response {
     match AssertUnwindSafe(handler).catch_unwind().await {
         Ok(response) => response,
@@ -187,7 +188,7 @@ async fn caught(handler: impl Future<Output = Response>) -> Response {
     }
 }
 
-/// What a passed-on answer has already stays: it names the master that served it.
+/// A forwarded response keeps its headers, which name the master that served it.
 fn stamp(ctx: &MasterContext, response: &mut Response) {
     let term = ctx.consensus.leadership().borrow().term;
     let read_at = response.extensions().get::<ReadAt>().map(|at| at.0);
@@ -221,7 +222,7 @@ mod tests {
     use tower::ServiceExt;
 
     #[tokio::test]
-    async fn a_handler_that_panics_is_answered_for() {
+    async fn panic_in_a_handler_becomes_an_internal_error() {
         let dir = tempfile::tempdir().unwrap();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let own = MemberAddress {

@@ -48,7 +48,9 @@ impl Document {
 
     pub fn add_schemas(&mut self, schemas: Vec<(String, RefOr<Schema>)>) {
         for (name, schema) in schemas {
-            self.0["components"]["schemas"][name] = json!(schema);
+            let mut schema = json!(schema);
+            remove_composite_defaults(&mut schema);
+            self.0["components"]["schemas"][name] = schema;
         }
     }
 
@@ -75,6 +77,23 @@ impl Document {
     pub fn handler(&self) -> MethodRouter<Arc<MasterContext>> {
         let body = Bytes::from(self.0.to_string());
         get(([(header::CONTENT_TYPE, "application/json")], body))
+    }
+}
+
+/// OpenAPI Generator pastes the default of an object or a union into Go and Java code, which then does not compile.
+fn remove_composite_defaults(schema: &mut Value) {
+    match schema {
+        Value::Object(fields) => {
+            if ["$ref", "oneOf", "allOf"]
+                .iter()
+                .any(|key| fields.contains_key(*key))
+            {
+                fields.remove("default");
+            }
+            fields.values_mut().for_each(remove_composite_defaults);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_composite_defaults),
+        _ => {}
     }
 }
 

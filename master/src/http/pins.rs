@@ -6,8 +6,9 @@ use super::{
     error::ApiError,
     forward::{Kind, Prepared},
     jobs::entry,
+    json::{JsonBody, Warned},
     json_at,
-    lifecycle::{body, model_not_found},
+    lifecycle::model_not_found,
     params::{Consistency, Params, Segment},
     read::with_waits,
     routes::Routes,
@@ -22,14 +23,14 @@ use crate::{
 use axum::{
     Extension,
     extract::State,
-    http::{HeaderMap, StatusCode, Uri},
+    http::{StatusCode, Uri},
     response::Response,
 };
 use mooncake_proto::{
     api::{
         Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
         PinOutcome, PinPage, PinRequest, PinUse, PinView, ProblemCode, Progress, Role, RollbackPin,
-        UpdateBegun, Warning, parse_pin_name,
+        UpdateBegun, Warning, WarningCode, parse_pin_name,
     },
     catalog::MAIN,
     ids::ModelRef,
@@ -161,7 +162,7 @@ async fn get(
             return Err(ApiError::not_leader());
         }
     }
-    show(&ctx, &access, &name)
+    show(&ctx, &access, &name, Vec::new())
 }
 
 /// List who deployed which version of a pin, and when.
@@ -236,9 +237,9 @@ async fn apply(
     let request = ResolvedPin::new(&ctx, &listings, &access, prepared.body.bytes.clone()).await?;
     let (outcome, pin) = put(&ctx, &access, &request).await?;
     let state = ctx.consensus.state();
-    let terms = match request.dry_run {
+    let terms = match request.body.dry_run {
         true => request.terms(&state),
-        false => state.rollout(&request.name).terms,
+        false => state.rollout(&request.body.name).terms,
     };
     let superseded = request
         .supersession(&state)
@@ -247,23 +248,19 @@ async fn apply(
     if let Some(superseded) = superseded {
         warnings = vec![superseded];
     } else if let (Some(ahead), Some(_), Some(_)) = (&pin.pending, pin.queued(), &request.content) {
-        warnings.push(Warning {
-            code: "update_queued".into(),
-            pointer: None,
-            detail: format!(
+        warnings.push(Warning::new(WarningCode::UpdateQueued, format!(
                 "pin {}: updates arrive faster than they finish, so {} becomes current first. To abandon it, roll back and repeat this update",
-                request.name, ahead.content.model
-            ),
-        });
+                request.body.name, ahead.content.model
+            )));
     }
     let applied = PinApplied {
         outcome,
-        dry_run: request.dry_run,
-        pin: pin_preview(&state, &access, &request.name, &pin, terms),
+        dry_run: request.body.dry_run,
+        pin: pin_preview(&state, &access, &request.body.name, &pin, terms),
         warnings,
     };
     let mut response = json_at(state.applied_index, &applied);
-    if outcome == PinOutcome::Created && !request.dry_run {
+    if outcome == PinOutcome::Created && !request.body.dry_run {
         *response.status_mut() = StatusCode::CREATED;
     }
     Ok(response)
@@ -274,22 +271,17 @@ async fn put(
     access: &Access,
     request: &ResolvedPin,
 ) -> Result<(PinOutcome, Pin), ApiError> {
-    let ResolvedPin {
-        name,
-        settings,
-        content,
-        ..
-    } = request;
+    let (name, settings, content) = (&request.body.name, &request.settings, &request.content);
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
         request.check_access(&state, access)?;
         let mut change = Box::new(request.change(&state));
-        if let Err(conflict) = check_owner(&state, name, request.owner.as_deref()) {
+        if let Err(conflict) = check_owner(&state, name, request.body.owner.as_deref()) {
             // Resuming changes nothing that an owner declares, and a Pin object cannot ask for it.
             change.retry = false;
             let only_resumes =
                 change.resume_reloads && content.is_none() && state.is_pin_unchanged_by(&change);
-            if !only_resumes || request.owner.is_some() {
+            if !only_resumes || request.body.owner.is_some() {
                 return Err(conflict);
             }
         }
@@ -327,7 +319,7 @@ async fn put(
             None => (PinOutcome::Created, 0),
         };
         if outcome != PinOutcome::Unchanged {
-            check_generation(name, request.if_generation, generation)?;
+            check_generation(name, request.body.if_generation, generation)?;
         }
         let preview = state
             .updated_pin(name, generation, settings, content.as_ref(), terms.hold)
@@ -336,7 +328,7 @@ async fn put(
             let fits = state.check_pin_quota(team, name, &preview);
             fits.map_err(|detail| ApiError::new(ProblemCode::LimitReached, detail))?;
         }
-        if request.dry_run {
+        if request.body.dry_run {
             return Ok((outcome, preview));
         }
         request.store_blobs(ctx).await?;
@@ -362,10 +354,8 @@ async fn rollback(
     State(ctx): Context,
     Extension(access): Extension<Access>,
     Segment(name): Segment,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(RollbackPin { to, if_generation }, warnings): JsonBody<RollbackPin>,
 ) -> Result<Response, ApiError> {
-    let RollbackPin { to, if_generation } = body(&headers, &prepared)?;
     for _ in 0..MAX_TRIES {
         let state = ctx.consensus.state();
         let pin = find(&state, &access, &name)?;
@@ -377,7 +367,7 @@ async fn rollback(
         check_owner(&state, &name, None)?;
         let is_current = pin.current.content.model == to;
         if is_current && pin.pending.is_none() {
-            return show(&ctx, &access, &name);
+            return show(&ctx, &access, &name, warnings);
         }
         if !is_current && pin.rollback_versions().all(|version| version.content.model != to) {
             let detail = format!(
@@ -400,7 +390,7 @@ async fn rollback(
             model: to.clone(),
         };
         if commit(&ctx, &access, &name, change.at(ctx.now_ms())).await? {
-            return show(&ctx, &access, &name);
+            return show(&ctx, &access, &name, warnings);
         }
     }
     Err(changed(&name))
@@ -416,10 +406,8 @@ async fn set_use(
     State(ctx): Context,
     Extension(access): Extension<Access>,
     Segment(name): Segment,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(PinUse { versions, .. }, warnings): JsonBody<PinUse>,
 ) -> Result<Response, ApiError> {
-    let PinUse { versions, .. } = body(&headers, &prepared)?;
     let uses: usize = versions.iter().map(|version| version.nodes.len()).sum();
     if uses > MAX_PIN_USES {
         return Err(ApiError::invalid(
@@ -439,7 +427,7 @@ async fn set_use(
         };
         commit(&ctx, &access, &name, change.at(ctx.now_ms())).await?;
     }
-    show(&ctx, &access, &name)
+    show(&ctx, &access, &name, warnings)
 }
 
 /// Delete a pin and its links, and keep its models.
@@ -487,7 +475,12 @@ async fn delete(
     Ok(json_at(ctx.consensus.state().applied_index, &deleted))
 }
 
-pub(super) fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<Response, ApiError> {
+fn show(
+    ctx: &MasterContext,
+    access: &Access,
+    name: &str,
+    warnings: Vec<Warning>,
+) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pin = find(&state, access, name).map_err(|error| error.at(state.applied_index))?;
     let mut details = details(&state, access, name, pin);
@@ -498,7 +491,8 @@ pub(super) fn show(ctx: &MasterContext, access: &Access, name: &str) -> Result<R
     details.unreported_nodes = unreported.count() as u64;
     let details = with_engines(details, access, facts.engines(|pin| pin == name).remove(name));
     drop(facts);
-    Ok(json_at(state.applied_index, &with_progress(ctx, access, details)))
+    let body = with_progress(ctx, access, details);
+    Ok(json_at(state.applied_index, &Warned { body, warnings }))
 }
 
 /// Adds how far the jobs of the wanted version are, which only the leader knows.

@@ -3,20 +3,16 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::{Kind, Prepared},
+    forward::Kind,
+    json::JsonBody,
     json_at,
-    lifecycle::{body, commit},
+    lifecycle::commit,
     params::{Params, Segment},
     pins,
     routes::Routes,
 };
 use crate::{caller::Access, context::MasterContext};
-use axum::{
-    Extension,
-    extract::State,
-    http::{HeaderMap, Uri},
-    response::Response,
-};
+use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{PinTransferred, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin, Warning},
     text::cut,
@@ -63,10 +59,8 @@ async fn list(
 async fn set_quota(
     State(ctx): Context,
     Segment(team): Segment,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(SetQuota { quota_bytes, .. }, _): JsonBody<SetQuota>,
 ) -> Result<Response, ApiError> {
-    let SetQuota { quota_bytes, .. } = body(&headers, &prepared)?;
     check_known(&ctx.consensus.state(), &team)?;
     let change = Mutation::SetQuota {
         team: team.clone(),
@@ -87,10 +81,8 @@ async fn transfer(
     State(ctx): Context,
     Extension(access): Extension<Access>,
     Segment(name): Segment,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(TransferPin { team, .. }, _): JsonBody<TransferPin>,
 ) -> Result<Response, ApiError> {
-    let TransferPin { team, .. } = body(&headers, &prepared)?;
     let state = ctx.consensus.state();
     access.acts_on(&pins::find(&state, &access, &name)?.current.content.model);
     pins::check_owner(&state, &name, None)?;

@@ -3,9 +3,9 @@
 use super::{
     auth::scoped,
     error::ApiError,
-    forward::{Kind, Prepared},
+    forward::Kind,
+    json::JsonBody,
     json_at,
-    lifecycle::body,
     params::{Params, Segment},
     routes::Routes,
 };
@@ -13,7 +13,7 @@ use crate::{caller::Caller, context::MasterContext};
 use axum::{
     Extension, Json,
     extract::State,
-    http::{HeaderMap, StatusCode, Uri, header},
+    http::{StatusCode, Uri, header},
     response::{IntoResponse, Response},
 };
 use mooncake_proto::{
@@ -89,10 +89,8 @@ async fn list_tokens(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<
 )]
 async fn create_token(
     State(ctx): State<Arc<MasterContext>>,
-    headers: HeaderMap,
-    Extension(prepared): Extension<Prepared>,
+    JsonBody(mut request, _): JsonBody<TokenRequest>,
 ) -> Result<Response, ApiError> {
-    let mut request = body(&headers, &prepared)?;
     let membership = join_team(&mut request)?;
     let restriction = restriction(&request, ctx.now_ms())?;
     let TokenRequest {

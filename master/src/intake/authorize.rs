@@ -1,70 +1,142 @@
-//! Whether a caller may store a request's model, from its sources.
+//! The third stage: whether a caller may store a version from its sources, and which name and base it gets.
 
-use super::Parsed;
-use crate::{caller::Access, context::MasterContext, problem::ApiError, work::at_most};
-use mooncake_proto::manifest::Sources;
-use mooncake_state::{Purpose, RefName, State as Replicated};
+use super::{Origin, Resolved, parts};
+use crate::{caller::Access, context::MasterContext, problem::ApiError};
+use mooncake_proto::{
+    api::{PUSH_SOURCE, Warning, WarningCode},
+    ids::ModelRef,
+    manifest::Sources,
+    text::cut,
+};
+use mooncake_state::{RefName, Reply, State};
+use std::ops::Deref;
 
-impl Parsed {
-    /// Fails unless the caller may store this model from these sources.
-    pub async fn authorize(&mut self, ctx: &MasterContext, access: &Access) -> Result<(), ApiError> {
+/// What a version is requested for.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Use {
+    Job,
+    Pin,
+    /// An engine asked for a repository in its token's scope, and the cluster chose the version.
+    Pull,
+}
+
+/// A version that its caller may use. It can no longer be changed from outside.
+pub(crate) struct Authorized(Resolved);
+
+impl Deref for Authorized {
+    type Target = Resolved;
+
+    fn deref(&self) -> &Resolved {
+        &self.0
+    }
+}
+
+impl Authorized {
+    pub async fn new(
+        ctx: &MasterContext,
+        access: &Access,
+        mut version: Resolved,
+        used_for: Use,
+        base: Option<ModelRef>,
+    ) -> Result<Self, ApiError> {
         let state = ctx.consensus.state().state;
-        access.check_model(&state, &self.valid.manifest.model)?;
-        let Some(scope) = access.scope() else {
-            return Ok(());
-        };
-        self.keep_shared_id(&state, access)?;
-        let hub = self.name.as_ref().and_then(|name| name.naming.hub.as_ref());
-        // The hub may have redirected the source to another repository.
-        if let Some(hub) = hub.filter(|hub| hub.repo.contains('/')) {
-            access.check_sources([&*format!("hf://{}", hub.repo)].into_iter())?;
+        if version.generation().is_some() {
+            if used_for != Use::Pull {
+                check_earlier(&state, access, &version.model)?;
+            }
+            return Ok(Self(version));
         }
-        // The model would share its branches and tags with the repository that it came from.
-        if let Some(name) = &mut self.name
-            && let Some(hub) = &name.naming.hub
-            && !hub.repo.is_empty()
-            && !access.has_name(&state, &hub.repo)
-        {
-            (name.naming.hub, name.tree) = (None, None);
+        if version.origin == Origin::Caller && version.first_source() == Some(PUSH_SOURCE) {
+            return Err(ApiError::invalid(
+                "/manifest",
+                format!("only POST /api/v1/pushes takes files from {PUSH_SOURCE}"),
+            ));
         }
-        let (encoded, is_allowed) = (self.sources.bytes.clone(), scope.source_test());
-        let find_denied = move || {
-            let Sources(all) = Sources::decode(&encoded).ok()?;
-            Some(
+        access.check_model(&state, &version.model)?;
+        version.adopt_stored(ctx).await?;
+        if let Some(scope) = access.scope() {
+            confine_name(&state, access, &mut version)?;
+            let (encoded, is_allowed) = (version.sources.bytes.clone(), scope.source_test());
+            let find_denied = move || {
+                let Sources(all) = Sources::decode(&encoded).expect("validated");
                 all.into_iter()
-                    .find(|one| Sources::is_place(one) && !is_allowed(one)),
-            )
-        };
-        let denied = match self.sources.is_inline() {
-            true => find_denied(),
-            false => at_most(ctx.slots.large_parses.clone(), "source check", find_denied).await?,
-        };
-        access.check_sources(
-            denied
-                .ok_or_else(|| access.source_denied())?
-                .as_deref()
-                .into_iter(),
-        )
+                    .find(|one| Sources::is_place(one) && !is_allowed(one))
+            };
+            let denied = ctx.slots.parse(version.sources.bytes.len(), find_denied).await?;
+            access.check_sources(denied.as_deref().into_iter())?;
+        }
+        if version.has_extra_digests && !state.has_outcomes() {
+            let detail = "until all masters are upgraded, the files may not be compared with their MD5, SHA-1, SHA-512 or base64 checksums";
+            version
+                .warnings
+                .push(Warning::new(WarningCode::ChecksumNotChecked, detail));
+        }
+        if let Some(base) = base {
+            set_base(&state, access, &mut version, base);
+        }
+        parts::decide_name(ctx, &mut version, used_for == Use::Pin).await?;
+        Ok(Self(version))
     }
 
-    /// A caller that only uses a model can ask for the hub's versions of it, and for those that the cluster has.
-    fn keep_shared_id(&mut self, state: &Replicated, access: &Access) -> Result<(), ApiError> {
-        let model = &self.valid.manifest.model;
-        if self.is_from_hub
-            || self.intent.purpose == Purpose::Pull
-            || !access.only_uses(state, &model.model_id)
-        {
-            return Ok(());
-        }
-        let known = state.artifact(model).filter(|artifact| artifact.seal.is_some());
-        if known.is_none_or(|artifact| artifact.manifest != self.manifest.digest) {
-            let remedy = "Take it from the hub repository of that name or from a staged version, or store your own files \
-                under another --model-id";
-            return Err(access.shared_denied(&model.model_id, remedy));
-        }
-        if let Some(name) = &mut self.name {
-            (name.naming.name, name.naming.hub, name.tree) = (RefName::Commit, None, None);
-        }
-        Ok(())
+    /// [`Resolved::adopt_stored`], after another request has taken the name.
+    pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<String>, ApiError> {
+        self.0.adopt_stored(ctx).await
     }
+}
+
+/// An earlier request's sources keep that request's scope, so only the model is checked.
+fn check_earlier(state: &State, access: &Access, model: &ModelRef) -> Result<(), ApiError> {
+    if !access.acts_on(model) {
+        return Err(ApiError::refused(Reply::ModelNotFound));
+    }
+    if !state.is_sealed(model) && access.only_uses(state, &model.model_id) {
+        return Err(access.shared_denied(&model.model_id, "Create a new job for its hub repository"));
+    }
+    Ok(())
+}
+
+/// Keeps a scoped caller from changing what other teams' names mean. Of a model that it only uses, it can ask for the hub's
+/// versions, and for those that the cluster has.
+fn confine_name(state: &State, access: &Access, version: &mut Resolved) -> Result<(), ApiError> {
+    let model = &version.model;
+    let is_shared = version.origin != Origin::Hub && access.only_uses(state, &model.model_id);
+    let known = state.artifact(model).filter(|artifact| artifact.seal.is_some());
+    if is_shared && known.is_none_or(|artifact| artifact.manifest != version.manifest.digest) {
+        let remedy = "Take it from the hub repository of that name or from a staged version, or store your own files \
+                      under another --model-id";
+        return Err(access.shared_denied(&model.model_id, remedy));
+    }
+    let Some(name) = &mut version.name else {
+        return Ok(());
+    };
+    if is_shared {
+        (name.naming.name, name.naming.hub, name.tree) = (RefName::Commit, None, None);
+    }
+    let repository = name.naming.hub.as_ref().map_or("", |hub| &hub.repo);
+    // The hub may have redirected the source to another repository.
+    if repository.contains('/') {
+        access.check_sources([&*format!("hf://{repository}")].into_iter())?;
+    }
+    // The model would share its branches and tags with the repository that it came from.
+    if !repository.is_empty() && !access.has_name(state, repository) {
+        (name.naming.hub, name.tree) = (None, None);
+    }
+    Ok(())
+}
+
+/// A base is only a hint, so one that cannot be used gives a warning.
+fn set_base(state: &State, access: &Access, version: &mut Resolved, base: ModelRef) {
+    let (name, why) = match &mut version.name {
+        _ if !access.sees(&base) => ("this model".into(), "its id is outside the token's scope"),
+        _ if state.artifact(&base).is_none() => (base.to_string(), "the cluster does not have it"),
+        Some(name) if state.has_placement() => return name.naming.base = Some(base),
+        _ => (
+            base.to_string(),
+            "the masters and the seed must be upgraded first",
+        ),
+    };
+    let detail = format!("{} is not used as the base: {why}", cut(&name));
+    version
+        .warnings
+        .push(Warning::new(WarningCode::BaseIgnored, detail).at("/base"));
 }

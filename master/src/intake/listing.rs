@@ -3,12 +3,7 @@
 //! Being allowed to read a source does not mean that a node has the credentials or the route. So nodes are tried
 //! until one succeeds, and that one becomes the seed.
 
-use super::{
-    Parsed,
-    name::{self, Name},
-    nodes::ranked,
-    unversioned, validate,
-};
+use super::{name, nodes::ranked};
 use crate::{
     context::MasterContext,
     leader::{CallError, MAX_SEED_CANDIDATES},
@@ -19,13 +14,10 @@ use crate::{
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{
-    api::{
-        CreateJobRequest, ListSource, ManifestSpec, ModelSpec, NodeStatus, ProblemCode, SourceListing,
-        Warning,
-    },
+    api::{ListSource, ManifestSpec, NodeStatus, ProblemCode, SourceListing},
     failure::Code,
     ids::{ModelRef, NodeId},
-    manifest::{INLINE_SOURCE, ValidateOptions},
+    manifest::INLINE_SOURCE,
     wire::session::request::Body,
 };
 use std::{sync::Arc, time::Duration};
@@ -85,7 +77,7 @@ pub(super) fn is_busy(ctx: &MasterContext) -> bool {
 /// The listing; the node that made it, followed by spare seeds; and a permit that accounts for the listing's memory.
 pub(crate) type Listed = (SourceListing, Vec<NodeId>, Arc<OwnedSemaphorePermit>);
 /// [`Listed`] before it is parsed.
-pub(super) type Answer = (Bytes, Vec<NodeId>, Arc<OwnedSemaphorePermit>);
+pub(super) type Unparsed = (Bytes, Vec<NodeId>, Arc<OwnedSemaphorePermit>);
 
 /// Lists a source for a pull.
 pub(super) async fn list(
@@ -93,28 +85,18 @@ pub(super) async fn list(
     request: &ListSource,
     seeding: &Seeding<'_>,
 ) -> Result<Listed, ListError> {
-    Ok(parse(
-        ctx,
-        answer(
-            ctx,
-            request,
-            seeding,
-            ctx.slots.pull_listings.clone(),
-            PULL_TIMEOUT,
-        )
-        .await?,
-        request,
-    )
-    .await?)
+    let slots = ctx.slots.pull_listings.clone();
+    let response = fetch(ctx, request, seeding, slots, PULL_TIMEOUT).await?;
+    Ok(parse(ctx, response, request).await?)
 }
 
-pub(super) async fn answer(
+pub(super) async fn fetch(
     ctx: &MasterContext,
     request: &ListSource,
     seeding: &Seeding<'_>,
     slots: Arc<Semaphore>,
     limit: Duration,
-) -> Result<Answer, ListError> {
+) -> Result<Unparsed, ListError> {
     let listed = timeout(limit, async {
         let permit = slots.acquire_owned().await.expect("never closed");
         let mut request = request.clone();
@@ -138,7 +120,7 @@ pub(super) async fn answer(
 
 pub(super) async fn parse(
     ctx: &MasterContext,
-    (json, seeds, permit): Answer,
+    (json, seeds, permit): Unparsed,
     request: &ListSource,
 ) -> Result<Listed, ApiError> {
     let listing = at_most(ctx.slots.large_parses.clone(), "listing parser", move || {
@@ -326,60 +308,6 @@ pub(crate) fn model_of(manifest: &ManifestSpec) -> ModelRef {
         revision: part(&manifest.revision),
         format: part(&manifest.format),
         provider: part(&manifest.provider),
-    }
-}
-
-/// [`parse_manifest`] for a listing, which also says what the job or pin is named.
-pub(crate) async fn parse_listing(
-    ctx: &MasterContext,
-    listing: SourceListing,
-    request: CreateJobRequest,
-) -> Result<Parsed, ApiError> {
-    let listing = unversioned::keep_stored_identity(ctx, listing).await?;
-    let name = Name::of(&listing);
-    let parsed = parse_manifest(ctx, listing.manifest, listing.warnings, request).await?;
-    let id = &parsed.valid.manifest.model.model_id;
-    let is_own_repository = |source: &String| {
-        let repository = source.strip_prefix("hf://").and_then(|rest| rest.split_once('@'));
-        repository.is_some_and(|(repository, _)| repository.eq_ignore_ascii_case(id))
-    };
-    // The whole listing of a commit is kept only under the id that the hub gave, which may be a new one.
-    let is_from_hub = name.as_ref().is_some_and(|name| {
-        name.tree.is_some()
-            || (name.naming.hub.is_some() && parsed.first_source.as_ref().is_some_and(is_own_repository))
-    });
-    Ok(Parsed {
-        name,
-        is_from_hub,
-        ..parsed
-    })
-}
-
-/// Validates `request` with this model and manifest.
-pub(crate) async fn parse_manifest(
-    ctx: &MasterContext,
-    manifest: ManifestSpec,
-    warnings: Vec<Warning>,
-    request: CreateJobRequest,
-) -> Result<Parsed, ApiError> {
-    let options = ValidateOptions {
-        require_checksums: ctx.options.require_checksums,
-    };
-    let request = CreateJobRequest {
-        model: Some(ModelSpec {
-            model_id: manifest.model_id.clone(),
-            revision: manifest.revision.clone(),
-            format: manifest.format.clone(),
-            provider: manifest.provider.clone(),
-        }),
-        manifest: Some(manifest),
-        ..request
-    };
-    let check = move || validate(request, warnings, options);
-    match at_most(ctx.slots.large_parses.clone(), "listing validator", check).await? {
-        Ok(parsed) if parsed.policy_faults.is_empty() => Ok(parsed),
-        Ok(parsed) => Err(ApiError::faults(parsed.policy_faults)),
-        Err(refused) => Err(ApiError::faults(refused.faults)),
     }
 }
 

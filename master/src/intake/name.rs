@@ -1,6 +1,6 @@
 //! The branch or tag by which a job, a pin or a pull asked for its model.
 
-use super::Blob;
+use super::resolve::Blob;
 use crate::problem::ApiError;
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, ListRequest, SourceListing},
@@ -87,18 +87,23 @@ fn is_untagged(source: &str) -> bool {
     reference.is_some_and(|(_, repository)| !repository.contains([':', '@']))
 }
 
+impl From<RefName> for Name {
+    fn from(name: RefName) -> Self {
+        let mut named = Self::default();
+        named.naming.name = name;
+        named
+    }
+}
+
 impl Name {
     /// `None` if an older node listed a hub's web URL, and so did not say which name it resolved.
     pub(super) fn of(listing: &SourceListing) -> Option<Self> {
         let Some(tree) = &listing.tree else {
-            let mut name = Self::default();
-            if let Some(tag) = listing
+            let tag = listing
                 .name
-                .as_ref()
-                .filter(|tag| tag.len() <= MAX_MODEL_COMPONENT_BYTES)
-            {
-                name.naming.name = RefName::Named(tag.clone());
-            }
+                .clone()
+                .filter(|tag| tag.len() <= MAX_MODEL_COMPONENT_BYTES);
+            let name = tag.map_or(RefName::Default, RefName::Named).into();
             return (listing.manifest.provider.as_deref() != Some(HUB_PROVIDER)).then_some(name);
         };
         let mut name = Self::of_commit(listing.name.as_deref(), tree);

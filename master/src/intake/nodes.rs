@@ -52,20 +52,19 @@ pub(crate) fn label_advice(state: &State, selector: &BTreeMap<String, String>) -
 pub(crate) fn choose_targets(
     ctx: &MasterContext,
     (model, size_bytes): (&ModelRef, u64),
-    nodes: &mut Vec<NodeId>,
+    mut nodes: Vec<NodeId>,
     count: Option<u32>,
-) {
-    if let Some(count) = count {
-        let state = ctx.consensus.state();
-        *nodes = ranked(ctx, |ranking| {
-            nodes.sort_by_cached_key(|node| ranking.as_receiver(model, size_bytes, node));
-            let tiers = nodes.drain(..).filter_map(|id| {
-                let tier = ranking.as_receiver(model, size_bytes, &id).0;
-                Some((tier, &state.node(&id)?.about.labels, id))
-            });
-            labels::spread(tiers.collect(), count as usize)
+) -> Vec<NodeId> {
+    let Some(count) = count else { return nodes };
+    let state = ctx.consensus.state();
+    ranked(ctx, |ranking| {
+        nodes.sort_by_cached_key(|node| ranking.as_receiver(model, size_bytes, node));
+        let tiers = nodes.into_iter().filter_map(|id| {
+            let tier = ranking.as_receiver(model, size_bytes, &id).0;
+            Some((tier, &state.node(&id)?.about.labels, id))
         });
-    }
+        labels::spread(tiers.collect(), count as usize)
+    })
 }
 
 /// Refuses a job that would put the model on a cordoned node.
@@ -96,4 +95,15 @@ pub(crate) fn rank_seeds(ctx: &MasterContext, download: &Download<'_>) -> Vec<No
 pub(crate) async fn find_seeds(ctx: &MasterContext, source: &str, download: &Download<'_>) -> Vec<NodeId> {
     let candidates = ranked(ctx, |ranking| ranking.seeds(download));
     candidates.arrange(ctx.sessions.with_access(&candidates.nodes, source).await.0)
+}
+
+pub(crate) fn known_node(state: &State, pointer: &str, text: &str) -> Result<NodeId, ApiError> {
+    let node = NodeId::parse(text).ok().filter(|node| state.node(node).is_some());
+    let detail = || {
+        format!(
+            "no node '{}' is registered. GET /api/v1/nodes lists them",
+            cut(text)
+        )
+    };
+    node.ok_or_else(|| ApiError::invalid(pointer, detail()))
 }

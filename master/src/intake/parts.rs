@@ -2,11 +2,11 @@
 //!
 //! The decision is made once, for the request, and the log records its result. So every node and `models refs` agree.
 
-use super::Parsed;
-use crate::{context::MasterContext, problem::ApiError, work::at_most};
+use super::Resolved;
+use crate::{context::MasterContext, problem::ApiError};
 use mooncake_files::{Declarations, is_broken, is_only_configuration, lacks_shards, may_be_weights};
 use mooncake_proto::{
-    api::{ModelSummary, Warning},
+    api::{ModelSummary, Warning, WarningCode},
     catalog::MAIN,
     ids::ModelRef,
     manifest::Manifest,
@@ -20,7 +20,6 @@ use tokio::time::timeout;
 /// Nodes that are asked in turn whether their copy is complete, and how long each may take.
 const MAX_INSPECTED: usize = 3;
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
-const MISSING_SHARD: &str = "missing_shard";
 
 /// What a node that has the version finds wrong in its files. A manifest shows only their names and sizes.
 pub(crate) async fn known_fault(ctx: &MasterContext, state: &State, model: &ModelRef) -> Option<String> {
@@ -83,64 +82,65 @@ impl Files {
         };
         let warning = warnings
             .iter()
-            .find(|warning| warning.code != MISSING_SHARD || !adds_up())?;
+            .find(|warning| !warning.is(WarningCode::MissingShard) || !adds_up())?;
         Some(format!("is incomplete ({})", warning.detail))
     }
 }
 
-impl Parsed {
-    /// Withholds the request's name, with a warning, if it would move from a whole model to a part. A pin has refused or
-    /// accepted an incomplete version by itself, so `is_pin` asks only for weights.
-    pub async fn decide_name(&mut self, ctx: &MasterContext, is_pin: bool) -> Result<(), ApiError> {
-        let (state, model) = (ctx.consensus.state().state, self.valid.manifest.model.clone());
-        let name = match self.name.as_ref().map(|name| &name.naming.name) {
-            Some(RefName::Default) => MAIN.to_owned(),
-            Some(RefName::Named(name)) => name.clone(),
-            _ => return Ok(()),
-        };
-        let repository = state.repository(&model.model_id);
-        let holder =
-            repository.and_then(|repository| Some(repository.named(&name, |_| false)?.target.clone()));
-        let Some(holder) = holder.filter(|holder| *holder != target(&model)) else {
-            return Ok(());
-        };
-        let mut warnings = Vec::from_iter(self.valid.warnings.iter().chain(&self.reported_defect).cloned());
-        warnings.retain(|warning| !is_pin && is_broken(warning));
-        let (manifest, known) = (self.manifest.bytes.clone(), state.clone());
-        let judge = move || {
-            let [mut new, mut old] = <[Files; 2]>::default();
-            if is_subset(&model) {
-                new.add_commit(&known, &model.model_id, &target(&model));
-            }
-            new.add(Manifest::decode(&manifest).ok()?);
-            let defect = new.defect(&warnings)?;
-            let versions = old.add_commit(&known, &model.model_id, &holder);
-            old.has_weights.then_some((defect, new.has_weights, versions))
-        };
-        let verdict = match self.manifest.is_inline() {
-            true => judge(),
-            false => at_most(ctx.slots.large_parses.clone(), "name check", judge).await?,
-        };
-        let Some((defect, has_weights, versions)) = verdict else {
-            return Ok(());
-        };
-        // Between two incomplete versions the later one wins, so a layout that is misjudged every time still gets its updates.
-        if let ([only], true) = (&versions[..], has_weights)
-            && known_fault(ctx, &state, only).await.is_some()
-        {
-            return Ok(());
+/// Withholds the request's name, with a warning, if it would move from a whole model to a part. A pin has refused or
+/// accepted an incomplete version by itself, so `is_pin` asks only for weights.
+pub(super) async fn decide_name(
+    ctx: &MasterContext,
+    version: &mut Resolved,
+    is_pin: bool,
+) -> Result<(), ApiError> {
+    let (state, model) = (ctx.consensus.state().state, version.model.clone());
+    let name = match version.name.as_ref().map(|name| &name.naming.name) {
+        Some(RefName::Default) => MAIN.to_owned(),
+        Some(RefName::Named(name)) => name.clone(),
+        _ => return Ok(()),
+    };
+    let repository = state.repository(&model.model_id);
+    let holder = repository.and_then(|repository| Some(repository.named(&name, |_| false)?.target.clone()));
+    let Some(holder) = holder.filter(|holder| *holder != target(&model)) else {
+        return Ok(());
+    };
+    let reported = || {
+        Warning::new(
+            WarningCode::TruncatedFile,
+            "a file is damaged, or a shard is missing",
+        )
+    };
+    let mut warnings = version.warnings.clone();
+    warnings.extend(version.is_incomplete.then(reported));
+    warnings.retain(|warning| !is_pin && is_broken(warning));
+    let (manifest, known) = (version.manifest.bytes.clone(), state.clone());
+    let judge = move || {
+        let [mut new, mut old] = <[Files; 2]>::default();
+        if is_subset(&model) {
+            new.add_commit(&known, &model.model_id, &target(&model));
         }
-        if let Some(name) = &mut self.name {
-            name.naming.name = RefName::Commit;
-        }
-        self.valid.warnings.push(Warning {
-            code: "name_not_moved".into(),
-            pointer: None,
-            detail: format!(
+        new.add(Manifest::decode(&manifest).ok()?);
+        let defect = new.defect(&warnings)?;
+        let versions = old.add_commit(&known, &model.model_id, &holder);
+        old.has_weights.then_some((defect, new.has_weights, versions))
+    };
+    let verdict = ctx.slots.parse(version.manifest.bytes.len(), judge).await?;
+    let Some((defect, has_weights, versions)) = verdict else {
+        return Ok(());
+    };
+    // Between two incomplete versions the later one wins, so a layout that is misjudged every time still gets its updates.
+    if let ([only], true) = (&versions[..], has_weights)
+        && known_fault(ctx, &state, only).await.is_some()
+    {
+        return Ok(());
+    }
+    if let Some(name) = &mut version.name {
+        name.naming.name = RefName::Commit;
+    }
+    version.warnings.push(Warning::new(WarningCode::NameNotMoved, format!(
                 "{:?} stays with an earlier version, because this one {defect}. Ask for it by its revision or a pin",
                 cut(&name)
-            ),
-        });
-        Ok(())
-    }
+            )));
+    Ok(())
 }

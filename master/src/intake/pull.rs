@@ -6,22 +6,23 @@
 mod plan;
 
 use super::{
+    Identity, Origin, Request, Resolved, SeedChoice, create_job,
     listing::{self, ListError, Seeding},
     name::Name,
-    submit,
 };
 use crate::{
     caller::{Access, Caller},
     compat::is_signature_refusal,
     context::MasterContext,
     leader::CallError,
+    placement::is_available,
     problem::ApiError,
     proposals::put_blob,
     work::at_most,
 };
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
-    api::{CommitTree, CreateJobRequest, ListSource, ManifestSpec, PlacementState, ProblemCode, Role},
+    api::{CommitTree, ListSource, PlacementState, ProblemCode, Role},
     digest::Digest,
     failure::Code,
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
@@ -29,10 +30,7 @@ use mooncake_proto::{
     pb::session::{self as pb, PullKind},
     wire::session::{self as wire, master_frame, request},
 };
-use mooncake_state::{
-    Cause, JobIntent, Purpose, State,
-    log::{Entry, JobRequest, Mutation},
-};
+use mooncake_state::{Cause, Purpose, log::Mutation};
 use parking_lot::Mutex;
 use plan::Found;
 use std::{
@@ -334,7 +332,11 @@ impl Pull {
                 commit: tree.commit.clone(),
                 naming: name.naming,
             };
-            self.commit(change.at(ctx.now_ms())).await?;
+            let reply = ctx.consensus.commit(&change.at(ctx.now_ms())).await;
+            match reply.map_err(ApiError::from)? {
+                reply if reply.is_refusal() => return Err(ApiError::refused(reply).into()),
+                _ => {}
+            }
         }
         Ok(Arc::new(tree))
     }
@@ -349,12 +351,12 @@ impl Pull {
             supplies.reverse();
         }
         for supply in supplies {
-            let (model, job) = match supply {
-                plan::Supply::Cluster(model) => (model.clone(), self.replicate(model).await),
-                plan::Supply::Hub(manifest) => (listing::model_of(&manifest), self.download(*manifest).await),
+            let model = match &supply {
+                plan::Supply::Cluster(model) => ModelRef::clone(model),
+                plan::Supply::Hub(manifest) => listing::model_of(manifest),
             };
             let staged = async {
-                let job = job?;
+                let job = self.job(&model, supply).await?;
                 let purpose = self
                     .ctx
                     .consensus
@@ -378,75 +380,42 @@ impl Pull {
         Err(last)
     }
 
-    /// An unfinished job that brings the model to this node.
-    fn running(&self, state: &State, model: &ModelRef) -> Option<JobId> {
-        let mut jobs = state.live_jobs_of(model);
-        let found = jobs.find(|(_, job)| job.is_target(&self.node) && job.is_open(&self.node));
-        found.map(|(id, _)| id.clone())
-    }
-
-    async fn replicate(&self, model: &ModelRef) -> Result<JobId, ApiError> {
-        let (state, id) = (self.ctx.consensus.state().state, job_id());
-        if let Some(running) = self.running(&state, model) {
-            return Ok(running);
-        }
-        let digest = Digest::sha256(id.as_str().as_bytes());
-        let job = state.derive_job(
-            id.clone(),
-            digest,
-            model,
-            vec![self.node.clone()],
-            self.ctx.now_ms(),
-        );
-        let (mut create, options) = job.ok_or(ApiError::refused(mooncake_state::Reply::ModelNotFound))?;
-        if state
-            .artifact(model)
-            .is_some_and(|artifact| state.is_available(artifact))
+    /// A job that brings the model to this node: a running one, or else a new one.
+    async fn job(&self, model: &ModelRef, supply: plan::Supply<'_>) -> Result<JobId, ApiError> {
+        let (ctx, node, state) = (&self.ctx, &self.node, self.ctx.consensus.state());
+        if let Some((id, _)) = state
+            .live_jobs_of(model)
+            .find(|(_, job)| job.is_target(node) && job.is_open(node))
         {
-            create.seed = self.node.clone();
+            return Ok(id.clone());
         }
-        let request = JobRequest {
-            options,
-            intent: Purpose::Pull.into(),
-            ..JobRequest::new(create)
+        let resolve = async {
+            let mut request = Request::default();
+            (request.targets, request.intent) = (Some(vec![node.clone()]), Purpose::Pull.into());
+            let plan::Supply::Hub(manifest) = supply else {
+                let seed = state
+                    .original_seed(model)
+                    .filter(|_| !is_available(&state, model));
+                request.seeds.extend(seed.cloned());
+                return Ok((
+                    request,
+                    Resolved::from_state(&state, model, state.origin_sources(model))?,
+                ));
+            };
+            let mut version = Resolved::from_manifest(ctx, *manifest).await?;
+            (version.origin, version.name) = (Origin::Hub, None);
+            (request.intent.any_seed, request.intent.preferred_seed) = (true, Some(node.clone()));
+            request.seed_choice = SeedChoice::Search(vec![node.clone()]);
+            Ok((request, version))
         };
-        let command = self.access.sign(request.into());
-        self.commit(command.clone()).await?;
-        crate::audit::applied(&self.ctx, &command.mutation);
-        self.ctx.metrics.jobs_created.inc();
-        Ok(id)
-    }
-
-    async fn download(&self, manifest: ManifestSpec) -> Result<JobId, ApiError> {
-        let ctx = &self.ctx;
-        if let Some(running) = self.running(&ctx.consensus.state(), &listing::model_of(&manifest)) {
-            return Ok(running);
-        }
-        let request = CreateJobRequest {
-            seed_node_id: Some(self.node.to_string()),
-            target_nodes: Some(vec![self.node.to_string()]),
-            ..Default::default()
+        let id = JobId(format!("pull-{}", JobId::generate()));
+        let identity = Identity {
+            id: id.clone(),
+            digests: Digest::sha256(id.as_str().as_bytes()).into(),
+            dry_run: false,
         };
-        let mut parsed = listing::parse_manifest(ctx, manifest, Vec::new(), request).await?;
-        (parsed.name, parsed.intent) = (None, JobIntent::from(Purpose::Pull));
-        parsed.authorize(ctx, &self.access).await?;
-        parsed.intent.any_seed = true;
-        parsed.choose_seed(ctx).await;
-        let id = job_id();
-        submit(ctx, &self.access, &id, parsed).await?;
-        Ok(id)
+        create_job(ctx, &self.access, identity, resolve).await.map(|_| id)
     }
-
-    async fn commit(&self, command: Entry) -> Result<(), ApiError> {
-        match self.ctx.consensus.commit(&command).await? {
-            reply if reply.is_refusal() => Err(ApiError::refused(reply)),
-            _ => Ok(()),
-        }
-    }
-}
-
-fn job_id() -> JobId {
-    JobId(format!("pull-{}", JobId::generate()))
 }
 
 /// Waits until the job has ended on the node. The planner fails a job that stalls.

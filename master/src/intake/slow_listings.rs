@@ -2,7 +2,7 @@
 //!
 //! Nothing here is replicated. After a change of leader, the retry starts a new listing.
 
-use super::listing::{self, Answer, Listed, Seeding};
+use super::listing::{self, Listed, Seeding, Unparsed};
 use crate::{context::MasterContext, problem::ApiError};
 use futures_util::{
     FutureExt,
@@ -44,7 +44,7 @@ pub(crate) struct SlowListings(Mutex<HashMap<Digest, Weak<Running>>>);
 
 /// A listing in progress. It stops when the last reference is dropped.
 struct Running {
-    answer: Shared<BoxFuture<'static, Result<Answer, ApiError>>>,
+    response: Shared<BoxFuture<'static, Result<Unparsed, ApiError>>>,
     delivered: CancellationToken,
 }
 
@@ -74,7 +74,7 @@ pub(crate) async fn list_or_join(
     let running = join(ctx, listings, caller, &request, seeding)?;
     // Without a job id, a caller that disconnects and retries may have changed the source in between.
     let _keep = matches!(caller, Caller::Job(_)).then(|| KeepForRetry(running.clone()));
-    let Ok(answer) = timeout(REQUEST_WAIT, running.answer.clone()).await else {
+    let Ok(response) = timeout(REQUEST_WAIT, running.response.clone()).await else {
         drop(KeepForRetry(running));
         let detail = "the source is still being listed. Send the same request again to join that listing";
         let mut faults = Faults::default();
@@ -82,7 +82,7 @@ pub(crate) async fn list_or_join(
         return Err(ApiError::new(ProblemCode::Overloaded, detail).with_errors(faults.into_vec()));
     };
     running.delivered.cancel();
-    listing::parse(ctx, answer?, &request).await
+    listing::parse(ctx, response?, &request).await
 }
 
 fn join(
@@ -119,15 +119,15 @@ fn join(
             preferred,
             targets: &targets,
         };
-        let answer = listing::answer(
+        let response = listing::fetch(
             &context,
             &request,
             &seeding,
             context.slots.listings.clone(),
             LISTING_TIMEOUT,
         );
-        let answer = context.stopping.run_until_cancelled(answer).await;
-        Ok(answer.ok_or_else(ApiError::not_leader)??)
+        let response = context.stopping.run_until_cancelled(response).await;
+        Ok(response.ok_or_else(ApiError::not_leader)??)
     }));
     let failed = |_| {
         Err(ApiError::new(
@@ -136,7 +136,7 @@ fn join(
         ))
     };
     let running = Arc::new(Running {
-        answer: task
+        response: task
             .map(move |result| result.unwrap_or_else(failed))
             .boxed()
             .shared(),

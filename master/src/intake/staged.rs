@@ -1,15 +1,10 @@
 //! Sources that name a version which the cluster already has: `model://ID@REVISION` and `pin://NAME`.
 
-use super::{Parsed, encode, name::Name};
-use crate::{caller::Access, context::MasterContext, problem::ApiError, work::at_most};
+use super::{Origin, Resolved};
+use crate::{caller::Access, problem::ApiError};
 use mooncake_proto::{
-    api::{
-        CreateJobRequest, FileSpec, MODEL_SCHEME, ManifestSpec, ModelSpec, PIN_SCHEME, ProblemCode,
-        SourceOptions,
-    },
-    digest::Digest,
+    api::{ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode, SourceOptions},
     ids::{ModelRef, NodeId},
-    manifest::{Faults, Sources, ValidateOptions, examine},
     names::hub_commit,
     text::cut,
 };
@@ -20,26 +15,27 @@ use percent_encoding::percent_decode_str;
 const MAX_LISTED: usize = 5;
 
 pub(crate) struct Staged {
-    pub model: ModelRef,
-    pub size_bytes: u64,
-    /// The branch or tag that a pin on it moves, and the options that selected its files.
-    pub name: RefName,
+    /// Its name is the branch or tag that a pin on it moves.
+    pub version: Resolved,
+    /// The options that selected its files.
     pub options: SourceOptions,
     pub listed_by: Option<NodeId>,
-    manifest: Digest,
-    /// The digest of the source list from which the version can be downloaded again.
-    sources: Option<Digest>,
+}
+
+/// Whether the request selects files, signs them or renames the model.
+pub(crate) fn has_options(list: &ListSource) -> bool {
+    let request = &list.request;
+    !(request.include.is_empty() && request.exclude.is_empty())
+        || request.keep_metadata
+        || request.model != Default::default()
+        || list.weights.is_some()
+        || list.signature.is_some()
 }
 
 impl Staged {
-    /// `None` if the source is of another kind. `has_options`: the request also selects files or renames the model.
-    pub fn find(
-        state: &State,
-        access: &Access,
-        source: &str,
-        has_options: bool,
-    ) -> Result<Option<Self>, ApiError> {
-        let source = source.trim();
+    /// `None` if the source is of another kind.
+    pub fn find(state: &State, access: &Access, list: &ListSource) -> Result<Option<Self>, ApiError> {
+        let source = list.request.source.trim();
         let (model, pin) = if let Some(name) = source.strip_prefix(PIN_SCHEME) {
             let pin = state.pin(name).filter(|_| access.sees_pin(state, name));
             let detail = || {
@@ -58,15 +54,15 @@ impl Staged {
         } else {
             return Ok(None);
         };
-        if has_options {
+        if has_options(list) {
             let detail = "a staged version keeps its name and files. Omit the options that select files, sign them or name the model";
             return Err(ApiError::invalid("/source", detail));
         }
-        let Some(artifact) = state.artifact(model).filter(|artifact| artifact.seal.is_some()) else {
+        if !state.is_sealed(model) {
             let detail =
                 format!("{model} has not been staged on any node yet. Wait for that, or give its source");
             return Err(ApiError::new(ProblemCode::ModelNotFound, detail));
-        };
+        }
         let sources = pin
             .map(|(_, content)| content.sources)
             .or(state.origin_sources(model));
@@ -75,82 +71,15 @@ impl Staged {
         let (name, options) = request
             .map(|(name, options)| (name.clone(), options.clone()))
             .unzip();
+        // Sources are read with the rights of whoever named them, which must not pass to this caller or from it.
+        let sources = sources.filter(|sources| state.source_scope(model, sources) == access.scope());
+        let mut version = Resolved::from_state(state, model, sources)?;
+        (version.origin, version.name) = (Origin::Staged, Some(name.unwrap_or(default).into()));
         Ok(Some(Self {
-            model: model.clone(),
-            size_bytes: artifact.total_size_bytes,
-            name: name.unwrap_or(default),
+            version,
             options: options.unwrap_or_default(),
             listed_by: pin.and_then(|(_, content)| content.listed_by.clone()),
-            manifest: artifact.manifest,
-            // Sources are read with the rights of whoever named them, which must not pass to this caller or from it.
-            sources: sources.filter(|sources| state.source_scope(model, sources) == access.scope()),
         }))
-    }
-
-    /// Validates `request`, which has no model or manifest. Also returns the paths and sizes of the files.
-    pub async fn parse(
-        &self,
-        ctx: &MasterContext,
-        request: CreateJobRequest,
-        name: RefName,
-    ) -> Result<(Parsed, ManifestSpec), ApiError> {
-        // The stored manifest is valid, and converting it back could change its digest. An empty one stands in for it.
-        let part = || Some("staged".to_owned());
-        let file = |path, size_bytes| FileSpec {
-            path: Some(path),
-            size_bytes: Some(size_bytes),
-            ..FileSpec::default()
-        };
-        let mut files = ManifestSpec {
-            model_id: part(),
-            revision: part(),
-            format: part(),
-            provider: part(),
-            total_size_bytes: Some(0),
-            files: Some(vec![file("staged".to_owned(), 0)]),
-            ..ManifestSpec::default()
-        };
-        let request = CreateJobRequest {
-            model: Some(ModelSpec {
-                model_id: part(),
-                revision: part(),
-                format: part(),
-                provider: part(),
-            }),
-            manifest: Some(files.clone()),
-            ..request
-        };
-        let options = ValidateOptions {
-            require_checksums: false,
-        };
-        let mut valid = examine(request, options).map_err(ApiError::faults)?.job;
-        valid.warnings.clear();
-        let (state, manifest, sources) = (ctx.consensus.state(), self.manifest, self.sources);
-        let build = move || {
-            valid.manifest = state.manifest(&manifest)?;
-            let none = || Sources(vec![String::new(); valid.manifest.files.len()]);
-            valid.sources = sources
-                .and_then(|sources| state.sources(&sources))
-                .unwrap_or_else(none);
-            files.total_size_bytes = Some(valid.manifest.total_size_bytes);
-            files.files = Some(
-                valid
-                    .manifest
-                    .files
-                    .iter()
-                    .map(|f| file(f.path.clone(), f.size_bytes))
-                    .collect(),
-            );
-            Some((encode(valid, Faults::default()), files))
-        };
-        let deleted = || ApiError::new(ProblemCode::ModelNotFound, format!("{} was deleted", self.model));
-        let (mut parsed, files) = at_most(ctx.slots.large_parses.clone(), "manifest reader", build)
-            .await?
-            .ok_or_else(deleted)?;
-        let mut named = Name::default();
-        named.naming.name = name;
-        parsed.name = Some(named);
-        Ok((parsed, files))
     }
 }
 

@@ -3,10 +3,10 @@
 //! Up to 0.3.0, a listing recorded nothing for a file with a missing or empty ETag, so only the revision identified
 //! its content. A listing now records the modification time, which would conflict with that stored manifest.
 
-use super::model_of;
+use super::{content::stored_manifest, model_of};
 use crate::{context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::{
-    api::{FileSpec, SourceListing, Warning},
+    api::{FileSpec, SourceListing, Warning, WarningCode},
     etag,
     manifest::{Checksum, Manifest},
 };
@@ -26,25 +26,13 @@ pub(super) async fn keep_stored_identity(
         return Ok(listing);
     }
     at_most(ctx.slots.large_parses.clone(), "manifest comparison", move || {
-        let pinned = || {
-            Some(
-                state
-                    .pins()
-                    .find_map(|(_, pin)| pin.version(&model))?
-                    .content
-                    .manifest,
-            )
-        };
-        let digest = state.artifact(&model).map(|known| known.manifest).or_else(pinned);
-        if let Some(stored) = digest.and_then(|digest| state.manifest(&digest))
+        if let Some(stored) = stored_manifest(&state, &model).and_then(|digest| state.manifest(&digest))
             && let Some(files) = &mut listing.manifest.files
             && adopt_blanks(files, &stored)
         {
-            listing.warnings.push(Warning {
-                code: "source_unversioned".into(),
-                pointer: None,
-                detail: UNVERSIONED.into(),
-            });
+            listing
+                .warnings
+                .push(Warning::new(WarningCode::SourceUnversioned, UNVERSIONED));
         }
         listing
     })

@@ -1,8 +1,9 @@
-//! Reads JSON bodies, with errors and warnings that point at the field.
+//! The reader of every request body. Its errors and warnings point at the field.
 
+use super::lenient::Lenient;
 use crate::problem::ApiError;
 use mooncake_proto::{
-    api::{ProblemCode, Warning},
+    api::{ProblemCode, Warning, WarningCode},
     manifest::Fault,
     text::cut,
 };
@@ -10,50 +11,84 @@ use serde::de::DeserializeOwned;
 use std::fmt::Write;
 
 /// The most unknown fields that warnings name. The rest are counted.
-pub(crate) const MAX_UNKNOWN_MEMBERS: usize = 20;
+pub(super) const MAX_UNKNOWN_FIELDS: usize = 20;
 
-/// Reads a small body. Errors name the field.
-pub(crate) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
-    let mut json = serde_json::Deserializer::from_slice(bytes);
-    let value = serde_path_to_error::deserialize(&mut json)
-        .map_err(|error| invalid_json(error.inner(), &error_pointer(error.path())))?;
-    json.end().map_err(|error| invalid_json(&error, ""))?;
-    Ok(value)
+const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+
+/// Reads a body, with a warning for each unknown field that its type ignores. A `null` field is absent, unless it is required.
+pub(crate) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Vec<Warning>), ApiError> {
+    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    let (error, pointer) = match deserialize(bytes, None) {
+        Ok(read) => return Ok(read),
+        Err(failure) => failure,
+    };
+    // A route requires the field where `null` removes something, such as a quota.
+    let message = error.to_string();
+    if let Some((field, _)) = message
+        .strip_prefix("missing field `")
+        .and_then(|rest| rest.split_once('`'))
+        && let Ok(read) = deserialize(bytes, Some(field))
+    {
+        return Ok(read);
+    }
+    let mut error = invalid_json(&error, &pointer);
+    if let Some(encoding) = foreign_encoding(bytes) {
+        let _ = write!(
+            error.problem.detail,
+            ". It is {encoding}; send it as UTF-8, without a Content-Encoding"
+        );
+    }
+    Err(error)
 }
 
-/// Parses JSON. Unknown fields become warnings.
-pub(super) fn parse_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Vec<Warning>), ApiError> {
-    let mut json = serde_json::Deserializer::from_slice(bytes);
-    let mut track = serde_path_to_error::Track::new();
-    let mut unknown = Vec::new();
-    let mut more = 0u64;
-    let parsed = serde_ignored::deserialize(
-        serde_path_to_error::Deserializer::new(&mut json, &mut track),
-        |path| {
-            if unknown.len() < MAX_UNKNOWN_MEMBERS {
-                let mut pointer = String::new();
-                ignored_pointer(&path, &mut pointer);
-                unknown.push(Warning {
-                    code: "unknown_member".into(),
-                    pointer: Some(cut(&pointer).into_owned()),
-                    detail: "this member is not known and was ignored".into(),
-                });
-            } else {
-                more += 1;
-            }
-        },
+/// An error comes with the pointer to its field.
+fn deserialize<T: DeserializeOwned>(
+    bytes: &[u8],
+    nullable: Option<&str>,
+) -> Result<(T, Vec<Warning>), (serde_json::Error, String)> {
+    let (mut json, mut track) = (
+        serde_json::Deserializer::from_slice(bytes),
+        serde_path_to_error::Track::new(),
     );
+    let (mut unknown, mut more) = (Vec::new(), 0u64);
+    let tracked =
+        serde_path_to_error::Deserializer::new(Lenient::new(&mut json, bytes, nullable), &mut track);
+    let parsed = serde_ignored::deserialize(tracked, |path| {
+        if unknown.len() < MAX_UNKNOWN_FIELDS {
+            let mut pointer = String::new();
+            ignored_pointer(&path, &mut pointer);
+            unknown.push(
+                Warning::new(
+                    WarningCode::UnknownMember,
+                    "this field is not known and was ignored",
+                )
+                .at(cut(&pointer)),
+            );
+        } else {
+            more += 1;
+        }
+    });
     let parsed = parsed.and_then(|request: T| json.end().map(|()| request));
-    let request = parsed.map_err(|error| invalid_json(&error, &error_pointer(&track.path())))?;
+    let request = parsed.map_err(|error| (error, error_pointer(&track.path())))?;
     if more > 0 {
-        let detail = format!("{more} more members are not known and were ignored");
-        unknown.push(Warning {
-            code: "unknown_member".into(),
-            pointer: None,
-            detail,
-        });
+        unknown.push(Warning::new(
+            WarningCode::UnknownMember,
+            format!("{more} more fields are not known and were ignored"),
+        ));
     }
     Ok((request, unknown))
+}
+
+/// Why a body is unreadable although its sender sees valid JSON.
+fn foreign_encoding(bytes: &[u8]) -> Option<&'static str> {
+    match bytes {
+        [0x1f, 0x8b, ..] => Some("compressed with gzip"),
+        [0, 0, ..] | [_, _, 0, 0, ..] => Some("in UTF-32"),
+        [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [0, ..] | [_, 0, ..] => Some("in UTF-16"),
+        _ => str::from_utf8(bytes)
+            .is_err()
+            .then_some("compressed, or in an encoding such as Latin-1"),
+    }
 }
 
 fn invalid_json(error: &serde_json::Error, pointer: &str) -> ApiError {

@@ -481,6 +481,14 @@ impl State {
             .map(|(at, (node, _))| (node, job.is_requested(at)))
     }
 
+    /// The node that downloaded the model, and so has access to its source. `None` if it is not up, or would get back a copy
+    /// that was deleted.
+    pub fn original_seed(&self, model: &ModelRef) -> Option<&NodeId> {
+        let seed = &self.origin(model)?.seed;
+        (self.node(seed)?.status == NodeStatus::Up && self.artifact(model)?.placements.contains_key(seed))
+            .then_some(seed)
+    }
+
     /// A job for a model that the cluster already knows, using the sources it was downloaded from.
     pub fn derive_job(
         &self,
@@ -492,10 +500,6 @@ impl State {
     ) -> Option<(Box<CreateJob>, JobOptions)> {
         let artifact = self.artifact(model)?;
         let origin = self.origin(model);
-        let is_up = |node: &&NodeId| self.node(node).is_some_and(|n| n.status == NodeStatus::Up);
-        // The original seed is known to have access, but must not get back a copy that was deleted.
-        let seed = origin.map(|origin| &origin.seed).filter(is_up);
-        let seed = seed.filter(|seed| artifact.placements.contains_key(*seed));
         let create = CreateJob {
             job,
             request_digest,
@@ -512,7 +516,7 @@ impl State {
             },
             block_size_bytes: artifact.block_size_bytes,
             algorithm: artifact.algorithm,
-            seed: seed.or(targets.first())?.clone(),
+            seed: self.original_seed(model).or(targets.first())?.clone(),
             target_replica_count: targets.len() as u64,
             targets,
             max_attempts: DERIVED_JOB_ATTEMPTS,

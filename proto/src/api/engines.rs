@@ -19,7 +19,7 @@ pub const ENGINE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// The most engines of a pin that reload at a time: a number, or a share such as `10%`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(transparent)]
-pub struct MaxReloading(MinReady);
+pub struct MaxReloading(#[schema(inline)] MinReady);
 
 impl MaxReloading {
     /// Whether engines must wait for each other. The default lets them all reload together.

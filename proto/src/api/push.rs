@@ -55,6 +55,27 @@ pub struct PushRequest {
     pub dry_run: bool,
 }
 
+impl PushRequest {
+    /// Identifies the request, whatever the order of its fields and files. Fields with default values are omitted, so adding a
+    /// field keeps stored digests valid.
+    pub fn digest(&self) -> Digest {
+        let mut request = Self {
+            job_id: None,
+            dry_run: false,
+            ..self.clone()
+        };
+        let mut files = request.manifest.files.take().unwrap_or_default();
+        files.sort_unstable_by(|a, b| a.path.cmp(&b.path));
+        let (mut fields, defaults) = (serde_json::json!(request), serde_json::json!(Self::default()));
+        fields
+            .as_object_mut()
+            .expect("a struct")
+            .retain(|name, value| defaults[name] != *value);
+        fields.sort_all_objects();
+        Digest::sha256(&serde_json::to_vec(&(fields, files)).expect("plain data"))
+    }
+}
+
 /// Where a push stands.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]

@@ -28,7 +28,7 @@ pub use validate::{
     validate,
 };
 #[doc(hidden)]
-pub use validate::{Terms, ValidManifest, validate_manifest, validate_targets};
+pub use validate::{Terms, validate_manifest, validate_targets};
 
 use crate::{
     codec::{self, CodecError},

@@ -1,28 +1,27 @@
 //! Validates a pin request, and resolves its source or manifest in the same way as a job's.
 
-use super::{MAX_SEEDS, parsers, source};
+use super::source;
 use crate::{
     caller::Access,
     context::MasterContext,
     http::error::ApiError,
-    intake::{self, Caller, Inline, Parsed, Seeding, SlowListings, Staged, put_blobs},
+    intake::{self, Authorized, Caller, MAX_SEEDS, Origin, Resolved, Seeding, SlowListings, Staged, Use},
     request::{MAX_SOURCE_REQUEST_BYTES, json::read_json},
-    work::at_most,
 };
 use bytes::Bytes;
 use mooncake_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        CreateJobRequest, ListRequest, ListSource, MODEL_SCHEME, ManifestSpec, MaxReloading, MinReady,
-        OptionKind, PIN_SCHEME, PinRequest, PinSpec, SUPERSEDED, SourceOptions, Warning, parse_pin_name,
+        ListRequest, MODEL_SCHEME, OptionKind, PIN_SCHEME, PinRequest, PinSpec, SourceOptions, Warning,
+        WarningCode, parse_pin_name,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
     names::is_subset,
     text::cut,
 };
-use mooncake_state::{PinContent, PinSettings, PinTerms, State, log::PinChange};
-use std::{collections::BTreeMap, sync::Arc};
+use mooncake_state::{Pin, PinContent, PinSettings, PinTerms, State, log::PinChange};
+use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 const DEFAULT_KEEP: u32 = 2;
 const MAX_KEEP: u32 = 10;
@@ -30,30 +29,18 @@ const MAX_KEEP: u32 = 10;
 const MAX_NODES: u32 = 1024;
 const MAX_OWNER_BYTES: usize = 512;
 const MAX_SELECTOR_BYTES: usize = 4096;
-/// Job validation requires a seed and a target, but a pin's nodes are chosen later.
-const PLACEHOLDER_NODE: &str = "pin:1";
 
 /// A valid request.
 pub(in crate::http) struct ResolvedPin {
-    pub name: String,
-    pub if_generation: Option<u64>,
-    pub dry_run: bool,
-    pub owner: Option<String>,
+    /// Without its settings and files.
+    pub body: PinRequest,
     pub settings: PinSettings,
-    pub keep_last_copy: Option<bool>,
-    pub min_ready: Option<MinReady>,
-    pub hold: Option<bool>,
     pub content: Option<PinContent>,
     pub warnings: Vec<Warning>,
-    parsed: Option<Parsed>,
+    version: Option<Authorized>,
     options: SourceOptions,
     source: Option<String>,
-    retry: bool,
-    resume_reloads: bool,
-    max_reloading: Option<MaxReloading>,
-    step: Option<u64>,
     began: u64,
-    unless_superseded: bool,
 }
 
 impl ResolvedPin {
@@ -61,207 +48,202 @@ impl ResolvedPin {
         ctx: &Arc<MasterContext>,
         listings: &SlowListings,
         access: &Access,
-        body: Bytes,
+        bytes: Bytes,
     ) -> Result<Self, ApiError> {
-        let body_bytes = body.len();
-        let request: PinRequest = at_most(parsers(&ctx.slots, body_bytes), "pin parser", move || {
-            read_json(&body)
-        })
-        .await??;
-        access.set_dry_run(request.dry_run);
-        let typed = request.typed_source.as_ref().or(request.source.as_ref());
+        let size = bytes.len();
+        let (mut body, warnings): (PinRequest, _) =
+            ctx.slots.parse(size, move || read_json(&bytes)).await??;
+        access.set_dry_run(body.dry_run);
+        parse_pin_name(&body.name).map_err(|why| ApiError::invalid("/name", why))?;
+        body.owner = body.owner.map(check_owner).transpose()?;
+        let typed = body.typed_source.as_ref().or(body.source.as_ref());
         let mut pin = Self {
-            name: parse_pin_name(&request.name).map_err(|why| ApiError::invalid("/name", why))?,
-            if_generation: request.if_generation,
-            dry_run: request.dry_run,
-            owner: request.owner.map(check_owner).transpose()?,
-            settings: settings(request.settings)?,
-            keep_last_copy: request.keep_last_copy,
-            min_ready: request.min_ready,
-            hold: request.hold,
+            settings: settings(take(&mut body.settings))?,
             content: None,
-            warnings: Vec::new(),
-            parsed: None,
+            warnings,
+            version: None,
             options: SourceOptions::default(),
             source: typed.map(|source| without_secrets(source)),
-            retry: request.retry,
-            resume_reloads: request.resume_reloads,
-            max_reloading: request.max_reloading,
-            step: request.step,
-            began: request.began.unwrap_or(ctx.consensus.state().applied_index),
-            unless_superseded: request.unless_superseded,
+            began: body.began.unwrap_or(ctx.consensus.state().applied_index),
+            body,
         };
         pin.check_access(&ctx.consensus.state(), access)?;
-        let matching = pin.check_nodes(ctx)?;
-        let options = ListRequest {
-            include: request.include,
-            exclude: request.exclude,
-            keep_metadata: request.keep_metadata,
-            model: request.model,
-            ..Default::default()
-        };
-        let weights = source::check_weights(request.weights)?;
-        source::check_signature(request.signature.as_deref())?;
-        let filters = match request.source {
-            Some(_) => SourceOptions::new(
-                options.model.model_id.as_deref(),
-                weights.as_deref(),
-                &options.include,
-                &options.exclude,
-            ),
-            None => SourceOptions::parse(request.filters),
-        };
-        let invalid = |detail: &str| Err(ApiError::invalid("/source", detail));
-        let has_options =
-            options != ListRequest::default() || weights.is_some() || request.signature.is_some();
-        let source = request.source.as_deref().unwrap_or_default();
-        let staged = Staged::find(&ctx.consensus.state(), access, source, has_options)?;
-        match (request.source, request.manifest, staged) {
-            (Some(_), Some(_), _) => return invalid("give either a source or a manifest"),
-            (_, _, Some(staged)) => {
-                let state = ctx.consensus.state().state;
-                let mut others = state
-                    .pins_of(&staged.model)
-                    .filter(|(name, _)| access.sees_pin(&state, name));
-                pin.step = pin
-                    .step
-                    .or(others.find_map(|(name, _)| state.pin_step(name, &staged.model)));
-                let (mut parsed, files) = staged.parse(ctx, placeholder(), staged.name.clone()).await?;
-                parsed.authorize(ctx, access).await?;
-                parsed.decide_name(ctx, true).await?;
-                pin.warnings.extend(pin.lost_files(ctx, &files).await?);
-                pin.set_content(
-                    ctx,
-                    access,
-                    parsed,
-                    request.base,
-                    staged.listed_by,
-                    staged.options,
-                );
-                // Its files are whatever they are, and no option was forgotten.
-                pin.warnings.retain(|warning| !warning.code.ends_with("_dropped"));
-                if !request.allow_incomplete {
-                    pin.warnings.extend(pin.known_faults(ctx).await);
-                }
-            }
-            (None, ..) if has_options => {
-                return invalid(
-                    "include, exclude, weights, signature, keep_metadata and model require a source",
-                );
-            }
-            (Some(_), None, _) if body_bytes > MAX_SOURCE_REQUEST_BYTES => {
-                return invalid(&format!(
-                    "a request with a source has at most {} bytes",
-                    MAX_SOURCE_REQUEST_BYTES
-                ));
-            }
-            (Some(source), None, _) => {
-                source::check_source(access, &source)?;
-                let state = ctx.consensus.state();
-                let versions = state.pin(&pin.name).into_iter().flat_map(|pin| pin.versions());
-                let seeding = Seeding {
-                    named: pin
-                        .settings
-                        .seed
-                        .clone()
-                        .filter(|seed| state.takes_new_work(seed)),
-                    preferred: versions
-                        .filter_map(|version| version.content.listed_by.clone())
-                        .next(),
-                    targets: &matching,
-                };
-                let mut list = ListSource::default();
-                list.is_detailed = pin.dry_run;
-                (list.request, list.weights) = (ListRequest { source, ..options }, weights);
-                (list.signature, list.scope) = (request.signature, access.scope().cloned());
-                drop(state);
-                let (listing, seeds, _permit) =
-                    intake::list_or_join(ctx, listings, Caller::Pin(&pin.name), list, seeding)
-                        .await
-                        .map_err(|error| access.explain(error))?;
-                pin.warnings.extend(pin.lost_files(ctx, &listing.manifest).await?);
-                let mut parsed = intake::parse_listing(ctx, listing, placeholder()).await?;
-                parsed.authorize(ctx, access).await?;
-                parsed.decide_name(ctx, true).await?;
-                pin.set_content(
-                    ctx,
-                    access,
-                    parsed,
-                    request.base,
-                    seeds.into_iter().next(),
-                    filters,
-                );
-            }
-            (None, Some(manifest), _) => {
-                let check = move || {
-                    let files = manifest.files.iter().flatten();
-                    let files = files.filter_map(|file| file.path.as_deref().zip(file.size_bytes));
-                    let mut warnings = mooncake_files::check_model(files, |_| None);
-                    warnings.retain(mooncake_files::is_incomplete);
-                    (manifest, warnings)
-                };
-                let (manifest, warnings) =
-                    at_most(parsers(&ctx.slots, body_bytes), "pin parser", check).await?;
-                pin.warnings.extend(pin.lost_files(ctx, &manifest).await?);
-                let mut parsed = intake::parse_manifest(ctx, manifest, warnings, placeholder()).await?;
-                // A push asks in advance whether the pin would take its version.
-                if !pin.dry_run {
-                    parsed.refuse_push()?;
-                }
-                parsed.authorize(ctx, access).await?;
-                parsed.decide_name(ctx, true).await?;
-                parsed.check_path(ctx, pin.settings.seed.as_ref()).await;
-                pin.set_content(ctx, access, parsed, request.base, None, filters);
-                if !request.allow_incomplete {
-                    pin.warnings.extend(pin.known_faults(ctx).await);
-                }
-            }
-            (None, None, _) if request.base.is_some() => {
-                return invalid("base requires a source or a manifest");
-            }
-            (None, None, _) if request.step.is_some() => {
-                return invalid("step requires a source or a manifest");
-            }
-            (None, None, _) => {}
+        if let Some((version, listed_by)) = pin.resolve(ctx, listings, access, size).await? {
+            let version = Authorized::new(ctx, access, version, Use::Pin, pin.body.base.take()).await?;
+            pin.set_version(ctx, version, listed_by).await?;
         }
         // The warnings describe the pin as it is now, and it may have been created during the listing.
         pin.check_access(&ctx.consensus.state(), access)?;
-        if !request.allow_incomplete && pin.supersession(&ctx.consensus.state()).is_none() {
+        if !pin.body.allow_incomplete && pin.supersession(&ctx.consensus.state()).is_none() {
             pin.check_complete(ctx)?;
         }
         Ok(pin)
     }
 
+    /// The requested version and the node that listed it, unless only the settings change.
+    async fn resolve(
+        &mut self,
+        ctx: &Arc<MasterContext>,
+        listings: &SlowListings,
+        access: &Access,
+        body_bytes: usize,
+    ) -> Result<Option<(Resolved, Option<NodeId>)>, ApiError> {
+        let (matching, body, state) = (self.check_nodes(ctx)?, &mut self.body, ctx.consensus.state());
+        let files = ListRequest {
+            source: body.source.clone().unwrap_or_default(),
+            include: take(&mut body.include),
+            exclude: take(&mut body.exclude),
+            keep_metadata: body.keep_metadata,
+            model: take(&mut body.model),
+        };
+        let list = source::list_request(
+            access,
+            files,
+            body.weights.take(),
+            body.signature.take(),
+            body.dry_run,
+        )?;
+        let invalid = |detail: &str| Err(ApiError::invalid("/source", detail));
+        match (
+            &body.source,
+            body.manifest.take(),
+            Staged::find(&state, access, &list)?,
+        ) {
+            (Some(_), Some(_), _) => invalid("give either a source or a manifest"),
+            (_, _, Some(staged)) => {
+                let model = &staged.version.model;
+                let others = state
+                    .pins_of(model)
+                    .filter(|(name, _)| access.sees_pin(&state, name));
+                let step = { others }.find_map(|(name, _)| state.pin_step(name, model));
+                (body.step, self.options) = (body.step.or(step), staged.options);
+                Ok(Some((staged.version, staged.listed_by)))
+            }
+            (None, ..) if intake::has_options(&list) => {
+                invalid("include, exclude, weights, signature, keep_metadata and model require a source")
+            }
+            (Some(_), ..) if body_bytes > MAX_SOURCE_REQUEST_BYTES => invalid(&format!(
+                "a request with a source has at most {MAX_SOURCE_REQUEST_BYTES} bytes"
+            )),
+            (Some(source), ..) => {
+                source::check_source(access, source)?;
+                let (files, weights) = (&list.request, list.weights.as_deref());
+                self.options = SourceOptions::new(
+                    files.model.model_id.as_deref(),
+                    weights,
+                    &files.include,
+                    &files.exclude,
+                );
+                let lister = |pin: &Pin| pin.versions().find_map(|it| it.content.listed_by.clone());
+                let seeding = Seeding {
+                    named: self.settings.seed.clone().filter(|id| state.takes_new_work(id)),
+                    preferred: state.pin(&body.name).and_then(lister),
+                    targets: &matching,
+                };
+                drop(state);
+                let listed =
+                    intake::list_or_join(ctx, listings, Caller::Pin(&body.name), list, seeding).await;
+                let (listing, seeds, _permit) = listed.map_err(|error| access.explain(error))?;
+                let version = Resolved::from_listing(ctx, listing).await?;
+                Ok(Some((version, seeds.into_iter().next())))
+            }
+            (None, Some(manifest), _) => {
+                let check = move || {
+                    let files = manifest.files.iter().flatten();
+                    let files = files.filter_map(|file| file.path.as_deref().zip(file.size_bytes));
+                    (mooncake_files::check_model(files, |_| None), manifest)
+                };
+                let (mut warnings, manifest) = ctx.slots.parse(body_bytes, check).await?;
+                warnings.retain(mooncake_files::is_incomplete);
+                let mut version = Resolved::from_manifest(ctx, manifest).await?;
+                version.warnings.extend(warnings);
+                // A push asks in advance whether the pin would take its version.
+                if body.dry_run {
+                    version.origin = Origin::Push(None);
+                }
+                self.options = SourceOptions::parse(take(&mut body.filters));
+                Ok(Some((version, None)))
+            }
+            _ if body.base.is_some() => invalid("base requires a source or a manifest"),
+            _ if body.step.is_some() => invalid("step requires a source or a manifest"),
+            _ => Ok(None),
+        }
+    }
+
+    /// Takes the version, and warns about what it changes.
+    async fn set_version(
+        &mut self,
+        ctx: &MasterContext,
+        version: Authorized,
+        listed_by: Option<NodeId>,
+    ) -> Result<(), ApiError> {
+        let (state, name, model) = (ctx.consensus.state(), &self.body.name, &version.model);
+        let (is_staged, is_manifest) = (version.origin == Origin::Staged, self.body.source.is_none());
+        let warnings = &mut self.warnings;
+        warnings.extend(lost_files(ctx, name, &version).await?);
+        self.options.truncate();
+        // A staged version has the files that it has, and no option was forgotten.
+        if !is_staged {
+            warnings.extend(dropped_filters(&state, name, model, &self.options));
+            warnings.extend(dropped_model_id(&state, name, model, &self.options));
+        }
+        warnings.extend(leaves_scope(&state, name, model));
+        warnings.extend_from_slice(&version.warnings);
+        if is_manifest {
+            warnings.extend(intake::unreadable_path(ctx, &version, self.settings.seed.as_ref()).await);
+        }
+        // No listing has looked into the files, but a node that has them can.
+        let is_known = state.artifact(model).map(|known| known.manifest) == Some(version.manifest.digest);
+        if (is_staged || is_manifest) && is_known && !self.body.allow_incomplete {
+            let defect = intake::known_fault(ctx, &state, model).await;
+            warnings.extend(defect.map(|detail| Warning::new(WarningCode::MissingFile, detail)));
+        }
+        self.content = Some(PinContent {
+            model: model.clone(),
+            manifest: version.manifest.digest,
+            sources: version.sources.digest,
+            total_size_bytes: version.size_bytes,
+            listed_by,
+        });
+        self.version = Some(version);
+        Ok(())
+    }
+
     /// Why the request must leave the pin alone, if it must.
     pub fn supersession(&self, state: &State) -> Option<Warning> {
-        let model = &self.content.as_ref().filter(|_| self.unless_superseded)?.model;
-        let latest = &state.pin(&self.name)?.latest().content.model;
-        state.is_superseded(&self.name, model, self.began).then(|| Warning {
-            code: SUPERSEDED.into(),
-            pointer: None,
-            detail: format!(
+        let model = &self
+            .content
+            .as_ref()
+            .filter(|_| self.body.unless_superseded)?
+            .model;
+        let latest = &state.pin(&self.body.name)?.latest().content.model;
+        state.is_superseded(&self.body.name, model, self.began).then(|| Warning::new(WarningCode::Superseded, format!(
                 "{model} is superseded: a rollback or a later update has set pin {} to {latest}, where it stays",
-                self.name
-            ),
-        })
+                self.body.name
+            )))
     }
 
     /// The pin's terms after this request.
     pub fn terms(&self, state: &State) -> PinTerms {
-        state.changed_terms(&self.name, self.min_ready, self.hold, self.content.is_some())
+        state.changed_terms(
+            &self.body.name,
+            self.body.min_ready,
+            self.body.hold,
+            self.content.is_some(),
+        )
     }
 
     /// Fails if the name belongs to a pin that the caller may not change.
     pub fn check_access(&self, state: &State, access: &Access) -> Result<(), ApiError> {
-        let pin = state.pin(&self.name);
+        let pin = state.pin(&self.body.name);
         let latest = pin
-            .filter(|_| access.sees_pin(state, &self.name))
+            .filter(|_| access.sees_pin(state, &self.body.name))
             .map(|pin| &pin.latest().content);
         if let Some(content) = self.content.as_ref().or(latest) {
             access.acts_on(&content.model);
         }
-        access.check_pin_name(state, &self.name)?;
-        match self.owner.is_some() && access.scope().is_some() {
+        access.check_pin_name(state, &self.body.name)?;
+        match self.body.owner.is_some() && access.scope().is_some() {
             true => Err(access.denied("is scoped, and cannot act for a pin's owner. Omit `owner`")),
             false => Ok(()),
         }
@@ -272,7 +254,9 @@ impl ResolvedPin {
         let (state, Some(content)) = (ctx.consensus.state(), &self.content) else {
             return Ok(());
         };
-        let known = state.pin(&self.name).and_then(|pin| pin.version(&content.model));
+        let known = state
+            .pin(&self.body.name)
+            .and_then(|pin| pin.version(&content.model));
         let faults = self.warnings.iter().filter(|w| mooncake_files::is_incomplete(w));
         let faults = Vec::from_iter(faults.map(|warning| warning.detail.as_str()));
         if faults.is_empty() || known.is_some_and(|known| known.content.manifest == content.manifest) {
@@ -288,8 +272,8 @@ impl ResolvedPin {
 
     /// Commits the manifest and source list that `content` refers to.
     pub async fn store_blobs(&self, ctx: &MasterContext) -> Result<(), ApiError> {
-        match &self.parsed {
-            Some(parsed) => put_blobs(ctx, parsed, Inline::Nothing, false).await,
+        match &self.version {
+            Some(version) => intake::store_blobs(ctx, version, 0).await,
             None => Ok(()),
         }
     }
@@ -298,9 +282,11 @@ impl ResolvedPin {
     fn check_nodes(&mut self, ctx: &MasterContext) -> Result<Vec<NodeId>, ApiError> {
         let (state, settings) = (ctx.consensus.state(), &self.settings);
         // The seed of an existing pin may have left since.
-        let earlier = state.pin(&self.name).and_then(|pin| pin.settings.seed.as_ref());
+        let earlier = state
+            .pin(&self.body.name)
+            .and_then(|pin| pin.settings.seed.as_ref());
         if let Some(seed) = settings.seed.as_ref().filter(|seed| Some(*seed) != earlier) {
-            source::known_node(&state, "/settings/seed_node_id", seed.as_str())?;
+            intake::known_node(&state, "/settings/seed_node_id", seed.as_str())?;
         }
         let matching = state
             .nodes()
@@ -315,112 +301,76 @@ impl ResolvedPin {
             ),
             None => return Ok(matching),
         };
-        self.warnings.push(Warning {
-            code: "missing_nodes".into(),
-            pointer: None,
-            detail: format!("pin {}: {detail}", self.name),
-        });
+        self.warnings.push(Warning::new(
+            WarningCode::MissingNodes,
+            format!("pin {}: {detail}", self.body.name),
+        ));
         Ok(matching)
-    }
-
-    /// Compares the files with those of the pin's current version.
-    async fn lost_files(&self, ctx: &MasterContext, new: &ManifestSpec) -> Result<Option<Warning>, ApiError> {
-        let current = {
-            let state = ctx.consensus.state();
-            let pin = state.pin(&self.name);
-            pin.and_then(|pin| state.blob(&pin.current.content.manifest).cloned())
-        };
-        let Some(current) = current else { return Ok(None) };
-        let new = new.files.iter().flatten();
-        let new = Vec::from_iter(new.filter_map(|file| file.path.clone().zip(file.size_bytes)));
-        let parsers = parsers(&ctx.slots, current.len());
-        let check = move || {
-            let old = Manifest::decode(&current).ok()?.files;
-            lost_in_update(
-                &Vec::from_iter(old.iter().map(|file| (&*file.path, file.size_bytes))),
-                &Vec::from_iter(new.iter().map(|(path, size)| (&**path, *size))),
-            )
-        };
-        Ok(at_most(parsers, "pin parser", check).await?.map(|what| Warning {
-            code: "missing_shard".into(),
-            pointer: None,
-            detail: format!("it has {what}, unlike the pin's current version"),
-        }))
-    }
-
-    /// What a node that has these very files finds in them.
-    async fn known_faults(&self, ctx: &MasterContext) -> Option<Warning> {
-        let (state, content) = (ctx.consensus.state().state, self.content.as_ref()?);
-        state
-            .artifact(&content.model)
-            .filter(|artifact| artifact.manifest == content.manifest)?;
-        Some(Warning {
-            code: "missing_file".into(),
-            pointer: None,
-            detail: intake::known_fault(ctx, &state, &content.model).await?,
-        })
     }
 
     /// The change that this request makes to the pin as it is in `state`.
     pub fn change(&self, state: &State) -> PinChange {
-        let name = self.parsed.as_ref().and_then(|parsed| parsed.name.as_ref());
+        let name = self.version.as_ref().and_then(|version| version.name.as_ref());
         // A pin that names itself as its source keeps the record of where its version came from.
         let source_pin = self
             .source
             .as_ref()
             .and_then(|source| source.strip_prefix(PIN_SCHEME));
-        let own = self.content.as_ref().filter(|_| source_pin == Some(&self.name));
-        let recorded = own.and_then(|content| state.pin_source(&self.name, &content.model));
+        let own = self
+            .content
+            .as_ref()
+            .filter(|_| source_pin == Some(&self.body.name));
+        let recorded = own.and_then(|content| state.pin_source(&self.body.name, &content.model));
         PinChange {
-            name: self.name.clone(),
-            generation: state.pin(&self.name).map_or(0, |pin| pin.generation),
+            name: self.body.name.clone(),
+            generation: state.pin(&self.body.name).map_or(0, |pin| pin.generation),
             settings: self.settings.clone(),
             content: self.content.clone(),
             naming: name.map(|name| name.naming.clone()),
             options: name.map(|_| self.options.clone()).unwrap_or_default(),
-            keep_last_copy: Some(self.keep_last_copy.unwrap_or(state.keeps_last_copy(&self.name))),
+            keep_last_copy: Some(
+                self.body
+                    .keep_last_copy
+                    .unwrap_or(state.keeps_last_copy(&self.body.name)),
+            ),
             terms: Some(self.terms(state)),
-            owner: self.owner.clone(),
+            owner: self.body.owner.clone(),
             source: recorded.or(self.source.as_deref()).map(Into::into),
-            retry: self.retry,
-            resume_reloads: self.resume_reloads,
-            max_reloading: self.max_reloading,
-            step: self.step,
+            retry: self.body.retry,
+            resume_reloads: self.body.resume_reloads,
+            max_reloading: self.body.max_reloading,
+            step: self.body.step,
             began: self.content.as_ref().map(|_| self.began),
-            unless_superseded: self.unless_superseded,
+            unless_superseded: self.body.unless_superseded,
         }
     }
+}
 
-    /// Takes a version that the caller may use.
-    fn set_content(
-        &mut self,
-        ctx: &Arc<MasterContext>,
-        access: &Access,
-        mut parsed: Parsed,
-        base: Option<ModelRef>,
-        listed_by: Option<NodeId>,
-        mut options: SourceOptions,
-    ) {
-        parsed.set_base(&ctx.consensus.state(), access, base);
-        options.truncate();
-        let state = ctx.consensus.state();
-        let model = &parsed.valid.manifest.model;
-        self.warnings
-            .extend(dropped_filters(&state, &self.name, model, &options));
-        self.warnings
-            .extend(dropped_model_id(&state, &self.name, model, &options));
-        self.warnings.extend(leaves_scope(&state, &self.name, model));
-        self.options = options;
-        self.warnings.append(&mut parsed.valid.warnings);
-        self.content = Some(PinContent {
-            model: parsed.valid.manifest.model.clone(),
-            manifest: parsed.manifest.digest,
-            sources: parsed.sources.digest,
-            total_size_bytes: parsed.valid.manifest.total_size_bytes,
-            listed_by,
-        });
-        self.parsed = Some(parsed);
-    }
+/// Compares the files with those of the pin's current version.
+async fn lost_files(ctx: &MasterContext, name: &str, new: &Resolved) -> Result<Option<Warning>, ApiError> {
+    let (state, new) = (ctx.consensus.state(), new.manifest.bytes.clone());
+    let current = state
+        .pin(name)
+        .and_then(|pin| state.blob(&pin.current.content.manifest));
+    let Some(old) = current.cloned() else {
+        return Ok(None);
+    };
+    let bytes = old.len() + new.len();
+    let check = move || {
+        let both = [
+            Manifest::decode(&old).ok()?.files,
+            Manifest::decode(&new).ok()?.files,
+        ];
+        let [old, new] = both
+            .each_ref()
+            .map(|files| Vec::from_iter(files.iter().map(|file| (&*file.path, file.size_bytes))));
+        let detail = format!(
+            "it has {}, unlike the pin's current version",
+            lost_in_update(&old, &new)?
+        );
+        Some(Warning::new(WarningCode::MissingShard, detail))
+    };
+    ctx.slots.parse(bytes, check).await
 }
 
 /// The source without the parts of a URL that can hold a password or a signature, and of bounded length.
@@ -448,14 +398,6 @@ fn check_owner(owner: String) -> Result<String, ApiError> {
     Err(ApiError::invalid("/owner", detail))
 }
 
-fn placeholder() -> CreateJobRequest {
-    CreateJobRequest {
-        seed_node_id: Some(PLACEHOLDER_NODE.into()),
-        target_nodes: Some(vec![PLACEHOLDER_NODE.into()]),
-        ..Default::default()
-    }
-}
-
 /// Warns if an update to another version omits an option that selected the files of the pin's latest one.
 fn dropped_filters(state: &State, name: &str, model: &ModelRef, options: &SourceOptions) -> Option<Warning> {
     let pin = state.pin(name)?;
@@ -478,13 +420,9 @@ fn dropped_filters(state: &State, name: &str, model: &ModelRef, options: &Source
         None if is_subset(latest) && options.filters().next().is_none() => "--include or --exclude".into(),
         None => String::new(),
     };
-    (!dropped.is_empty()).then(|| Warning {
-        code: "filters_dropped".into(),
-        pointer: None,
-        detail: format!(
+    (!dropped.is_empty()).then(|| Warning::new(WarningCode::FiltersDropped, format!(
             "pin {name}: this update drops the filters of the version before it ({dropped}), and may stage more files. Repeat them with each source"
-        ),
-    })
+        )))
 }
 
 /// Warns if the update gets another id because it omits the option that named the pin's latest version.
@@ -492,15 +430,11 @@ fn dropped_model_id(state: &State, name: &str, model: &ModelRef, options: &Sourc
     let latest = &state.pin(name)?.latest().content.model;
     let was_named = state.pin_request(name, latest)?.1.has(OptionKind::ModelId);
     let is_dropped = was_named && !options.has(OptionKind::ModelId) && latest.model_id != model.model_id;
-    is_dropped.then(|| Warning {
-        code: "model_id_dropped".into(),
-        pointer: None,
-        detail: format!(
+    is_dropped.then(|| Warning::new(WarningCode::ModelIdDropped, format!(
             "pin {name}: this update has the model id {}, so engines that load {1} keep the old version. Repeat --model-id {1} with each source",
             cut(&model.model_id),
             cut(&latest.model_id)
-        ),
-    })
+        )))
 }
 
 /// Warns if the version would hide the pin from a team that created or updated it.
@@ -509,15 +443,14 @@ fn leaves_scope(state: &State, name: &str, model: &ModelRef) -> Option<Warning> 
         .pin_scopes(name)
         .filter(|_| state.team_of_pin(name).is_none())
         .find(|(_, scope)| !scope.has_model(&model.model_id))?;
-    Some(Warning {
-        code: "pin_leaves_scope".into(),
-        pointer: None,
-        detail: format!(
+    Some(Warning::new(
+        WarningCode::PinLeavesScope,
+        format!(
             "pin {name}: {} is outside the scope of token '{token}', which loses the pin while it keeps this version. To undo \
              that, roll back and set --keep 1",
             cut(&model.model_id)
         ),
-    })
+    ))
 }
 
 pub(super) fn check_selector(selector: &BTreeMap<String, String>) -> Result<(), String> {
@@ -557,7 +490,7 @@ fn settings(spec: PinSpec) -> Result<PinSettings, ApiError> {
         );
     }
     if spec.target_nodes.is_some() == (spec.selector.is_some() || spec.count.is_some()) {
-        reject("target_nodes", source::TARGETS_ADVICE.into());
+        reject("target_nodes", intake::TARGETS_ADVICE.into());
     }
     if spec
         .target_nodes

@@ -1,6 +1,6 @@
 //! Routes for pushes. A push is an ordinary job, whose caller polls for the node to upload to.
 
-use super::{existing_job, job_id, parsers, source, submit};
+use super::{create_job, identity};
 use crate::{
     caller::Access,
     context::MasterContext,
@@ -8,29 +8,29 @@ use crate::{
         auth::scoped,
         error::ApiError,
         forward::{Kind, Prepared},
-        jobs::{not_found, parse_id, visible},
+        jobs::{own_job, parse_id, visible},
         json_at,
         openapi::JobOrPreview,
         params::{Consistency, Params, Segment},
         read::with_waits,
         routes::Routes,
     },
-    intake::{self, Push},
+    intake::{self, Digests, Origin, Request, Resolved, SeedChoice},
     placement::{Download, is_available, pushed_copies},
     request::json::read_json,
-    work::at_most,
 };
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
     api::{
-        JobDetails, ManifestSpec, PUSH_SOURCE, ProblemCode, PushRequest, PushStatus, Role, parse_pin_name,
+        JobDetails, ManifestSpec, PUSH_SOURCE, ProblemCode, PushRequest, PushStatus, Role, Warning,
+        parse_pin_name,
     },
     digest::Digest,
     failure::Code,
     ids::NodeId,
-    manifest::Sources,
+    manifest::{Sources, Terms},
 };
-use mooncake_state::{JobIntent, RefName, Reply, State as Replicated, TEAMS_CLUSTER_VERSION, TaskKind};
+use mooncake_state::{RefName, Reply, State as Replicated, TEAMS_CLUSTER_VERSION, TaskKind};
 use std::{collections::HashSet, sync::Arc};
 use utoipa_axum::routes;
 
@@ -53,37 +53,40 @@ async fn create(
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let body = prepared.body.bytes.clone();
-    let (request, digest) = at_most(parsers(&ctx.slots, body.len()), "push parser", move || {
-        let request: PushRequest = read_json(&body)?;
-        check_files(&request.manifest).map(|()| (request, Digest::sha256(&body)))
-    })
-    .await??;
-    access.set_dry_run(request.dry_run);
-    let job = job_id(request.job_id.as_deref(), &prepared.generated_job_id)?;
-    if let Some(response) = existing_job(&ctx, &access, &job, digest) {
-        return response;
-    }
-    let (state, model) = (ctx.consensus.state().state, intake::model_of(&request.manifest));
+    let read = move || {
+        let (push, unknown) = read_json::<PushRequest>(&body)?;
+        let (canonical, as_sent) = (push.digest(), Digest::sha256(&body));
+        check_files(&push.manifest).map(|()| (push, unknown, Digests { canonical, as_sent }))
+    };
+    let (mut push, unknown, digests) = ctx.slots.parse(prepared.body.bytes.len(), read).await??;
+    let identity = identity(&prepared, push.job_id.take(), digests, push.dry_run)?;
+    create_job(&ctx, &access, identity, resolve(&ctx, &access, push, unknown)).await
+}
+
+async fn resolve(
+    ctx: &MasterContext,
+    access: &Access,
+    mut push: PushRequest,
+    warnings: Vec<Warning>,
+) -> Result<(Request, Resolved), ApiError> {
+    let (state, model) = (ctx.consensus.state().state, intake::model_of(&push.manifest));
     if !state.has_teams() {
         let required = TEAMS_CLUSTER_VERSION;
         return Err(ApiError::refused(Reply::Gated { required }));
     }
     access.check_model(&state, &model)?;
     access.check_sources([PUSH_SOURCE].into_iter())?;
-    if let Some(name) = &request.pin {
+    if let Some(name) = &push.pin {
         parse_pin_name(name).map_err(|why| ApiError::invalid("/pin", why))?;
         access.check_pin_name(&state, name)?;
     }
 
-    let mut intent = JobIntent::default();
-    intent.selector = request
-        .selector
-        .clone()
-        .or(request.count.map(|_| Default::default()));
-    (intent.count, intent.any_seed) = (request.count, request.seed_node_id.is_none());
-    let size_bytes = request.manifest.total_size_bytes.unwrap_or(0);
-    let mut targets = targets(&ctx, &state, &request, &intent)?;
-    intake::choose_targets(&ctx, (&model, size_bytes), &mut targets, intent.count);
+    let mut request = Request::default();
+    request.select(push.selector.take(), push.count);
+    (request.intent.any_seed, request.warnings) = (push.seed_node_id.is_none(), warnings);
+    let size_bytes = push.manifest.total_size_bytes.unwrap_or(0);
+    let matching = targets(ctx, &state, &push, &mut request)?;
+    let mut targets = intake::choose_targets(ctx, (&model, size_bytes), matching, push.count);
     // An interrupted push continues where its bytes are.
     let placements = state
         .artifact(&model)
@@ -98,32 +101,28 @@ async fn create(
         preferred: &earlier,
         ..Download::default()
     };
-    let mut seeds = seeds(&ctx, &state, &request, &download)?;
-    let seed = seeds.remove(0);
-    // Whatever happens on a pin's nodes is the pin's to report, so the upload must not end with them.
-    if request.pin.is_some() && !targets.contains(&seed) {
-        targets.push(seed.clone());
+    request.seeds = seeds(ctx, &state, &push, &download)?;
+    if earlier.is_empty() {
+        request.seed_choice = SeedChoice::ByBase;
     }
-
-    let create = source::placed(seed, targets, request.policy, request.priority);
-    let mut parsed = intake::parse_manifest(&ctx, request.manifest, Vec::new(), create).await?;
-    parsed.authorize(&ctx, &access).await?;
-    parsed.set_seeds(seeds, 0);
-    let pin = request.pin.as_ref().and_then(|name| state.pin(name));
+    // Whatever happens on a pin's nodes is the pin's to report, so the upload must not end with them.
+    if push.pin.is_some() && !targets.contains(&request.seeds[0]) {
+        targets.push(request.seeds[0].clone());
+    }
+    let pin = push.pin.as_ref().and_then(|name| state.pin(name));
     let latest = pin.into_iter().flat_map(|pin| [pin.latest(), &pin.current]);
     let mut latest = latest.map(|version| &version.content.model);
     let latest = latest.find(|base| access.sees(base) && is_available(&state, base));
-    parsed.set_base(&state, &access, request.base.or(latest.cloned()));
-    if earlier.is_empty() {
-        parsed.prefer_seed_with_base(&ctx);
-    }
+    (request.targets, request.base) = (Some(targets), push.base.or(latest.cloned()));
+    request.terms = Terms::new(push.policy, push.priority)?;
+
+    let mut version = Resolved::from_manifest(ctx, push.manifest).await?;
     // The pin moves `main` when it switches.
-    if let Some(name) = parsed.name.as_mut().filter(|_| request.pin.is_some()) {
-        name.naming.name = RefName::Commit;
+    if push.pin.is_some() {
+        version.name = Some(RefName::Commit.into());
     }
-    (parsed.request_digest, parsed.intent, parsed.dry_run) = (digest, intent, request.dry_run);
-    parsed.push = Some(Push { pin: request.pin });
-    submit(&ctx, &access, &job, parsed).await
+    version.origin = Origin::Push(push.pin);
+    Ok((request, version))
 }
 
 /// Only checksums keep the uploads of several attempts and callers from giving a mixture.
@@ -152,20 +151,24 @@ fn check_files(manifest: &ManifestSpec) -> Result<(), ApiError> {
 fn targets(
     ctx: &MasterContext,
     state: &Replicated,
-    request: &PushRequest,
-    intent: &JobIntent,
+    push: &PushRequest,
+    request: &mut Request,
 ) -> Result<Vec<NodeId>, ApiError> {
-    let named = request.target_nodes.as_deref();
-    let Some(name) = &request.pin else {
-        return source::matching_nodes(ctx, named, intent);
+    let named = push.target_nodes.as_deref();
+    let Some(name) = &push.pin else {
+        request.name_targets(state, named)?;
+        return request
+            .targets
+            .take()
+            .map_or_else(|| intake::matching_nodes(ctx, &request.intent), Ok);
     };
     let nodes = state
         .nodes()
         .map(|(id, _)| id)
         .filter(|id| state.takes_new_work(id));
-    Ok(match (named, &intent.selector, state.pin(name)) {
+    Ok(match (named, &request.intent.selector, state.pin(name)) {
         (Some(named), ..) => nodes.filter(|id| named.contains(&id.0)).cloned().collect(),
-        (_, Some(_), _) => intake::matching_nodes(ctx, intent).unwrap_or_default(),
+        (_, Some(_), _) => intake::matching_nodes(ctx, &request.intent).unwrap_or_default(),
         (.., Some(pin)) => nodes.filter(|id| state.is_selected(pin, id)).cloned().collect(),
         (.., None) => {
             let detail = format!("there is no pin {name:?}. To create it, give its targets");
@@ -184,7 +187,7 @@ fn seeds(
     let named = request
         .seed_node_id
         .as_deref()
-        .map(|seed| source::known_node(state, "/seed_node_id", seed));
+        .map(|seed| intake::known_node(state, "/seed_node_id", seed));
     let named = named.transpose()?;
     let mut seeds = intake::rank_seeds(ctx, download);
     let facts = ctx.sessions.facts();
@@ -223,9 +226,7 @@ async fn status(
         let wait = at.job(&id).and_then(|job| waits.main(job));
         (at.state.clone(), at.applied_index, wait)
     });
-    let job = state.job(&id).filter(|job| access.acts_on(&job.model));
-    let job = job.ok_or_else(|| not_found(&id))?;
-    access.check_job(&state, &id)?;
+    let job = own_job(&state, &access, &id)?;
     let mut status = PushStatus::new(job.model.clone(), job.status, job.seed.clone());
     status.waiting = wait.map(|wait| visible(&state, &access, wait));
     let artifact = state.artifact(&job.model).filter(|_| job.is_live());

@@ -3,12 +3,12 @@
 //! Nothing is stored or acknowledged until the listing is complete. If the node dies, another one is asked. If the
 //! leader dies, the request is forwarded or retried like any other.
 
-use super::{existing_job, job_id, submit};
+use super::{create_job, identity};
 use crate::{
     caller::Access,
     context::MasterContext,
-    http::error::ApiError,
-    intake::{self, Caller, Seeding, SlowListings, Staged},
+    http::{error::ApiError, forward::Prepared},
+    intake::{self, Caller, Request, Resolved, SeedChoice, Seeding, SlowListings, Staged},
     placement::{is_available, is_path},
 };
 use axum::response::Response;
@@ -17,21 +17,99 @@ use mooncake_files::{
     signature::{REFUSAL, Signature},
 };
 use mooncake_proto::{
-    api::{
-        CreateJobRequest, JobPolicy, ListRequest, ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode,
-        SourceJob,
-    },
-    ids::{JobId, NodeId},
-    manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES},
-    text::cut,
+    api::{ListRequest, ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode, SourceJob, Warning},
+    manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES, Terms},
 };
-use mooncake_state::{JobIntent, RefName, State};
+use mooncake_state::RefName;
 use std::sync::Arc;
 
-pub(super) const TARGETS_ADVICE: &str =
-    "give either target_nodes, or selector and/or count (\"selector\": {} matches every node)";
+pub(super) async fn create(
+    ctx: &Arc<MasterContext>,
+    listings: &SlowListings,
+    access: &Access,
+    prepared: &Prepared,
+    mut job: SourceJob,
+    warnings: Vec<Warning>,
+) -> Result<Response, ApiError> {
+    let files = ListRequest {
+        source: job.source.clone(),
+        include: job.include.clone(),
+        exclude: job.exclude.clone(),
+        keep_metadata: job.keep_metadata,
+        model: job.model.clone(),
+    };
+    let list = list_request(access, files, job.weights, job.signature.clone(), job.dry_run)?;
+    job.weights = list.weights.clone();
+    let identity = identity(prepared, job.job_id.clone(), job.digest().into(), job.dry_run)?;
+    check_source(access, &job.source)?;
+    let (id, digest, extra_seeds) = (
+        identity.id.clone(),
+        identity.digests.canonical,
+        intake::extra_seeds(job.seeds)?,
+    );
+    let resolve = async {
+        let (state, mut request) = (ctx.consensus.state(), Request::default());
+        (request.terms, request.base, request.warnings) =
+            (Terms::new(job.policy, job.priority)?, job.base, warnings);
+        request.select(job.selector, job.count);
+        request.name_targets(&state, job.target_nodes.as_deref())?;
+        // Placement selects again, because nodes may come or go during the listing.
+        let targets = &request
+            .targets
+            .clone()
+            .map_or_else(|| intake::matching_nodes(ctx, &request.intent), Ok)?;
+        let known = |seed: String| intake::known_node(&state, "/seed_node_id", &seed);
+        let named = job.seed_node_id.map(known).transpose()?;
+        request.intent.any_seed = named.is_none();
 
-pub(super) fn check_signature(text: Option<&str>) -> Result<(), ApiError> {
+        if let Some(Staged { mut version, .. }) = Staged::find(&state, access, &list)? {
+            let model = &version.model;
+            if !is_available(&state, model) {
+                let detail = format!("no running node has {model}. Start one that does, or give its source");
+                return Err(ApiError::new(ProblemCode::ModelNotFound, detail));
+            }
+            (request.seeds, version.name) = (Vec::from_iter(named), Some(RefName::Commit.into()));
+            return Ok((request, version));
+        }
+        drop(state);
+        request.seed_choice = match named {
+            Some(_) => SeedChoice::Named,
+            None if is_path(&job.source) => SeedChoice::Fixed,
+            None => SeedChoice::ByBase,
+        };
+        let caller = job.job_id.map_or(Caller::Unnamed(digest), |_| Caller::Job(&id));
+        let seeding = Seeding {
+            named,
+            preferred: None,
+            targets,
+        };
+        let listed = intake::list_or_join(ctx, listings, caller, list, seeding).await;
+        let (listing, seeds, _permit) = listed.map_err(|error| access.explain(error))?;
+        request.intent.preferred_seed = request.intent.any_seed.then(|| seeds[0].clone());
+        (request.seeds, request.options.extra_seeds) = (seeds, extra_seeds);
+        Ok((request, Resolved::from_listing(ctx, listing).await?))
+    };
+    create_job(ctx, access, identity, resolve).await
+}
+
+/// Validates the options of a listing, and gives `weights` its usual spelling.
+pub(super) fn list_request(
+    access: &Access,
+    files: ListRequest,
+    weights: Option<String>,
+    signature: Option<String>,
+    dry_run: bool,
+) -> Result<ListSource, ApiError> {
+    let weights = weights.map(|text| text.parse::<Weights>()).transpose();
+    let weights = weights.map_err(|why| ApiError::invalid("/weights", why))?;
+    check_signature(signature.as_deref())?;
+    let mut list = ListSource::default();
+    (list.request, list.weights) = (files, weights.map(|weights| weights.to_string()));
+    (list.signature, list.scope, list.is_detailed) = (signature, access.scope().cloned(), dry_run);
+    Ok(list)
+}
+
+fn check_signature(text: Option<&str>) -> Result<(), ApiError> {
     let why = match text {
         None => return Ok(()),
         Some(text) if text.len() > MAX_DETACHED_SIGNATURE_BYTES => format!(
@@ -46,130 +124,6 @@ pub(super) fn check_signature(text: Option<&str>) -> Result<(), ApiError> {
     Err(ApiError::invalid("/signature", why))
 }
 
-/// The usual spelling of a format.
-pub(super) fn check_weights(weights: Option<String>) -> Result<Option<String>, ApiError> {
-    let parsed = weights.map(|text| text.parse::<Weights>()).transpose();
-    let parsed = parsed.map_err(|why| ApiError::invalid("/weights", why))?;
-    Ok(parsed.map(|weights| weights.to_string()))
-}
-
-pub(super) async fn create(
-    ctx: &Arc<MasterContext>,
-    listings: &SlowListings,
-    access: &Access,
-    mut request: SourceJob,
-    generated_id: &JobId,
-) -> Result<Response, ApiError> {
-    request.weights = check_weights(request.weights)?;
-    check_signature(request.signature.as_deref())?;
-    let (given_id, dry_run) = (request.job_id.take(), request.dry_run);
-    let job = job_id(given_id.as_deref(), generated_id)?;
-    check_source(access, &request.source)?;
-    let extra_seeds = super::extra_seeds(request.seeds)?;
-    let request_digest = request.digest();
-    if !dry_run && let Some(response) = existing_job(ctx, access, &job, request_digest) {
-        return response;
-    }
-    let mut intent = JobIntent::default();
-    intent.selector = request
-        .selector
-        .clone()
-        .or(request.count.map(|_| Default::default()));
-    intent.count = request.count;
-    intent.any_seed = request.seed_node_id.is_none();
-    let matching = matching_nodes(ctx, request.target_nodes.as_deref(), &intent)?;
-    let named = request.seed_node_id.as_ref();
-    let named = named.map(|seed| known_node(&ctx.consensus.state(), "/seed_node_id", seed));
-    let named = named.transpose()?;
-    let has_options = !(request.include.is_empty() && request.exclude.is_empty())
-        || request.keep_metadata
-        || request.model != Default::default()
-        || request.weights.is_some()
-        || request.signature.is_some();
-    let staged = Staged::find(&ctx.consensus.state(), access, &request.source, has_options)?;
-    if let Some(staged) = staged {
-        let (model, mut targets) = (&staged.model, matching);
-        if !is_available(&ctx.consensus.state(), model) {
-            let detail = format!("no running node has {model}. Start one that does, or give its source");
-            return Err(ApiError::new(ProblemCode::ModelNotFound, detail));
-        }
-        intake::choose_targets(ctx, (model, staged.size_bytes), &mut targets, intent.count);
-        let create = CreateJobRequest {
-            seed_node_id: named.or(targets.first().cloned()).map(|node| node.0),
-            target_nodes: Some(targets.into_iter().map(|node| node.0).collect()),
-            policy: request.policy,
-            priority: request.priority,
-            ..CreateJobRequest::default()
-        };
-        let (mut parsed, _) = staged.parse(ctx, create, RefName::Commit).await?;
-        parsed.authorize(ctx, access).await?;
-        parsed.set_base(&ctx.consensus.state(), access, request.base);
-        (parsed.request_digest, parsed.intent, parsed.dry_run) = (request_digest, intent, dry_run);
-        return submit(ctx, access, &job, parsed).await;
-    }
-    let seeding = Seeding {
-        named,
-        preferred: None,
-        targets: &matching,
-    };
-    let mut list = ListSource::default();
-    list.is_detailed = dry_run;
-    (list.weights, list.signature, list.scope) = (
-        request.weights.take(),
-        request.signature.take(),
-        access.scope().cloned(),
-    );
-    list.request = ListRequest {
-        source: request.source.clone(),
-        include: request.include.clone(),
-        exclude: request.exclude.clone(),
-        keep_metadata: request.keep_metadata,
-        model: request.model.clone(),
-    };
-    let caller = given_id.map_or(Caller::Unnamed(request_digest), |_| Caller::Job(&job));
-    let (listing, mut seeds, _permit) = intake::list_or_join(ctx, listings, caller, list, seeding)
-        .await
-        .map_err(|error| access.explain(error))?;
-    let seed = seeds.remove(0);
-    intent.preferred_seed = intent.any_seed.then(|| seed.clone());
-    let spec = &listing.manifest;
-    let model = intake::model_of(spec);
-    // Nodes may have come or gone during the listing.
-    let mut targets = matching_nodes(ctx, request.target_nodes.as_deref(), &intent)?;
-    let size_bytes = spec.total_size_bytes.unwrap_or(0);
-    intake::choose_targets(ctx, (&model, size_bytes), &mut targets, intent.count);
-    if !intent.any_seed {
-        seeds.retain(|node| targets.contains(node));
-        seeds.truncate(extra_seeds as usize);
-    }
-    let create = placed(seed, targets, request.policy, request.priority);
-    let mut parsed = intake::parse_listing(ctx, listing, create).await?;
-    parsed.authorize(ctx, access).await?;
-    parsed.set_seeds(seeds, extra_seeds);
-    parsed.set_base(&ctx.consensus.state(), access, request.base);
-    if intent.any_seed && !is_path(&request.source) {
-        parsed.prefer_seed_with_base(ctx);
-    }
-    (parsed.request_digest, parsed.intent, parsed.dry_run) = (request_digest, intent, dry_run);
-    submit(ctx, access, &job, parsed).await
-}
-
-/// The request for a job on these nodes, without its manifest.
-pub(super) fn placed(
-    seed: NodeId,
-    targets: Vec<NodeId>,
-    policy: Option<JobPolicy>,
-    priority: Option<i64>,
-) -> CreateJobRequest {
-    CreateJobRequest {
-        seed_node_id: Some(seed.0),
-        target_nodes: Some(targets.into_iter().map(|node| node.0).collect()),
-        policy,
-        priority,
-        ..CreateJobRequest::default()
-    }
-}
-
 pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError> {
     if source.trim().is_empty() || source.len() > MAX_URL_BYTES {
         let detail = format!("give a source of at most {MAX_URL_BYTES} bytes, such as hf://org/name");
@@ -177,39 +131,4 @@ pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError
     }
     let is_staged = |source: &&str| source.starts_with(MODEL_SCHEME) || source.starts_with(PIN_SCHEME);
     access.check_sources([source.trim()].into_iter().filter(|source| !is_staged(source)))
-}
-
-/// The nodes that the request allows as targets.
-pub(super) fn matching_nodes(
-    ctx: &MasterContext,
-    named: Option<&[String]>,
-    intent: &JobIntent,
-) -> Result<Vec<NodeId>, ApiError> {
-    if named.is_some() == intent.selector.is_some() {
-        return Err(ApiError::invalid("/target_nodes", TARGETS_ADVICE));
-    }
-    if intent.count == Some(0) {
-        return Err(ApiError::invalid("/count", "must be at least 1"));
-    }
-    let Some(nodes) = named else {
-        return intake::matching_nodes(ctx, intent);
-    };
-    let state = ctx.consensus.state();
-    let nodes = nodes.iter().enumerate();
-    nodes
-        .map(|(at, node)| known_node(&state, &format!("/target_nodes/{at}"), node))
-        .collect()
-}
-
-pub(super) fn known_node(state: &State, pointer: &str, text: &str) -> Result<NodeId, ApiError> {
-    let node = NodeId::parse(text).ok().filter(|node| state.node(node).is_some());
-    node.ok_or_else(|| {
-        ApiError::invalid(
-            pointer,
-            format!(
-                "no node '{}' is registered. GET /api/v1/nodes lists them",
-                cut(text)
-            ),
-        )
-    })
 }

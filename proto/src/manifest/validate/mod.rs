@@ -121,11 +121,11 @@ pub fn examine(request: CreateJobRequest, options: ValidateOptions) -> Result<Ex
     }
 }
 
-/// The result of [`validate_manifest`].
-pub type ValidManifest = (Manifest, Sources, Vec<Warning>);
-
 /// Validates a manifest that has no job around it.
-pub fn validate_manifest(spec: ManifestSpec, options: ValidateOptions) -> Result<ValidManifest, Faults> {
+pub fn validate_manifest(
+    spec: ManifestSpec,
+    options: ValidateOptions,
+) -> Result<(Manifest, Sources, Vec<Warning>), Faults> {
     let mut v = Validator {
         options,
         ..Validator::default()

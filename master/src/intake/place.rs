@@ -1,0 +1,227 @@
+//! The fourth stage: a job's targets and seeds.
+
+use super::{
+    Authorized, Request, SeedChoice, choose_targets, find_seeds, matching_nodes, nodes::check_cordons,
+    rank_seeds,
+};
+use crate::{
+    context::MasterContext,
+    leader::CallError,
+    placement::{Download, is_available, is_path},
+    plan::Inbound,
+    problem::ApiError,
+};
+use mooncake_proto::{
+    api::{Warning, WarningCode},
+    ids::NodeId,
+    manifest::validate_targets,
+};
+use mooncake_state::Purpose;
+use std::cmp::Reverse;
+
+/// A job with its nodes.
+pub(super) struct Placed {
+    pub version: Authorized,
+    pub request: Request,
+    targets: Vec<NodeId>,
+    /// The seed, then its spares.
+    seeds: Vec<NodeId>,
+}
+
+impl Placed {
+    pub async fn new(
+        ctx: &MasterContext,
+        mut request: Request,
+        version: Authorized,
+        dry_run: bool,
+    ) -> Result<Self, ApiError> {
+        let (model, size_bytes, state) = (&version.model, version.size_bytes, ctx.consensus.state());
+        let targets = match request.targets.take() {
+            Some(named) => named,
+            None => choose_targets(
+                ctx,
+                (model, size_bytes),
+                matching_nodes(ctx, &request.intent)?,
+                request.intent.count,
+            ),
+        };
+        validate_targets(&targets)?;
+        let (mut seeds, extra_seeds) = (
+            std::mem::take(&mut request.seeds),
+            request.options.extra_seeds as usize,
+        );
+        seeds.extend(seeds.is_empty().then(|| targets[0].clone()));
+        let (is_new, needs_download) = (version.generation().is_none(), !is_available(&state, model));
+        match (&request.seed_choice, version.first_source()) {
+            (SeedChoice::Named, _) => {
+                let spares = seeds
+                    .split_off(1)
+                    .into_iter()
+                    .filter(|node| targets.contains(node));
+                seeds.extend(spares.take(extra_seeds));
+                if dry_run {
+                    request
+                        .warnings
+                        .extend(unreadable_path(ctx, &version, seeds.first()).await);
+                }
+            }
+            (SeedChoice::ByBase, _) => prefer_base(ctx, &version, &targets, &mut seeds),
+            (SeedChoice::Search(preferred), Some(source))
+                if state.has_lifecycle() && (needs_download || !is_new) =>
+            {
+                let download = Download {
+                    model: Some(model),
+                    size_bytes,
+                    targets: &targets,
+                    preferred,
+                    ..Download::default()
+                };
+                let readers = find_seeds(ctx, source, &download).await;
+                match readers.is_empty() {
+                    true => request
+                        .warnings
+                        .extend(needs_download.then(|| unreadable(source, None))),
+                    false => seeds = readers,
+                }
+                // A retry must not return to a seed that has failed.
+                if is_new {
+                    prefer_base(ctx, &version, &targets, &mut seeds);
+                }
+            }
+            _ => {}
+        }
+        let usable = seeds[1..].iter().filter(|node| targets.contains(node)).count();
+        request
+            .warnings
+            .extend(fewer_seeds(extra_seeds, usable, version.can_share));
+        // Pulls ignore cordons, because an engine on the node is waiting.
+        if request.intent.purpose != Purpose::Pull && !request.options.existing_copies {
+            check_cordons(
+                &state,
+                model,
+                targets
+                    .iter()
+                    .chain(seeds.first().filter(|_| is_new && needs_download)),
+            )?;
+        }
+        Ok(Self {
+            version,
+            request,
+            targets,
+            seeds,
+        })
+    }
+
+    /// The seed, its spares and the targets.
+    pub fn nodes(&self) -> (NodeId, Vec<NodeId>, Vec<NodeId>) {
+        (
+            self.seeds[0].clone(),
+            self.seeds[1..].to_vec(),
+            self.targets.clone(),
+        )
+    }
+
+    pub fn warnings(&self) -> Vec<Warning> {
+        [&self.version.warnings[..], &self.request.warnings].concat()
+    }
+}
+
+/// Warns if the model has to be read from a path, and neither `seed` nor, without one, any node may read it.
+pub(crate) async fn unreadable_path(
+    ctx: &MasterContext,
+    version: &Authorized,
+    seed: Option<&NodeId>,
+) -> Option<Warning> {
+    let is_needed = !is_available(&ctx.consensus.state(), &version.model);
+    let source = version.first_source().filter(|path| is_needed && is_path(path))?;
+    let nodes = seed.map_or_else(
+        || rank_seeds(ctx, &Download::default()),
+        |seed| vec![seed.clone()],
+    );
+    let (readers, errors) = ctx.sessions.with_access(&nodes, source).await;
+    // A node that did not respond may yet read it.
+    let is_refusal = |(_, error): &(NodeId, CallError)| matches!(error, CallError::Failed { .. });
+    (!nodes.is_empty() && readers.is_empty() && errors.iter().all(is_refusal))
+        .then(|| unreadable(source, seed))
+}
+
+fn unreadable(source: &str, seed: Option<&NodeId>) -> Warning {
+    let who = seed.map_or("no node in service may".into(), |seed| {
+        format!("node {seed} may not")
+    });
+    let remedy = match is_path(source) {
+        true => {
+            "The files must be on a node, below its --allow-source. To send them from another machine, use `mooncakectl push`"
+        }
+        false => "Add it to a node's --allow-source",
+    };
+    Warning::new(
+        WarningCode::SourceUnreadable,
+        format!("{who} read the source. {remedy}"),
+    )
+}
+
+/// Only a seed that has a base can send deltas.
+fn prefer_base(ctx: &MasterContext, version: &Authorized, targets: &[NodeId], seeds: &mut [NodeId]) {
+    let (facts, state) = (ctx.sessions.facts(), ctx.consensus.state());
+    let senders = targets.iter().chain(seeds.first()).filter(|node| {
+        let session = facts.observed.sessions.get(*node);
+        session.is_some_and(|session| session.compresses && session.inbound < Inbound::Silent)
+    });
+    let named = version.name.as_ref().and_then(|name| name.naming.base.as_ref());
+    let ranks = state.base_ranks((&version.model, version.size_bytes), named, senders);
+    let ranks = Vec::from_iter(seeds.iter().map(|seed| ranks.get(seed).copied().unwrap_or(0)));
+    // Earlier cluster versions would not replace a seed that cannot read the source.
+    if state.has_placement() {
+        promote_best(seeds, &ranks);
+    }
+}
+
+/// Moves the first seed with the highest rank to the front. The others keep their order.
+fn promote_best<T>(seeds: &mut [T], ranks: &[impl Ord]) {
+    let best = (0..seeds.len()).min_by_key(|at| Reverse(&ranks[*at]));
+    seeds[..=best.unwrap_or(0)].rotate_right(1);
+}
+
+/// Why fewer than the `wanted` extra seeds take part.
+fn fewer_seeds(wanted: usize, usable: usize, can_share: bool) -> impl Iterator<Item = Warning> {
+    let too_few = || {
+        format!(
+            "only {} nodes can be seeds: extra seeds must be targets with access to the source",
+            usable + 1
+        )
+    };
+    let unshared =
+        "one seed downloads the files that have no checksum and are not in a bucket with real ETags";
+    let details = [
+        (usable < wanted).then(too_few),
+        (wanted > 0 && !can_share).then(|| unshared.into()),
+    ];
+    details
+        .into_iter()
+        .flatten()
+        .map(|detail| Warning::new(WarningCode::FewerSeeds, detail).at("/seeds"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_better_base_replaces_the_seed() {
+        for (ranks, expected) in [([1, 1, 0], b"abc"), ([0, 1, 1], b"bac"), ([0, 1, 2], b"cab")] {
+            let mut seeds = *b"abc";
+            promote_best(&mut seeds, &ranks);
+            assert_eq!(&seeds, expected);
+        }
+    }
+
+    #[test]
+    fn seeds_get_a_warning_only_if_extra_ones_cannot_help() {
+        let count = |(wanted, usable, can_share)| fewer_seeds(wanted, usable, can_share).count();
+        assert_eq!(
+            [(0, 0, false), (1, 1, true), (2, 1, true), (2, 1, false)].map(count),
+            [0, 0, 1, 2]
+        );
+    }
+}

@@ -1,0 +1,138 @@
+//! The first stage: what a caller asks for, in the same form for every route.
+
+use super::known_node;
+use crate::problem::ApiError;
+use mooncake_proto::{
+    api::{ProblemCode, Warning},
+    digest::Digest,
+    ids::{JobId, ModelRef, NodeId},
+    manifest::Terms,
+};
+use mooncake_state::{JobIntent, JobOptions, State};
+use std::collections::BTreeMap;
+
+/// The most nodes that download one model together.
+pub(crate) const MAX_SEEDS: u32 = 16;
+pub(crate) const TARGETS_ADVICE: &str =
+    "give either target_nodes, or selector and/or count (\"selector\": {} matches every node)";
+
+/// Tells a retry from another request with the same job id.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) struct Digests {
+    /// Equal for all spellings of the request.
+    pub canonical: Digest,
+    /// What masters compute and store before cluster version 15.
+    pub as_sent: Digest,
+}
+
+impl From<Digest> for Digests {
+    fn from(canonical: Digest) -> Self {
+        Self {
+            canonical,
+            as_sent: canonical,
+        }
+    }
+}
+
+pub(crate) struct Identity {
+    pub id: JobId,
+    pub digests: Digests,
+    pub dry_run: bool,
+}
+
+impl Identity {
+    fn stored(&self, state: &State) -> Option<Digest> {
+        let past = || Some(state.past_job(&self.id)?.request_digest);
+        state.job(&self.id).map(|job| job.request_digest).or_else(past)
+    }
+
+    /// The digest for the log entry.
+    pub(super) fn digest(&self, state: &State) -> Digest {
+        let Digests { canonical, as_sent } = self.digests;
+        if state.has_outcomes() && self.stored(state) != Some(as_sent) {
+            canonical
+        } else {
+            as_sent
+        }
+    }
+
+    /// Whether this request has already created the job. An error if the id is taken by another request, or has expired.
+    pub(super) fn exists(&self, state: &State) -> Result<bool, ApiError> {
+        let why = match self.stored(state) {
+            None => return Ok(false),
+            Some(digest) if digest != self.digest(state) => {
+                "exists with another body; use another job_id, or send the first body again"
+            }
+            Some(_) if state.job(&self.id).is_some() => return Ok(true),
+            Some(_) => "had this body, ended, and is past its retention; use another job_id to run it again",
+        };
+        Err(
+            ApiError::new(ProblemCode::JobConflict, format!("job '{}' {why}", self.id))
+                .with_job(self.id.as_str()),
+        )
+    }
+}
+
+/// Where and how to stage a model.
+#[derive(Default)]
+pub(crate) struct Request {
+    /// `None` if the intent's selector and count choose them.
+    pub targets: Option<Vec<NodeId>>,
+    /// The seed, then its spares. Default: the first target.
+    pub seeds: Vec<NodeId>,
+    pub seed_choice: SeedChoice,
+    pub intent: JobIntent,
+    /// Later stages set the spare seeds and the generation.
+    pub options: JobOptions,
+    pub terms: Terms,
+    /// Default: the number of targets.
+    pub replica_count: Option<u64>,
+    pub base: Option<ModelRef>,
+    pub warnings: Vec<Warning>,
+}
+
+/// How placement may change [`Request::seeds`].
+#[derive(Default, PartialEq)]
+pub(crate) enum SeedChoice {
+    #[default]
+    Fixed,
+    /// The caller named the seed, so the only spares are the extra seeds.
+    Named,
+    /// A spare that has a better base for deltas goes first.
+    ByBase,
+    /// The nodes that may read the source replace them, starting with these.
+    Search(Vec<NodeId>),
+}
+
+impl Request {
+    /// A count without a selector chooses among all nodes.
+    pub fn select(&mut self, selector: Option<BTreeMap<String, String>>, count: Option<u32>) {
+        self.intent.selector = selector.or(count.map(|_| BTreeMap::new()));
+        self.intent.count = count;
+    }
+
+    /// Sets the targets that the caller named, which it must do unless it has a selector.
+    pub fn name_targets(&mut self, state: &State, named: Option<&[String]>) -> Result<(), ApiError> {
+        if named.is_some() == self.intent.selector.is_some() {
+            return Err(ApiError::invalid("/target_nodes", TARGETS_ADVICE));
+        }
+        if self.intent.count == Some(0) {
+            return Err(ApiError::invalid("/count", "must be at least 1"));
+        }
+        let known = |(at, node): (_, &String)| known_node(state, &format!("/target_nodes/{at}"), node);
+        self.targets = named
+            .map(|nodes| nodes.iter().enumerate().map(known).collect())
+            .transpose()?;
+        Ok(())
+    }
+}
+
+pub(crate) fn extra_seeds(seeds: Option<u32>) -> Result<u32, ApiError> {
+    match seeds.unwrap_or(1) {
+        seeds @ 1..=MAX_SEEDS => Ok(seeds - 1),
+        seeds => Err(ApiError::invalid(
+            "/seeds",
+            format!("{seeds} is not between 1 and {MAX_SEEDS}"),
+        )),
+    }
+}

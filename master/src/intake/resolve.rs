@@ -1,0 +1,172 @@
+//! The second stage: a version's manifest, sources and name, wherever they came from.
+
+use super::{content, name::Name, unversioned};
+use crate::{context::MasterContext, problem::ApiError, work::at_most};
+use mooncake_proto::{
+    api::{ManifestSpec, SourceListing, Warning},
+    digest::Digest,
+    etag,
+    ids::ModelRef,
+    manifest::{Manifest, Sources, ValidateOptions, validate_manifest},
+};
+use mooncake_state::{Bytes, Reply, State};
+
+#[derive(Clone)]
+pub(crate) struct Blob {
+    pub digest: Digest,
+    pub bytes: Bytes,
+}
+
+impl Blob {
+    pub(super) fn new(bytes: Vec<u8>) -> Self {
+        Self {
+            digest: Digest::sha256(&bytes),
+            bytes: bytes.into(),
+        }
+    }
+
+    fn stored(state: &State, digest: Digest) -> Option<Self> {
+        state.blob(&digest).cloned().map(|bytes| Self { digest, bytes })
+    }
+}
+
+/// Who vouches for a version's files.
+#[derive(PartialEq)]
+pub(crate) enum Origin {
+    /// The caller gave the manifest, or chose the source and the id.
+    Caller,
+    /// A node listed the model in the hub repository that has its id.
+    Hub,
+    /// The caller uploads the files, and then updates this pin.
+    Push(Option<String>),
+    /// The caller named a version that the cluster has.
+    Staged,
+    /// The job continues the work of an earlier request, on this generation of the model.
+    Earlier(u64),
+}
+
+/// A valid version. The manifest stays encoded, so that a million object ids are not kept twice.
+pub(crate) struct Resolved {
+    pub model: ModelRef,
+    pub size_bytes: u64,
+    pub manifest: Blob,
+    pub sources: Blob,
+    pub origin: Origin,
+    /// `None` if the request moves no name.
+    pub name: Option<Name>,
+    pub warnings: Vec<Warning>,
+    /// The caller has found that a file is damaged or a shard is missing.
+    pub is_incomplete: bool,
+    /// Every file's download can be split among several seeds.
+    pub(super) can_share: bool,
+    pub(super) has_extra_digests: bool,
+}
+
+impl Resolved {
+    pub fn new(manifest: &Manifest, sources: &Sources, warnings: Vec<Warning>) -> Self {
+        let constants = etag::constants(etag::versions(&manifest.files));
+        let mut files = manifest.files.iter().zip(&sources.0);
+        Self {
+            model: manifest.model.clone(),
+            size_bytes: manifest.total_size_bytes,
+            manifest: Blob::new(manifest.encode()),
+            sources: Blob::new(sources.encode()),
+            origin: Origin::Caller,
+            name: Some(Name::default()),
+            warnings,
+            is_incomplete: false,
+            can_share: files
+                .all(|(file, url)| file.size_bytes == 0 || etag::can_share(&file.checksum, url, &constants)),
+            has_extra_digests: manifest.has_extra_digests(),
+        }
+    }
+
+    pub async fn from_manifest(ctx: &MasterContext, spec: ManifestSpec) -> Result<Self, ApiError> {
+        let require_checksums = ctx.options.require_checksums;
+        let validate = move || {
+            validate_manifest(spec, ValidateOptions { require_checksums })
+                .map(|(manifest, sources, warnings)| Self::new(&manifest, &sources, warnings))
+        };
+        Ok(at_most(ctx.slots.large_parses.clone(), "manifest validator", validate).await??)
+    }
+
+    pub async fn from_listing(ctx: &MasterContext, listing: SourceListing) -> Result<Self, ApiError> {
+        let listing = unversioned::keep_stored_identity(ctx, listing).await?;
+        let name = Name::of(&listing);
+        let mut version = Self::from_manifest(ctx, listing.manifest).await?;
+        version.warnings.extend(listing.warnings);
+        let repository = version
+            .first_source()
+            .and_then(|source| source.strip_prefix("hf://")?.split_once('@'));
+        let is_own = repository.is_some_and(|(id, _)| id.eq_ignore_ascii_case(&version.model.model_id));
+        // The whole listing of a commit is kept only under the id that the hub gave, which may be a new one.
+        if name
+            .as_ref()
+            .is_some_and(|name| name.tree.is_some() || (name.naming.hub.is_some() && is_own))
+        {
+            version.origin = Origin::Hub;
+        }
+        Ok(Self { name, ..version })
+    }
+
+    /// A version that the cluster knows, with this stored source list. Without one, only peers can supply it.
+    pub fn from_state(state: &State, model: &ModelRef, sources: Option<Digest>) -> Result<Self, ApiError> {
+        let found = state
+            .artifact(model)
+            .and_then(|known| Some((known, Blob::stored(state, known.manifest)?)));
+        let (artifact, manifest) = found.ok_or_else(|| ApiError::refused(Reply::ModelNotFound))?;
+        let none = || Blob::new(Sources(vec![String::new(); artifact.files as usize]).encode());
+        Ok(Self {
+            model: model.clone(),
+            size_bytes: artifact.total_size_bytes,
+            manifest,
+            sources: sources
+                .and_then(|digest| Blob::stored(state, digest))
+                .unwrap_or_else(none),
+            origin: Origin::Earlier(artifact.generation),
+            name: None,
+            warnings: Vec::new(),
+            is_incomplete: false,
+            can_share: true,
+            has_extra_digests: false,
+        })
+    }
+
+    /// The source of one file, to ask nodes whether they may read it.
+    pub fn first_source(&self) -> Option<&str> {
+        Sources::first(&self.sources.bytes)
+    }
+
+    pub(super) fn generation(&self) -> Option<u64> {
+        match self.origin {
+            Origin::Earlier(generation) => Some(generation),
+            _ => None,
+        }
+    }
+
+    /// Takes the manifest that is stored under the model's name, if that has the same content. Otherwise returns how they differ.
+    pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<String>, ApiError> {
+        let state = ctx.consensus.state();
+        let other =
+            content::stored_manifest(&state, &self.model).filter(|digest| *digest != self.manifest.digest);
+        let Some(stored) = other.and_then(|digest| Blob::stored(&state, digest)) else {
+            return Ok(None);
+        };
+        let [known, manifest, sources] =
+            [&stored, &self.manifest, &self.sources].map(|blob| blob.bytes.clone());
+        let (bytes, is_proven) = (
+            known.len() + manifest.len() + sources.len(),
+            state.matches_extra_digests(&self.model),
+        );
+        let compare = move || {
+            let [known, manifest] =
+                [known, manifest].map(|bytes| Manifest::decode(&bytes).expect("validated"));
+            let sources = Sources::decode(&sources).expect("validated");
+            content::match_sources(&known, is_proven, &manifest, sources).map(|urls| Blob::new(urls.encode()))
+        };
+        let sources = ctx.slots.parse(bytes, compare).await?;
+        Ok(sources
+            .map(|sources| (self.manifest, self.sources) = (stored, sources))
+            .err())
+    }
+}
