@@ -21,7 +21,7 @@ need "[ $EUID = 0 ] && unshare --net --mount true" "root, with the right to crea
     crash sabotage e2e chaos load engines deploy kubernetes
 need "command -v micromamba" "micromamba, which installs servers and clients from conda-forge" e2e load engines deploy kubernetes portable
 need "command -v npm && node -e 'process.exit(+(parseInt(process.versions.node) < 20))'" "Node.js 20 or newer, and npm" \
-    lint engines ui monitoring
+    lint engines ui monitoring openapi
 need "grep -qx ID=debian /etc/os-release && [ $(uname -m) = x86_64 ]" "Debian on amd64, whose kernel the virtual machine boots" rdma load
 need "git cat-file -e 228eae4" "the releases' commits. Run 'git fetch --unshallow'" upgrade compat
 [ $status = 0 ] || exit $status

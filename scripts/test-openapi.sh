@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Sends requests generated from /openapi.json to a real master and node, using schemathesis. Fails on a 5xx, on a
 # response that violates the schema, and on a route that ignores its token.
+# Before that, clients/test.sh tests generated clients.
 # Usage: scripts/test-openapi.sh [DIR] [SCHEMATHESIS_OPTION...]
 #   DIR  the three binaries [default: build them]
 set -euo pipefail
@@ -21,6 +22,7 @@ if [ "${1:-}" != --isolated ]; then
         (cd "$repo" && cargo build --quiet --workspace --bin mooncake_master --bin mooncake_client --bin mooncakectl)
         bin=$CARGO_TARGET_DIR/debug
     fi
+    "$repo/scripts/clients/test.sh" "$bin"
     if [ ! -f "$venv/.complete" ]; then
         python3 -m venv --clear "$venv"
         "$venv/bin/pip" install --quiet --no-compile --retries 10 "schemathesis==$version"
