@@ -292,8 +292,12 @@ fn no_bytes(context: &Context, path: &str, checksum: &Checksum) -> Result<(), Ta
         return Ok(());
     };
     context.conclude(path, check).map_err(|difference| {
-let message = format!("'{path}' is empty, but its declared checksum is not the one of an empty file ({difference}): correct the size or the checksum in the manifest");
-TaskFailure::fatal(Code::ChecksumMismatch, message) })
+        let message = format!(
+            "'{path}' is empty, but its declared checksum is not the one of an empty file ({difference}): \
+             correct the size or the checksum in the manifest"
+        );
+        TaskFailure::fatal(Code::ChecksumMismatch, message)
+    })
 }
 
 /// Transfers one file, and again from its start if its resumed blocks prove wrong.

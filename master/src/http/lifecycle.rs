@@ -180,7 +180,10 @@ fn retry_request(state: &Replicated, access: &Access, old: &JobId) -> Result<(Re
         ..Request::default()
     };
     request.intent.purpose = Default::default();
-    request.targets = request.intent.selector.is_none().then(|| job.targets.clone());
+    if request.intent.selector.is_none() {
+        (request.targets, request.replica_count) =
+            (Some(job.targets.clone()), Some(job.target_replica_count));
+    }
     let spares = request.options.spare_seeds.drain(..).filter(|id| *id != job.seed);
     if request.intent.any_seed {
         // If seeds failed, continue with the spares that the job did not reach.

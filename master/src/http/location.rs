@@ -2,6 +2,7 @@
 
 use axum::http::{HeaderMap, HeaderValue, header::LOCATION};
 use mooncake_proto::api::HEADER_FORWARDED_BY;
+use percent_encoding::percent_decode_str;
 
 const MAX_PREFIX_BYTES: usize = 1024;
 
@@ -9,16 +10,14 @@ const MAX_PREFIX_BYTES: usize = 1024;
 pub(super) fn prefix(request: &HeaderMap) -> Option<String> {
     let mut prefix = String::new();
     for value in request.get_all("x-forwarded-prefix") {
-        prefix.extend(
-            value
-                .to_str()
-                .ok()?
-                .split(',')
-                .map(|part| part.trim().trim_end_matches('/')),
-        );
+        for part in value.to_str().ok()?.split(',') {
+            let path = part.trim().strip_prefix('/')?.trim_end_matches('/');
+            prefix.extend((!path.is_empty()).then(|| format!("/{path}")));
+        }
     }
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._~%:@+=".contains(c);
-    let is_segment = |text: &str| !matches!(text, "" | "." | "..") && text.chars().all(is_plain);
+    let is_segment =
+        |text: &str| !percent_decode_str(text).all(|byte| byte == b'.') && text.chars().all(is_plain);
     let is_path = prefix.strip_prefix('/')?.split('/').all(is_segment);
     (is_path && prefix.len() <= MAX_PREFIX_BYTES && !request.contains_key(HEADER_FORWARDED_BY))
         .then_some(prefix)

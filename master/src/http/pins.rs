@@ -248,10 +248,11 @@ async fn apply(
     if let Some(superseded) = superseded {
         warnings = vec![superseded];
     } else if let (Some(ahead), Some(_), Some(_)) = (&pin.pending, pin.queued(), &request.content) {
-        warnings.push(Warning::new(WarningCode::UpdateQueued, format!(
-                "pin {}: updates arrive faster than they finish, so {} becomes current first. To abandon it, roll back and repeat this update",
-                request.body.name, ahead.content.model
-            )));
+        let detail = format!(
+            "pin {}: updates arrive faster than they finish, so {} becomes current first. To abandon it, roll back and repeat this update",
+            request.body.name, ahead.content.model
+        );
+        warnings.push(Warning::new(WarningCode::UpdateQueued, detail));
     }
     let applied = PinApplied {
         outcome,

@@ -20,11 +20,11 @@ pub(super) fn stored_manifest(state: &State, model: &ModelRef) -> Option<Digest>
     known.filter(|_| state.is_sealed(model)).or_else(pinned).or(known)
 }
 
-/// The request's sources in the stored manifest's order, or the files that differ. `is_proven`: a download has verified the
-/// stored manifest's extra digests.
+/// The request's sources in the stored manifest's order, or the files that differ. `extra_match` is
+/// [`State::matches_extra_digests`].
 pub(super) fn match_sources(
     stored: &Manifest,
-    is_proven: bool,
+    extra_match: Option<bool>,
     requested: &Manifest,
     sources: Sources,
 ) -> Result<Sources, String> {
@@ -42,7 +42,9 @@ pub(super) fn match_sources(
             differences.push((&file.path, "added"));
             continue;
         };
-        let has_digest = file.size_bytes == 0 || implies(&known.checksum, is_proven, &file.checksum);
+        // Validation has checked any other digest of an empty file.
+        let is_empty = file.size_bytes == 0 && ExtraDigest::of(&file.checksum).is_none();
+        let has_digest = is_empty || implies(&known.checksum, extra_match, &file.checksum);
         if known.size_bytes != file.size_bytes {
             differences.push((&file.path, "size"));
         } else if !has_digest && known.checksum != file.checksum {
@@ -69,16 +71,21 @@ pub(super) fn match_sources(
 }
 
 /// Whether a file that was staged under the `stored` checksum has the `requested` digest. A placeholder proves nothing.
-fn implies(stored: &Checksum, is_proven: bool, requested: &Checksum) -> bool {
+fn implies(stored: &Checksum, extra_match: Option<bool>, requested: &Checksum) -> bool {
     // The digest, and how strictly it is enforced.
     let read = |checksum: &Checksum| match (checksum.sha256(), checksum.git_blob_id()) {
         (Some(digest), _) => Some(((Some(FileHash::Sha256), digest.to_string()), 2)),
         (_, Some(id)) => Some(((None, id.to_ascii_lowercase()), 2)),
         _ => ExtraDigest::of(checksum).map(|it| ((Some(it.hash), it.hex), u8::from(it.is_labeled))),
     };
-    read(stored)
-        .zip(read(requested))
-        .is_some_and(|(old, new)| old.0 == new.0 && (is_proven || old.1 >= new.1))
+    read(stored).zip(read(requested)).is_some_and(|(old, new)| {
+        old.0 == new.0
+            && match extra_match {
+                Some(true) => true,
+                Some(false) => old.1 >= new.1.max(1),
+                None => old.1 >= new.1,
+            }
+    })
 }
 
 fn has_same_objects(a: &ManifestFile, b: &ManifestFile) -> bool {
@@ -94,16 +101,17 @@ mod tests {
     fn stored_checksum_implies_only_the_same_digest_enforced_as_strictly() {
         let (hex, bare) = (&*"0".repeat(64), &*format!("{}=", "A".repeat(43)));
         for (stored, requested, expected) in [
-            (hex, &*format!("SHA-256: {hex}"), [true, true]),
-            (hex, bare, [true, true]),
-            (bare, hex, [false, true]),
-            (hex, &"1".repeat(64), [false, false]),
-            ("dummy", "dummy", [false, false]),
-            ("source-version:1", "source-version:1", [false, false]),
+            (hex, &*format!("SHA-256: {hex}"), [true; 3]),
+            (hex, bare, [true; 3]),
+            (bare, hex, [false, false, true]),
+            (bare, bare, [false, true, true]),
+            (hex, &"1".repeat(64), [false; 3]),
+            ("dummy", "dummy", [false; 3]),
+            ("source-version:1", "source-version:1", [false; 3]),
         ] {
             let [old, new] = [stored, requested].map(Checksum::parse);
             assert_eq!(
-                [false, true].map(|is_proven| implies(&old, is_proven, &new)),
+                [Some(false), None, Some(true)].map(|extra_match| implies(&old, extra_match, &new)),
                 expected,
                 "{stored} {requested}"
             );

@@ -68,6 +68,12 @@ pub(super) async fn submit(
                     return Err(ApiError::new(ProblemCode::ArtifactConflict, detail));
                 }
             }
+            Ok(reply @ Reply::UnknownNodes(_)) if job.version.generation().is_none() => {
+                return Err(ApiError::invalid(
+                    "/target_nodes",
+                    ApiError::refused(reply).problem.detail,
+                ));
+            }
             Ok(refusal) => return Err(ApiError::refused(refusal)),
             Err(ProposeError::TooLarge { .. }) if inline_bytes > 0 => inline_bytes = 0,
             Err(error @ ProposeError::TooLarge { .. }) => {

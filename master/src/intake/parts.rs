@@ -138,9 +138,12 @@ pub(super) async fn decide_name(
     if let Some(name) = &mut version.name {
         name.naming.name = RefName::Commit;
     }
-    version.warnings.push(Warning::new(WarningCode::NameNotMoved, format!(
-                "{:?} stays with an earlier version, because this one {defect}. Ask for it by its revision or a pin",
-                cut(&name)
-            )));
+    let detail = format!(
+        "{:?} stays with an earlier version, because this one {defect}. Ask for it by its revision or a pin",
+        cut(&name)
+    );
+    version
+        .warnings
+        .push(Warning::new(WarningCode::NameNotMoved, detail));
     Ok(())
 }

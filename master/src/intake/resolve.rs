@@ -147,14 +147,21 @@ impl Resolved {
     /// Takes the manifest that is stored under the model's name, if that has the same content. Otherwise returns how they differ.
     pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<String>, ApiError> {
         let state = ctx.consensus.state();
-        let other =
-            content::stored_manifest(&state, &self.model).filter(|digest| *digest != self.manifest.digest);
+        // A manifest that failed, and that nothing holds, is there to be corrected.
+        let model = &self.model;
+        let is_held = || {
+            state.is_sealed(model)
+                || state.live_jobs_of(model).next().is_some()
+                || state.pins_of(model).next().is_some()
+        };
+        let other = content::stored_manifest(&state, model)
+            .filter(|digest| *digest != self.manifest.digest && is_held());
         let Some(stored) = other.and_then(|digest| Blob::stored(&state, digest)) else {
             return Ok(None);
         };
         let [known, manifest, sources] =
             [&stored, &self.manifest, &self.sources].map(|blob| blob.bytes.clone());
-        let (bytes, is_proven) = (
+        let (bytes, extra_match) = (
             known.len() + manifest.len() + sources.len(),
             state.matches_extra_digests(&self.model),
         );
@@ -162,7 +169,8 @@ impl Resolved {
             let [known, manifest] =
                 [known, manifest].map(|bytes| Manifest::decode(&bytes).expect("validated"));
             let sources = Sources::decode(&sources).expect("validated");
-            content::match_sources(&known, is_proven, &manifest, sources).map(|urls| Blob::new(urls.encode()))
+            content::match_sources(&known, extra_match, &manifest, sources)
+                .map(|urls| Blob::new(urls.encode()))
         };
         let sources = ctx.slots.parse(bytes, compare).await?;
         Ok(sources

@@ -213,7 +213,7 @@ impl Round<'_> {
             };
             (id, source)
         });
-        let (job, source) = sources.min_by_key(|(_, source)| source.is_err())?;
+        let (job, source) = sources.min_by_key(|(id, _)| state.download_order(id))?;
 
         let earlier = self.memory.networks.readers.get(job);
         let downloads = |node: &NodeId| {

@@ -117,18 +117,14 @@ fn progress_of_job<'a>(state: &'a State, pin: &Pin, version: &'a PinVersion, nod
         return Progress::Running(&last.id);
     }
     let model = &version.content.model;
-    let Some((job, view)) = job.filter(|(_, view)| view.effective_state() != PlacementState::Staged) else {
+    let Some((job, view)) = job.filter(|(_, view)| view.state != PlacementState::Staged) else {
         return if state.is_staged(model, node) {
             Progress::Staged
         } else {
             Progress::Missing
         };
     };
-    let failed_ms = view
-        .finished_ms
-        .filter(|_| view.is_finished())
-        .or(job.finished_ms())
-        .unwrap_or_default();
+    let failed_ms = view.finished_ms.or(job.finished_ms()).unwrap_or_default();
     // A copy that the failed job only checked may be from before the node's keys, and needs another check.
     let placement = state
         .artifact(model)

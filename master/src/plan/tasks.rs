@@ -145,7 +145,7 @@ impl<'a> Plan<'a> {
         let roomy = candidates.into_iter().filter(|(_, job)| {
             *self.downloads_on(&job.seed) < MAX_ACQUISITIONS && self.has_place_for_download(model, &job.seed)
         });
-        let (id, job) = roomy.min_by_key(|(id, job)| (state.last_failed_download(id), rank(job), *id))?;
+        let (id, job) = roomy.min_by_key(|(id, job)| (state.download_order(id), rank(job), *id))?;
         let waits = artifact
             .placements
             .get(&job.seed)

@@ -3,9 +3,10 @@
 //! It streams, so errors keep their positions and memory follows the result. Only the fields of structs are skipped: a `null`
 //! in a list or among labels reaches its type, which refuses it or gives it a meaning.
 
+use mooncake_proto::text::cut;
 use serde::{
     Deserializer,
-    de::{DeserializeSeed, Error, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, Visitor},
+    de::{DeserializeSeed, Error, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, Unexpected, Visitor},
 };
 use serde_json::value::RawValue;
 use std::{borrow::Cow, fmt};
@@ -71,6 +72,16 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'de, D> {
             .deserialize_struct(name, fields, self.scope.wrap(visitor))
     }
 
+    /// Reads the digits itself, because `serde_json` rounds long floats such as `700000000001.000000` inexactly.
+    fn deserialize_u64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        let text = <&RawValue as serde::Deserialize>::deserialize(self.inner)?.get();
+        match (text.parse(), text.parse()) {
+            (Ok(integer), _) => visitor.visit_u64(integer),
+            (_, Ok(float)) => self.scope.wrap(visitor).visit_f64(float),
+            _ => Err(Error::invalid_type(Unexpected::Other(&cut(text)), &visitor)),
+        }
+    }
+
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
         self.inner.deserialize_option(self.scope.wrap(visitor))
     }
@@ -93,7 +104,7 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Lenient<'de, D> {
     }
 
     serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple tuple_struct
+        bool i8 i16 i32 u8 u16 u32 i64 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple tuple_struct
         map identifier
     }
 }

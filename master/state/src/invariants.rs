@@ -183,7 +183,7 @@ pub fn failed_says_why(state: &State) -> Check {
             ensure(view.state != PlacementState::Failed || says, || {
                 format!("job {id}: {view:?}")
             })?;
-            ensure(state.has_outcomes() || !view.is_lost(), || {
+            ensure((state.has_outcomes() && job.is_live()) || !view.is_lost(), || {
                 format!("job {id}: {view:?}")
             })?;
         }

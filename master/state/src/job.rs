@@ -2,7 +2,7 @@
 
 use crate::{BlobRef, CreateJob, State, TaskKind};
 use mooncake_proto::{
-    api::{JobKind, JobOrigin, JobStatus, NodeStatus, PIN_JOB_PREFIX, PlacementState, Warning},
+    api::{JobKind, JobOrigin, JobStatus, NodeStatus, PIN_JOB_PREFIX, PUSH_SOURCE, PlacementState, Warning},
     digest::Digest,
     failure::Code,
     ids::{JobId, ModelRef, NodeId},
@@ -414,12 +414,15 @@ impl State {
         self.job_options(id).is_some_and(|options| options.reread)
     }
 
-    /// The attempt number of the latest failed download from the job's sources, or 0.
-    pub fn last_failed_download(&self, id: &JobId) -> u64 {
-        self.data
-            .jobs
-            .get(id)
-            .map_or(0, |record| record.last_failed_download)
+    /// Of the jobs that could download a model, the lowest value goes next: sources that have not failed, then those that failed
+    /// longest ago, and last those that a node cannot read by itself.
+    pub fn download_order(&self, id: &JobId) -> u64 {
+        let is_readable = |job: &Job| {
+            self.first_source(&job.sources)
+                .is_some_and(|url| url != PUSH_SOURCE)
+        };
+        let record = self.data.jobs.get(id).filter(|record| is_readable(&record.job));
+        record.map_or(u64::MAX, |record| record.last_failed_download)
     }
 
     /// The job's intent, if it was created with one.

@@ -171,12 +171,10 @@ impl State {
             .is_some_and(|artifact| artifact.seal.is_some())
     }
 
-    /// Whether the model's download has verified the extra digests in its manifest.
-    pub fn matches_extra_digests(&self, model: &ModelRef) -> bool {
-        self.data
-            .models
-            .get(model)
-            .is_some_and(|record| record.extra_digests == Some(ExtraDigests::Matched))
+    /// Whether the model's files have the extra digests in its manifest. `None` unless a download has checked that.
+    pub fn matches_extra_digests(&self, model: &ModelRef) -> Option<bool> {
+        let result = self.data.models.get(model)?.extra_digests.as_ref()?;
+        (*result != ExtraDigests::Unchecked).then_some(*result == ExtraDigests::Matched)
     }
 
     /// The model versions that have live jobs.

@@ -134,7 +134,8 @@ impl State {
             return self.waits_for_place(job, &job.seed, "the download", live);
         }
         let views = job.targets.iter().zip(&job.views);
-        let mut begun_nowhere = views.filter(|(_, view)| view.state == PlacementState::Planned);
+        let mut begun_nowhere =
+            views.filter(|(_, view)| view.state == PlacementState::Planned || view.is_lost());
         begun_nowhere.find_map(|(node, _)| self.waits_for_place(job, node, "the copy", live))
     }
 

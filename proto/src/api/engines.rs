@@ -7,7 +7,10 @@ use crate::{
 };
 use serde::{Deserialize, Serialize};
 use std::{fmt, str::FromStr, time::Duration};
-use utoipa::ToSchema;
+use utoipa::{
+    PartialSchema, ToSchema,
+    openapi::{RefOr, Schema},
+};
 
 pub use crate::pb::session::ReloadGate;
 
@@ -17,9 +20,18 @@ pub const MAX_NODE_ENGINES: usize = 128;
 pub const ENGINE_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The most engines of a pin that reload at a time: a number, or a share such as `10%`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct MaxReloading(#[schema(inline)] MinReady);
+pub struct MaxReloading(MinReady);
+
+// OpenAPI Generator takes a mere reference to a union for an empty object.
+impl PartialSchema for MaxReloading {
+    fn schema() -> RefOr<Schema> {
+        MinReady::schema()
+    }
+}
+
+impl ToSchema for MaxReloading {}
 
 impl MaxReloading {
     /// Whether engines must wait for each other. The default lets them all reload together.

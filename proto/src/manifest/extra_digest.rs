@@ -19,7 +19,7 @@ pub enum FileHash {
     Sha512,
 }
 
-/// Each function, its size in bytes, and its names.
+/// Each function from the weakest, its size in bytes, and its names.
 const HASHES: [(FileHash, usize, &[&str]); 4] = [
     (FileHash::Md5, 16, &["md5"]),
     (FileHash::Sha1, 20, &["sha1", "sha-1", "sha_1"]),
@@ -48,14 +48,20 @@ pub struct ExtraDigest {
 }
 
 impl ExtraDigest {
-    /// `None` if the checksum is of another kind, or malformed.
+    /// `None` if the checksum is of another kind, or malformed. A list gives its strongest digest.
     pub fn of(checksum: &Checksum) -> Option<Self> {
         let text = match checksum {
             Checksum::Opaque(text) if !checksum.is_digest() => text.trim(),
             _ => return None,
         };
-        HASHES.into_iter().find_map(|(hash, bytes, names)| {
-            let labeled = names.iter().find_map(|name| after_label(text, name));
+        HASHES.into_iter().rev().find_map(|(hash, bytes, names)| {
+            let value_of = |text| names.iter().find_map(|name| after_label(text, name));
+            // Several digests of one kind are alternatives, or belong to several files.
+            let mut listed = text.split([' ', ',', '\n']).filter_map(value_of);
+            let only = listed
+                .next()
+                .filter(|value| !value.is_empty() && listed.next().is_none());
+            let labeled = only.or_else(|| value_of(text));
             let value = labeled.or((hash == FileHash::Sha256).then_some(text))?;
             let hex = to_hex(value).filter(|hex| hex.len() == 2 * bytes)?;
             Some(Self {
@@ -111,6 +117,8 @@ mod tests {
             "md5-@",
             "md5sum: @",
             "md5=:@:",
+            "md5:@  w.bin",
+            "crc32c=n03x6A==,md5=@",
             "MD5 (a (1).bin) = @",
         ] {
             for value in [
@@ -141,6 +149,7 @@ mod tests {
             "@@@@",
             "md5:",
             "md5:@-3",
+            "md5-@ md5-@",
             "sha1:@",
             "sha256:@00000000000",
             "source-version:@",

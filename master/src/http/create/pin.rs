@@ -217,10 +217,13 @@ impl ResolvedPin {
             .filter(|_| self.body.unless_superseded)?
             .model;
         let latest = &state.pin(&self.body.name)?.latest().content.model;
-        state.is_superseded(&self.body.name, model, self.began).then(|| Warning::new(WarningCode::Superseded, format!(
-                "{model} is superseded: a rollback or a later update has set pin {} to {latest}, where it stays",
-                self.body.name
-            )))
+        let detail = format!(
+            "{model} is superseded: a rollback or a later update has set pin {} to {latest}, where it stays",
+            self.body.name
+        );
+        state
+            .is_superseded(&self.body.name, model, self.began)
+            .then(|| Warning::new(WarningCode::Superseded, detail))
     }
 
     /// The pin's terms after this request.
@@ -420,9 +423,10 @@ fn dropped_filters(state: &State, name: &str, model: &ModelRef, options: &Source
         None if is_subset(latest) && options.filters().next().is_none() => "--include or --exclude".into(),
         None => String::new(),
     };
-    (!dropped.is_empty()).then(|| Warning::new(WarningCode::FiltersDropped, format!(
-            "pin {name}: this update drops the filters of the version before it ({dropped}), and may stage more files. Repeat them with each source"
-        )))
+    let detail = format!(
+        "pin {name}: this update drops the filters of the version before it ({dropped}), and may stage more files. Repeat them with each source"
+    );
+    (!dropped.is_empty()).then(|| Warning::new(WarningCode::FiltersDropped, detail))
 }
 
 /// Warns if the update gets another id because it omits the option that named the pin's latest version.
@@ -430,11 +434,12 @@ fn dropped_model_id(state: &State, name: &str, model: &ModelRef, options: &Sourc
     let latest = &state.pin(name)?.latest().content.model;
     let was_named = state.pin_request(name, latest)?.1.has(OptionKind::ModelId);
     let is_dropped = was_named && !options.has(OptionKind::ModelId) && latest.model_id != model.model_id;
-    is_dropped.then(|| Warning::new(WarningCode::ModelIdDropped, format!(
-            "pin {name}: this update has the model id {}, so engines that load {1} keep the old version. Repeat --model-id {1} with each source",
-            cut(&model.model_id),
-            cut(&latest.model_id)
-        )))
+    let detail = format!(
+        "pin {name}: this update has the model id {}, so engines that load {1} keep the old version. Repeat --model-id {1} with each source",
+        cut(&model.model_id),
+        cut(&latest.model_id)
+    );
+    is_dropped.then(|| Warning::new(WarningCode::ModelIdDropped, detail))
 }
 
 /// Warns if the version would hide the pin from a team that created or updated it.

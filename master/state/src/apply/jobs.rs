@@ -93,7 +93,7 @@ impl Apply<'_> {
     /// The node's copy is gone or damaged. If the job has counted it, the job waits for it again, or fails the placement.
     pub(super) fn reopen_view(&mut self, id: &JobId, node: &NodeId, reason: &str) {
         let (state, job) = (&*self.state, &self.state.data.jobs[id].job);
-        let is_counted = |at: &usize| job.is_requested(*at) && job.views[*at].state == PlacementState::Staged;
+        let is_counted = |at: &usize| job.views[*at].state == PlacementState::Staged;
         let Some(at) = job
             .position(node)
             .filter(is_counted)
@@ -101,10 +101,17 @@ impl Apply<'_> {
         else {
             return;
         };
+        // A stale inventory can restore the record between two reports of one loss. Only a job that rereads can also have
+        // fetched the copy again without counting it.
+        if job.views[at].is_lost() && !state.rereads(id) {
+            return;
+        }
         let is_repair = state
             .job_options(id)
             .is_some_and(|options| options.existing_copies);
-        let obstacle = if state.is_down(node) {
+        let obstacle = if !job.is_requested(at) {
+            Some("The node is not a target")
+        } else if state.is_down(node) {
             Some("The node is down")
         } else if state.is_draining(node) && !is_repair {
             Some("The node is draining")
@@ -315,6 +322,10 @@ impl Apply<'_> {
             _ => {}
         }
         let total = job.total_size_bytes;
+        let lost = job.nodes().zip(&job.views).filter(|(_, view)| view.is_lost());
+        for node in Vec::from_iter(lost.map(|(node, _)| node.clone())) {
+            self.fail_view(id, &node, "canceled after the staged copy was lost", None);
+        }
         let views = &mut self.job_mut(id).views;
         for (at, bytes) in progress {
             // Keep the progress that callers last saw. Only running placements show reported progress.

@@ -60,8 +60,7 @@ impl Apply<'_> {
                 let view = state
                     .job(&last.id)
                     .and_then(|job| job.views.get(last.view as usize));
-                last.generation == generation
-                    && view.is_some_and(|view| view.effective_state() != PlacementState::Staged)
+                last.generation == generation && view.is_some_and(|view| view.state != PlacementState::Staged)
             });
             let counts = |last: &PinJob| !(state.has_rollouts() && state.was_interrupted(&last.id, node));
             let failures = failed.map_or(0, |last| last.failures.saturating_add(counts(last).into()));

@@ -86,6 +86,13 @@ impl Apply<'_> {
             return stale("the node has to delete its old copy first");
         }
         let sources = job.sources;
+        if self.state.has_outcomes() {
+            self.restart_extra_seeds(model, job_id);
+            self.job_mut(job_id)
+                .warnings
+                .retain(|w| !w.is(WarningCode::SourceNotRead));
+            self.touch(job_id);
+        }
         self.artifact_mut(model).acquiring = Some(node.clone());
         self.start(
             model,
@@ -643,7 +650,9 @@ impl Apply<'_> {
                     (record.failed_downloads, record.last_failed_download) =
                         (record.failed_downloads + 1, attempt);
                 }
-                in_a_row = in_a_row.min(record.failed_downloads);
+                if record.job.seed == *node {
+                    in_a_row = in_a_row.min(record.failed_downloads);
+                }
             }
             let job = &self.state.data.jobs[&id].job;
             let Some(at) = job.position(node) else { continue };
@@ -742,29 +751,40 @@ impl Apply<'_> {
         if self.state.is_wanted(model, node, placement) {
             return;
         }
-        // Extra seeds read their shares from the same sources, so their tasks start again too.
-        let job = placement
-            .job
-            .as_ref()
-            .filter(|_| self.state.has_outcomes() && !self.state.is_available(artifact));
-        let shared = job
-            .and_then(|id| self.state.job_options(id))
-            .filter(|options| options.extra_seeds > 0);
-        let is_replicating = |seed: &&NodeId| {
-            artifact
-                .placements
-                .get(*seed)
-                .is_some_and(|p| (p.state, p.kind) == (PlacementState::Acquiring, TaskKind::Replicate))
+        self.abandon_task(model, node);
+    }
+
+    fn abandon_task(&mut self, model: &ModelRef, node: &NodeId) {
+        self.artifact_mut(model).end_download(node);
+        self.set_sources(model, node, None);
+        self.placement_mut(model, node).state = PlacementState::Planned;
+        self.reserve(model, node, 0);
+    }
+
+    /// An extra seed gets its share with its task. So if the download moves to the sources of `next`, those tasks start again.
+    fn restart_extra_seeds(&mut self, model: &ModelRef, next: &JobId) {
+        let (state, placements) = (&*self.state, &self.state.data.models[model].artifact.placements);
+        let sources = |id| state.job(id).map(|job| job.sources);
+        let downloads = placements
+            .values()
+            .filter_map(|p| Some((p.fence, p.job.as_ref()?)));
+        let Some((_, last)) = downloads
+            .max()
+            .filter(|(_, last)| sources(*last) != sources(next))
+        else {
+            return;
         };
-        let extra_seeds = shared
-            .into_iter()
-            .flat_map(|options| &options.spare_seeds)
-            .filter(is_replicating);
-        for node in &Vec::from_iter(extra_seeds.chain([node]).cloned()) {
-            self.artifact_mut(model).end_download(node);
-            self.set_sources(model, node, None);
-            self.placement_mut(model, node).state = PlacementState::Planned;
-            self.reserve(model, node, 0);
+        let options = [last, next].into_iter().filter_map(|id| state.job_options(id));
+        let seeds = options
+            .filter(|it| it.extra_seeds > 0)
+            .flat_map(|it| &it.spare_seeds);
+        let is_running = |seed: &&NodeId| {
+            placements
+                .get(*seed)
+                .is_some_and(|p| p.state == PlacementState::Acquiring)
+        };
+        for seed in Vec::from_iter(seeds.filter(is_running).cloned()) {
+            self.abandon_task(model, &seed);
         }
     }
 

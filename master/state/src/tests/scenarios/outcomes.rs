@@ -168,7 +168,7 @@ fn failed_download_counts_only_for_the_jobs_that_named_its_source() {
 }
 
 #[test]
-fn failures_of_other_sources_do_not_lengthen_the_retry_delay() {
+fn untried_source_goes_next_and_waits_for_no_other_backoff() {
     let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
     (0..4).for_each(|job| w.create(job, 0, 0, &[0]));
     for job in 0..3 {
@@ -176,9 +176,13 @@ fn failures_of_other_sources_do_not_lengthen_the_retry_delay() {
         w.fail(0, 0, "source_unavailable", true);
     }
     assert_eq!(w.placement(0, 0).not_before_ms, w.now + rules::retry_delay_ms(1));
-    assert_eq!(
-        [0, 1, 2, 3].map(|job| w.state.last_failed_download(&job_id(job))),
-        [1, 2, 3, 0]
+    w.create_with(4, 0, 0, 0, &[0], |job| {
+        job.sources = BlobRef::Inline(Sources(vec![String::new()]).encode().into())
+    });
+    assert!(
+        [3, 0, 1, 2, 4]
+            .map(|job| w.state.download_order(&job_id(job)))
+            .is_sorted_by(|a, b| a < b)
     );
 }
 
@@ -194,17 +198,23 @@ fn every_seed_leaves_a_source_whose_jobs_have_all_ended() {
     w.create(2, 0, 0, &[0, 1, 2]);
     w.acquire(0, 0, 0);
     w.replicate(0, &[1, 2]);
-    for (job, seeds) in [(0, P::Acquiring), (1, P::Planned)] {
+    for (job, seed) in [(0, P::Acquiring), (1, P::Planned)] {
         w.commit(Mutation::CancelJob {
             job: job_id(job),
             progress: Vec::new(),
         });
         assert_eq!(
             [0, 1, 2].map(|i| w.placement(0, i).state),
-            [seeds, seeds, P::Acquiring]
+            [seed, P::Acquiring, P::Acquiring]
         );
     }
+    assert!(w.warns(2, WarningCode::SourceNotRead));
     w.acquire(2, 0, 0);
+    assert!(!w.warns(2, WarningCode::SourceNotRead));
+    assert_eq!(
+        [1, 2].map(|i| w.placement(0, i).state),
+        [P::Planned, P::Acquiring]
+    );
 }
 
 #[test]
@@ -241,4 +251,35 @@ fn job_reports_what_the_download_found_out_about_extra_digests() {
         );
         assert!(w.job(0).warnings.iter().map(|warning| &*warning.code).eq(warning));
     }
+}
+
+#[test]
+fn no_finished_job_shows_the_path_of_a_lost_copy() {
+    let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
+    w.create(0, 0, 0, &[1, 2]);
+    w.acquire(0, 0, 0);
+    w.replicate(0, &[1]);
+    w.seal(0, 0, 0);
+    for node in [0, 1] {
+        w.staged(0, node);
+        w.lost(0, node);
+    }
+    w.commit(Mutation::CancelJob {
+        job: job_id(0),
+        progress: Vec::new(),
+    });
+    assert_eq!(w.views(0), [P::Failed, P::Planned, P::Failed]);
+    assert!(w.job(0).views.iter().all(|view| view.local_path.is_none()));
+}
+
+#[test]
+fn loss_that_is_reported_twice_counts_once() {
+    let mut w = waiting_for_one(OUTCOMES_CLUSTER_VERSION);
+    w.lost(0, 1);
+    w.commit(Mutation::ReportHeld {
+        report: w.report(0, 1),
+        seal: seal(0),
+        local_path: "/stale".into(),
+    });
+    assert_eq!((w.lost(0, 1), w.job(0).views[1].failures), (Reply::Done, 1));
 }
