@@ -2,6 +2,7 @@
 
 mod balancers;
 mod bed;
+mod control_plane;
 mod drill;
 mod names;
 mod nemeses;

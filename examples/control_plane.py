@@ -1,0 +1,100 @@
+#!/usr/bin/env python3
+"""Runs each request file as exactly one job, across failovers and restarts of this program.
+
+Usage: control_plane.py URL DATABASE REQUEST.json...
+Set MOONCAKE_TOKEN if the cluster has tokens, and SSL_CERT_FILE if it has its own authority.
+"""
+
+import http.client
+import json
+import os
+import random
+import sqlite3
+import sys
+import time
+import urllib.error
+import urllib.request
+import uuid
+from concurrent.futures import ThreadPoolExecutor, as_completed
+from pathlib import Path
+from typing import Any
+
+CONCURRENT_JOBS = 16
+TIMEOUT_S = 75  # Covers a long poll, or the listing of a source.
+MAX_TRIES = 600
+
+
+def call(url: str, body: str | None = None) -> tuple[int, str]:
+    """Sends a request until its outcome is known, and returns the status and the body."""
+    request = urllib.request.Request(url, body.encode() if body else None, {"Content-Type": "application/json"})
+    if token := os.environ.get("MOONCAKE_TOKEN"):
+        request.add_header("Authorization", f"Bearer {token}")
+    for _ in range(MAX_TRIES):
+        try:
+            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+                return response.status, response.read().decode()
+        except (OSError, http.client.HTTPException) as error:
+            if isinstance(error, urllib.error.HTTPError) and error.code < 500 and error.code not in (408, 429):
+                return error.code, error.read().decode(errors="replace")
+            print(f"retrying after: {error}", file=sys.stderr)
+            time.sleep(random.uniform(0.5, 1.5))
+    raise TimeoutError(f"{url} is unavailable. Run this program again to continue")
+
+
+def run_job(api: str, request: str) -> dict[str, Any]:
+    """Creates or finds the request's job, and returns its final status."""
+    jobs = f"{api}/api/v1/model-distribution/jobs"
+    code, text = call(jobs, request)
+    while code in (200, 201):
+        job: dict[str, Any] = json.loads(text)
+        if job["status"] in ("completed", "failed", "canceled"):
+            return job
+        code, text = call(f"{jobs}/{job['job_id']}?wait=60s&since={job['version']}")
+        if code == 404:  # The masters were restored from an older backup.
+            code, text = call(jobs, request)
+    return {"status": "refused", "last_error": text}
+
+
+def is_usable(job: dict[str, Any]) -> bool:
+    return job["status"] == "completed" and all(it["checksum_verified"] for it in job["placements"] if it["requested"])
+
+
+def main(api: str, database: str, files: list[str]) -> int:
+    db = sqlite3.connect(database)
+    db.execute("CREATE TABLE IF NOT EXISTS jobs (request TEXT PRIMARY KEY, id TEXT, result TEXT)")
+    names = {json.dumps(json.loads(Path(file).read_bytes()), sort_keys=True): file for file in files}
+    # Each id is on disk before it is sent, so a restart resends it and does not make another.
+    with db:
+        db.executemany("INSERT OR IGNORE INTO jobs VALUES (?, ?, NULL)", [(it, str(uuid.uuid4())) for it in names])
+    rows = [row for row in db.execute("SELECT request, id, result FROM jobs") if row[0] in names]
+    results = {request: json.loads(result) for request, _, result in rows if result}
+
+    with ThreadPoolExecutor(CONCURRENT_JOBS) as pool:
+        running = {
+            pool.submit(run_job, api, json.dumps({**json.loads(request), "job_id": job_id})): request
+            for request, job_id, result in rows
+            if not result
+        }
+        for future in as_completed(running):
+            request = running[future]
+            job = results[request] = future.result()
+            # A refusal, as of an expired token, says nothing about the job. The next run asks again.
+            if job["status"] != "refused":
+                with db:
+                    db.execute("UPDATE jobs SET result = ? WHERE request = ?", (json.dumps(job), request))
+
+    for request, file in names.items():
+        job = results[request]
+        paths = {}
+        if is_usable(job):  # This is where a real control plane starts its engines.
+            paths = {it["node_id"]: it["local_path"] for it in job["placements"] if it["requested"]}
+        warnings = [warning["code"] for warning in job.get("warnings", [])]
+        report = {"status": job["status"], "error": job["last_error"], "warnings": warnings, "paths": paths}
+        print(json.dumps({"file": file, **report}))
+    return 0 if all(map(is_usable, results.values())) else 1
+
+
+if __name__ == "__main__":
+    if len(sys.argv) < 4:
+        sys.exit(__doc__)
+    sys.exit(main(sys.argv[1].rstrip("/"), sys.argv[2], sys.argv[3:]))
