@@ -176,7 +176,7 @@ start simulation when_idle nextest simulation "$cores"
 start crash nextest crash 1
 step shellcheck shellcheck -x scripts/test-{compat,deploy,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
     scripts/{bench-hub,bench-push,bench-sources,build,env,fuzz,lint,prerequisites,release-bin,rocksdb,training-tools}.sh \
-    .cargo/rustc.sh .ci/run fuzz/instrument.sh \
+    .cargo/rustc.sh .ci/run scripts/clients/test.sh fuzz/instrument.sh \
     deploy/{build-portable.sh,package.sh,quickstart*.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 step deny cargo deny --locked check licenses sources

@@ -328,6 +328,56 @@ impl Bed {
         Ok(())
     }
 
+    /// A request for each route that creates a job in the old release. The files are not in the order of their paths.
+    fn requests_to_resend(&self, old: &Path) -> Result<Vec<(String, Value)>> {
+        const JOBS: &str = "model-distribution/jobs";
+        let folder = self.folder.join("resent");
+        Model::create(&folder, "resent", &[("a.bin", 10), ("b.bin", 20)])?;
+        let mut job = self.request("resent", "resent", &self.folder.to_string_lossy(), 0)?;
+        job["manifest"]["files"]
+            .as_array_mut()
+            .context("no files")?
+            .reverse();
+        let (mut pushed, mut staged, mut doomed) = (
+            job["manifest"].clone(),
+            job["model"].clone(),
+            self.request("doomed", "doomed", "/forbidden", 0)?,
+        );
+        (pushed["revision"], staged["model_id"], doomed["priority"]) =
+            (json!("pushed"), json!("staged"), json!(1));
+        (0..2).for_each(|file| pushed["files"][file]["download_url"] = json!("push://"));
+        let mut requests = vec![(JOBS.into(), job), (JOBS.into(), doomed)];
+        if has_policy(old) {
+            requests.extend([
+                (
+                    JOBS.into(),
+                    json!({"job_id": "listed", "source": folder, "count": 1}),
+                ),
+                (format!("{JOBS}/doomed/retry"), json!({"job_id": "retried"})),
+                (
+                    "models/verify".into(),
+                    json!({"job_id": "verified", "model": staged}),
+                ),
+            ]);
+        }
+        let push = json!({"job_id": "pushed", "manifest": pushed, "count": 1, "policy": {"deadline_s": 1}});
+        requests.extend(push_help(old).map(|_| ("pushes".into(), push)));
+        Ok(requests)
+    }
+
+    /// Sends the requests, and waits for each one's job to end.
+    async fn send_all(&mut self, requests: &[(String, Value)], status: u16) -> Result<()> {
+        for (path, body) in requests {
+            let url = format!("{}/api/v1/{path}", self.cluster.endpoints[0]);
+            let response = self.cluster.http.post(url).json(body).send().await?;
+            ensure!(response.status() == status, "{path}: {}", response.text().await?);
+            self.cluster
+                .wait_ended(body["job_id"].as_str().context("no id")?, DEADLINE)
+                .await?;
+        }
+        Ok(())
+    }
+
     async fn cluster_version(&mut self) -> Result<Option<u64>> {
         Ok(self.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64())
     }
@@ -364,6 +414,8 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
     if scopes {
         bed.create_scoped_token(old)?;
     }
+    let requests = bed.requests_to_resend(old)?;
+    bed.send_all(&requests, 201).await?;
     let partial = bed.start_partial(blocks).await?;
     let was_current = bed.cluster_version().await? >= Some(SUPPORTED_CLUSTER_VERSION.into());
     let mut weights = Weights::synthetic(8 * BLOCK_BYTES as usize);
@@ -393,6 +445,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         })
         .await?;
 
+        bed.send_all(&requests, 200).await?;
         blocks += 1;
         bed.advance_to(blocks).await?;
         bed.distribute(&format!("reuse-{name}"), "staged", 0).await?;

@@ -18,6 +18,7 @@ pub mod linear;
 pub mod log;
 pub mod monotone;
 pub mod one_version;
+pub mod outcomes;
 pub mod refused;
 pub mod replay;
 pub mod staged;
@@ -71,6 +72,11 @@ pub const INVARIANTS: &[Invariant] = &[
         name: "terminal",
         reason: "terminal states absorb: what was reported as ended is acted upon",
         check: terminal::check,
+    },
+    Invariant {
+        name: "outcomes",
+        reason: "a job completes with no lost copy, and fails only on its own sources: its caller starts engines",
+        check: outcomes::check,
     },
     Invariant {
         name: "linear",

@@ -147,7 +147,8 @@ mod tests {
             assert!(back(&base, &worse).unwrap().contains(what), "{what}");
         }
         let staged = seen(5, Replicating, Staged, 3);
-        assert!(back(&staged, &seen(6, Replicating, Failed, 3)).is_some());
+        assert!(back(&staged, &seen(6, Replicating, Failed, 3)).is_none());
+        assert!(back(&seen(4, Replicating, Failed, 0), &staged).is_some());
         assert!(
             back(
                 &seen(5, Completed, Staged, 3),

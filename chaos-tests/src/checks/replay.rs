@@ -41,6 +41,8 @@ pub struct Replay {
     pub stale_changes: Vec<String>,
     /// Broken invariants of the state, and changes that were not announced.
     pub state_faults: Vec<String>,
+    /// See [`super::outcomes`].
+    pub false_outcomes: Vec<String>,
     /// Places where two masters' logs differ; filled by who read them.
     pub log_conflicts: Vec<String>,
     /// Evictions that relied on another copy.
@@ -181,6 +183,8 @@ impl Replay {
             .created()
             .filter(|create| state.job(&create.job).is_none());
         let applied = state.apply(index, command);
+        let judge = |id| super::outcomes::judge(id, before.as_ref(), command, state);
+        self.false_outcomes.extend(applied.jobs.iter().filter_map(judge));
         if let (true, Some(before)) = (is_prune, &before) {
             self.record_expiries(index, before, state);
         }

@@ -6,6 +6,7 @@ use crate::session::NodeSession;
 use anyhow::{Context, Result, bail};
 use mooncake_proto::{
     COPY_LOST,
+    manifest::Sources,
     pb::session::{
         self as pb, TaskKind, TaskOutcome, master_frame::Body as Down, node_frame::Body as Up, order::Body,
         request,
@@ -107,7 +108,18 @@ pub struct Work {
     pub takes: Duration,
 }
 
+/// What goes wrong with one task.
+#[derive(Default)]
+pub struct Mishap {
+    /// Added to the time that it takes.
+    pub delay: Duration,
+    pub failure: Option<pb::Failure>,
+    /// The copy disappears right after it was reported as staged.
+    pub loses_copy: bool,
+}
+
 struct Task {
+    mishap: Mishap,
     order: pb::Order,
     kind: TaskKind,
     manifest_digest: Vec<u8>,
@@ -117,6 +129,10 @@ struct Task {
 }
 
 pub struct Node<'a> {
+    /// Called for each task, with the first source of a download.
+    pub mishap: fn(Option<&str>) -> Mishap,
+    /// The first source of each source list, by its digest.
+    sources: BTreeMap<Vec<u8>, String>,
     id: String,
     session: NodeSession,
     work: Work,
@@ -139,6 +155,8 @@ fn seal(work: Work) -> pb::Seal {
 impl<'a> Node<'a> {
     pub fn new(id: String, session: NodeSession, work: Work, counts: &'a Counts) -> Self {
         Self {
+            mishap: |_| Mishap::default(),
+            sources: BTreeMap::new(),
             id,
             session,
             work,
@@ -186,7 +204,11 @@ impl<'a> Node<'a> {
                         if self.go_on(&mut task).await? {
                             // Only the first job is measured; later ones just stock the node.
                             self.work.takes = Duration::from_nanos(1);
-                            self.staged.push(self.holding(&task, pb::HoldingState::Staged));
+                            if task.mishap.loses_copy || task.mishap.failure.is_some() {
+                                self.report(vec![self.holding(&task, pb::HoldingState::Absent)]).await?;
+                            } else {
+                                self.staged.push(self.holding(&task, pb::HoldingState::Staged));
+                            }
                         } else {
                             self.tasks.push(task);
                         }
@@ -201,7 +223,10 @@ impl<'a> Node<'a> {
                         Down::Redirect(_) | Down::Refused(_) => bail!("node {}: the master sent it away", self.id),
                         Down::Request(request) => self.respond(request).await?,
                         Down::Policy(policy) => self.link(policy.pins),
-                        Down::Welcome(_) | Down::BlobPart(_) | Down::Reclaimed(_) | Down::Pulled(_) => {}
+                        Down::BlobPart(part) => {
+                            self.sources.extend(Sources::first(&part.data).map(|url| (part.digest.to_vec(), url.into())));
+                        }
+                        Down::Welcome(_) | Down::Reclaimed(_) | Down::Pulled(_) => {}
                     }
                 }
             }
@@ -281,7 +306,12 @@ impl<'a> Node<'a> {
             }
             _ => return Ok(()),
         };
+        let source = match &order.body {
+            Some(Body::Acquire(acquire)) => self.sources.get(&*acquire.sources_digest),
+            _ => None,
+        };
         let new = Task {
+            mishap: (self.mishap)(source.map(String::as_str)),
             order,
             kind,
             manifest_digest,
@@ -297,10 +327,11 @@ impl<'a> Node<'a> {
         Ok(())
     }
 
-    /// Reports what would have been done by now; whether all of it is.
+    /// Reports what would have been done by now. Returns whether the task has ended.
     async fn go_on(&self, task: &mut Task) -> Result<bool> {
-        let done = task.began.elapsed().as_secs_f64() / self.work.takes.as_secs_f64();
+        let done = task.began.elapsed().as_secs_f64() / (self.work.takes + task.mishap.delay).as_secs_f64();
         let outcome = match (done >= 1.0, task.kind, &task.seal) {
+            (true, ..) if task.mishap.failure.is_some() => TaskOutcome::Failed,
             (true, _, Some(_)) => TaskOutcome::Staged,
             (true, TaskKind::Acquire, None) if !task.acquired => TaskOutcome::Acquired,
             // There is nothing new to say.
@@ -324,6 +355,7 @@ impl<'a> Node<'a> {
                 _ => String::new(),
             },
             checksum_verified: outcome != TaskOutcome::Running,
+            failure: task.mishap.failure.clone(),
             ..Default::default()
         };
         let reports = vec![report];
@@ -332,7 +364,7 @@ impl<'a> Node<'a> {
             self.report(vec![self.holding(task, pb::HoldingState::Staged)])
                 .await?;
         }
-        Ok(outcome == TaskOutcome::Staged)
+        Ok(matches!(outcome, TaskOutcome::Staged | TaskOutcome::Failed))
     }
 
     fn holding(&self, task: &Task, state: pb::HoldingState) -> pb::Holding {

@@ -4,8 +4,10 @@
 mod bed;
 mod failover;
 mod idempotency;
+mod outcomes;
 mod resume;
 mod reuse;
 mod rfc_example;
+mod spelling;
 
 use bed::JOB;

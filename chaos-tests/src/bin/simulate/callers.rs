@@ -156,6 +156,7 @@ pub async fn run(api: Api, seed: u64, history: Arc<History>) -> Result<()> {
     for host in masters {
         tokio::spawn(api.probes.clone().run(api.http.clone(), host));
     }
+    tokio::spawn(share_downloads(api.clone(), scene.library.clone()));
     tokio::spawn(update_pin(api.clone(), scene.library));
     tokio::spawn(rotate_tokens(api.clone()));
     balance(api).await
@@ -187,6 +188,32 @@ async fn balance(api: Api) -> Result<()> {
                 () = unready => {}
             }
         });
+    }
+}
+
+/// Asks for each new version in three jobs with their own URLs, of which only the last is sure to work.
+async fn share_downloads(api: Api, library: Arc<Library>) {
+    let nodes = Vec::from_iter(NODES.map(node::id));
+    for version in 0u64.. {
+        sleep(4 * PAUSE).await;
+        let [first, second] = [(); 2].map(|()| node::BAD_SOURCES[rand::random_range(..3usize)]);
+        for (number, host) in [first, second, "source"].into_iter().enumerate() {
+            let id = format!("shared-{version}-{number}");
+            let mut job = library.models[0].request(&id, &nodes[rand::random_range(..2usize)], &nodes, 3);
+            for part in ["model", "manifest"] {
+                job[part]["model_id"] = json!(format!("shared-{version}"));
+            }
+            job["manifest"]["files"][0]["download_url"] = json!(format!("http://{host}/{id}"));
+            job["policy"]["deadline_s"] = json!((host != "source").then_some(3));
+            // The nodes may not have registered yet, so a refusal is no fault.
+            if let Some(master) = api.pick() {
+                let _ = api
+                    .request(Method::POST, master, "model-distribution/jobs")
+                    .json(&job)
+                    .send()
+                    .await;
+            }
+        }
     }
 }
 

@@ -30,6 +30,8 @@ pub enum Fault {
     DnsOutage,
     Transfer(Host),
     NodeRestart(Host),
+    /// The node restarts with another disk.
+    NewDisk(Host),
 }
 
 /// Draws a fault, given the masters in random order.
@@ -67,6 +69,7 @@ pub const GENERATORS: &[Generator] = &[
     |_, _| Fault::DnsOutage,
     |masters, _| Fault::Transfer(masters[masters.len() - 1]),
     |_, rng| Fault::NodeRestart(rng.random_range(NODES)),
+    |_, rng| Fault::NewDisk(rng.random_range(NODES)),
 ];
 
 /// Leaves only a bare majority intact, without the leader. Each other master dies, or loses some of its links.
@@ -178,7 +181,11 @@ pub fn apply(faults: &[Fault], cluster: &mut Cluster) {
                     .and_modify(|process| process.clock_error_s = *error_s)
             }
             Fault::DnsOutage => IS_DNS_DOWN.store(true, Relaxed),
-            Fault::Kill(_) | Fault::Terminate(_) | Fault::Transfer(_) | Fault::NodeRestart(_) => {}
+            Fault::Kill(_)
+            | Fault::Terminate(_)
+            | Fault::Transfer(_)
+            | Fault::NodeRestart(_)
+            | Fault::NewDisk(_) => {}
         }
     }
 }

@@ -7,7 +7,7 @@ use crate::{
 };
 use anyhow::{Result, anyhow};
 use mooncake_chaos::{
-    control_plane::node::{Counts, Node, Work},
+    control_plane::node::{Counts, Mishap, Node, Work},
     session::NodeSession,
 };
 use mooncake_client::session::{Masters, dialer::Ended};
@@ -41,11 +41,40 @@ pub fn id(host: Host) -> String {
     format!("{}:7000", ip(host))
 }
 
+/// The hosts of sources that refuse every download, fail half of them, and never respond.
+pub const BAD_SOURCES: [&str; 3] = ["expired", "flaky", "stalled"];
+
+fn mishap(source: Option<&str>) -> Mishap {
+    let [is_expired, is_flaky, is_stalled] =
+        BAD_SOURCES.map(|host| source.is_some_and(|url| url.contains(host)));
+    let failure = (is_expired || (is_flaky && rand::random())).then(|| pb::Failure {
+        code: if is_flaky {
+            "source_unavailable"
+        } else {
+            "source_forbidden"
+        }
+        .into(),
+        message: format!("cannot read {}", source.unwrap_or_default()),
+        retryable: is_flaky,
+    });
+    Mishap {
+        delay: Duration::from_secs(if is_stalled {
+            1 << 20
+        } else {
+            rand::random_bool(0.3).into()
+        }),
+        failure,
+        loses_copy: rand::random_bool(0.1),
+    }
+}
+
 /// What survives a node's restart. Its copies do not.
 #[derive(Default)]
 pub struct Stored {
     pub configured: Vec<String>,
     pub policy: Policy,
+    /// How often the disk of its store was replaced.
+    pub disk: u32,
     /// When a leader last sent a frame.
     pub heard: Duration,
 }
@@ -62,6 +91,7 @@ pub async fn run(host: Host, stored: Arc<Mutex<Stored>>) -> Result<()> {
     let register = pb::Register {
         labels: [(LABEL.0.into(), LABEL.1.into())].into(),
         process_id: rand::random::<u64>().to_string(),
+        store_id: format!("disk-{}", stored.lock().disk),
         serves_requests: true,
         ..NodeSession::registration(&id(host))
     };
@@ -150,6 +180,7 @@ impl Client<'_> {
                 ))
             }
         };
+        node.mishap = mishap;
         let relay = async {
             loop {
                 let mut body = receive(&mut inbound, SILENCE, Ended::Lost).await?;

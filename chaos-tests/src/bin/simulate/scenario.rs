@@ -236,9 +236,11 @@ impl Scenario {
                     .for_each(|host| self.cluster.disks[host].lose_power());
             }
             Fault::Terminate(host) => self.cluster.terminate(*host),
-            Fault::NodeRestart(host) => self
-                .cluster
-                .spawn(*host, node::run(*host, self.nodes[host].clone())),
+            Fault::NodeRestart(host) | Fault::NewDisk(host) => {
+                self.nodes[host].lock().disk += u32::from(matches!(fault, Fault::NewDisk(_)));
+                self.cluster
+                    .spawn(*host, node::run(*host, self.nodes[host].clone()));
+            }
             Fault::Transfer(to) => {
                 let (api, body) = (self.api()?, serde_json::json!({"to": to}));
                 self.cluster.spawn(OPERATOR, async move {
@@ -251,7 +253,10 @@ impl Scenario {
         }
         timeline::note(format!("{fault:?}"));
         self.injected.push(fault.name());
-        if !matches!(fault, Fault::Transfer(_) | Fault::NodeRestart(_)) {
+        if !matches!(
+            fault,
+            Fault::Transfer(_) | Fault::NodeRestart(_) | Fault::NewDisk(_)
+        ) {
             self.active.push(fault);
         }
         Ok(())

@@ -1,0 +1,49 @@
+//! A job's outcome is true: it completes with no copy that is known to be lost, and answers only for its own sources.
+//!
+//! Judged on each entry of the committed log. The simulator's nodes provoke both.
+
+use super::{Evidence, Findings};
+use mooncake_proto::{api::JobStatus, ids::JobId};
+use mooncake_state::{Command, Job, State};
+
+pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
+    for fault in evidence.replay.iter().flat_map(|replay| &replay.false_outcomes) {
+        findings.add(fault);
+    }
+}
+
+/// What is wrong after `command` has changed the job. `before` is set if the command is a report.
+pub(super) fn judge(id: &JobId, before: Option<&State>, command: &Command, after: &State) -> Option<String> {
+    let job = after.job(id).filter(|_| after.has_outcomes())?;
+    let is_lost = |node: &&_| after.node(node).is_some() && !after.is_staged(&job.model, node);
+    if job.status == JobStatus::Completed
+        && let Some(node) = job.targets.iter().find(is_lost)
+    {
+        return Some(format!("job {id} is completed, but the copy on {node} is lost"));
+    }
+    let mut downloads = after
+        .artifact(&job.model)?
+        .placements
+        .values()
+        .filter_map(|it| it.sources);
+    if downloads.any(|read| {
+        after
+            .live_jobs_of(&job.model)
+            .all(|(_, live)| live.sources != read)
+    }) {
+        return Some(format!(
+            "after job {id}, a download reads a source that no live job names"
+        ));
+    }
+    let (Some(before), Command::ReportFailed { report, .. }) = (before, command.inner()) else {
+        return None;
+    };
+    let read = before
+        .artifact(&job.model)?
+        .placements
+        .get(&report.node)?
+        .sources?;
+    let failures = |job: &Job| job.views.iter().map(|view| view.failures).sum::<u32>();
+    (read != job.sources && failures(job) > failures(before.job(id)?))
+        .then(|| format!("job {id} lost an attempt to another job's source"))
+}

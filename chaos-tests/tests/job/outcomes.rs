@@ -1,0 +1,130 @@
+//! A control plane can believe a job's status.
+
+use crate::{JOB, bed::Bed};
+use anyhow::Result;
+use mooncake_chaos::{ClusterOptions, HttpSource, Model};
+use mooncake_testing::eventually;
+use serde_json::{Value, json};
+use std::fs;
+
+const FILES: [(&str, u64); 1] = [("w.bin", 1 << 20)];
+
+fn warnings(job: &Value) -> Vec<&str> {
+    let all = job["warnings"].as_array().into_iter().flatten();
+    all.filter_map(|warning| warning["code"].as_str()).collect()
+}
+
+#[tokio::test]
+async fn job_stages_a_lost_copy_again_before_it_completes() -> Result<()> {
+    let mut options = ClusterOptions::calm();
+    options.master_args.push("--node-grace-s=300".into());
+    let mut bed = Bed::start_with("lost", &FILES, None, options).await?;
+    bed.cluster.clients[2].freeze()?;
+    bed.post_to_all("j").await?;
+    bed.cluster
+        .wait_job("j", JOB, |job| job["placements"][1]["state"] == "staged")
+        .await?;
+    bed.cluster.renew_client(1, false)?;
+    bed.cluster.clients[1].start()?;
+    let job = bed
+        .cluster
+        .wait_job("j", JOB, |job| warnings(job) == ["copy_lost"])
+        .await?;
+    assert_eq!(job["placements"][1]["state"], "staged");
+    bed.cluster.clients[2].thaw()?;
+    bed.finish("j").await?;
+    bed.assert_served_once()
+}
+
+#[tokio::test]
+async fn download_moves_to_the_source_of_another_job() -> Result<()> {
+    let mirror = tempfile::tempdir()?;
+    let stalled = HttpSource::start(mirror.path()).await?;
+    let options = ClusterOptions {
+        allow_sources: vec![stalled.url.clone()],
+        ..ClusterOptions::calm()
+    };
+    let mut bed = Bed::start_with("moved", &FILES, None, options).await?;
+    fs::copy(bed.model.folder.join("w.bin"), mirror.path().join("w.bin"))?;
+    stalled.hold_at(0);
+    for (id, base) in [
+        ("stalled", stalled.url.clone()),
+        ("missing", format!("{}/missing", bed.source.url)),
+    ] {
+        let request = bed.request_from(&base, id, 0, &[0])?;
+        bed.cluster.create(&request).await?;
+    }
+    bed.post_to_all("working").await?;
+    eventually("the first download", async || Ok(stalled.waiting() > 0)).await?;
+    bed.cluster.cancel_at(0, "stalled").await?;
+    assert_eq!(bed.finish("working").await?["placements"][0]["failures"], 0);
+    assert_eq!(bed.cluster.job("missing").await?["status"], "failed");
+    Ok(())
+}
+
+#[tokio::test]
+async fn every_kind_of_digest_is_verified() -> Result<()> {
+    let mut bed = Bed::start("digests", &FILES, None).await?;
+    // The standard digests of "abc".
+    let digests = [
+        "ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=",
+        "sha256-ungWv48Bz+pBQUDeXa4iI7ADYaOWF3qctBD/YfIAFa0=",
+        "md5:900150983cd24fb0d6963f7d28e17f72",
+        "SHA-1: a9993e364706816aba3e25717850c26c9cd0d89d",
+        "sha512:3a81oZNherrMQXNJriBBMRLm+k6JqX6iCp7u5ktV05ohkpkqJ0/BqDa6PCOj/uu9RU1EI2Q86A4qmslPpUyknw==",
+    ];
+    for (number, checksum) in digests.into_iter().enumerate() {
+        for content in ["abc", "abd", ""] {
+            let id = format!("m{number}{content}");
+            fs::write(bed.model.folder.join("w.bin"), content)?;
+            bed.model = Model::existing(&bed.model.folder, &id);
+            let base = [bed.source.url.clone(), bed.model.folder.display().to_string()];
+            let mut request = bed.request_from(&base[number % 2], &id, 0, &[1])?;
+            request["manifest"]["files"][0]["checksum"] = json!(checksum);
+            let job = bed.end_of(&request).await?;
+            let expected = match (content, number) {
+                ("abc", _) => json!(["completed", true, []]),
+                (_, 0) => json!(["completed", false, ["checksum_not_matched"]]),
+                _ => json!(["failed", false, []]),
+            };
+            assert_eq!(
+                json!([
+                    job["status"],
+                    job["placements"][0]["checksum_verified"],
+                    warnings(&job)
+                ]),
+                expected,
+                "{job:#}"
+            );
+            if (content, number) == ("abd", 1) {
+                // The failed manifest does not make the same value binding without its label.
+                (request["job_id"], request["manifest"]["files"][0]["checksum"]) =
+                    (json!("bare"), json!(digests[0]));
+                bed.cluster.complete(&request, JOB).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn retry_keeps_only_the_warnings_about_its_request() -> Result<()> {
+    let mut bed = Bed::start("verdict", &FILES, None).await?;
+    let outside = tempfile::tempdir()?;
+    fs::copy(bed.model.folder.join("w.bin"), outside.path().join("w.bin"))?;
+    let mut request = bed.request_from(&outside.path().to_string_lossy(), "first", 0, &[1])?;
+    (request["chosen_by"], request["replica_policy"]) =
+        (json!({"any_seed": true}), json!({"target_replica_count": 2}));
+    assert_eq!(
+        warnings(&bed.end_of(&request).await?),
+        ["replica_count_above_targets", "source_unreadable"]
+    );
+    assert_eq!(bed.cluster.ctl(&[0], &["jobs", "retry", "first"]).await?.0, 1);
+
+    bed.cluster.clients[2].terminate(JOB).await?;
+    bed.cluster.clients[2].start_with(&[format!("--allow-source={}", outside.path().display())])?;
+    bed.cluster.wait_ready().await?;
+    let retried = bed.cluster.operate(&["jobs", "retry", "first"]).await?;
+    assert_eq!(warnings(&retried), ["replica_count_above_targets"]);
+    bed.completed(retried["job_id"].as_str().unwrap()).await.map(drop)
+}
