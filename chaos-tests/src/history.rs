@@ -179,11 +179,8 @@ pub struct PlacementSeen {
     pub attempt: u64,
     /// Of a target.
     pub requested: bool,
-    /// The final folder, once staged.
+    /// The final directory, while the copy is staged and not lost.
     pub local_path: Option<String>,
-    /// It is shown as staged, but with the error that its copy is lost.
-    #[serde(default)]
-    pub is_lost: bool,
 }
 
 /// One line of a list.
@@ -349,8 +346,7 @@ impl JobSeen {
                     state: p.state,
                     attempt: p.attempt,
                     requested: p.requested,
-                    local_path: p.local_path,
-                    is_lost: p.state == PlacementState::Staged && p.last_error.is_some(),
+                    local_path: p.local_path.filter(|_| p.last_error.is_none()),
                 }
             })
             .collect();

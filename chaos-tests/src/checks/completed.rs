@@ -7,7 +7,7 @@ use mooncake_proto::api::{JobStatus, PlacementState};
 /// What contradicts it in one snapshot.
 fn fault(seen: &JobSeen) -> Option<String> {
     let mut requested = seen.placements.iter().filter(|p| p.requested);
-    let all = requested.all(|p| p.state == PlacementState::Staged && !p.is_lost);
+    let all = requested.all(|p| p.state == PlacementState::Staged && p.local_path.is_some());
     let completed = seen.status == JobStatus::Completed;
     (all != completed && !seen.placements.is_empty()).then(|| {
         format!(
@@ -33,19 +33,15 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
 #[cfg(test)]
 mod tests {
     use crate::checks::testing::*;
-    use crate::history::JobSeen;
+    use crate::history::{JobSeen, PlacementSeen};
     use mooncake_proto::api::{JobStatus, PlacementState::*};
 
     const NAME: &str = "completed";
 
-    fn run(status: JobStatus, states: &[mooncake_proto::api::PlacementState]) -> u64 {
+    fn run(status: JobStatus, placements: [&PlacementSeen; 2]) -> u64 {
         let mut run = Run::new();
-        let placements = states
-            .iter()
-            .enumerate()
-            .map(|(i, s)| placement(&i.to_string(), *s, 1));
         let mut seen = JobSeen {
-            placements: placements.collect(),
+            placements: placements.map(Clone::clone).into(),
             ..job_seen("a", 5, status)
         };
         // A seed beside the targets does not count.
@@ -58,10 +54,17 @@ mod tests {
 
     #[test]
     fn exactly_when_all_are_staged() {
-        assert_eq!(run(JobStatus::Completed, &[Staged, Staged]), 0);
-        assert_eq!(run(JobStatus::Replicating, &[Staged, Acquiring]), 0);
-        assert_eq!(run(JobStatus::Failed, &[Staged, Failed]), 0);
-        assert_eq!(run(JobStatus::Completed, &[Staged, Acquiring]), 1);
-        assert_eq!(run(JobStatus::Replicating, &[Staged, Staged]), 1);
+        let [lost, acquiring, failed] = &[Staged, Acquiring, Failed].map(|state| placement("a", state, 1));
+        let staged = &PlacementSeen {
+            local_path: Some("/m/a".into()),
+            ..placement("b", Staged, 1)
+        };
+        assert_eq!(run(JobStatus::Completed, [staged, staged]), 0);
+        assert_eq!(run(JobStatus::Replicating, [staged, acquiring]), 0);
+        assert_eq!(run(JobStatus::Replicating, [staged, lost]), 0);
+        assert_eq!(run(JobStatus::Failed, [staged, failed]), 0);
+        assert_eq!(run(JobStatus::Completed, [staged, acquiring]), 1);
+        assert_eq!(run(JobStatus::Completed, [staged, lost]), 1);
+        assert_eq!(run(JobStatus::Replicating, [staged, staged]), 1);
     }
 }

@@ -28,15 +28,11 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut missing = BTreeSet::new();
     for seen in evidence.ops.iter().filter_map(|op| op.seen()) {
         for p in &seen.placements {
-            if p.state != PlacementState::Staged || p.is_lost {
-                continue;
-            }
-            match &p.local_path {
-                None => findings.add(format!("job {}: {} is staged without a folder", seen.job, p.node)),
-                Some(path) if !looked.contains_key(&(p.node.as_str(), path.as_str(), p.attempt)) => {
-                    missing.insert((&p.node, path, p.attempt));
-                }
-                Some(_) => {}
+            // Without a path the copy is lost, and `completed` checks that the job does not end that way.
+            if let (PlacementState::Staged, Some(path)) = (p.state, &p.local_path)
+                && !looked.contains_key(&(p.node.as_str(), path.as_str(), p.attempt))
+            {
+                missing.insert((&p.node, path, p.attempt));
             }
         }
     }

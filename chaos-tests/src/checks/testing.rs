@@ -36,7 +36,6 @@ pub fn placement(node: &str, state: PlacementState, attempt: u64) -> PlacementSe
         attempt,
         requested: true,
         local_path: None,
-        is_lost: false,
     }
 }
 

@@ -47,7 +47,7 @@ impl Auditor {
     /// Looks, in the background, at what this snapshot calls staged and nobody has looked at.
     pub fn look(&self, seen: &JobSeen) {
         for p in &seen.placements {
-            let (PlacementState::Staged, Some(path), false) = (p.state, &p.local_path, p.is_lost) else {
+            let (PlacementState::Staged, Some(path)) = (p.state, &p.local_path) else {
                 continue;
             };
             if self.seen.lock().insert((p.node.clone(), path.clone(), p.attempt)) {
