@@ -128,3 +128,42 @@ async fn retry_keeps_only_the_warnings_about_its_request() -> Result<()> {
     assert_eq!(warnings(&retried), ["replica_count_above_targets"]);
     bed.completed(retried["job_id"].as_str().unwrap()).await.map(drop)
 }
+
+#[tokio::test]
+async fn retry_warns_again_that_its_seeds_cannot_share_a_file() -> Result<()> {
+    let mut bed = Bed::start("unshared", &FILES, None).await?;
+    let mut request = bed.request_from(&format!("{}/later", bed.source.url), "first", 0, &[0, 1])?;
+    (request["seeds"], request["manifest"]["files"][0]["checksum"]) = (json!(2), json!("dummy"));
+    let first = bed.end_of(&request).await?;
+    assert_eq!(first["status"], "failed");
+    fs::create_dir(bed.model.folder.join("later"))?;
+    fs::copy(
+        bed.model.folder.join("w.bin"),
+        bed.model.folder.join("later/w.bin"),
+    )?;
+    let retried = bed.cluster.operate(&["jobs", "retry", "first"]).await?;
+    assert!(
+        warnings(&retried).starts_with(&["checksum_not_checked", "fewer_seeds"]),
+        "{retried:#}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn dry_run_of_an_existing_job_succeeds_like_the_request() -> Result<()> {
+    let mut bed = Bed::start("preview", &FILES, None).await?;
+    let mut request = bed.request_from(&format!("{}/missing", bed.source.url), "j", 0, &[1])?;
+    bed.end_of(&request).await?;
+    let target = request["target_nodes"][0].as_str().unwrap().to_owned();
+    bed.cluster.operate(&["nodes", "cordon", &target]).await?;
+    request["dry_run"] = json!(true);
+    for (id, status) in [("j", 200), ("new", 409)] {
+        request["job_id"] = json!(id);
+        let url = format!("{}/api/v1/model-distribution/jobs", bed.cluster.endpoints[0]);
+        assert_eq!(
+            bed.cluster.http.post(url).json(&request).send().await?.status(),
+            status
+        );
+    }
+    Ok(())
+}

@@ -2,7 +2,7 @@
 
 use crate::{api::Api, cli::ModelName, error::Failure, output::names};
 use mooncake_proto::{
-    api::{MODEL_SCHEME, ModelView, RefList, Warning},
+    api::{MODEL_SCHEME, ModelView, RefList, Warning, WarningCode},
     ids::ModelRef,
     names::Reading,
 };
@@ -36,11 +36,9 @@ pub async fn find_base(api: &Api, text: Option<&str>) -> Result<Option<ModelRef>
     let Some(text) = text else { return Ok(None) };
     let mut versions = api.find_bases(text).await?;
     if versions.is_empty() {
-        crate::output::warn(&[Warning {
-            code: "base_ignored".into(),
-            pointer: None,
-            detail: format!("the base {text:?} is ignored: there is no such model. See `mooncakectl models`"),
-        }]);
+        let detail =
+            format!("the base {text:?} is ignored: there is no such model. See `mooncakectl models`");
+        crate::output::warn(&[Warning::new(WarningCode::BaseIgnored, detail)]);
     } else if versions.len() > 1 {
         let versions = names(versions);
         return Err(Failure::Usage(format!(

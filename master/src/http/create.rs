@@ -34,8 +34,8 @@ use axum::{
 use mooncake_proto::{
     api::{JobDetails, ManifestJob, Role, SourceJob, Warning},
     digest::Digest,
-    ids::{JobId, NodeId},
-    manifest::{Faults, Terms, ValidJob, ValidateOptions, examine},
+    ids::JobId,
+    manifest::{Terms, ValidJob, ValidateOptions, examine},
     text::cut,
 };
 use mooncake_state::State as Replicated;
@@ -54,8 +54,6 @@ struct ManifestBody {
     dry_run: bool,
     request: Request,
     version: Resolved,
-    /// Violations of `--require-checksums`, which applies only to new jobs.
-    policy: Faults,
 }
 
 pub(super) fn register(api: &mut Routes) {
@@ -90,22 +88,11 @@ async fn create(
             return source::create(&ctx, &listings, &access, &prepared, *job, unknown).await;
         }
     };
-    let (identity, state) = (
-        identity(&prepared, job.job_id.take(), job.digests, job.dry_run)?,
-        ctx.consensus.state(),
-    );
-    // Outside the scope, it must not show whether the id is taken.
+    let identity = identity(&prepared, job.job_id.take(), job.digests, job.dry_run)?;
     access.set_dry_run(job.dry_run);
-    access.check_model(&state, &job.version.model)?;
-    let resolve = async {
-        let targets = job.request.targets.iter().flatten().map(NodeId::as_str);
-        unknown_nodes(&state, job.request.seeds[0].as_str(), targets, &mut job.policy);
-        match job.policy.is_empty() {
-            true => Ok((job.request, job.version)),
-            false => Err(job.policy.into()),
-        }
-    };
-    create_job(&ctx, &access, identity, resolve).await
+    // Checked first, so that a caller outside the model's scope does not learn whether the id is taken.
+    access.check_model(&ctx.consensus.state(), &job.version.model)?;
+    create_job(&ctx, &access, identity, async { Ok((job.request, job.version)) }).await
 }
 
 /// [`intake::create_job`] and its response.
@@ -158,7 +145,7 @@ fn validate(
     let (seed, targets) = (job.seed_node_id.clone(), job.target_nodes.clone());
     let examined = examine(job.into(), options).map_err(|mut faults| {
         let targets = targets.iter().flatten().map(String::as_str);
-        unknown_nodes(state, &seed.unwrap_or_default(), targets, &mut faults);
+        intake::unknown_nodes(state, &seed.unwrap_or_default(), targets, &mut faults);
         faults
     })?;
     if chosen_by.count == Some(0) {
@@ -189,6 +176,7 @@ fn validate(
         replica_count: Some(job.target_replica_count),
         base,
         warnings,
+        violations: examined.policy,
         ..Request::default()
     };
     request.select(chosen_by.selector, chosen_by.count);
@@ -203,7 +191,6 @@ fn validate(
         dry_run,
         request,
         version,
-        policy: examined.policy,
     })
 }
 
@@ -221,23 +208,6 @@ fn digests(job: &mut ValidJob, extra_seeds: u32) -> Digests {
         digests.canonical = digest(job);
     }
     digests
-}
-
-/// Adds a validation error for each well-formed node id that is not registered.
-fn unknown_nodes<'a>(
-    state: &Replicated,
-    seed: &'a str,
-    targets: impl Iterator<Item = &'a str>,
-    faults: &mut Faults,
-) {
-    for (at, text) in [seed].into_iter().chain(targets).enumerate() {
-        if let Some(node) = NodeId::parse(text).ok().filter(|node| state.node(node).is_none()) {
-            let pointer = at.checked_sub(1).map(|at| format!("/target_nodes/{at}"));
-            let detail =
-                format!("no node '{node}' has ever registered; GET /api/v1/nodes lists those that have");
-            faults.push(pointer.unwrap_or("/seed_node_id".into()), "unknown_node", detail);
-        }
-    }
 }
 
 /// The job id in a body that is not otherwise parsed.

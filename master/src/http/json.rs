@@ -19,7 +19,7 @@ impl<T: DeserializeOwned, S: Sync> FromRequestParts<S> for JsonBody<T> {
     }
 }
 
-/// Adds those warnings to a response that has none. The schema omits them, because generated clients send no unknown fields.
+/// Adds the warnings about ignored fields to a response type that has none. The schema omits them, because generated clients send no unknown fields.
 #[derive(serde::Serialize)]
 pub(super) struct Warned<T> {
     #[serde(flatten)]

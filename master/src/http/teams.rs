@@ -14,7 +14,9 @@ use super::{
 use crate::{caller::Access, context::MasterContext};
 use axum::{Extension, extract::State, http::Uri, response::Response};
 use mooncake_proto::{
-    api::{PinTransferred, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin, Warning},
+    api::{
+        PinTransferred, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin, Warning, WarningCode,
+    },
     text::cut,
 };
 use mooncake_state::{Pin, State as Replicated, log::Mutation};
@@ -113,7 +115,7 @@ fn obstacles(state: &Replicated, team: &str, pin: &Pin) -> Vec<Warning> {
              its jobs. Create a token with it in --models or --shared-models",
             cut(id)
         );
-        ("outside_scope", detail)
+        Warning::new(WarningCode::OutsideScope, detail)
     });
     let used = state.used_bytes(team);
     let exceeded = state.quota(team).filter(|quota| used > *quota).map(|quota| {
@@ -121,14 +123,9 @@ fn obstacles(state: &Replicated, team: &str, pin: &Pin) -> Vec<Warning> {
             "team {team} uses {used} bytes and its quota is {quota}, so it cannot add a version. Raise the quota with \
              `mooncakectl team quota`"
         );
-        ("over_quota", detail)
+        Warning::new(WarningCode::OverQuota, detail)
     });
-    let warning = |(code, detail): (&str, _)| Warning {
-        code: code.into(),
-        pointer: None,
-        detail,
-    };
-    hidden.into_iter().chain(exceeded).map(warning).collect()
+    hidden.into_iter().chain(exceeded).collect()
 }
 
 fn check_known(state: &Replicated, team: &String) -> Result<(), ApiError> {

@@ -40,6 +40,12 @@ impl Authorized {
         base: Option<ModelRef>,
     ) -> Result<Self, ApiError> {
         let state = ctx.consensus.state().state;
+        if !state.has_outcomes() && version.inspect(ctx, |files, _| files.has_extra_digests()).await? {
+            let detail = "until all masters are upgraded, the files may not be compared with their MD5, SHA-1, SHA-512 or base64 checksums";
+            version
+                .warnings
+                .push(Warning::new(WarningCode::ChecksumNotChecked, detail));
+        }
         if version.generation().is_some() {
             if used_for != Use::Pull {
                 check_earlier(&state, access, &version.model)?;
@@ -64,12 +70,6 @@ impl Authorized {
             };
             let denied = ctx.slots.parse(version.sources.bytes.len(), find_denied).await?;
             access.check_sources(denied.as_deref().into_iter())?;
-        }
-        if version.has_extra_digests && !state.has_outcomes() {
-            let detail = "until all masters are upgraded, the files may not be compared with their MD5, SHA-1, SHA-512 or base64 checksums";
-            version
-                .warnings
-                .push(Warning::new(WarningCode::ChecksumNotChecked, detail));
         }
         if let Some(base) = base {
             set_base(&state, access, &mut version, base);

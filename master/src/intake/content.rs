@@ -52,7 +52,10 @@ pub(super) fn match_sources(
         } else if !has_same_objects(known, file) {
             differences.push((&file.path, "chunk layout or object ids"));
         }
-        (matched[at], unproven) = (source, unproven.or((!has_digest).then_some(&file.path)));
+        matched[at] = source;
+        if !has_digest {
+            unproven.get_or_insert(&file.path);
+        }
     }
     differences.extend(remaining.into_keys().map(|path| (path, "removed")));
     let named = differences.iter().take(MAX_NAMED);
@@ -70,22 +73,45 @@ pub(super) fn match_sources(
     }
 }
 
+/// What a download does about a digest, from the least to the most.
+#[derive(Clone, Copy, PartialEq, PartialOrd)]
+enum Enforcement {
+    /// It may be something else, so a mismatch is only reported.
+    Reported,
+    /// A mismatch fails the job, unless the seed is too old to check it.
+    NewSeeds,
+    Always,
+}
+
+/// A checksum's algorithm, which is `None` for a git blob id, and its value in hex.
+type Value = (Option<FileHash>, String);
+
+fn read(checksum: &Checksum) -> Option<(Value, Enforcement)> {
+    Some(match (checksum.sha256(), checksum.git_blob_id()) {
+        (Some(digest), _) => ((Some(FileHash::Sha256), digest.to_string()), Enforcement::Always),
+        (_, Some(id)) => ((None, id.to_ascii_lowercase()), Enforcement::Always),
+        _ => {
+            let digest = ExtraDigest::of(checksum)?;
+            let enforcement = match digest.is_labeled {
+                true => Enforcement::NewSeeds,
+                false => Enforcement::Reported,
+            };
+            ((Some(digest.hash), digest.hex), enforcement)
+        }
+    })
+}
+
 /// Whether a file that was staged under the `stored` checksum has the `requested` digest. A placeholder proves nothing.
 fn implies(stored: &Checksum, extra_match: Option<bool>, requested: &Checksum) -> bool {
-    // The digest, and how strictly it is enforced.
-    let read = |checksum: &Checksum| match (checksum.sha256(), checksum.git_blob_id()) {
-        (Some(digest), _) => Some(((Some(FileHash::Sha256), digest.to_string()), 2)),
-        (_, Some(id)) => Some(((None, id.to_ascii_lowercase()), 2)),
-        _ => ExtraDigest::of(checksum).map(|it| ((Some(it.hash), it.hex), u8::from(it.is_labeled))),
+    let Some(((stored, enforced), (requested, wanted))) = read(stored).zip(read(requested)) else {
+        return false;
     };
-    read(stored).zip(read(requested)).is_some_and(|(old, new)| {
-        old.0 == new.0
-            && match extra_match {
-                Some(true) => true,
-                Some(false) => old.1 >= new.1.max(1),
-                None => old.1 >= new.1,
-            }
-    })
+    stored == requested
+        && match extra_match {
+            Some(true) => true,
+            Some(false) => enforced >= wanted && enforced != Enforcement::Reported,
+            None => enforced >= wanted,
+        }
 }
 
 fn has_same_objects(a: &ManifestFile, b: &ManifestFile) -> bool {
@@ -96,6 +122,47 @@ fn has_same_objects(a: &ManifestFile, b: &ManifestFile) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use mooncake_proto::manifest::{ValidateOptions, validate_manifest};
+    use serde_json::json;
+
+    /// Each file has a path, a size and a checksum.
+    fn manifest(files: &[(&str, u64, &str)]) -> (Manifest, Sources) {
+        let total: u64 = files.iter().map(|file| file.1).sum();
+        let files = Vec::from_iter(files.iter().map(|(path, size, checksum)| {
+            json!({"path": path, "size_bytes": size, "checksum": checksum, "download_url": format!("/{path}")})
+        }));
+        let spec = json!({"model_id": "m", "revision": "r", "format": "f", "provider": "p", "total_size_bytes": total, "files": files});
+        let (manifest, sources, _) =
+            validate_manifest(serde_json::from_value(spec).unwrap(), ValidateOptions::default()).unwrap();
+        (manifest, sources)
+    }
+
+    #[test]
+    fn sources_follow_the_stored_order_only_if_digests_prove_the_content() {
+        let compare = |stored: &[_], requested: &[_]| {
+            let (requested, sources) = manifest(requested);
+            match_sources(&manifest(stored).0, None, &requested, sources).map(|sources| sources.0)
+        };
+        let [one, two] = ["1", "2"].map(|digit| digit.repeat(64));
+        let (a, b, placeholder) = (("a", 1, &*one), ("b", 2, &*two), ("b", 2, "dummy"));
+        assert_eq!(compare(&[a, b], &[b, a]).unwrap(), ["/a", "/b"]);
+        for (requested, reason) in [
+            (&[a][..], r#""b" (removed)"#),
+            (&[b, a, ("c", 1, &one)], r#""c" (added)"#),
+            (&[("b", 3, &two), a], r#""b" (size)"#),
+            (&[placeholder, a], r#""b" (checksum)"#),
+        ] {
+            assert_eq!(
+                compare(&[a, b], requested),
+                Err(format!("Files that differ: {reason}"))
+            );
+        }
+        assert!(
+            compare(&[a, placeholder], &[placeholder, a])
+                .unwrap_err()
+                .contains("has no digest")
+        );
+    }
 
     #[test]
     fn stored_checksum_implies_only_the_same_digest_enforced_as_strictly() {

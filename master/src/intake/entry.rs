@@ -55,6 +55,7 @@ pub(super) async fn submit(
                 return Ok(Outcome::Created(id));
             }
             Ok(Reply::BlobMissing { .. }) => {}
+            // This gives the error, unless the id has become free again.
             Ok(Reply::JobConflict | Reply::JobForgotten) => _ = identity.exists(&ctx.consensus.state())?,
             Ok(Reply::ArtifactConflict { mut detail }) => {
                 let refused = job.version.manifest.digest;
@@ -68,11 +69,8 @@ pub(super) async fn submit(
                     return Err(ApiError::new(ProblemCode::ArtifactConflict, detail));
                 }
             }
-            Ok(reply @ Reply::UnknownNodes(_)) if job.version.generation().is_none() => {
-                return Err(ApiError::invalid(
-                    "/target_nodes",
-                    ApiError::refused(reply).problem.detail,
-                ));
+            Ok(Reply::UnknownNodes(_)) if job.version.generation().is_none() => {
+                job.admit(&ctx.consensus.state())?
             }
             Ok(refusal) => return Err(ApiError::refused(refusal)),
             Err(ProposeError::TooLarge { .. }) if inline_bytes > 0 => inline_bytes = 0,

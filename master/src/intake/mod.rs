@@ -29,8 +29,8 @@ pub(crate) use authorize::{Authorized, Use};
 pub(crate) use entry::{Outcome, store_blobs};
 pub(crate) use listing::{Seeding, model_of};
 pub(crate) use nodes::{choose_targets, find_seeds, known_node, label_advice, matching_nodes, rank_seeds};
-pub(crate) use parts::known_fault;
-pub(crate) use place::unreadable_path;
+pub(crate) use parts::known_defect;
+pub(crate) use place::{unknown_nodes, unreadable_path};
 pub(crate) use read::{Digests, Identity, MAX_SEEDS, Request, SeedChoice, TARGETS_ADVICE, extra_seeds};
 pub(crate) use resolve::{Origin, Resolved};
 pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings, list_or_join};
@@ -58,7 +58,7 @@ pub(crate) async fn create_job(
         Use::Job
     };
     let authorized = Authorized::new(ctx, access, resolved, used_for, request.base.take()).await?;
-    let placed = Placed::new(ctx, request, authorized, identity.dry_run).await?;
+    let placed = Placed::new(ctx, request, authorized, &identity).await?;
     entry::submit(ctx, access, &identity, placed)
         .await
         .map_err(|error| error.with_job(identity.id.as_str()))

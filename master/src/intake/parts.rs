@@ -22,7 +22,7 @@ const MAX_INSPECTED: usize = 3;
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What a node that has the version finds wrong in its files. A manifest shows only their names and sizes.
-pub(crate) async fn known_fault(ctx: &MasterContext, state: &State, model: &ModelRef) -> Option<String> {
+pub(crate) async fn known_defect(ctx: &MasterContext, state: &State, model: &ModelRef) -> Option<String> {
     for node in Vec::from_iter(state.holders(state.artifact(model)?).take(MAX_INSPECTED)) {
         if let Ok(Ok(info)) = timeout(INSPECT_TIMEOUT, ctx.sessions.inspect(node, model, false)).await
             && let Ok(summary) = serde_json::from_slice::<ModelSummary>(&info.summary)
@@ -131,7 +131,7 @@ pub(super) async fn decide_name(
     };
     // Between two incomplete versions the later one wins, so a layout that is misjudged every time still gets its updates.
     if let ([only], true) = (&versions[..], has_weights)
-        && known_fault(ctx, &state, only).await.is_some()
+        && known_defect(ctx, &state, only).await.is_some()
     {
         return Ok(());
     }

@@ -1,8 +1,8 @@
 //! The fourth stage: a job's targets and seeds.
 
 use super::{
-    Authorized, Request, SeedChoice, choose_targets, find_seeds, matching_nodes, nodes::check_cordons,
-    rank_seeds,
+    Authorized, Identity, Request, SeedChoice, choose_targets, find_seeds, matching_nodes,
+    nodes::check_cordons, rank_seeds,
 };
 use crate::{
     context::MasterContext,
@@ -13,10 +13,11 @@ use crate::{
 };
 use mooncake_proto::{
     api::{Warning, WarningCode},
+    etag,
     ids::NodeId,
-    manifest::validate_targets,
+    manifest::{Faults, Manifest, Sources, validate_targets},
 };
-use mooncake_state::Purpose;
+use mooncake_state::{Purpose, State};
 use std::cmp::Reverse;
 
 /// A job with its nodes.
@@ -33,7 +34,7 @@ impl Placed {
         ctx: &MasterContext,
         mut request: Request,
         version: Authorized,
-        dry_run: bool,
+        identity: &Identity,
     ) -> Result<Self, ApiError> {
         let (model, size_bytes, state) = (&version.model, version.size_bytes, ctx.consensus.state());
         let targets = match request.targets.take() {
@@ -59,7 +60,7 @@ impl Placed {
                     .into_iter()
                     .filter(|node| targets.contains(node));
                 seeds.extend(spares.take(extra_seeds));
-                if dry_run {
+                if identity.dry_run {
                     request
                         .warnings
                         .extend(unreadable_path(ctx, &version, seeds.first()).await);
@@ -91,25 +92,50 @@ impl Placed {
             _ => {}
         }
         let usable = seeds[1..].iter().filter(|node| targets.contains(node)).count();
+        let can_share = extra_seeds == 0 || version.inspect(ctx, can_share).await?;
         request
             .warnings
-            .extend(fewer_seeds(extra_seeds, usable, version.can_share));
-        // Pulls ignore cordons, because an engine on the node is waiting.
-        if request.intent.purpose != Purpose::Pull && !request.options.existing_copies {
-            check_cordons(
-                &state,
-                model,
-                targets
-                    .iter()
-                    .chain(seeds.first().filter(|_| is_new && needs_download)),
-            )?;
-        }
-        Ok(Self {
+            .extend(fewer_seeds(extra_seeds, usable, can_share));
+        let job = Self {
             version,
             request,
             targets,
             seeds,
-        })
+        };
+        // Only a dry run gets here with an existing job, which the real request would find.
+        if !identity.exists(&state)? {
+            job.admit(&state)?;
+        }
+        Ok(job)
+    }
+
+    /// The checks that depend on the cluster as it is now, and so apply only to a new job.
+    pub fn admit(&self, state: &State) -> Result<(), ApiError> {
+        let Self {
+            version,
+            request,
+            targets,
+            seeds,
+        } = self;
+        let is_new = version.generation().is_none();
+        let mut errors = request.violations.clone();
+        if is_new {
+            unknown_nodes(
+                state,
+                seeds[0].as_str(),
+                targets.iter().map(NodeId::as_str),
+                &mut errors,
+            );
+        }
+        if !errors.is_empty() {
+            return Err(errors.into());
+        }
+        // Pulls ignore cordons, because an engine on the node is waiting.
+        if request.intent.purpose == Purpose::Pull || request.options.existing_copies {
+            return Ok(());
+        }
+        let seed = (is_new && !is_available(state, &version.model)).then_some(&seeds[0]);
+        check_cordons(state, &version.model, targets.iter().chain(seed))
     }
 
     /// The seed, its spares and the targets.
@@ -123,6 +149,23 @@ impl Placed {
 
     pub fn warnings(&self) -> Vec<Warning> {
         [&self.version.warnings[..], &self.request.warnings].concat()
+    }
+}
+
+/// Adds a validation error for each well-formed node id that is not registered.
+pub(crate) fn unknown_nodes<'a>(
+    state: &State,
+    seed: &'a str,
+    targets: impl Iterator<Item = &'a str>,
+    errors: &mut Faults,
+) {
+    for (at, text) in [seed].into_iter().chain(targets).enumerate() {
+        if let Some(node) = NodeId::parse(text).ok().filter(|node| state.node(node).is_none()) {
+            let pointer = at.checked_sub(1).map(|at| format!("/target_nodes/{at}"));
+            let detail =
+                format!("no node '{node}' has ever registered; GET /api/v1/nodes lists those that have");
+            errors.push(pointer.unwrap_or("/seed_node_id".into()), "unknown_node", detail);
+        }
     }
 }
 
@@ -181,6 +224,13 @@ fn prefer_base(ctx: &MasterContext, version: &Authorized, targets: &[NodeId], se
 fn promote_best<T>(seeds: &mut [T], ranks: &[impl Ord]) {
     let best = (0..seeds.len()).min_by_key(|at| Reverse(&ranks[*at]));
     seeds[..=best.unwrap_or(0)].rotate_right(1);
+}
+
+/// Whether every file's download can be split among several seeds.
+fn can_share(manifest: Manifest, sources: Sources) -> bool {
+    let constants = etag::constants(etag::versions(&manifest.files));
+    let mut files = manifest.files.iter().zip(&sources.0);
+    files.all(|(file, url)| file.size_bytes == 0 || etag::can_share(&file.checksum, url, &constants))
 }
 
 /// Why fewer than the `wanted` extra seeds take part.

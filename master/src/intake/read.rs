@@ -6,7 +6,7 @@ use mooncake_proto::{
     api::{ProblemCode, Warning},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
-    manifest::Terms,
+    manifest::{Faults, Terms},
 };
 use mooncake_state::{JobIntent, JobOptions, State};
 use std::collections::BTreeMap;
@@ -23,6 +23,17 @@ pub(crate) struct Digests {
     pub canonical: Digest,
     /// What masters compute and store before cluster version 15.
     pub as_sent: Digest,
+}
+
+impl Digests {
+    /// The digest to compare with the `stored` one, or to store.
+    fn choose(self, stored: Option<Digest>, all_masters_know_canonical: bool) -> Digest {
+        if all_masters_know_canonical && stored != Some(self.as_sent) {
+            self.canonical
+        } else {
+            self.as_sent
+        }
+    }
 }
 
 impl From<Digest> for Digests {
@@ -48,12 +59,7 @@ impl Identity {
 
     /// The digest for the log entry.
     pub(super) fn digest(&self, state: &State) -> Digest {
-        let Digests { canonical, as_sent } = self.digests;
-        if state.has_outcomes() && self.stored(state) != Some(as_sent) {
-            canonical
-        } else {
-            as_sent
-        }
+        self.digests.choose(self.stored(state), state.has_outcomes())
     }
 
     /// Whether this request has already created the job. An error if the id is taken by another request, or has expired.
@@ -89,6 +95,8 @@ pub(crate) struct Request {
     pub replica_count: Option<u64>,
     pub base: Option<ModelRef>,
     pub warnings: Vec<Warning>,
+    /// Of `--require-checksums`, which refuses only new jobs.
+    pub violations: Faults,
 }
 
 /// How placement may change [`Request::seeds`].
@@ -134,5 +142,25 @@ pub(crate) fn extra_seeds(seeds: Option<u32>) -> Result<u32, ApiError> {
             "/seeds",
             format!("{seeds} is not between 1 and {MAX_SEEDS}"),
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn resent_request_matches_the_digest_that_either_release_stored() {
+        let [canonical, as_sent, other] = [b"a", b"b", b"c"].map(|text| Digest::sha256(text));
+        let digests = Digests { canonical, as_sent };
+        for (stored, before_upgrade, after_upgrade) in [
+            (None, as_sent, canonical),
+            (Some(as_sent), as_sent, as_sent),
+            (Some(canonical), as_sent, canonical),
+            (Some(other), as_sent, canonical),
+        ] {
+            assert_eq!(digests.choose(stored, false), before_upgrade);
+            assert_eq!(digests.choose(stored, true), after_upgrade);
+        }
     }
 }

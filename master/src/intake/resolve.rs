@@ -5,7 +5,6 @@ use crate::{context::MasterContext, problem::ApiError, work::at_most};
 use mooncake_proto::{
     api::{ManifestSpec, SourceListing, Warning},
     digest::Digest,
-    etag,
     ids::ModelRef,
     manifest::{Manifest, Sources, ValidateOptions, validate_manifest},
 };
@@ -57,15 +56,10 @@ pub(crate) struct Resolved {
     pub warnings: Vec<Warning>,
     /// The caller has found that a file is damaged or a shard is missing.
     pub is_incomplete: bool,
-    /// Every file's download can be split among several seeds.
-    pub(super) can_share: bool,
-    pub(super) has_extra_digests: bool,
 }
 
 impl Resolved {
     pub fn new(manifest: &Manifest, sources: &Sources, warnings: Vec<Warning>) -> Self {
-        let constants = etag::constants(etag::versions(&manifest.files));
-        let mut files = manifest.files.iter().zip(&sources.0);
         Self {
             model: manifest.model.clone(),
             size_bytes: manifest.total_size_bytes,
@@ -75,9 +69,6 @@ impl Resolved {
             name: Some(Name::default()),
             warnings,
             is_incomplete: false,
-            can_share: files
-                .all(|(file, url)| file.size_bytes == 0 || etag::can_share(&file.checksum, url, &constants)),
-            has_extra_digests: manifest.has_extra_digests(),
         }
     }
 
@@ -127,14 +118,29 @@ impl Resolved {
             name: None,
             warnings: Vec::new(),
             is_incomplete: false,
-            can_share: true,
-            has_extra_digests: false,
         })
     }
 
     /// The source of one file, to ask nodes whether they may read it.
     pub fn first_source(&self) -> Option<&str> {
         Sources::first(&self.sources.bytes)
+    }
+
+    /// Decodes the manifest and the sources for `inspect`.
+    pub(super) async fn inspect<T: Send + 'static>(
+        &self,
+        ctx: &MasterContext,
+        inspect: impl FnOnce(Manifest, Sources) -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let (manifest, sources) = (self.manifest.bytes.clone(), self.sources.bytes.clone());
+        let bytes = manifest.len() + sources.len();
+        let decode = move || {
+            inspect(
+                Manifest::decode(&manifest).expect("validated"),
+                Sources::decode(&sources).expect("validated"),
+            )
+        };
+        ctx.slots.parse(bytes, decode).await
     }
 
     pub(super) fn generation(&self) -> Option<u64> {
@@ -159,22 +165,21 @@ impl Resolved {
         let Some(stored) = other.and_then(|digest| Blob::stored(&state, digest)) else {
             return Ok(None);
         };
-        let [known, manifest, sources] =
-            [&stored, &self.manifest, &self.sources].map(|blob| blob.bytes.clone());
-        let (bytes, extra_match) = (
-            known.len() + manifest.len() + sources.len(),
-            state.matches_extra_digests(&self.model),
-        );
-        let compare = move || {
-            let [known, manifest] =
-                [known, manifest].map(|bytes| Manifest::decode(&bytes).expect("validated"));
-            let sources = Sources::decode(&sources).expect("validated");
+        let (known, extra_match) = (stored.bytes.clone(), state.matches_extra_digests(model));
+        let known = ctx
+            .slots
+            .parse(known.len(), move || Manifest::decode(&known).expect("validated"))
+            .await?;
+        let compare = move |manifest, sources| {
             content::match_sources(&known, extra_match, &manifest, sources)
                 .map(|urls| Blob::new(urls.encode()))
         };
-        let sources = ctx.slots.parse(bytes, compare).await?;
-        Ok(sources
-            .map(|sources| (self.manifest, self.sources) = (stored, sources))
-            .err())
+        match self.inspect(ctx, compare).await? {
+            Err(differences) => return Ok(Some(differences)),
+            // An earlier request's scope and quota were recorded with its own manifest.
+            Ok(_) if self.generation().is_some() => {}
+            Ok(sources) => (self.manifest, self.sources) = (stored, sources),
+        }
+        Ok(None)
     }
 }

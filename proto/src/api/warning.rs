@@ -3,12 +3,13 @@
 use super::Warning;
 
 /// What a warning describes.
-#[derive(PartialEq)]
 enum Subject {
     /// The request or its files, and so every job that runs it.
     Request,
     /// The cluster during one job or one update of a pin.
     Run,
+    /// The request if the warning points to one of its fields, and otherwise the run.
+    Either,
 }
 
 macro_rules! codes {
@@ -40,7 +41,7 @@ macro_rules! codes {
 }
 
 codes! {
-    ChecksumNotChecked = "checksum_not_checked", Request;
+    ChecksumNotChecked = "checksum_not_checked", Either;
     FiltersDropped = "filters_dropped", Request;
     MissingFile = "missing_file", Request;
     MissingShard = "missing_shard", Request;
@@ -64,6 +65,8 @@ codes! {
     MissingNodes = "missing_nodes", Run;
     NetworkDownload = "network_download", Run;
     NetworkDownloadFailed = "network_download_failed", Run;
+    OutsideScope = "outside_scope", Run;
+    OverQuota = "over_quota", Run;
     SeedReplaced = "seed_replaced", Run;
     SignatureRefused = "signature_refused", Run;
     SourceNotRead = "source_not_read", Run;
@@ -96,6 +99,22 @@ impl Warning {
 
     /// Whether the warning still holds when its job is retried.
     pub fn describes_request(&self) -> bool {
-        subject(&self.code) == Subject::Request
+        match subject(&self.code) {
+            Subject::Request => true,
+            Subject::Run => false,
+            Subject::Either => self.pointer.is_some(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_inherits_a_missing_digest_but_not_an_old_seed() {
+        let unchecked = Warning::new(WarningCode::ChecksumNotChecked, "");
+        assert!(!unchecked.describes_request());
+        assert!(unchecked.at("/manifest/files/0/checksum").describes_request());
     }
 }

@@ -32,7 +32,7 @@ const MAX_SELECTOR_BYTES: usize = 4096;
 
 /// A valid request.
 pub(in crate::http) struct ResolvedPin {
-    /// Without its settings and files.
+    /// The request, from which the settings and the manifest have been taken.
     pub body: PinRequest,
     pub settings: PinSettings,
     pub content: Option<PinContent>,
@@ -157,7 +157,7 @@ impl ResolvedPin {
                 warnings.retain(mooncake_files::is_incomplete);
                 let mut version = Resolved::from_manifest(ctx, manifest).await?;
                 version.warnings.extend(warnings);
-                // A push asks in advance whether the pin would take its version.
+                // Before it uploads, a push makes a dry run with `push://` URLs, which are otherwise refused.
                 if body.dry_run {
                     version.origin = Origin::Push(None);
                 }
@@ -182,7 +182,7 @@ impl ResolvedPin {
         let warnings = &mut self.warnings;
         warnings.extend(lost_files(ctx, name, &version).await?);
         self.options.truncate();
-        // A staged version has the files that it has, and no option was forgotten.
+        // Options do not apply to a staged version, so none can have been forgotten.
         if !is_staged {
             warnings.extend(dropped_filters(&state, name, model, &self.options));
             warnings.extend(dropped_model_id(&state, name, model, &self.options));
@@ -195,7 +195,7 @@ impl ResolvedPin {
         // No listing has looked into the files, but a node that has them can.
         let is_known = state.artifact(model).map(|known| known.manifest) == Some(version.manifest.digest);
         if (is_staged || is_manifest) && is_known && !self.body.allow_incomplete {
-            let defect = intake::known_fault(ctx, &state, model).await;
+            let defect = intake::known_defect(ctx, &state, model).await;
             warnings.extend(defect.map(|detail| Warning::new(WarningCode::MissingFile, detail)));
         }
         self.content = Some(PinContent {
@@ -260,15 +260,15 @@ impl ResolvedPin {
         let known = state
             .pin(&self.body.name)
             .and_then(|pin| pin.version(&content.model));
-        let faults = self.warnings.iter().filter(|w| mooncake_files::is_incomplete(w));
-        let faults = Vec::from_iter(faults.map(|warning| warning.detail.as_str()));
-        if faults.is_empty() || known.is_some_and(|known| known.content.manifest == content.manifest) {
+        let defects = self.warnings.iter().filter(|w| mooncake_files::is_incomplete(w));
+        let defects = Vec::from_iter(defects.map(|warning| warning.detail.as_str()));
+        if defects.is_empty() || known.is_some_and(|known| known.content.manifest == content.manifest) {
             return Ok(());
         }
         let detail = format!(
             "{} is incomplete: {}. To pin it anyway, set allow_incomplete (--allow-incomplete, or a Pin's allowIncomplete)",
             content.model,
-            faults.join("; ")
+            defects.join("; ")
         );
         Err(ApiError::invalid("/source", detail))
     }

@@ -114,9 +114,16 @@ async fn resolve(
     let mut latest = latest.map(|version| &version.content.model);
     let latest = latest.find(|base| access.sees(base) && is_available(&state, base));
     (request.targets, request.base) = (Some(targets), push.base.or(latest.cloned()));
-    request.terms = Terms::new(push.policy, push.priority)?;
 
-    let mut version = Resolved::from_manifest(ctx, push.manifest).await?;
+    let terms = Terms::new(push.policy, push.priority).map_err(ApiError::from);
+    let mut version;
+    (request.terms, version) = match (terms, Resolved::from_manifest(ctx, push.manifest).await) {
+        (Err(terms), Err(mut error)) => {
+            error.problem.errors.splice(..0, terms.problem.errors);
+            return Err(error);
+        }
+        (terms, version) => (terms?, version?),
+    };
     // The pin moves `main` when it switches.
     if push.pin.is_some() {
         version.name = Some(RefName::Commit.into());

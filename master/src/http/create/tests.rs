@@ -16,8 +16,8 @@ fn site_policy_does_not_change_the_identity_of_a_request() {
     else {
         panic!("it is valid")
     };
-    assert!(lenient.policy.is_empty());
-    assert_eq!(strict.policy.into_vec()[0].code, "checksum_required");
+    assert!(lenient.request.violations.is_empty());
+    assert_eq!(strict.request.violations.into_vec()[0].code, "checksum_required");
     assert_eq!(lenient.digests, strict.digests);
     let error = read(&body.replace("\"model.bin\"", "\"../model.bin\""), true)
         .err()
