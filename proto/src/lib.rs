@@ -29,6 +29,8 @@ pub mod hello;
 pub mod http;
 pub mod ids;
 pub mod labels;
+#[doc(hidden)]
+pub mod lenient;
 pub mod manifest;
 pub mod mesh;
 pub mod names;

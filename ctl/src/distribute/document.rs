@@ -12,6 +12,7 @@ use mooncake_program::input;
 use mooncake_proto::manifest::SIGNATURE_FILE;
 use mooncake_proto::{
     api::{CreateJobRequest, FileSpec, ManifestSpec},
+    lenient::Lenient,
     text::cut,
 };
 use serde::{
@@ -136,7 +137,8 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         }
     };
     let mut json = serde_json::Deserializer::from_str(text);
-    let parsed = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(&mut json, &mut warn));
+    let json = Lenient::new(&mut json, text.as_bytes(), None);
+    let parsed = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(json, &mut warn));
     if unknown > MAX_UNKNOWN_FIELDS {
         note(format!(
             "warning: ignoring {} more unknown fields",
@@ -207,4 +209,18 @@ fn select_files(manifest: &mut ManifestSpec, args: &Input<'_>, keep_signature: b
     }
     manifest.files = Some(kept);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn whole_float_is_an_integer() {
+        let size =
+            |text| parse::<FileSpec>(&format!(r#"{{"size_bytes": {text}}}"#)).map(|file| file.size_bytes);
+        assert_eq!(size("1.0e3"), Ok(Some(1000)));
+        assert_eq!(size("null"), Ok(None));
+        assert!(size("1.5").unwrap_err().starts_with("size_bytes: "));
+    }
 }

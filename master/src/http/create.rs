@@ -35,7 +35,7 @@ use mooncake_proto::{
     api::{JobDetails, ManifestJob, Role, SourceJob, Warning},
     digest::Digest,
     ids::JobId,
-    manifest::{Terms, ValidJob, ValidateOptions, examine},
+    manifest::{Checksum, Terms, ValidJob, ValidateOptions, examine},
     text::cut,
 };
 use mooncake_state::State as Replicated;
@@ -194,17 +194,25 @@ fn validate(
     })
 }
 
-/// Sorts the job's files, because their order is no part of the canonical digest.
+/// Rewrites the job, because the order of its files and the spelling of a SHA-256 are no part of the canonical digest.
 fn digests(job: &mut ValidJob, extra_seeds: u32) -> Digests {
     let digest = |job: &ValidJob| match extra_seeds {
         0 => job.request_digest(),
         _ => Digest::sha256(format!("{} {extra_seeds}", job.request_digest()).as_bytes()),
     };
     let mut digests = Digests::from(digest(job));
-    if !job.manifest.files.is_sorted_by_key(|file| &file.path) {
+    let mut is_respelled = !job.manifest.files.is_sorted_by_key(|file| &file.path);
+    if is_respelled {
         let mut files = Vec::from_iter(job.manifest.files.drain(..).zip(job.sources.0.drain(..)));
         files.sort_unstable_by(|(a, _), (b, _)| a.path.cmp(&b.path));
         (job.manifest.files, job.sources.0) = files.into_iter().unzip();
+    }
+    for file in &mut job.manifest.files {
+        if let (Checksum::Opaque(_), Some(digest)) = (&file.checksum, file.checksum.sha256()) {
+            (file.checksum, is_respelled) = (Checksum::Sha256(digest), true);
+        }
+    }
+    if is_respelled {
         digests.canonical = digest(job);
     }
     digests

@@ -36,8 +36,17 @@ pub(super) struct Networks {
     since_ms: BTreeMap<ModelRef, BTreeMap<NodeId, u64>>,
     /// The target and the job of each model's running action.
     handling: BTreeMap<ModelRef, (NodeId, JobId)>,
-    /// The nodes that have started a download, for each live job.
-    readers: BTreeMap<JobId, BTreeMap<NodeId, Reader>>,
+    /// For each live job.
+    searches: BTreeMap<JobId, Searches>,
+}
+
+/// The results of the searches for a node that can read one job's source.
+#[derive(Default)]
+struct Searches {
+    /// How many started no download.
+    fruitless: u32,
+    /// The nodes that have started one.
+    readers: BTreeMap<NodeId, Reader>,
 }
 
 #[derive(Default)]
@@ -48,17 +57,19 @@ struct Reader {
 }
 
 impl Networks {
+    /// Jobs take turns by this count, because a network may be able to read only one job's source.
+    fn fruitless_searches(&self, job: &JobId) -> u32 {
+        self.searches.get(job).map_or(0, |searches| searches.fruitless)
+    }
+
     pub fn finish(&mut self, model: &ModelRef, outcome: &Outcome, now_ms: u64) {
         let Some((target, job)) = self.handling.remove(model) else {
             return;
         };
-        if let Outcome::Downloads(node) = outcome {
-            self.readers
-                .entry(job)
-                .or_default()
-                .entry(node.clone())
-                .or_default()
-                .downloads += 1;
+        let searches = self.searches.entry(job).or_default();
+        match outcome {
+            Outcome::Downloads(node) => searches.readers.entry(node.clone()).or_default().downloads += 1,
+            _ => searches.fruitless += 1,
         }
         // Whatever the outcome, the other targets are next.
         let since_ms = self
@@ -132,7 +143,7 @@ impl Round<'_> {
     pub(super) fn supply_networks(&mut self) {
         let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
         let memory = &mut self.memory.networks;
-        memory.readers.retain(|id, readers| {
+        memory.searches.retain(|id, Searches { readers, .. }| {
             let Some(job) = state.job(id).filter(|job| job.is_live()) else {
                 return false;
             };
@@ -213,9 +224,16 @@ impl Round<'_> {
             };
             (id, source)
         });
-        let (job, source) = sources.min_by_key(|(id, _)| state.download_order(id))?;
+        let memory = &self.memory.networks;
+        let (job, source) = sources.min_by_key(|(id, source)| {
+            (
+                source.is_err(),
+                memory.fruitless_searches(id),
+                state.download_order(id),
+            )
+        })?;
 
-        let earlier = self.memory.networks.readers.get(job);
+        let earlier = memory.searches.get(job).map(|searches| &searches.readers);
         let downloads = |node: &NodeId| {
             earlier
                 .and_then(|readers| readers.get(node))

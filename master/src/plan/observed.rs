@@ -446,6 +446,13 @@ impl Session {
         }
     }
 
+    /// More bytes have arrived for the running attempt.
+    pub(crate) fn fetched(&mut self, model: &ModelRef, fence: Fence, now_ms: u64) {
+        if let Some(sent) = self.sent_mut(model, fence) {
+            sent.standstill.fetched_ms = now_ms;
+        }
+    }
+
     /// The node said what the running attempt waits for.
     pub(crate) fn set_wait(&mut self, model: &ModelRef, fence: Fence, wait: Option<ReportedWait>) {
         if let Some(sent) = self.sent_mut(model, fence) {

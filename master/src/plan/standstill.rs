@@ -24,9 +24,10 @@ use super::{
 };
 use mooncake_proto::{
     api::{PlacementState, WaitReason},
-    ids::NodeId,
+    failure::Code,
+    ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Command, Failure, ReportId, TaskKind};
+use mooncake_state::{Command, Failure, Placement, ReportId, TaskKind, YIELDED};
 
 /// How often the verified bytes of one attempt may fall: each file can prove wrong once in a download, a few at a
 /// time, and a copy loses what liars gave it at the seal.
@@ -35,11 +36,16 @@ const MAX_FALLS: u32 = 16;
 const MAX_FRESH_PEERS: u32 = 3;
 /// Most peers that are named to a person.
 const NAMED_PEERS: usize = 4;
+/// How long a source may send nothing while another job's could be read. It doubles with each of the source's failures
+/// and turns, so a source that is slow to start gets its time, and sources that all stall still fail.
+const SOURCE_PATIENCE_MS: u64 = 5_000;
 
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standstill {
     since_ms: u64,
+    /// When bytes last arrived, even if they completed no block.
+    pub(super) fetched_ms: u64,
     verified_bytes: u64,
     checked_bytes: u64,
     falls: u32,
@@ -69,6 +75,7 @@ impl Standstill {
     pub(super) fn new(now_ms: u64) -> Self {
         Self {
             since_ms: now_ms,
+            fetched_ms: now_ms,
             verified_bytes: 0,
             checked_bytes: 0,
             falls: 0,
@@ -132,6 +139,14 @@ impl Standstill {
     fn is_over(&self, limit_ms: u64, watched_since_ms: u64, now_ms: u64) -> bool {
         now_ms >= self.since_ms.max(watched_since_ms).saturating_add(limit_ms)
     }
+
+    /// Whether the download's source, after this many failures, has sent nothing for [`SOURCE_PATIENCE_MS`].
+    fn is_source_silent(&self, failures: u32, watched_since_ms: u64, now_ms: u64) -> bool {
+        let patience_ms = SOURCE_PATIENCE_MS.saturating_mul(2u64.saturating_pow(failures));
+        let reason = self.wait.as_ref().map(|wait| wait.reason);
+        matches!(reason, Some(WaitReason::Source | WaitReason::SourceBackoff))
+            && self.is_over(patience_ms, watched_since_ms.max(self.fetched_ms), now_ms)
+    }
 }
 
 impl Plan<'_> {
@@ -142,9 +157,6 @@ impl Plan<'_> {
     /// Who has every byte has still to publish, and its disk may hang in that too.
     pub(super) fn judge_standstill(&mut self) {
         let limit_ms = self.observed.config.no_progress_ms;
-        if limit_ms == 0 {
-            return;
-        }
         for (id, _) in self.unsettled.iter() {
             let session = &self.observed.sessions[id];
             if self.ready(id).is_none() {
@@ -161,16 +173,22 @@ impl Plan<'_> {
                 let Some(placement) = running else { continue };
                 // From when it was told of the seal: its clock begins again with that.
                 let told = sent.seal.is_some() && sent.seal == artifact.seal;
-                let over = sent
-                    .standstill
-                    .is_over(limit_ms, self.observed.leader_since_ms, self.now_ms);
+                let over = limit_ms > 0
+                    && sent
+                        .standstill
+                        .is_over(limit_ms, self.observed.leader_since_ms, self.now_ms);
                 let judged = || match placement.kind {
                     TaskKind::Acquire => true,
                     TaskKind::Replicate => told && self.has_holder(model, artifact),
                 };
-                if !over || !judged() {
+                let code = if over && judged() {
+                    Code::NoProgress.name()
+                } else if artifact.acquiring.as_ref() == Some(id) && self.should_yield(model, placement, sent)
+                {
+                    YIELDED
+                } else {
                     continue;
-                }
+                };
                 let held = session.holdings.get(model).map_or(0, |h| h.verified_bytes);
                 let bytes = sent.standstill.verified_bytes().max(held);
                 self.intents.push(Intent::Propose(Command::ReportFailed {
@@ -182,7 +200,7 @@ impl Plan<'_> {
                         fence: sent.fence,
                     },
                     failure: Failure {
-                        code: "no_progress".into(),
+                        code: code.into(),
                         message: message(
                             id,
                             placement.kind,
@@ -198,6 +216,32 @@ impl Plan<'_> {
                 }));
             }
         }
+    }
+
+    /// Whether the download's source is silent, and another job could read its own.
+    fn should_yield(&self, model: &ModelRef, download: &Placement, sent: &Sent) -> bool {
+        let state = self.state;
+        let Some(read) = download.sources.filter(|_| state.has_outcomes()) else {
+            return false;
+        };
+        let readable = || {
+            state
+                .live_jobs_of(model)
+                .filter(|(id, _)| state.download_order(id) != u64::MAX)
+        };
+        let is_silent = |failures| {
+            sent.standstill
+                .is_source_silent(failures, self.observed.leader_since_ms, self.now_ms)
+        };
+        let own = || readable().filter(|(_, job)| job.sources == read);
+        // The first test is cheap, and most downloads end there.
+        is_silent(0)
+            && own()
+                .map(|(id, _)| state.failed_downloads(id))
+                .max()
+                .is_some_and(is_silent)
+            && readable()
+                .any(|(_, job)| job.sources != read && job.may_download() && self.ready(&job.seed).is_some())
     }
 }
 
@@ -378,6 +422,27 @@ mod tests {
         for (what, events, watched_since_ms, end) in cases {
             assert_eq!(ends(events, *watched_since_ms), *end, "{what}");
         }
+    }
+
+    #[test]
+    fn source_is_silent_only_without_bytes_and_gets_longer_after_each_turn() {
+        let waiting = |reason| Standstill {
+            wait: Some(ReportedWait {
+                reason,
+                detail: String::new(),
+                peer: None,
+            }),
+            fetched_ms: 1_000,
+            ..Standstill::new(0)
+        };
+        let silent_from =
+            |clock: &Standstill, failures| (0..100).find(|s| clock.is_source_silent(failures, 0, s * 1_000));
+        assert_eq!(
+            [0, 1, 2, 64].map(|failures| silent_from(&waiting(WaitReason::Source), failures)),
+            [Some(6), Some(11), Some(21), None]
+        );
+        assert_eq!(silent_from(&waiting(WaitReason::Disk), 0), None);
+        assert_eq!(silent_from(&Standstill::new(0), 0), None);
     }
 
     #[test]

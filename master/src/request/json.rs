@@ -1,9 +1,9 @@
 //! The reader of every request body. Its errors and warnings point at the field.
 
-use super::lenient::Lenient;
 use crate::problem::ApiError;
 use mooncake_proto::{
     api::{ProblemCode, Warning, WarningCode},
+    lenient::Lenient,
     manifest::Fault,
     text::cut,
 };

@@ -1,7 +1,6 @@
 //! Parses request bodies.
 
 pub(crate) mod json;
-mod lenient;
 #[cfg(test)]
 mod tests;
 

@@ -159,7 +159,16 @@ fn counted_copies_exist(state: &State) -> Check {
     {
         for (node, view) in job.targets.iter().zip(&job.views) {
             let is_counted = view.effective_state() == PlacementState::Staged && state.node(node).is_some();
-            ensure(!is_counted || state.is_staged(&job.model, node), || {
+            let path = || {
+                state
+                    .artifact(&job.model)?
+                    .placements
+                    .get(node)?
+                    .local_path
+                    .as_ref()
+            };
+            let exists = state.is_staged(&job.model, node) && view.local_path.as_ref() == path();
+            ensure(!is_counted || exists, || {
                 format!("job {id} counts the lost copy on {node}")
             })?;
         }
@@ -431,7 +440,7 @@ pub fn terminal_jobs_absorb(before: &State, after: &State) -> Check {
     Ok(())
 }
 
-/// Status, state and attempt never go back as a caller sees them, and only the loss of its copy changes a finished view.
+/// Status, state and attempt never go back as a caller sees them, and only the loss or move of its copy changes a finished view.
 pub fn views_only_advance(before: &State, after: &State) -> Check {
     for (id, old) in before.jobs() {
         let Some(new) = after.job(id) else { continue };
@@ -451,7 +460,16 @@ pub fn views_only_advance(before: &State, after: &State) -> Check {
             let was_lost =
                 a.state == PlacementState::Staged && a.failures < b.failures && after.has_outcomes();
             let advances = if a.is_finished() && !was_lost {
-                a == b
+                let local_path = if after.has_outcomes() {
+                    &b.local_path
+                } else {
+                    &a.local_path
+                }
+                .clone();
+                *b == crate::View {
+                    local_path,
+                    ..a.clone()
+                }
             } else {
                 a.state <= b.state && a.attempt <= b.attempt
             };

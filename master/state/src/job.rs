@@ -16,6 +16,9 @@ use std::collections::BTreeMap;
 const DERIVED_JOB_ATTEMPTS: u32 = 3;
 /// The failure code for a node that is down.
 pub(crate) const NODE_DOWN: &str = "node_down";
+/// The failure code with which the leader ends a stalled download, so that another job's sources get a turn.
+#[doc(hidden)]
+pub const YIELDED: &str = "yielded";
 
 record! {
     /// All that is stored about a job, until it is pruned.
@@ -32,7 +35,7 @@ record! {
             6 => cause: Option<Cause>,
             /// The causes of its placements' errors.
             7 => node_causes: BTreeMap<NodeId, Cause>,
-            /// The downloads from the job's sources that failed while it was live.
+            /// The downloads from the job's sources that failed or yielded while it was live.
             8 => failed_downloads: u32,
             /// The attempt number of the last of them.
             9 => last_failed_download: u64,
@@ -41,6 +44,11 @@ record! {
 }
 
 impl JobRecord {
+    pub fn note_failed_download(&mut self, attempt: u64) {
+        self.failed_downloads += 1;
+        self.last_failed_download = attempt;
+    }
+
     /// Sets the cause of the job's error, or of its error on `node`.
     pub(crate) fn set_cause(&mut self, node: Option<&NodeId>, cause: Option<Cause>) {
         match (node, cause) {
@@ -115,7 +123,7 @@ pub struct View {
     pub staged_bytes: u64,
     /// The final directory, once staged.
     pub local_path: Option<String>,
-    /// The node itself verified every byte.
+    /// The node verified every byte, the copy is not lost, and no checksum is in doubt.
     pub checksum_verified: bool,
     /// Why the placement, or its latest attempt, failed. A staged placement has an error only while its copy is lost.
     pub last_error: Option<String>,
@@ -423,6 +431,11 @@ impl State {
         };
         let record = self.data.jobs.get(id).filter(|record| is_readable(&record.job));
         record.map_or(u64::MAX, |record| record.last_failed_download)
+    }
+
+    /// How many downloads from the job's sources have failed or yielded.
+    pub fn failed_downloads(&self, id: &JobId) -> u32 {
+        self.data.jobs.get(id).map_or(0, |record| record.failed_downloads)
     }
 
     /// The job's intent, if it was created with one.

@@ -346,12 +346,22 @@ record! {
 /// What a model's first download found out about its [`mooncake_proto::manifest::ExtraDigest`]s.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExtraDigests {
-    /// The download has not ended, or an earlier release did it.
-    Unchecked,
+    /// The download has not ended, an earlier release did it, or the masters have adopted the model from a node.
+    Unchecked {
+        /// Only without a label can a download have found a mismatch, and sealed the model anyway.
+        all_labeled: bool,
+    },
     /// Every file has its digest.
     Matched,
     /// The checksum of the file at this path looks like a SHA-256 in base64, but is not the file's.
     Unmatched(String),
+}
+
+impl ExtraDigests {
+    /// Whether a download has found a mismatch, or may have.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::Unmatched(_) | Self::Unchecked { all_labeled: false })
+    }
 }
 
 /// What a new job stages, and where.

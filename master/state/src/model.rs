@@ -173,8 +173,10 @@ impl State {
 
     /// Whether the model's files have the extra digests in its manifest. `None` unless a download has checked that.
     pub fn matches_extra_digests(&self, model: &ModelRef) -> Option<bool> {
-        let result = self.data.models.get(model)?.extra_digests.as_ref()?;
-        (*result != ExtraDigests::Unchecked).then_some(*result == ExtraDigests::Matched)
+        match self.data.models.get(model)?.extra_digests.as_ref()? {
+            ExtraDigests::Unchecked { .. } => None,
+            result => Some(*result == ExtraDigests::Matched),
+        }
     }
 
     /// The model versions that have live jobs.

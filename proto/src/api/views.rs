@@ -103,7 +103,7 @@ pub struct PlacementView {
     pub local_path: Option<String>,
     /// Verified bytes; the model's size once staged. Advisory until then.
     pub staged_bytes: u64,
-    /// True only when the node itself checked every byte.
+    /// The node checked every byte against what the seed read, the copy is not lost, and no checksum is in doubt.
     pub checksum_verified: bool,
     /// Why it failed.
     pub last_error: Option<String>,

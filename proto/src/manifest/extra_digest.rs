@@ -21,7 +21,7 @@ pub enum FileHash {
 
 /// Each function from the weakest, its size in bytes, and its names.
 const HASHES: [(FileHash, usize, &[&str]); 4] = [
-    (FileHash::Md5, 16, &["md5"]),
+    (FileHash::Md5, 16, &["md5", "content-md5"]),
     (FileHash::Sha1, 20, &["sha1", "sha-1", "sha_1"]),
     (
         FileHash::Sha256,
@@ -57,7 +57,7 @@ impl ExtraDigest {
         HASHES.into_iter().rev().find_map(|(hash, bytes, names)| {
             let value_of = |text| names.iter().find_map(|name| after_label(text, name));
             // Several digests of one kind are alternatives, or belong to several files.
-            let mut listed = text.split([' ', ',', '\n']).filter_map(value_of);
+            let mut listed = text.split([' ', ',', '\n', '\t']).filter_map(value_of);
             let only = listed
                 .next()
                 .filter(|value| !value.is_empty() && listed.next().is_none());
@@ -94,7 +94,11 @@ fn to_hex(value: &str) -> Option<String> {
     let bytes = BASE64_STANDARD_NO_PAD
         .decode(value)
         .or_else(|_| BASE64_URL_SAFE_NO_PAD.decode(value));
-    Some(bytes.ok()?.iter().map(|byte| format!("{byte:02x}")).collect())
+    // Some tools encode a shorter digest's hex digits instead of its bytes.
+    let bytes = bytes
+        .ok()
+        .filter(|bytes| !bytes.iter().all(u8::is_ascii_hexdigit));
+    Some(bytes?.iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 #[cfg(test)]
@@ -120,6 +124,8 @@ mod tests {
             "md5:@  w.bin",
             "crc32c=n03x6A==,md5=@",
             "MD5 (a (1).bin) = @",
+            "Content-MD5: @",
+            "crc32c=n03x6A==\tmd5=@",
         ] {
             for value in [
                 MD5,
@@ -153,6 +159,7 @@ mod tests {
             "sha1:@",
             "sha256:@00000000000",
             "source-version:@",
+            "OTAwMTUwOTgzY2QyNGZiMGQ2OTYzZjdkMjhlMTdmNzI=",
         ] {
             assert_eq!(parse(&form.replace('@', MD5)), None, "{form}");
         }

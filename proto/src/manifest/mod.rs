@@ -138,12 +138,18 @@ impl Manifest {
         self.files.iter().map(|f| f.chunk_count).sum()
     }
 
-    /// Whether some file's checksum is an [`ExtraDigest`].
+    /// The checksums that are [`ExtraDigest`]s.
     #[doc(hidden)]
-    pub fn has_extra_digests(&self) -> bool {
+    pub fn extra_digests(&self) -> impl Iterator<Item = ExtraDigest> {
         self.files
             .iter()
-            .any(|file| ExtraDigest::of(&file.checksum).is_some())
+            .filter_map(|file| ExtraDigest::of(&file.checksum))
+    }
+
+    /// Whether there is any of the [`Self::extra_digests`].
+    #[doc(hidden)]
+    pub fn has_extra_digests(&self) -> bool {
+        self.extra_digests().next().is_some()
     }
 
     /// Finds an object by its id: (file index, chunk index).

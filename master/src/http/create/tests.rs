@@ -27,6 +27,20 @@ fn site_policy_does_not_change_the_identity_of_a_request() {
 }
 
 #[test]
+fn spelling_of_a_sha256_does_not_change_the_identity_of_a_request() {
+    let body = include_str!("../../../../proto/tests/data/rfc_example.json");
+    let [lower, upper, other] =
+        [("sha256:", "a"), ("SHA-256: ", "A"), ("sha256:", "b")].map(|(label, digit)| {
+            let body = body.replace("dummy", &format!("{label}{}", digit.repeat(64)));
+            match parse(body.as_bytes(), ValidateOptions::default(), &Replicated::new()) {
+                Ok(Body::Manifest(job)) => job.digests.canonical,
+                _ => panic!("it is valid"),
+            }
+        });
+    assert!(lower == upper && lower != other);
+}
+
+#[test]
 fn peeking_finds_only_the_outer_id() {
     assert_eq!(
         peek(br#"{"manifest":{"job_id":"inner"},"job_id":"outer"}"#).as_deref(),

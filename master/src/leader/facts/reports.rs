@@ -147,6 +147,9 @@ impl Facts {
         } else {
             metrics::From::Peer
         };
+        if report.fetched_bytes > task.fetched_bytes {
+            session.fetched(&model, fence, now_ms);
+        }
         if !is_overtaken {
             metrics.fetched(from, report.fetched_bytes.saturating_sub(task.fetched_bytes));
             metrics

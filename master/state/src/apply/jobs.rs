@@ -55,7 +55,7 @@ impl Apply<'_> {
             view.acquiring_ms.get_or_insert(now);
             view.last_error = None;
         } else if view.is_lost() {
-            (view.local_path, view.checksum_verified, view.staged_bytes) = (None, false, 0);
+            (view.local_path, view.staged_bytes) = (None, 0);
         }
         if view.state != state {
             (view.state, view.finished_ms) = (state, Some(now));
@@ -76,12 +76,15 @@ impl Apply<'_> {
             record.artifact.placements[node].clone(),
         );
         let doubt = record.extra_digests.as_ref().and_then(checksum_warning);
-        let is_unmatched = matches!(record.extra_digests, Some(ExtraDigests::Unmatched(_)));
+        let is_in_doubt = record
+            .extra_digests
+            .as_ref()
+            .is_some_and(ExtraDigests::is_in_doubt);
         let counted = self.finish_view(id, node, PlacementState::Staged, |view| {
             view.attempt = view.attempt.max(placement.fence.attempt);
             view.staged_bytes = total;
             view.local_path = placement.local_path;
-            view.checksum_verified = placement.checksum_verified && !is_unmatched;
+            view.checksum_verified = placement.checksum_verified && !is_in_doubt;
         });
         if let Some(doubt) = counted.and(doubt)
             && !self.state.data.jobs[id].job.warnings.contains(&doubt)
@@ -120,13 +123,29 @@ impl Apply<'_> {
         };
         self.mark(&job.model.clone());
         // Counting the loss bounds the loop on a disk that loses every copy.
-        self.job_mut(id).views[at].failures += 1;
+        let view = &mut self.job_mut(id).views[at];
+        (view.failures, view.checksum_verified) = (view.failures + 1, false);
         let error = format!("the staged copy was lost: {reason}");
         self.set_error(id, at, &error, None);
         self.warn(id, WarningCode::CopyLost, format!("node {node}: {error}"));
         self.touch(id);
         if let Some(obstacle) = obstacle {
             self.fail_view(id, node, &format!("{error}. {obstacle}"), None);
+        }
+    }
+
+    /// Gives the job the present path of a copy that it has counted, in case the node's store has moved since.
+    pub(super) fn update_path(&mut self, id: &JobId, node: &NodeId) {
+        let job = &self.state.data.jobs[id].job;
+        let placements = &self.state.data.models[&job.model].artifact.placements;
+        if let Some(at) = job.position(node)
+            && job.views[at].effective_state() == PlacementState::Staged
+            && let Some(path) = placements.get(node).and_then(|it| it.local_path.clone())
+            && job.views[at].local_path.as_ref() != Some(&path)
+            && self.state.has_outcomes()
+        {
+            self.job_mut(id).views[at].local_path = Some(path);
+            self.touch(id);
         }
     }
 
@@ -138,6 +157,7 @@ impl Apply<'_> {
                     if self.state.node(&node).is_some() && !self.state.is_staged(&model, &node) {
                         self.reopen_view(&id, &node, "the node no longer has it");
                     }
+                    self.update_path(&id, &node);
                 }
             }
             for node in Vec::from_iter(self.state.data.models[&model].artifact.downloaders().cloned()) {
@@ -382,14 +402,14 @@ impl Apply<'_> {
 fn checksum_warning(digests: &ExtraDigests) -> Option<Warning> {
     match digests {
         ExtraDigests::Matched => None,
-        ExtraDigests::Unchecked => Some(Warning::new(
+        ExtraDigests::Unchecked { .. } => Some(Warning::new(
             WarningCode::ChecksumNotChecked,
-            "no download is known to have compared the files with their MD5, SHA-1, SHA-512 or base64 checksums. To check them, upgrade the seed, delete the model and distribute it again",
+            "no download is known to have compared the files with their MD5, SHA-1, SHA-512 or base64 checksums. To check them, delete the model and distribute it again from a seed of this release",
         )),
         ExtraDigests::Unmatched(path) => Some(Warning::new(
             WarningCode::ChecksumNotMatched,
             format!(
-                "the checksum of '{}' looks like a SHA-256 in base64, but the file has another. Prefix it with sha256: to make such a job fail",
+                "the checksum of '{}' looks like a SHA-256 in base64, but the file has another. If the file is wrong, delete the model. Prefix the checksum with sha256: to make such a job fail",
                 cut(path)
             ),
         )),

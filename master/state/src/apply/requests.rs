@@ -113,9 +113,10 @@ impl Apply<'_> {
             );
         }
         if self.state.has_outcomes() && manifest.has_extra_digests() {
+            let all_labeled = manifest.extra_digests().all(|digest| digest.is_labeled);
             self.model_record(&create.model)
                 .extra_digests
-                .get_or_insert(ExtraDigests::Unchecked);
+                .get_or_insert(ExtraDigests::Unchecked { all_labeled });
         }
         self.refer(sources, &sources_bytes);
         if options.generation.is_none() {
@@ -368,7 +369,7 @@ impl Apply<'_> {
                 false => "The declared checksums are the same",
             };
             let unless = match self.state.has_outcomes() && !self.state.is_sealed(model) {
-                true => "that job's download fails or is canceled",
+                true => "that job's download fails, stalls or is canceled",
                 false => "that copy is lost",
             };
             let detail = format!(

@@ -3,7 +3,7 @@
 use super::{Apply, stale};
 use crate::{
     Artifact, Cause, Failure, Fence, MAX_AUTHORISE_NODES, NETWORKS_CLUSTER_VERSION, Placement, ReplicateTo,
-    Reply, ReportId, TaskKind,
+    Reply, ReportId, TaskKind, YIELDED,
     log::ExtraDigests,
     rules::{self, Outcome},
 };
@@ -415,8 +415,27 @@ impl Apply<'_> {
             Ok(_) => {}
             Err(reply) => return reply,
         }
-        self.end_attempt(&report.model, &report.node, failure, verified_bytes);
+        if failure.code == YIELDED && self.state.has_outcomes() {
+            self.yield_download(&report.model, &report.node);
+        } else {
+            self.end_attempt(&report.model, &report.node, failure, verified_bytes);
+        }
         Reply::Done
+    }
+
+    /// Ends a download and puts its sources behind the other jobs'. No job spends an attempt.
+    fn yield_download(&mut self, model: &ModelRef, node: &NodeId) {
+        let placement = self.placement_mut(model, node);
+        let (Some(read), attempt) = (placement.sources, placement.fence.attempt) else {
+            return;
+        };
+        for id in self.live_jobs(model) {
+            if self.state.data.jobs[&id].job.sources == read {
+                self.job_record(&id).note_failed_download(attempt);
+            }
+        }
+        self.abandon_task(model, node);
+        self.mark(model);
     }
 
     pub(super) fn report_held(&mut self, report: &ReportId, seal: &Seal, local_path: &str) -> Reply {
@@ -435,6 +454,9 @@ impl Apply<'_> {
         {
             if self.state.has_moved(model, node, local_path) {
                 self.placement_mut(model, node).local_path = Some(local_path.to_owned());
+                for id in self.live_jobs(model) {
+                    self.update_path(&id, node);
+                }
             }
             return Reply::Done;
         }
@@ -647,8 +669,7 @@ impl Apply<'_> {
             if downloading && self.state.has_outcomes() {
                 let record = self.job_record(&id);
                 if is_own {
-                    (record.failed_downloads, record.last_failed_download) =
-                        (record.failed_downloads + 1, attempt);
+                    record.note_failed_download(attempt);
                 }
                 if record.job.seed == *node {
                     in_a_row = in_a_row.min(record.failed_downloads);

@@ -219,17 +219,19 @@ fn every_seed_leaves_a_source_whose_jobs_have_all_ended() {
 
 #[test]
 fn job_reports_what_the_download_found_out_about_extra_digests() {
-    for (extra_digests, is_verified, warning) in [
-        (Some(ExtraDigests::Matched), true, None),
+    for (label, extra_digests, is_verified, warning) in [
+        ("", Some(ExtraDigests::Matched), true, None),
         (
+            "",
             Some(ExtraDigests::Unmatched("model.bin".into())),
             false,
             Some("checksum_not_matched"),
         ),
-        (None, true, Some("checksum_not_checked")),
+        ("", None, false, Some("checksum_not_checked")),
+        ("sha256-", None, true, Some("checksum_not_checked")),
     ] {
         let (mut w, mut manifest) = (World::at_version(OUTCOMES_CLUSTER_VERSION), manifest(0, 0));
-        manifest.files[0].checksum = Checksum::parse(&format!("{}=", "A".repeat(43)));
+        manifest.files[0].checksum = Checksum::parse(&format!("{label}{}=", "A".repeat(43)));
         w.create_with(0, 0, 0, 0, &[0, 1], |job| {
             job.manifest = BlobRef::Inline(manifest.encode().into())
         });
@@ -282,4 +284,46 @@ fn loss_that_is_reported_twice_counts_once() {
         local_path: "/stale".into(),
     });
     assert_eq!((w.lost(0, 1), w.job(0).views[1].failures), (Reply::Done, 1));
+}
+
+#[test]
+fn lost_copy_is_not_verified_until_it_is_staged_again() {
+    let mut w = waiting_for_one(OUTCOMES_CLUSTER_VERSION);
+    w.lost(0, 1);
+    assert!(!w.job(0).views[1].checksum_verified);
+    w.replicate(0, &[1]);
+    w.staged(0, 1);
+    assert!(w.job(0).views[1].checksum_verified);
+}
+
+#[test]
+fn job_completes_with_the_new_path_of_a_moved_store() {
+    for version in [RELOADS_CLUSTER_VERSION, OUTCOMES_CLUSTER_VERSION] {
+        let mut w = waiting_for_one(version);
+        w.commit(Mutation::ReportHeld {
+            report: w.report(0, 1),
+            seal: seal(0),
+            local_path: "/moved".into(),
+        });
+        w.commit(Mutation::SetClusterVersion {
+            version: OUTCOMES_CLUSTER_VERSION,
+        });
+        w.staged(0, 2);
+        assert_eq!(w.job(0).status, JobStatus::Completed);
+        assert_eq!(w.job(0).views[1].local_path.as_deref(), Some("/moved"));
+    }
+}
+
+#[test]
+fn download_that_yields_goes_last_and_spends_no_attempt() {
+    let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
+    (0..2).for_each(|job| w.create(job, 0, 0, &[0]));
+    for turn in 0..20 {
+        let (job, other) = (turn % 2, (turn + 1) % 2);
+        w.acquire(job, 0, 0);
+        w.fail(0, 0, YIELDED, true);
+        assert!(w.state.download_order(&job_id(job)) > w.state.download_order(&job_id(other)));
+        assert_eq!(w.job(job).views[0].failures, 0);
+    }
+    assert_eq!(w.state.failed_downloads(&job_id(0)), 10);
 }

@@ -3,7 +3,7 @@
 //! It streams, so errors keep their positions and memory follows the result. Only the fields of structs are skipped: a `null`
 //! in a list or among labels reaches its type, which refuses it or gives it a meaning.
 
-use mooncake_proto::text::cut;
+use crate::text::cut;
 use serde::{
     Deserializer,
     de::{DeserializeSeed, Error, IgnoredAny, IntoDeserializer, MapAccess, SeqAccess, Unexpected, Visitor},
@@ -15,7 +15,7 @@ use std::{borrow::Cow, fmt};
 const MAX_EXACT_FLOAT: f64 = (1u64 << f64::MANTISSA_DIGITS) as f64;
 
 /// Wraps a deserializer, and in turn each visitor, seed and accessor that passes through it.
-pub(super) struct Lenient<'de, T> {
+pub struct Lenient<'de, T> {
     inner: T,
     scope: Scope<'de>,
 }
