@@ -2,6 +2,7 @@
 """Runs each request file as exactly one job, across failovers and restarts of this program.
 
 Usage: control_plane.py URL DATABASE REQUEST.json...
+Once a result has been printed, the next run creates a new job for that file.
 Set MOONCAKE_TOKEN if the cluster has tokens, and SSL_CERT_FILE if it has its own authority.
 """
 
@@ -15,7 +16,7 @@ import time
 import urllib.error
 import urllib.request
 import uuid
-from concurrent.futures import ThreadPoolExecutor, as_completed
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -52,7 +53,8 @@ def run_job(api: str, request: str) -> dict[str, Any]:
         code, text = call(f"{jobs}/{job['job_id']}?wait=60s&since={job['version']}")
         if code == 404:  # The masters were restored from an older backup.
             code, text = call(jobs, request)
-    return {"status": "refused", "last_error": text}
+    # An id that has expired is refused for good, so it counts as an outcome.
+    return {"status": "expired" if '"job_conflict"' in text else "refused", "last_error": text}
 
 
 def is_usable(job: dict[str, Any]) -> bool:
@@ -61,27 +63,16 @@ def is_usable(job: dict[str, Any]) -> bool:
 
 def main(api: str, database: str, files: list[str]) -> int:
     db = sqlite3.connect(database)
-    db.execute("CREATE TABLE IF NOT EXISTS jobs (request TEXT PRIMARY KEY, id TEXT, result TEXT)")
+    db.execute("CREATE TABLE IF NOT EXISTS jobs (request TEXT PRIMARY KEY, id TEXT)")
     names = {json.dumps(json.loads(Path(file).read_bytes()), sort_keys=True): file for file in files}
     # Each id is on disk before it is sent, so a restart resends it and does not make another.
     with db:
-        db.executemany("INSERT OR IGNORE INTO jobs VALUES (?, ?, NULL)", [(it, str(uuid.uuid4())) for it in names])
-    rows = [row for row in db.execute("SELECT request, id, result FROM jobs") if row[0] in names]
-    results = {request: json.loads(result) for request, _, result in rows if result}
+        db.executemany("INSERT OR IGNORE INTO jobs VALUES (?, ?)", [(it, str(uuid.uuid4())) for it in names])
+    ids = dict(db.execute("SELECT request, id FROM jobs"))
 
     with ThreadPoolExecutor(CONCURRENT_JOBS) as pool:
-        running = {
-            pool.submit(run_job, api, json.dumps({**json.loads(request), "job_id": job_id})): request
-            for request, job_id, result in rows
-            if not result
-        }
-        for future in as_completed(running):
-            request = running[future]
-            job = results[request] = future.result()
-            # A refusal, as of an expired token, says nothing about the job. The next run asks again.
-            if job["status"] != "refused":
-                with db:
-                    db.execute("UPDATE jobs SET result = ? WHERE request = ?", (json.dumps(job), request))
+        bodies = [json.dumps({**json.loads(request), "job_id": ids[request]}) for request in names]
+        results = dict(zip(names, pool.map(lambda body: run_job(api, body), bodies), strict=True))
 
     for request, file in names.items():
         job = results[request]
@@ -90,7 +81,11 @@ def main(api: str, database: str, files: list[str]) -> int:
             paths = {it["node_id"]: it["local_path"] for it in job["placements"] if it["requested"]}
         warnings = [warning["code"] for warning in job.get("warnings", [])]
         report = {"status": job["status"], "error": job["last_error"], "warnings": warnings, "paths": paths}
-        print(json.dumps({"file": file, **report}))
+        print(json.dumps({"file": file, **report}), flush=True)
+    # A refusal, as of an expired token, says nothing about the job. The next run asks for it again.
+    ended = [(request,) for request, job in results.items() if job["status"] != "refused"]
+    with db:
+        db.executemany("DELETE FROM jobs WHERE request = ?", ended)
     return 0 if all(map(is_usable, results.values())) else 1
 
 
