@@ -129,7 +129,10 @@ mod tests {
     fn manifest(files: &[(&str, u64, &str)]) -> (Manifest, Sources) {
         let total: u64 = files.iter().map(|file| file.1).sum();
         let files = Vec::from_iter(files.iter().map(|(path, size, checksum)| {
-            json!({"path": path, "size_bytes": size, "checksum": checksum, "download_url": format!("/{path}")})
+            json!({
+                "path": path, "size_bytes": size, "checksum": checksum, "download_url": format!("/{path}"),
+                "chunk_layout": {"chunk_size_bytes": 1048576, "chunk_count": 1, "object_prefix": path},
+            })
         }));
         let spec = json!({"model_id": "m", "revision": "r", "format": "f", "provider": "p", "total_size_bytes": total, "files": files});
         let (manifest, sources, _) =

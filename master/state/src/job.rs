@@ -37,7 +37,7 @@ record! {
             7 => node_causes: BTreeMap<NodeId, Cause>,
             /// The downloads from the job's sources that failed or yielded while it was live.
             8 => failed_downloads: u32,
-            /// The attempt number of the last of them.
+            /// The attempt number of the last failed download from its sources, which may be older than the job.
             9 => last_failed_download: u64,
         }
     }
@@ -431,6 +431,17 @@ impl State {
         };
         let record = self.data.jobs.get(id).filter(|record| is_readable(&record.job));
         record.map_or(u64::MAX, |record| record.last_failed_download)
+    }
+
+    /// What a new job with these sources takes over from the live ones, so that it does not count as untried.
+    pub(crate) fn last_failed_download(&self, model: &ModelRef, sources: Digest) -> u64 {
+        // Most jobs are for a model that needs no download.
+        let is_needed = self
+            .artifact(model)
+            .is_some_and(|artifact| !self.is_available(artifact));
+        let same = is_needed.then(|| self.live_jobs_of(model).find(|(_, job)| job.sources == sources));
+        same.flatten()
+            .map_or(0, |(id, _)| self.data.jobs[id].last_failed_download)
     }
 
     /// How many downloads from the job's sources have failed or yielded.

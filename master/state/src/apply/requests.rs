@@ -122,7 +122,9 @@ impl Apply<'_> {
         if options.generation.is_none() {
             self.break_promises(&create.model);
         }
+        let last_failed_download = self.state.last_failed_download(&create.model, sources);
         self.insert_job(create, priority, &manifest, manifest_digest, sources);
+        self.job_record(&create.job).last_failed_download = last_failed_download;
         if self.state.has_access() {
             self.record_creator(&create.job, pin, options.generation.is_some());
         }

@@ -327,3 +327,15 @@ fn download_that_yields_goes_last_and_spends_no_attempt() {
     }
     assert_eq!(w.state.failed_downloads(&job_id(0)), 10);
 }
+
+#[test]
+fn new_job_with_a_failed_source_does_not_count_as_untried() {
+    let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
+    w.create(0, 0, 0, &[0]);
+    w.acquire(0, 0, 0);
+    w.fail(0, 0, "source_unavailable", true);
+    w.create_with(1, 0, 0, 1, &[1], |job| {
+        job.sources = BlobRef::Inline(sources(0).encode().into())
+    });
+    assert_eq!([0, 1].map(|job| w.state.download_order(&job_id(job))), [1, 1]);
+}
