@@ -62,3 +62,22 @@ async fn with_all_masters_dead_the_transfer_goes_on_to_its_end() -> Result<()> {
     assert_eq!(bed.refetched_bytes().await?, 0);
     Ok(())
 }
+
+#[tokio::test]
+async fn leader_without_a_quorum_does_not_refuse_a_new_disk_as_a_duplicate() -> Result<()> {
+    let mut bed = Bed::start("newdisk", &[("w.bin", 1 << 20)], None).await?;
+    let leader = bed.cluster.leader().await?;
+    let followers = [1, 2].map(|step| (leader + step) % 3);
+    followers.iter().for_each(|at| bed.cluster.masters[*at].kill());
+    bed.cluster.renew_client(1, false)?;
+    bed.cluster.clients[1].start()?;
+    // A leader waits 10 s for the id's former owner before it refuses.
+    tokio::time::sleep(std::time::Duration::from_secs(12)).await;
+    assert!(!bed.cluster.masters[leader].log().contains("node_id_taken"));
+    for at in followers {
+        bed.cluster.masters[at].start()?;
+    }
+    bed.cluster.wait_ready().await?;
+    bed.post_to_all("j").await?;
+    bed.finish("j").await.map(drop)
+}

@@ -79,6 +79,13 @@ pub struct Stored {
     pub heard: Duration,
 }
 
+impl Stored {
+    /// The policy is lost with the store. The node would then join any cluster, so the operator names today's masters.
+    pub fn replace_disk(&mut self, configured: Vec<String>) {
+        (self.disk, self.policy, self.configured) = (self.disk + 1, Policy::default(), configured);
+    }
+}
+
 struct Client<'a> {
     register: pb::Register,
     masters: Masters,

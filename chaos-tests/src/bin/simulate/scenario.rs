@@ -237,7 +237,11 @@ impl Scenario {
             }
             Fault::Terminate(host) => self.cluster.terminate(*host),
             Fault::NodeRestart(host) | Fault::NewDisk(host) => {
-                self.nodes[host].lock().disk += u32::from(matches!(fault, Fault::NewDisk(_)));
+                if matches!(fault, Fault::NewDisk(_)) {
+                    let masters = self.masters().into_iter();
+                    let configured = masters.map(|master| format!("{}:{RPC_PORT}", ip(master)));
+                    self.nodes[host].lock().replace_disk(configured.collect());
+                }
                 self.cluster
                     .spawn(*host, node::run(*host, self.nodes[host].clone()));
             }

@@ -83,6 +83,12 @@ impl Opening {
                     Claim::NotLeader => return Err(NoSession::Redirect),
                 }
             }
+            // Only a leader with a quorum can come to suspect the former owner.
+            if !self.ctx.consensus.leadership().borrow().is_serving
+                || self.ctx.consensus.health().is_in_doubt()
+            {
+                return Err(NoSession::Redirect);
+            }
             if self.ctx.sessions.facts().is_connected(node) || Instant::now() >= give_up {
                 return Err(taken());
             }
