@@ -112,11 +112,12 @@ impl Apply<'_> {
                 create.algorithm,
             );
         }
-        if self.state.has_outcomes() && manifest.has_extra_digests() {
-            let all_labeled = manifest.extra_digests().all(|digest| digest.is_labeled);
-            self.model_record(&create.model)
-                .extra_digests
-                .get_or_insert(ExtraDigests::Unchecked { all_labeled });
+        if self.state.has_outcomes() && self.state.data.models[&create.model].extra_digests.is_none() {
+            let labels = manifest.extra_digests().map(|digest| digest.is_labeled);
+            if let Some(all_labeled) = labels.reduce(|a, b| a && b) {
+                self.model_record(&create.model).extra_digests =
+                    Some(ExtraDigests::Unchecked { all_labeled });
+            }
         }
         self.refer(sources, &sources_bytes);
         if options.generation.is_none() {
