@@ -70,9 +70,14 @@ async fn leader_without_a_quorum_does_not_refuse_a_new_disk_as_a_duplicate() -> 
     let followers = [1, 2].map(|step| (leader + step) % 3);
     followers.iter().for_each(|at| bed.cluster.masters[*at].kill());
     bed.cluster.renew_client(1, false)?;
+    let earlier = bed.cluster.clients[1].log().len();
+    bed.cluster.clients[1].set_env("RUST_LOG", "info,mooncake_client::session=debug");
     bed.cluster.clients[1].start()?;
-    // A leader waits 10 s for the id's former owner before it refuses.
-    tokio::time::sleep(std::time::Duration::from_secs(12)).await;
+    eventually("a redirect or a refusal", async || {
+        let log = bed.cluster.clients[1].log();
+        Ok(log[earlier..].contains("knows no leader") || log.contains("node_id_taken"))
+    })
+    .await?;
     assert!(!bed.cluster.masters[leader].log().contains("node_id_taken"));
     for at in followers {
         bed.cluster.masters[at].start()?;

@@ -6,12 +6,27 @@ use mooncake_chaos::{ClusterOptions, HttpSource, Model};
 use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::fs;
+use tempfile::TempDir;
 
 const FILES: [(&str, u64); 1] = [("w.bin", 1 << 20)];
 
 fn warnings(job: &Value) -> Vec<&str> {
     let all = job["warnings"].as_array().into_iter().flatten();
     all.filter_map(|warning| warning["code"].as_str()).collect()
+}
+
+/// A cluster, and a second source that has its model but sends nothing, with that source's directory.
+async fn start_with_stalled_mirror(name: &str) -> Result<(Bed, HttpSource, TempDir)> {
+    let mirror = tempfile::tempdir()?;
+    let stalled = HttpSource::start(mirror.path()).await?;
+    let options = ClusterOptions {
+        allow_sources: vec![stalled.url.clone()],
+        ..ClusterOptions::calm()
+    };
+    let bed = Bed::start_with(name, &FILES, None, options).await?;
+    fs::copy(bed.model.folder.join("w.bin"), mirror.path().join("w.bin"))?;
+    stalled.hold_at(0);
+    Ok((bed, stalled, mirror))
 }
 
 #[tokio::test]
@@ -38,15 +53,7 @@ async fn job_stages_a_lost_copy_again_before_it_completes() -> Result<()> {
 
 #[tokio::test]
 async fn download_moves_to_the_source_of_another_job() -> Result<()> {
-    let mirror = tempfile::tempdir()?;
-    let stalled = HttpSource::start(mirror.path()).await?;
-    let options = ClusterOptions {
-        allow_sources: vec![stalled.url.clone()],
-        ..ClusterOptions::calm()
-    };
-    let mut bed = Bed::start_with("moved", &FILES, None, options).await?;
-    fs::copy(bed.model.folder.join("w.bin"), mirror.path().join("w.bin"))?;
-    stalled.hold_at(0);
+    let (mut bed, stalled, _mirror) = start_with_stalled_mirror("moved").await?;
     for (id, base) in [
         ("stalled", stalled.url.clone()),
         ("missing", format!("{}/missing", bed.source.url)),
@@ -64,15 +71,7 @@ async fn download_moves_to_the_source_of_another_job() -> Result<()> {
 
 #[tokio::test]
 async fn stalled_source_does_not_use_up_the_deadline_of_another_job() -> Result<()> {
-    let mirror = tempfile::tempdir()?;
-    let stalled = HttpSource::start(mirror.path()).await?;
-    let options = ClusterOptions {
-        allow_sources: vec![stalled.url.clone()],
-        ..ClusterOptions::calm()
-    };
-    let mut bed = Bed::start_with("yield", &FILES, None, options).await?;
-    fs::copy(bed.model.folder.join("w.bin"), mirror.path().join("w.bin"))?;
-    stalled.hold_at(0);
+    let (mut bed, stalled, _mirror) = start_with_stalled_mirror("yield").await?;
     let mut first = bed.request_from(&stalled.url, "stalled", 0, &[0])?;
     first["policy"] = json!({"max_attempts": 1});
     bed.cluster.create(&first).await?;
