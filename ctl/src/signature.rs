@@ -7,7 +7,7 @@ use mooncake_files::{
 };
 use mooncake_program::input;
 use mooncake_proto::{
-    api::{ChunkLayout, FileSpec, ManifestSpec},
+    api::{ChunkLayout, FileSpec, ManifestSpec, WarningCode},
     manifest::{Checksum, MAX_DETACHED_SIGNATURE_BYTES, SIGNATURE_FILE},
     text::escape,
 };
@@ -70,8 +70,9 @@ pub fn run(cli: &Globals, Command::VerifySignature { dir, key, signature }: &Com
         .to_string();
     drop_signatures(&mut tree, &path);
     let ignored = signature.drop_ignored(&mut tree.files, |file| &file.path);
-    tree.warnings
-        .retain(|warning| ["metadata_skipped", "special_file_skipped"].contains(&&*warning.code));
+    tree.warnings.retain(|warning| {
+        warning.is(WarningCode::MetadataSkipped) || warning.is(WarningCode::SpecialFileSkipped)
+    });
     output::warn(&Vec::from_iter(tree.warnings.iter().cloned().chain(ignored)));
     if tree.files.is_empty() {
         return Err(Failure::Job(

@@ -6,14 +6,14 @@ use crate::{
 };
 use glob::Pattern;
 use mooncake_proto::{
-    api::Warning,
+    api::{Warning, WarningCode},
     manifest::{MAX_FILES, SIGNATURE_FILE},
     text::cut,
 };
 use std::collections::BTreeSet;
 
 /// Code of the warning that `.git` or `.cache/huggingface` was skipped.
-pub const METADATA_SKIPPED: &str = "metadata_skipped";
+pub const METADATA_SKIPPED: &str = WarningCode::MetadataSkipped.name();
 
 const METADATA: [&str; 2] = [".git", ".cache/huggingface"];
 const MAX_PATTERNS: usize = 1024;
@@ -185,17 +185,17 @@ impl Filter {
         }
         let warnings = [
             skipped.warning(
-                METADATA_SKIPPED,
+                WarningCode::MetadataSkipped,
                 "skipped metadata",
                 "Use --keep-metadata to distribute it",
             ),
             unused.warning(
-                "pattern_unused",
+                WarningCode::PatternUnused,
                 "include patterns that select no file",
                 "Patterns match whole paths",
             ),
             unmatched.warning(
-                "pattern_unused",
+                WarningCode::PatternUnused,
                 "exclude patterns that match no file",
                 "Patterns match whole paths",
             ),

@@ -30,7 +30,11 @@ pub use layout::{
 pub use local::{LocalFile, Tree, times_show_changes, walk};
 pub use spec::{Entry, derive_revision, fingerprint, guess_format, hub_revision, manifest};
 
-use mooncake_proto::{api::Warning, manifest::MAX_FILES, text::cut};
+use mooncake_proto::{
+    api::{Warning, WarningCode},
+    manifest::MAX_FILES,
+    text::cut,
+};
 use std::path::PathBuf;
 
 /// Why no list of files could be made.
@@ -78,11 +82,7 @@ impl Sample {
     }
 
     /// `None` if no name was added.
-    fn warning(&self, code: &str, problem: &str, remedy: &str) -> Option<Warning> {
-        (self.count > 0).then(|| Warning {
-            code: code.into(),
-            pointer: None,
-            detail: format!("{problem}: {}. {remedy}", self.list()),
-        })
+    fn warning(&self, code: WarningCode, problem: &str, remedy: &str) -> Option<Warning> {
+        (self.count > 0).then(|| Warning::new(code, format!("{problem}: {}. {remedy}", self.list())))
     }
 }

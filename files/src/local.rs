@@ -1,7 +1,7 @@
 //! Lists a local directory or file.
 
 use crate::{Declarations, Error, Filter, Read, Sample};
-use mooncake_proto::api::{ModelSpec, Warning};
+use mooncake_proto::api::{ModelSpec, Warning, WarningCode};
 use std::{
     fs::{self, File},
     io,
@@ -69,11 +69,7 @@ impl Tree {
             ),
             _ => return None,
         };
-        Some(Warning {
-            code: "hub_cache".into(),
-            pointer: None,
-            detail,
-        })
+        Some(Warning::new(WarningCode::HubCache, detail))
     }
 }
 
@@ -149,17 +145,17 @@ pub fn walk(source: &Path, mut filter: Filter, allowed: impl Fn(&Path) -> bool) 
     let mut warnings = filter.check(&sizes(&files), &declared)?;
     let dropped = [
         executable.warning(
-            "executable_dropped",
+            WarningCode::ExecutableDropped,
             "staged without the executable bit",
             "Run them through an interpreter or from a copy",
         ),
         empty.warning(
-            "empty_directory_skipped",
+            WarningCode::EmptyDirectorySkipped,
             "skipped empty directories",
             "Add a file to keep one",
         ),
         special.warning(
-            "special_file_skipped",
+            WarningCode::SpecialFileSkipped,
             "skipped sockets, pipes or devices",
             "Only regular files are distributed",
         ),

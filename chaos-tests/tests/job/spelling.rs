@@ -264,3 +264,22 @@ async fn location_has_the_prefix_once_on_every_master() -> Result<()> {
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn retry_does_not_adopt_a_manifest_that_has_taken_its_name() -> Result<()> {
+    let mut bed = Bed::start("taken", &FILES, None).await?;
+    let failed = bed.request_from("/forbidden", "failed", 0, &[0])?;
+    assert_eq!(post(&bed.cluster, JOBS, &failed).await?.0, 201);
+    bed.cluster.wait_ended("failed", JOB).await?;
+    let mut manifest = failed["manifest"].clone();
+    manifest["files"].as_array_mut().unwrap().reverse();
+    let pin = json!({"name": "p", "manifest": manifest, "settings": {"selector": {"pool": "empty"}}});
+    assert_eq!(post(&bed.cluster, "pins", pin).await?.0, 201);
+    let (status, problem) = post(&bed.cluster, &format!("{JOBS}/failed/retry"), "{}").await?;
+    assert_eq!(
+        (status, &problem["code"]),
+        (409, &json!("artifact_conflict")),
+        "{problem}"
+    );
+    Ok(())
+}

@@ -12,7 +12,7 @@ use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_files::{Declarations, Entry, Filter, Read, fingerprint, hub_revision};
 use mooncake_proto::{
     LISTING_TIMEOUT,
-    api::{ListSource, ModelSpec, SourceListing, Warning},
+    api::{ListSource, ModelSpec, SourceListing, Warning, WarningCode},
     failure::Code,
     manifest::Checksum,
     text::cut,
@@ -118,15 +118,14 @@ pub(crate) async fn list_source(
 /// Warns of an id that is neither `NAME` nor `ORG/NAME`, as in Google's Artifact Registry.
 fn too_deep(id: &str) -> Option<Warning> {
     let (at, _) = id.rmatch_indices('/').nth(1)?;
-    Some(Warning {
-        code: "model_id_too_deep".into(),
-        pointer: None,
-        detail: format!(
+    Some(Warning::new(
+        WarningCode::ModelIdTooDeep,
+        format!(
             "engines cannot load {:?} by name, because a hub name has at most two parts. For that, pass --model-id {:?}",
             cut(id),
             cut(&id[at + 1..])
         ),
-    })
+    ))
 }
 
 impl<'a> Lister<'a> {
@@ -167,13 +166,12 @@ pub(super) fn strong_etag(tag: &str) -> Option<&str> {
 
 /// For a source whose metadata cannot tell two versions apart.
 pub(super) fn unversioned(why: &str) -> Warning {
-    Warning {
-        code: "source_unversioned".into(),
-        pointer: None,
-        detail: format!(
+    Warning::new(
+        WarningCode::SourceUnversioned,
+        format!(
             "{why}, so new content of the same size gets the same default revision. Choose a new revision whenever a file changes"
         ),
-    }
+    )
 }
 
 /// The default model id of a single file.

@@ -14,7 +14,7 @@ use mooncake_files::{
     signature::{self, Error, Signature},
 };
 use mooncake_proto::{
-    api::{CommitTree, ModelSpec, Warning},
+    api::{CommitTree, ModelSpec, Warning, WarningCode},
     digest::Digest,
     failure::Code,
     manifest::{Checksum, SIGNATURE_FILE},
@@ -64,11 +64,10 @@ pub(super) async fn select(
             match lister.allow.trust().is_required() || detached.is_some() {
                 true => Err(failure),
                 false => {
-                    tree.warnings.push(Warning {
-                        code: failure.code,
-                        pointer: None,
-                        detail: format!("on nodes with trusted keys, {}", failure.message),
-                    });
+                    tree.warnings.push(Warning::new(
+                        WarningCode::SignatureRefused,
+                        format!("on nodes with trusted keys, {}", failure.message),
+                    ));
                     Ok(())
                 }
             }

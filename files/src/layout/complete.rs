@@ -8,7 +8,7 @@ use super::{
     unused::{Unopened, is_supplied_component},
 };
 use crate::{Sample, spec};
-use mooncake_proto::api::Warning;
+use mooncake_proto::api::{Warning, WarningCode};
 use std::collections::{BTreeMap, BTreeSet};
 
 const PARTIAL_SUFFIXES: [&str; 6] = [
@@ -32,19 +32,25 @@ const OTHER_WEIGHTS: [&str; 10] = [
     ".tensors",
     ".weights",
 ];
-pub(crate) const MISSING_FILE: &str = "missing_file";
 
 /// Whether this warning means that an engine cannot load the model.
 pub fn is_incomplete(warning: &Warning) -> bool {
-    matches!(
-        &*warning.code,
-        "missing_shard" | MISSING_FILE | "truncated_file" | "missing_tensor" | "lfs_pointer" | "web_page"
-    )
+    use WarningCode::{LfsPointer, MissingFile, MissingShard, MissingTensor, TruncatedFile, WebPage};
+    [
+        MissingShard,
+        MissingFile,
+        TruncatedFile,
+        MissingTensor,
+        LfsPointer,
+        WebPage,
+    ]
+    .into_iter()
+    .any(|code| warning.is(code))
 }
 
 /// Whether this warning is about a missing shard or a damaged file. Unlike a missing component, nobody chooses those.
 pub fn is_broken(warning: &Warning) -> bool {
-    is_incomplete(warning) && warning.code != MISSING_FILE
+    is_incomplete(warning) && !warning.is(WarningCode::MissingFile)
 }
 
 /// Whether the file holds weights, judged by its name.
@@ -105,9 +111,9 @@ pub fn broken_file(files: &[(&str, u64)], declared: &Declarations) -> Option<Str
         .faults
         .values()
         .any(|fault| matches!(fault, Fault::Blank));
-    let is_inside = |warning: &Warning| match &*warning.code {
-        "missing_shard" => is_blank,
-        _ => is_broken(warning),
+    let is_inside = |warning: &Warning| match warning.is(WarningCode::MissingShard) {
+        true => is_blank,
+        false => is_broken(warning),
     };
     let found = warnings(files, declared, |_| true).into_iter().find(is_inside);
     found.map(|warning| warning.detail)
@@ -240,55 +246,55 @@ pub(crate) fn warnings(
     }
     let check = "Check the download and the include and exclude patterns";
     let warnings = [
-        shards.warning("missing_shard", "missing shards", check),
-        weights.warning(MISSING_FILE, "missing weights or components", check),
+        shards.warning(WarningCode::MissingShard, "missing shards", check),
+        weights.warning(WarningCode::MissingFile, "missing weights or components", check),
         state.warning(
-            MISSING_FILE,
+            WarningCode::MissingFile,
             "no weights, only a trainer's state",
             "Merge its shards, or have the trainer save the whole model",
         ),
         cut.warning(
-            "truncated_file",
+            WarningCode::TruncatedFile,
             "files that are not as long as they declare",
             "Write or copy them again",
         ),
         tensors.warning(
-            "missing_tensor",
+            WarningCode::MissingTensor,
             "shards that lack a tensor of their index",
             "Save the checkpoint again",
         ),
         pointers.warning(
-            "lfs_pointer",
+            WarningCode::LfsPointer,
             "Git LFS pointers instead of content",
             "Run `git lfs pull`",
         ),
         pages.warning(
-            "web_page",
+            WarningCode::WebPage,
             "web pages instead of weights",
             "Check the address and the login, and download them again",
         ),
         unstored.warning(
-            "tensor_not_stored",
+            WarningCode::TensorNotStored,
             "shards without a tensor of their index that looks tied, renamed or unused",
             "Check that the loader reports no newly initialized weights",
         ),
         supplied.warning(
-            "component_not_included",
+            WarningCode::ComponentNotIncluded,
             "components that the pipeline declares but does not include",
             "Pass them to the loader, or add them",
         ),
         unused.warning(
-            "unused_file_incomplete",
+            WarningCode::UnusedFileIncomplete,
             "Git LFS pointers or damaged files that the model loads without",
             "Fetch them if you need them, or exclude them",
         ),
         partial.warning(
-            "partial_download",
+            WarningCode::PartialDownload,
             "partial downloads",
             "Finish the download or exclude them",
         ),
         declared.unread.warning(
-            "files_unchecked",
+            WarningCode::FilesUnchecked,
             "not checked for completeness",
             "Select fewer files, or use a server that supports ranges",
         ),

@@ -6,6 +6,7 @@ use super::{
     names::{self, format_of, split, weight_set},
     total_bytes,
 };
+use mooncake_proto::api::WarningCode;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Files that are no weights count as small up to this size, and configurations and tokenizers up to the total.
@@ -284,7 +285,7 @@ pub fn missing_part(
         );
         warnings
             .into_iter()
-            .filter(|warning| matches!(&*warning.code, "missing_shard" | complete::MISSING_FILE))
+            .filter(|warning| warning.is(WarningCode::MissingShard) || warning.is(WarningCode::MissingFile))
     };
     let inherent = Vec::from_iter(gaps(commit));
     gaps(files)

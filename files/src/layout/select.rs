@@ -7,7 +7,10 @@ use super::{
     total_bytes,
 };
 use crate::{Error, Sample};
-use mooncake_proto::{api::Warning, text::cut};
+use mooncake_proto::{
+    api::{Warning, WarningCode},
+    text::cut,
+};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
@@ -284,15 +287,16 @@ pub(crate) fn report(files: &[(&str, u64)], reasons: &[Option<Reason>], is_detai
             0
         },
     );
-    let mut warnings = Vec::from_iter(details.map(|((path, size_bytes), reason)| Warning {
-        code: "weights_dropped".into(),
-        pointer: None,
-        detail: format!(
-            "left out {:?} ({}): {}",
-            cut(path),
-            size(*size_bytes),
-            why(reason)
-        ),
+    let mut warnings = Vec::from_iter(details.map(|((path, size_bytes), reason)| {
+        Warning::new(
+            WarningCode::WeightsDropped,
+            format!(
+                "left out {:?} ({}): {}",
+                cut(path),
+                size(*size_bytes),
+                why(reason)
+            ),
+        )
     }));
     let mut sample = Sample::default();
     for ((path, _), reason) in &dropped {
@@ -303,7 +307,7 @@ pub(crate) fn report(files: &[(&str, u64)], reasons: &[Option<Reason>], is_detai
         size(total_bytes(dropped.iter().map(|(file, _)| *file)))
     );
     warnings.extend(sample.warning(
-        "weights_dropped",
+        WarningCode::WeightsDropped,
         &what,
         "To keep any of them, select the files with --include alone",
     ));
@@ -332,13 +336,9 @@ pub(crate) fn duplicates(files: &[(&str, u64)], declared: &Declarations) -> Opti
             )
         }
     };
-    (spare_bytes > 0).then(|| Warning {
-        code: "duplicate_weights".into(),
-        pointer: None,
-        detail: format!(
-            "{} of {} are duplicate formats of the weights{what}. To take one format, pass --weights {option}",
-            size(spare_bytes),
-            size(total_bytes(files.iter()))
-        ),
-    })
+    let (spare, total) = (size(spare_bytes), size(total_bytes(files.iter())));
+    let detail = format!(
+        "{spare} of {total} are duplicate formats of the weights{what}. To take one format, pass --weights {option}"
+    );
+    (spare_bytes > 0).then(|| Warning::new(WarningCode::DuplicateWeights, detail))
 }

@@ -10,10 +10,10 @@ mod tests;
 
 pub use key::Key;
 
-use crate::{Entry, Filter, Sample, layout::complete::MISSING_FILE};
+use crate::{Entry, Filter, Sample};
 use base64::{Engine, prelude::BASE64_STANDARD};
 use mooncake_proto::{
-    api::Warning,
+    api::{Warning, WarningCode},
     digest::Digest,
     manifest::{Checksum, INLINE_SOURCE, SIGNATURE_FILE},
     text::cut,
@@ -134,7 +134,7 @@ impl Signature {
             !is_ignored
         });
         dropped.warning(
-            "unsigned_skipped",
+            WarningCode::UnsignedSkipped,
             "skipped files that the signature ignores",
             "Sign them to include them",
         )
@@ -153,7 +153,7 @@ impl Signature {
             .filter(|path| !present.contains(&***path) && filter.requires(path));
         absent.for_each(|path| missing.add(path));
         missing.warning(
-            MISSING_FILE,
+            WarningCode::MissingFile,
             "the source lacks signed files",
             "Restore them, or exclude them",
         )

@@ -1,8 +1,14 @@
 //! The masters themselves: members, leadership, backup.
 
 use super::{
-    ReadAt, auth::scoped, error::ApiError, forward::Kind, json::JsonBody, json_at, params::Params,
-    routes::Routes,
+    ReadAt,
+    auth::scoped,
+    error::ApiError,
+    forward::Kind,
+    json::JsonBody,
+    json_at,
+    params::Params,
+    routes::{Context, Routes},
 };
 use crate::{
     backup,
@@ -15,7 +21,7 @@ use crate::{
 use axum::{
     body::Body,
     extract::State,
-    http::{HeaderValue, Uri, header},
+    http::{HeaderValue, header},
     response::{IntoResponse, Response},
 };
 use bytes::Bytes;
@@ -26,7 +32,7 @@ use mooncake_proto::{
     },
     http::LEAST_BYTES_PER_S,
 };
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{convert::Infallible, time::Duration};
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use utoipa_axum::routes;
@@ -56,11 +62,7 @@ pub(super) fn register(api: &mut Routes) {
     params(("digest" = Option<bool>, Query, description = "Hash the whole state for `state_digest`")),
     responses((status = 200, description = "The cluster status", body = ClusterReport))
 )]
-async fn cluster(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&["digest"])?;
-    // They change nothing here, but a wrong one is still a mistake.
-    params.consistency()?;
+async fn cluster(State(ctx): Context, params: Params) -> Result<Response, ApiError> {
     let with_digest = params.flag("digest")?;
     let slots = ctx.slots.statuses.clone();
     let work = move || cluster_report(&ctx, with_digest);
@@ -73,8 +75,7 @@ async fn cluster(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Resp
     get, path = "/api/v1/cluster/members", operation_id = "list_members",
     responses((status = 200, description = "The cluster status", body = ClusterReport))
 )]
-async fn members(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
+async fn members(State(ctx): Context) -> Result<Response, ApiError> {
     let report = cluster_report(&ctx, false);
     Ok(json_at(report.health.status.applied_index, &report))
 }
@@ -86,7 +87,7 @@ async fn members(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Resp
     responses((status = 200, description = "The change is in effect", body = MembershipAnswer))
 )]
 async fn add(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     JsonBody(AddMember { rpc_address, id }, _): JsonBody<AddMember>,
 ) -> Result<Response, ApiError> {
     answer(&ctx, ctx.consensus.add_learner(&rpc_address, id).await)
@@ -99,7 +100,7 @@ async fn add(
     responses((status = 200, description = "The change is in effect", body = MembershipAnswer))
 )]
 async fn promote(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     JsonBody(MemberId { id }, _): JsonBody<MemberId>,
 ) -> Result<Response, ApiError> {
     answer(&ctx, ctx.consensus.promote(id).await)
@@ -112,7 +113,7 @@ async fn promote(
     responses((status = 200, description = "The change is in effect", body = MembershipAnswer))
 )]
 async fn remove(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     JsonBody(MemberId { id }, _): JsonBody<MemberId>,
 ) -> Result<Response, ApiError> {
     answer(&ctx, ctx.consensus.remove(id).await)
@@ -125,7 +126,7 @@ async fn remove(
     responses((status = 200, description = "The change is in effect", body = MembershipAnswer))
 )]
 async fn transfer(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     JsonBody(wish, _): JsonBody<TransferLeadership>,
 ) -> Result<Response, ApiError> {
     if wish.to.is_none() && wish.from.is_none() {
@@ -139,49 +140,35 @@ async fn transfer(
         (Some(to), _) => to == me,
         (None, from) => from != Some(me),
     };
-    if done {
-        let detail = format!("master {me} is the leader");
-        return answer(
-            &ctx,
-            Ok(Changed {
-                id: me,
-                changed: false,
-                detail,
-            }),
-        );
-    }
-    match ctx.consensus.transfer_leader(wish.to).await {
-        Ok(leader) => {
-            let detail = format!("leadership moved from master {me} to master {}", leader.id);
-            answer(
-                &ctx,
-                Ok(Changed {
-                    id: leader.id,
-                    changed: true,
-                    detail,
-                }),
-            )
+    let (id, detail) = match done {
+        true => (me, format!("master {me} is the leader")),
+        false => {
+            let leader = ctx.consensus.transfer_leader(wish.to).await;
+            let id = leader.map_err(transfer_error)?.id;
+            (id, format!("leadership moved from master {me} to master {id}"))
         }
-        Err(error @ TransferError::BadTarget(_)) => {
-            Err(ApiError::new(ProblemCode::MemberNotFound, error.to_string()))
+    };
+    let changed = !done;
+    answer(&ctx, Ok(Changed { id, changed, detail }))
+}
+
+fn transfer_error(error: TransferError) -> ApiError {
+    let refusal = format!("leadership was not handed over: {error}");
+    match error {
+        TransferError::NotLeader { .. } | TransferError::Stopped => ApiError::not_leader(),
+        TransferError::BadTarget(_) => ApiError::new(ProblemCode::MemberNotFound, error.to_string()),
+        TransferError::Unreachable { .. } => ApiError::new(ProblemCode::MemberUnreachable, refusal),
+        TransferError::NoCandidate | TransferError::Behind { .. } => {
+            ApiError::new(ProblemCode::MemberBehind, refusal)
         }
-        Err(TransferError::NotLeader { .. } | TransferError::Stopped) => Err(ApiError::not_leader()),
-        Err(error @ TransferError::Unreachable { .. }) => Err(ApiError::new(
-            ProblemCode::MemberUnreachable,
-            format!("leadership was not handed over: {error}"),
-        )),
-        // Not done as asked, and not undone: asked for it again, the one that leads now hands over to the right one.
-        Err(error @ TransferError::Elsewhere { .. }) => Err(ApiError::outcome_unknown_with(format!(
-            "{error}; retry the request"
-        ))),
-        Err(error @ (TransferError::NoCandidate | TransferError::Behind { .. })) => Err(ApiError::new(
-            ProblemCode::MemberBehind,
-            format!("leadership was not handed over: {error}"),
-        )),
-        Err(error @ TransferError::TimedOut(_)) => Err(ApiError::new(
+        // On a retry, the master that leads now transfers to the right one.
+        TransferError::Elsewhere { .. } => {
+            ApiError::outcome_unknown_with(format!("{error}; retry the request"))
+        }
+        TransferError::TimedOut(_) => ApiError::new(
             ProblemCode::MemberUnreachable,
             format!("{error}: is the other master up and close behind the log? See the cluster's status"),
-        )),
+        ),
     }
 }
 
@@ -192,7 +179,7 @@ async fn transfer(
     responses((status = 200, description = "The change is in effect", body = MembershipAnswer))
 )]
 async fn set_address(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     JsonBody(request, _): JsonBody<SetAddress>,
 ) -> Result<Response, ApiError> {
     let address = MemberAddress {
@@ -243,8 +230,7 @@ fn change_error(error: ChangeError) -> ApiError {
     get, path = "/api/v1/cluster/snapshot", operation_id = "get_backup",
     responses((status = 200, description = "The backup", content_type = "application/octet-stream"))
 )]
-async fn snapshot(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
+async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
     let permit = ctx.slots.backups.clone().try_acquire_owned().map_err(|_| {
         let detail = format!("{MAX_BACKUPS} backups are being taken already; retry the request later");
         ApiError::new(ProblemCode::Overloaded, detail)

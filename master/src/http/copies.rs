@@ -1,18 +1,23 @@
 //! The route that explains a model's copies.
 
 use super::{
-    auth::scoped, error::ApiError, forward::Kind, json_at, lifecycle::model_not_found, params::Params,
-    routes::Routes,
+    auth::scoped,
+    error::ApiError,
+    forward::Kind,
+    json_at,
+    lifecycle::model_not_found,
+    params::Params,
+    routes::{Context, Routes},
 };
-use crate::{caller::Access, context::MasterContext, placement::explain};
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use crate::{caller::Access, placement::explain};
+use axum::{Extension, extract::State, response::Response};
 use futures_util::future::join_all;
 use mooncake_proto::{
     api::{ModelDetails, Role},
     ids::{ModelRef, NodeId},
     text::cut,
 };
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 use tokio::time::timeout;
 use utoipa_axum::routes;
 
@@ -35,12 +40,10 @@ pub(super) fn register(api: &mut Routes) {
     responses((status = 200, description = "The model version and its copies", body = ModelDetails))
 )]
 async fn copies(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(access): Extension<Access>,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&["model_id", "revision", "format", "provider"])?;
     let part = |name| {
         let missing = || {
             ApiError::parameter(format!(

@@ -16,7 +16,7 @@ use super::{
     jobs::status_response,
     json_at,
     openapi::JobOrPreview,
-    routes::Routes,
+    routes::{Context, Routes},
 };
 use crate::{
     caller::Access,
@@ -71,7 +71,7 @@ pub(super) fn register(api: &mut Routes) {
     )
 )]
 async fn create(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(access): Extension<Access>,
     Extension(listings): Extension<Arc<SlowListings>>,
     Extension(prepared): Extension<Prepared>,

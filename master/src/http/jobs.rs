@@ -8,17 +8,17 @@ use super::{
     openapi::JobOrList,
     params::{Consistency, Params, Segment, job_token},
     read::with_waits,
-    routes::Routes,
+    routes::{Context, Routes},
 };
 use crate::{caller::Access, context::MasterContext, leader::Waits};
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{JobDetails, JobEntry, JobPage, JobStatus, ProblemCode, Role, Wait},
     ids::JobId,
     text::cut,
 };
 use mooncake_state::{Job, Live, Reply, State as Replicated, log::Mutation};
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::{pin::pin, time::Duration};
 use tokio::time::Instant;
 use utoipa_axum::routes;
 
@@ -48,25 +48,18 @@ pub(super) fn register(api: &mut Routes) {
     responses((status = 200, description = "A page of jobs, or one job status", body = JobOrList))
 )]
 async fn get_or_list(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(consistency): Extension<Consistency>,
     Extension(access): Extension<Access>,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
     if let Some(id) = params.get("job_id") {
         params.only(&["job_id", "wait", "since"])?;
         return one(&ctx, &access, id, &params, consistency).await;
     }
-    params.only(&[
-        "job_id",
-        "status",
-        "model_id",
-        "node",
-        "id_prefix",
-        "limit",
-        "page_token",
-    ])?;
+    if params.get("wait").or(params.get("since")).is_some() {
+        return Err(ApiError::parameter("wait and since need a job_id"));
+    }
     list(&ctx, &access, &params, consistency)
 }
 
@@ -81,14 +74,12 @@ async fn get_or_list(
     responses((status = 200, description = "The job status", body = JobDetails))
 )]
 async fn get(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(consistency): Extension<Consistency>,
     Extension(access): Extension<Access>,
     Segment(id): Segment,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&["wait", "since"])?;
     one(&ctx, &access, &id, &params, consistency).await
 }
 
@@ -105,7 +96,7 @@ async fn one(
 ) -> Result<Response, ApiError> {
     let id = parse_id(id)?;
     let wait = params.wait()?.unwrap_or_default();
-    let since = params.since()?;
+    let since = params.number("since")?;
     let linearizable = consistency == Consistency::Linearizable;
     if wait.is_zero() {
         status_response(ctx, access, &id, linearizable)
@@ -283,7 +274,7 @@ fn list(
     responses((status = 200, description = "The job status", body = JobDetails))
 )]
 async fn cancel(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(access): Extension<Access>,
     Segment(id): Segment,
 ) -> Result<Response, ApiError> {

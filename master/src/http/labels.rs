@@ -7,21 +7,18 @@ use super::{
     json::JsonBody,
     json_at,
     nodes::node_id,
-    params::{Params, Segment},
-    routes::Routes,
+    params::Segment,
+    routes::{Context, Routes},
 };
 use crate::context::MasterContext;
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{LabelNode, NodeLabels, Role},
     ids::NodeId,
     text::cut,
 };
 use mooncake_state::{Reply, log::Mutation};
-use std::sync::Arc;
 use utoipa_axum::routes;
-
-type Context = State<Arc<MasterContext>>;
 
 /// Of a key or a value. The longest Kubernetes key has 317 bytes.
 const MAX_TEXT_BYTES: usize = 320;
@@ -39,8 +36,7 @@ pub(super) fn register(api: &mut Routes) {
     params(("node_id" = String, Path)),
     responses((status = 200, description = "The labels", body = NodeLabels))
 )]
-async fn get(State(ctx): Context, Segment(node): Segment, uri: Uri) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
+async fn get(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
     show(&ctx, node_id(&node)?)
 }
 

@@ -8,16 +8,15 @@ use super::{
     jobs::{own_job, parse_id},
     json::{JsonBody, Warned},
     json_at,
-    params::{Params, Segment},
-    routes::Routes,
+    params::Segment,
+    routes::{Context, Routes},
 };
 use crate::{
     caller::Access,
     context::MasterContext,
     intake::{self, Request, Resolved, SeedChoice},
-    placement::Download,
 };
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{
         DeleteModel, DeletionList, JobDetails, JobStatus, ModelDeleted, NodeStatus, PendingDeletion,
@@ -29,14 +28,9 @@ use mooncake_proto::{
     manifest::{MAX_TARGETS, Terms},
     text::cut,
 };
-use mooncake_state::{
-    DeleteScope, Reply, State as Replicated,
-    log::{Entry, Mutation},
-};
-use std::{collections::BTreeSet, sync::Arc};
+use mooncake_state::{DeleteScope, State as Replicated, log::Mutation};
+use std::collections::BTreeSet;
 use utoipa_axum::routes;
-
-type Context = State<Arc<MasterContext>>;
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Operate), Kind::DerivedJob, routes!(verify));
@@ -108,14 +102,7 @@ async fn verification(
     request.seeds = vec![state.original_seed(&model).unwrap_or(&targets[0]).clone()];
     // If every copy turns out to be damaged, the source is read again.
     if let Some(source) = version.first_source() {
-        let download = Download {
-            model: Some(&model),
-            size_bytes: version.size_bytes,
-            targets: &targets,
-            preferred: &request.seeds,
-            ..Download::default()
-        };
-        let spares = intake::find_seeds(ctx, source, &download).await;
+        let spares = intake::find_seeds(ctx, source, &version.download(&targets, &request.seeds)).await;
         request.seeds.extend(spares);
     }
     (request.targets, request.warnings) = (Some(targets), warnings);
@@ -261,8 +248,7 @@ async fn delete(
                 model: model.clone(),
                 generation,
                 scope,
-            }
-            .at(ctx.now_ms()),
+            },
         )
         .await?;
         tracing::info!(%model, nodes = deletion.nodes.len(), name_freed = deletion.frees_name, "model deleted");
@@ -286,12 +272,7 @@ async fn delete(
     get, path = "/api/v1/models/deletions", operation_id = "list_deletions",
     responses((status = 200, description = "Pending deletions", body = DeletionList))
 )]
-async fn deletions(
-    State(ctx): Context,
-    Extension(access): Extension<Access>,
-    uri: Uri,
-) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
+async fn deletions(State(ctx): Context, Extension(access): Extension<Access>) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     let pending = state
         .tombstones()
@@ -310,11 +291,11 @@ async fn deletions(
     ))
 }
 
-/// Commits the entry. A refusal is an error.
-pub(super) async fn commit(ctx: &MasterContext, command: Entry) -> Result<Reply, ApiError> {
-    match ctx.consensus.commit(&command).await? {
+/// A refusal is an error.
+pub(super) async fn commit(ctx: &MasterContext, change: Mutation) -> Result<(), ApiError> {
+    match ctx.consensus.commit(&change.at(ctx.now_ms())).await? {
         reply if reply.is_refusal() => Err(ApiError::refused(reply)),
-        reply => Ok(reply),
+        _ => Ok(()),
     }
 }
 

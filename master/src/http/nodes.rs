@@ -6,10 +6,10 @@ use super::{
     json_at,
     lifecycle::commit,
     params::{Params, Segment},
-    routes::Routes,
+    routes::{Context, Routes},
 };
 use crate::{context::MasterContext, leader::Departure};
-use axum::{extract::State, http::Uri, response::Response};
+use axum::{extract::State, response::Response};
 use mooncake_proto::{
     api::{BlockedModel, DrainProgress, DrainStatus, ProblemCode, Role, STILL_CHECKING},
     ids::NodeId,
@@ -17,10 +17,8 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::log::Mutation;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 use utoipa_axum::routes;
-
-type Context = State<Arc<MasterContext>>;
 
 /// How long a request waits for the checks of other copies. Below the timeout of `mooncakectl`.
 const CHECK_PATIENCE: Duration = Duration::from_secs(4);
@@ -73,9 +71,12 @@ async fn undrain(State(ctx): Context, Segment(node): Segment) -> Result<Response
     ),
     responses((status = 200, description = "The models that lost their only copy", body = DrainProgress))
 )]
-async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> Result<Response, ApiError> {
+async fn remove_node(
+    State(ctx): Context,
+    Segment(node): Segment,
+    params: Params,
+) -> Result<Response, ApiError> {
     let node = node_id(&node)?;
-    let params = Params::parse(uri.query())?;
     params.only(&["force", "dry_run"])?;
     let (force, dry_run) = (params.flag("force")?, params.flag("dry_run")?);
     let state = ctx.consensus.state();
@@ -112,7 +113,7 @@ async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> R
         }
     }
     if !dry_run {
-        commit(&ctx, removal.at(ctx.now_ms())).await?;
+        commit(&ctx, removal).await?;
         ctx.sessions.forget_departure(&node);
         tracing::info!(%node, "node removed");
     }
@@ -130,9 +131,7 @@ async fn remove_node(State(ctx): Context, Segment(node): Segment, uri: Uri) -> R
 
 async fn set_draining(ctx: &MasterContext, node: &NodeId, draining: bool) -> Result<(), ApiError> {
     let node = node.clone();
-    commit(ctx, Mutation::SetDraining { node, draining }.at(ctx.now_ms()))
-        .await
-        .map(drop)
+    commit(ctx, Mutation::SetDraining { node, draining }).await
 }
 
 async fn check(ctx: &MasterContext, node: &NodeId) -> Result<Departure, ApiError> {

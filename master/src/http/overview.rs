@@ -8,10 +8,10 @@ use super::{
     json_at,
     params::{Consistency, Params},
     read::with_waits,
-    routes::Routes,
+    routes::{Context, Routes},
 };
-use crate::{caller::Access, context::MasterContext, leader::Waits, work::at_most};
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use crate::{caller::Access, leader::Waits, work::at_most};
+use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{JobEntry, NodeEntry, NodeStatus, NodeView, PlacementState, Role},
     ids::{ModelRef, NodeId},
@@ -21,7 +21,6 @@ use serde::Serialize;
 use std::{
     cmp::Reverse,
     collections::{HashMap, HashSet},
-    sync::Arc,
 };
 use utoipa::ToSchema;
 use utoipa_axum::routes;
@@ -84,13 +83,11 @@ type Transfers = HashMap<ModelRef, HashMap<NodeId, LiveProgress>>;
     responses((status = 200, description = "The overview", body = Overview))
 )]
 async fn overview(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(consistency): Extension<Consistency>,
     Extension(access): Extension<Access>,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&["search", "offset", "limit"])?;
     let search = params.get("search").unwrap_or_default().to_lowercase();
     let offset = params.get("offset").map_or(Ok(0), str::parse);
     let offset = offset.map_err(|_| ApiError::parameter("offset: must be a whole number, 0 or more"))?;

@@ -2,7 +2,7 @@
 
 use super::error::ApiError;
 use axum::{
-    extract::{FromRequestParts, Path},
+    extract::{FromRequestParts, Path, Request, State},
     http::request::Parts,
 };
 use mooncake_proto::{
@@ -10,7 +10,7 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     text::cut,
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 /// Entries of a page where the caller does not say.
 const DEFAULT_LIMIT: usize = 100;
@@ -27,6 +27,24 @@ const COMMON: [&str; 2] = ["consistency", "min_index"];
 /// A parsed query string.
 #[derive(Debug, Default)]
 pub(super) struct Params(Vec<(String, String)>);
+
+impl<S: Sync> FromRequestParts<S> for Params {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, ApiError> {
+        Self::parse(parts.uri.query())
+    }
+}
+
+/// The middleware of every read.
+pub(super) async fn check_declared(
+    State(declared): State<Arc<[String]>>,
+    params: Params,
+    request: Request,
+) -> Result<Request, ApiError> {
+    params.only(&declared)?;
+    params.consistency().map(|_| request)
+}
 
 /// The one variable segment of a path. What is no UTF-8 behind its percent signs is a problem document too.
 pub(super) struct Segment(pub String);
@@ -59,10 +77,7 @@ impl Params {
     /// Splits and decodes; refuses a parameter given twice.
     pub fn parse(query: Option<&str>) -> Result<Self, ApiError> {
         let mut out: Vec<(String, String)> = Vec::new();
-        // The host is only there because a URL needs one.
-        let url = url::Url::parse(&format!("http://h/?{}", query.unwrap_or_default()))
-            .map_err(|e| ApiError::parameter(format!("the query string cannot be read: {e}")))?;
-        for (name, value) in url.query_pairs() {
+        for (name, value) in url::form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
             if out.iter().any(|(n, _)| *n == name) {
                 return Err(ApiError::parameter(format!(
                     "the parameter '{}' is given twice",
@@ -79,38 +94,29 @@ impl Params {
         Ok(Self(out))
     }
 
-    /// Refuses what is in neither list.
-    pub fn only(&self, known: &[&str]) -> Result<(), ApiError> {
-        match self
-            .0
-            .iter()
-            .find(|(n, _)| !known.contains(&n.as_str()) && !COMMON.contains(&n.as_str()))
-        {
-            None => Ok(()),
-            Some((name, _)) => {
-                let all = known
-                    .iter()
-                    .chain(&COMMON)
-                    .copied()
-                    .collect::<Vec<_>>()
-                    .join(", ");
-                Err(ApiError::parameter(format!(
-                    "the parameter '{}' is not known here; known are: {all}",
-                    cut(name)
-                )))
-            }
-        }
+    /// Refuses any parameter but these and the [`COMMON`] ones.
+    pub fn only(&self, known: &[impl AsRef<str>]) -> Result<(), ApiError> {
+        self.refuse_others(known.iter().map(AsRef::as_ref).chain(COMMON))
     }
 
-    /// Refuses all: writes have no parameters, not even those that every read takes.
+    /// Refuses every parameter, as writes do.
     pub fn none(&self) -> Result<(), ApiError> {
-        match self.0.first() {
-            None => Ok(()),
-            Some((name, _)) => Err(ApiError::parameter(format!(
-                "the parameter '{}' is not known here: this request has none",
-                cut(name)
-            ))),
-        }
+        self.refuse_others([].into_iter())
+    }
+
+    fn refuse_others<'a>(&self, known: impl Iterator<Item = &'a str> + Clone) -> Result<(), ApiError> {
+        let Some((name, _)) = self
+            .0
+            .iter()
+            .find(|(name, _)| known.clone().all(|known| known != name))
+        else {
+            return Ok(());
+        };
+        let (name, known) = (cut(name), Vec::from_iter(known).join(", "));
+        Err(ApiError::parameter(match known.is_empty() {
+            true => format!("the parameter '{name}' is not known here: this request has none"),
+            false => format!("the parameter '{name}' is not known here; known are: {known}"),
+        }))
     }
 
     pub fn get(&self, name: &str) -> Option<&str> {
@@ -170,10 +176,6 @@ impl Params {
         let text = self.get(name).unwrap_or("false");
         text.parse()
             .map_err(|_| ApiError::parameter(format!("{name}: '{}' is neither true nor false", cut(text))))
-    }
-
-    pub fn since(&self) -> Result<Option<u64>, ApiError> {
-        self.number("since")
     }
 
     pub fn limit(&self) -> Result<usize, ApiError> {
@@ -342,7 +344,7 @@ mod tests {
         assert!(params("").none().is_ok());
         assert!(params("consistency=stale").none().is_err());
         let long = format!("{}=1", "x".repeat(50_000));
-        let error = params(&long).only(&[]).unwrap_err();
+        let error = params(&long).only(&["status"]).unwrap_err();
         assert!(error.problem().detail.len() < 400, "{}", error.problem().detail);
     }
 

@@ -11,7 +11,7 @@ use super::{
     lifecycle::model_not_found,
     params::{Consistency, Params, Segment},
     read::with_waits,
-    routes::Routes,
+    routes::{Context, Routes},
 };
 use crate::{
     caller::Access,
@@ -20,12 +20,7 @@ use crate::{
     placement::{evictable_bytes, pin_preview, pin_rollout, pin_view as view, ready_pins},
     work::at_most,
 };
-use axum::{
-    Extension,
-    extract::State,
-    http::{StatusCode, Uri},
-    response::Response,
-};
+use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use mooncake_proto::{
     api::{
         Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
@@ -43,8 +38,6 @@ use mooncake_state::{
 };
 use std::sync::Arc;
 use utoipa_axum::routes;
-
-type Context = State<Arc<MasterContext>>;
 
 /// Tries of a change that races with another one, such as the leader's switch to a staged update.
 const MAX_TRIES: usize = 3;
@@ -66,12 +59,7 @@ pub(super) fn register(api: &mut Routes) {
     get, path = "/api/v1/pins", operation_id = "list_pins",
     responses((status = 200, description = "All pins", body = PinPage))
 )]
-async fn list(
-    State(ctx): Context,
-    Extension(access): Extension<Access>,
-    uri: Uri,
-) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
+async fn list(State(ctx): Context, Extension(access): Extension<Access>) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     at_most(ctx.slots.pin_lists.clone(), "pin list", move || {
         let (mut page, mut engines) = (PinPage::default(), ctx.sessions.facts().engines(|_| true));
@@ -95,10 +83,8 @@ async fn list(
 async fn fleet(
     State(ctx): Context,
     Extension(access): Extension<Access>,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&["evictable"])?;
     let (state, with_evictable) = (ctx.consensus.state(), params.flag("evictable")?);
     at_most(ctx.slots.pin_lists.clone(), "fleet summary", move || {
         let evictable = with_evictable.then(|| evictable_bytes(&state));
@@ -140,11 +126,9 @@ async fn get(
     Extension(access): Extension<Access>,
     Extension(consistency): Extension<Consistency>,
     Segment(name): Segment,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&["wait", "since"])?;
-    let (wait, since) = (params.wait()?.unwrap_or_default(), params.since()?);
+    let (wait, since) = (params.wait()?.unwrap_or_default(), params.number("since")?);
     if !wait.is_zero() {
         find(&ctx.consensus.state(), &access, &name)?;
         let (linearizable, mut leadership) = (
@@ -174,9 +158,7 @@ async fn history(
     State(ctx): Context,
     Extension(access): Extension<Access>,
     Segment(name): Segment,
-    uri: Uri,
 ) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
     let (state, mut history) = (ctx.consensus.state(), PinHistory::default());
     find(&state, &access, &name).map_err(|error| error.at(state.applied_index))?;
     history.events.extend(
@@ -200,9 +182,7 @@ async fn begin(
     State(ctx): Context,
     Extension(access): Extension<Access>,
     Segment(name): Segment,
-    uri: Uri,
 ) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.none()?;
     parse_pin_name(&name).map_err(|why| ApiError::invalid("/name", why))?;
     access.check_pin_name(&ctx.consensus.state(), &name)?;
     let reply = ctx
@@ -442,9 +422,8 @@ async fn delete(
     State(ctx): Context,
     Extension(access): Extension<Access>,
     Segment(name): Segment,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
     match params.get("owner") {
         Some(_) => params.only(&["owner", "if_generation"])?,
         None => params.none()?,

@@ -5,20 +5,20 @@ use super::{
     error::ApiError,
     forward::Kind,
     json_at,
+    nodes::node_id,
     params::{Consistency, Params, Segment, model_token},
-    routes::Routes,
+    routes::{Context, Routes},
 };
 use crate::{caller::Access, consensus::StateAt, context::MasterContext, leader::Waits, work::at_most};
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{ModelList, NodeEntry, NodePage, ObjectLookup, ObjectView, ProblemCode, Role},
     digest::Digest,
-    ids::{ModelRef, NodeId},
+    ids::ModelRef,
     manifest::MAX_OBJECT_ID_BYTES,
-    text::cut,
 };
 use mooncake_state::{Bytes, Live};
-use std::{collections::HashMap, sync::Arc};
+use std::collections::HashMap;
 use utoipa_axum::routes;
 
 /// Looks at the state for one look-up: another one is needed only if a model version came during the last.
@@ -37,11 +37,9 @@ pub(super) fn register(api: &mut Routes) {
     responses((status = 200, description = "All registered nodes", body = NodePage))
 )]
 async fn nodes(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(consistency): Extension<Consistency>,
-    uri: Uri,
 ) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
     Ok(with_live(&ctx, consistency, |state, live| {
         json_at(state.applied_index, &NodePage::from(state.node_list(live)))
     }))
@@ -54,13 +52,11 @@ async fn nodes(
     responses((status = 200, description = "The node", body = NodeEntry))
 )]
 async fn node(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(consistency): Extension<Consistency>,
     Segment(id): Segment,
-    uri: Uri,
 ) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
-    let id = NodeId::parse(&id).map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))?;
+    let id = node_id(&id)?;
     with_live(&ctx, consistency, |state, live| {
         match state.node_view(&id, live) {
             Some(view) => Ok(json_at(state.applied_index, &NodeEntry::from(view))),
@@ -109,20 +105,10 @@ pub(super) fn with_waits<T>(
     responses((status = 200, description = "A page of model versions", body = ModelList))
 )]
 async fn models(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(access): Extension<Access>,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&[
-        "model_id",
-        "revision",
-        "format",
-        "provider",
-        "node",
-        "limit",
-        "page_token",
-    ])?;
     let limit = params.limit()?;
     let after = params.model_token()?;
     let state = ctx.consensus.state();
@@ -159,12 +145,10 @@ async fn models(
     responses((status = 200, description = "The matches in all model versions", body = ObjectLookup))
 )]
 async fn objects(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(access): Extension<Access>,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&["key"])?;
     let key = params
         .get("key")
         .filter(|k| !k.is_empty() && k.len() <= MAX_OBJECT_ID_BYTES);

@@ -1,14 +1,21 @@
 //! The route that lists branches and tags.
 
-use super::{auth::scoped, error::ApiError, forward::Kind, json_at, params::Params, routes::Routes};
-use crate::{caller::Access, context::MasterContext};
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use super::{
+    auth::scoped,
+    error::ApiError,
+    forward::Kind,
+    json_at,
+    params::Params,
+    routes::{Context, Routes},
+};
+use crate::caller::Access;
+use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{ModelRefs, RefList, RefView, Role},
     names::{Repository, commit_id},
 };
 use mooncake_state::State as Replicated;
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 use utoipa_axum::routes;
 
 pub(super) fn register(api: &mut Routes) {
@@ -26,12 +33,10 @@ pub(super) fn register(api: &mut Routes) {
     responses((status = 200, description = "The models that have names", body = RefList))
 )]
 async fn refs(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(access): Extension<Access>,
-    uri: Uri,
+    params: Params,
 ) -> Result<Response, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&["model_id", "limit", "page_token"])?;
     let (state, limit, mut list) = (ctx.consensus.state(), params.limit()?, RefList::default());
     let after = params.get("page_token").unwrap_or_default();
     let mut ids = match params.get("model_id") {

@@ -1,17 +1,26 @@
-//! The route table. One declaration gives a route its access rule, its forwarding and its OpenAPI entry.
+//! The route table. One declaration gives a route its access rule, its forwarding, its query parameters and its OpenAPI entry.
 
 use super::{
     auth::{Rule, guard},
     forward::{Forwarding, Kind, to_leader},
     openapi::Document,
+    params::check_declared,
 };
 use crate::context::MasterContext;
-use axum::{Router, middleware::from_fn_with_state, routing::MethodRouter};
+use axum::{
+    Router,
+    extract::State,
+    middleware::{from_fn_with_state, map_request_with_state},
+    routing::MethodRouter,
+};
 use std::sync::Arc;
+use utoipa::openapi::{RefOr, path::ParameterIn};
 use utoipa_axum::router::{UtoipaMethodRouter, UtoipaMethodRouterExt};
 
 /// The result of [`utoipa_axum::routes`].
 type Route = UtoipaMethodRouter<Arc<MasterContext>>;
+
+pub(super) type Context = State<Arc<MasterContext>>;
 
 /// The only path that is also served with a trailing slash.
 const JOBS: &str = "/api/v1/model-distribution/jobs";
@@ -34,12 +43,18 @@ impl Routes {
     /// Adds a route that requires a token and is forwarded to the leader.
     pub fn leader(&mut self, rule: impl Into<Rule>, kind: Kind, route: Route) {
         let forward = from_fn_with_state((self.forwarding.clone(), kind), to_leader);
-        self.local(rule, route.map(|handler| handler.route_layer(forward)));
+        self.guarded(
+            rule.into(),
+            checked(route).map(|handler| handler.route_layer(forward)),
+        );
     }
 
     /// Adds a route that requires a token and is served by the master that receives it.
     pub fn local(&mut self, rule: impl Into<Rule>, route: Route) {
-        let rule = rule.into();
+        self.guarded(rule.into(), checked(route));
+    }
+
+    fn guarded(&mut self, rule: Rule, route: Route) {
         let guard = from_fn_with_state((self.forwarding.clone(), rule), guard);
         self.add(Some(rule), route.map(|handler| handler.route_layer(guard)));
     }
@@ -74,4 +89,21 @@ impl Routes {
     fn mount(&mut self, path: &str, handler: MethodRouter<Arc<MasterContext>>) {
         self.router = std::mem::take(&mut self.router).route(path, handler);
     }
+}
+
+/// Makes a `GET` route refuse the query parameters that it does not declare.
+fn checked(route: Route) -> Route {
+    let Some(get) = route.1.paths.values().find_map(|item| item.get.as_ref()) else {
+        return route;
+    };
+    let declared = get
+        .parameters
+        .iter()
+        .flatten()
+        .filter_map(|parameter| match parameter {
+            RefOr::T(it) if it.parameter_in == ParameterIn::Query => Some(it.name.clone()),
+            _ => None,
+        });
+    let names = Arc::<[String]>::from_iter(declared);
+    route.map(|handler| handler.route_layer(map_request_with_state(names, check_declared)))
 }

@@ -7,12 +7,12 @@ use super::{
     json::JsonBody,
     json_at,
     lifecycle::commit,
-    params::{Params, Segment},
+    params::Segment,
     pins,
-    routes::Routes,
+    routes::{Context, Routes},
 };
-use crate::{caller::Access, context::MasterContext};
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use crate::caller::Access;
+use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{
         PinTransferred, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin, Warning, WarningCode,
@@ -20,10 +20,8 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{Pin, State as Replicated, log::Mutation};
-use std::{cmp::Reverse, sync::Arc};
+use std::cmp::Reverse;
 use utoipa_axum::routes;
-
-type Context = State<Arc<MasterContext>>;
 
 /// Versions in a [`TeamView`].
 const MAX_LISTED: usize = 100;
@@ -39,12 +37,7 @@ pub(super) fn register(api: &mut Routes) {
     get, path = "/api/v1/teams", operation_id = "list_teams",
     responses((status = 200, description = "All teams", body = TeamList))
 )]
-async fn list(
-    State(ctx): Context,
-    Extension(access): Extension<Access>,
-    uri: Uri,
-) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
+async fn list(State(ctx): Context, Extension(access): Extension<Access>) -> Result<Response, ApiError> {
     let (state, mut list) = (ctx.consensus.state(), TeamList::default());
     let teams = state.teams().into_iter();
     let teams = teams.filter(|team| access.scope().is_none() || access.team() == Some(team));
@@ -68,7 +61,7 @@ async fn set_quota(
         team: team.clone(),
         bytes: quota_bytes,
     };
-    commit(&ctx, change.at(ctx.now_ms())).await?;
+    commit(&ctx, change).await?;
     let state = ctx.consensus.state();
     Ok(json_at(state.applied_index, &view(&state, &team)))
 }

@@ -7,13 +7,13 @@ use super::{
     json::JsonBody,
     json_at,
     params::{Params, Segment},
-    routes::Routes,
+    routes::{Context, Routes},
 };
 use crate::{caller::Caller, context::MasterContext};
 use axum::{
     Extension, Json,
     extract::State,
-    http::{StatusCode, Uri, header},
+    http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
 use mooncake_proto::{
@@ -26,7 +26,6 @@ use mooncake_proto::{
     time::rfc3339,
 };
 use mooncake_state::{MAX_TOKENS, Membership, Reply, Restriction, log::Mutation};
-use std::sync::Arc;
 use utoipa_axum::routes;
 
 const MAX_NAME_BYTES: usize = 64;
@@ -41,14 +40,7 @@ pub(super) fn register(api: &mut Routes) {
 
 /// Get the name, role and limits of the caller's token.
 #[utoipa::path(get, path = "/api/v1/whoami", responses((status = 200, description = "The caller", body = CallerDetails)))]
-async fn whoami(
-    State(ctx): State<Arc<MasterContext>>,
-    caller: Option<Extension<Caller>>,
-    uri: Uri,
-) -> Result<Json<CallerDetails>, ApiError> {
-    let params = Params::parse(uri.query())?;
-    params.only(&[])?;
-    params.consistency()?;
+async fn whoami(State(ctx): Context, caller: Option<Extension<Caller>>) -> Json<CallerDetails> {
     let limits = caller.as_ref().map(|caller| {
         limits(
             &caller.restriction,
@@ -62,13 +54,12 @@ async fn whoami(
         role: caller.as_ref().map_or(Role::Admin, |caller| caller.role),
         name: caller.map(|Extension(caller)| caller.name),
     };
-    Ok(Json(CallerDetails::new(who, limits.unwrap_or_default())))
+    Json(CallerDetails::new(who, limits.unwrap_or_default()))
 }
 
 /// List the tokens, without their secrets.
 #[utoipa::path(get, path = "/api/v1/tokens", responses((status = 200, description = "All tokens", body = Tokens)))]
-async fn list_tokens(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
+async fn list_tokens(State(ctx): Context) -> Result<Response, ApiError> {
     let (state, now_ms, mut list) = (ctx.consensus.state(), ctx.now_ms(), Tokens::default());
     list.tokens.extend(
         state
@@ -88,7 +79,7 @@ async fn list_tokens(State(ctx): State<Arc<MasterContext>>, uri: Uri) -> Result<
     )
 )]
 async fn create_token(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     JsonBody(mut request, _): JsonBody<TokenRequest>,
 ) -> Result<Response, ApiError> {
     let membership = join_team(&mut request)?;
@@ -239,11 +230,11 @@ async fn store(
     responses((status = 200, description = "The revoked token", body = TokenDetails))
 )]
 async fn revoke_token(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Segment(name): Segment,
-    uri: Uri,
+    params: Params,
 ) -> Result<Json<TokenDetails>, ApiError> {
-    Params::parse(uri.query())?.none()?;
+    params.none()?;
     let view = find(&ctx, &name)?;
     match ctx
         .consensus

@@ -47,50 +47,29 @@ impl Placed {
             ),
         };
         validate_targets(&targets)?;
-        let (mut seeds, extra_seeds) = (
-            std::mem::take(&mut request.seeds),
-            request.options.extra_seeds as usize,
-        );
-        seeds.extend(seeds.is_empty().then(|| targets[0].clone()));
         let (is_new, needs_download) = (version.generation().is_none(), !is_available(&state, model));
-        match (&request.seed_choice, version.first_source()) {
-            (SeedChoice::Named, _) => {
-                let spares = seeds
-                    .split_off(1)
-                    .into_iter()
-                    .filter(|node| targets.contains(node));
-                seeds.extend(spares.take(extra_seeds));
-                if identity.dry_run {
-                    request
-                        .warnings
-                        .extend(unreadable_path(ctx, &version, seeds.first()).await);
-                }
-            }
-            (SeedChoice::ByBase, _) => prefer_base(ctx, &version, &targets, &mut seeds),
-            (SeedChoice::Search(preferred), Some(source))
-                if state.has_lifecycle() && (needs_download || !is_new) =>
-            {
-                let download = Download {
-                    model: Some(model),
-                    size_bytes,
-                    targets: &targets,
-                    preferred,
-                    ..Download::default()
-                };
-                let readers = find_seeds(ctx, source, &download).await;
-                match readers.is_empty() {
-                    true => request
-                        .warnings
-                        .extend(needs_download.then(|| unreadable(source, None))),
-                    false => seeds = readers,
-                }
-                // A retry must not return to a seed that has failed.
-                if is_new {
-                    prefer_base(ctx, &version, &targets, &mut seeds);
-                }
-            }
-            _ => {}
+        let (mut readers, mut compares_bases) = (Vec::new(), request.seed_choice == SeedChoice::ByBase);
+        if let (SeedChoice::Search(preferred), Some(source)) = (&request.seed_choice, version.first_source())
+            && state.has_lifecycle()
+            && (needs_download || !is_new)
+        {
+            readers = find_seeds(ctx, source, &version.download(&targets, preferred)).await;
+            let is_unreadable = needs_download && readers.is_empty();
+            request
+                .warnings
+                .extend(is_unreadable.then(|| unreadable(source, None)));
+            // A retry must not return to a seed that has failed.
+            compares_bases = is_new;
         }
+        let mut seeds = choose_seeds(&request, &targets, readers);
+        if compares_bases {
+            prefer_base(ctx, &version, &targets, &mut seeds);
+        } else if request.seed_choice == SeedChoice::Named && identity.dry_run {
+            request
+                .warnings
+                .extend(unreadable_path(ctx, &version, seeds.first()).await);
+        }
+        let extra_seeds = request.options.extra_seeds as usize;
         let usable = seeds[1..].iter().filter(|node| targets.contains(node)).count();
         let can_share = extra_seeds == 0 || version.inspect(ctx, can_share).await?;
         request
@@ -149,6 +128,20 @@ impl Placed {
 
     pub fn warnings(&self) -> Vec<Warning> {
         [&self.version.warnings[..], &self.request.warnings].concat()
+    }
+}
+
+/// The seed and its spares. `readers` are what a search has found, if there was one.
+fn choose_seeds(request: &Request, targets: &[NodeId], readers: Vec<NodeId>) -> Vec<NodeId> {
+    match (&request.seeds[..], &request.seed_choice) {
+        _ if !readers.is_empty() => readers,
+        ([], _) => targets[..1].to_vec(),
+        ([seed, spares @ ..], SeedChoice::Named) => {
+            let extra = spares.iter().filter(|node| targets.contains(node));
+            let extra = extra.take(request.options.extra_seeds as usize);
+            [seed].into_iter().chain(extra).cloned().collect()
+        }
+        (seeds, _) => seeds.to_vec(),
     }
 }
 
@@ -256,6 +249,25 @@ fn fewer_seeds(wanted: usize, usable: usize, can_share: bool) -> impl Iterator<I
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn readers_replace_the_requested_seeds_and_a_named_seed_has_only_extra_seeds_as_spares() {
+        let nodes = |names: &str| Vec::from_iter(names.chars().map(|name| NodeId(name.into())));
+        for (choice, requested, readers, expected) in [
+            (SeedChoice::Fixed, "", "", "a"),
+            (SeedChoice::Fixed, "xyab", "", "xyab"),
+            (SeedChoice::Named, "xyab", "", "xa"),
+            (SeedChoice::Search(Vec::new()), "x", "", "x"),
+            (SeedChoice::Search(Vec::new()), "x", "yb", "yb"),
+        ] {
+            let mut request = Request::default();
+            (request.seed_choice, request.seeds, request.options.extra_seeds) = (choice, nodes(requested), 1);
+            assert_eq!(
+                choose_seeds(&request, &nodes("ab"), nodes(readers)),
+                nodes(expected)
+            );
+        }
+    }
 
     #[test]
     fn only_a_better_base_replaces_the_seed() {

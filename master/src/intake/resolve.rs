@@ -1,11 +1,11 @@
 //! The second stage: a version's manifest, sources and name, wherever they came from.
 
 use super::{content, name::Name, unversioned};
-use crate::{context::MasterContext, problem::ApiError, work::at_most};
+use crate::{context::MasterContext, placement::Download, problem::ApiError, work::at_most};
 use mooncake_proto::{
     api::{ManifestSpec, SourceListing, Warning},
     digest::Digest,
-    ids::ModelRef,
+    ids::{ModelRef, NodeId},
     manifest::{Manifest, Sources, ValidateOptions, validate_manifest},
 };
 use mooncake_state::{Bytes, Reply, State};
@@ -124,6 +124,17 @@ impl Resolved {
     /// The source of one file, to ask nodes whether they may read it.
     pub fn first_source(&self) -> Option<&str> {
         Sources::first(&self.sources.bytes)
+    }
+
+    /// What the seeds for this version are ranked by.
+    pub fn download<'a>(&'a self, targets: &'a [NodeId], preferred: &'a [NodeId]) -> Download<'a> {
+        Download {
+            model: Some(&self.model),
+            size_bytes: self.size_bytes,
+            targets,
+            preferred,
+            ..Download::default()
+        }
     }
 
     /// Decodes the manifest and the sources for `inspect`.

@@ -227,7 +227,7 @@ impl Plan<'_> {
         let readable = || {
             state
                 .live_jobs_of(model)
-                .filter(|(id, _)| state.download_order(id) != u64::MAX)
+                .filter(|(_, job)| state.has_readable_sources(job))
         };
         let is_silent = |failures| {
             sent.standstill

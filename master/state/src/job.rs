@@ -422,15 +422,21 @@ impl State {
         self.job_options(id).is_some_and(|options| options.reread)
     }
 
+    /// Whether a node can read the job's sources by itself, unlike those of a push.
+    pub fn has_readable_sources(&self, job: &Job) -> bool {
+        self.first_source(&job.sources)
+            .is_some_and(|url| url != PUSH_SOURCE)
+    }
+
     /// Of the jobs that could download a model, the lowest value goes next: sources that have not failed, then those that failed
-    /// longest ago, and last those that a node cannot read by itself.
-    pub fn download_order(&self, id: &JobId) -> u64 {
-        let is_readable = |job: &Job| {
-            self.first_source(&job.sources)
-                .is_some_and(|url| url != PUSH_SOURCE)
-        };
-        let record = self.data.jobs.get(id).filter(|record| is_readable(&record.job));
-        record.map_or(u64::MAX, |record| record.last_failed_download)
+    /// longest ago, and last those that are not readable.
+    pub fn download_order(&self, id: &JobId) -> impl Ord + std::fmt::Debug + use<> {
+        let record = self
+            .data
+            .jobs
+            .get(id)
+            .filter(|record| self.has_readable_sources(&record.job));
+        (record.is_none(), record.map(|record| record.last_failed_download))
     }
 
     /// What a new job with these sources takes over from the live ones, so that it does not count as untried.

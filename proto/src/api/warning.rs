@@ -1,4 +1,4 @@
-//! The codes of the warnings that masters give or act on.
+//! The codes of warnings.
 
 use super::Warning;
 
@@ -33,7 +33,7 @@ macro_rules! codes {
         fn subject(name: &str) -> Subject {
             match name {
                 $($name => Subject::$subject,)*
-                // A listing's findings about the files.
+                // What a node of a later release found in the files.
                 _ => Subject::Request,
             }
         }
@@ -42,19 +42,39 @@ macro_rules! codes {
 
 codes! {
     ChecksumNotChecked = "checksum_not_checked", Either;
+    ComponentNotIncluded = "component_not_included", Request;
+    DuplicateWeights = "duplicate_weights", Request;
+    EmptyDirectorySkipped = "empty_directory_skipped", Request;
+    ExecutableDropped = "executable_dropped", Request;
+    FilesUnchecked = "files_unchecked", Request;
     FiltersDropped = "filters_dropped", Request;
+    HubCache = "hub_cache", Request;
+    LayerSkipped = "layer_skipped", Request;
+    LfsPointer = "lfs_pointer", Request;
+    MetadataSkipped = "metadata_skipped", Request;
     MissingFile = "missing_file", Request;
     MissingShard = "missing_shard", Request;
+    MissingTensor = "missing_tensor", Request;
     ModelIdDropped = "model_id_dropped", Request;
+    ModelIdTooDeep = "model_id_too_deep", Request;
     NameNotMoved = "name_not_moved", Request;
+    PartialDownload = "partial_download", Request;
+    PatternUnused = "pattern_unused", Request;
     PinLeavesScope = "pin_leaves_scope", Request;
     PriorityIgnored = "priority_ignored", Request;
     ReplicaCountAboveTargets = "replica_count_above_targets", Request;
     ReplicaCountBelowNodes = "replica_count_below_nodes", Request;
     SourceHasNoChecksums = "source_has_no_checksums", Request;
+    SourceIsHtml = "source_is_html", Request;
     SourceUnversioned = "source_unversioned", Request;
+    SpecialFileSkipped = "special_file_skipped", Request;
+    TensorNotStored = "tensor_not_stored", Request;
     TruncatedFile = "truncated_file", Request;
     UnknownMember = "unknown_member", Request;
+    UnsignedSkipped = "unsigned_skipped", Request;
+    UnusedFileIncomplete = "unused_file_incomplete", Request;
+    WebPage = "web_page", Request;
+    WeightsDropped = "weights_dropped", Request;
     BaseIgnored = "base_ignored", Run;
     ChecksumNotMatched = "checksum_not_matched", Run;
     CopyDamaged = "copy_damaged", Run;

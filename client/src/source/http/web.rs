@@ -10,7 +10,7 @@ use crate::source::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_files::{Entry, Filter};
-use mooncake_proto::api::Warning;
+use mooncake_proto::api::{Warning, WarningCode};
 use reqwest::header::CONTENT_TYPE;
 use std::{ops::Range, sync::Arc};
 use url::Url;
@@ -60,11 +60,10 @@ impl Source for Web {
             }));
         }
         if is_html {
-            warnings.push(Warning {
-                code: "source_is_html".into(),
-                pointer: None,
-                detail: "the URL serves a web page. Check that it is the download link".into(),
-            });
+            warnings.push(Warning::new(
+                WarningCode::SourceIsHtml,
+                "the URL serves a web page. Check that it is the download link",
+            ));
         }
         Ok(Tree {
             discriminator: response_version.weak_etag(),

@@ -23,7 +23,7 @@ use bytes::Bytes;
 use manifest::{Document, Layer};
 use mooncake_files::{Entry, Filter};
 use mooncake_proto::{
-    api::{ModelSpec, Warning},
+    api::{ModelSpec, Warning, WarningCode},
     digest::Digest,
     failure::Code,
 };
@@ -254,10 +254,11 @@ impl Source for Reference {
             return Err(SourceError::Artifact(why));
         }
         let mut warnings = listing::select(lister, filter, &mut entries).await?;
-        warnings.extend(skipped.map(|why| Warning {
-            code: "layer_skipped".into(),
-            pointer: None,
-            detail: format!("skipped part of the artifact: {why}"),
+        warnings.extend(skipped.map(|why| {
+            Warning::new(
+                WarningCode::LayerSkipped,
+                format!("skipped part of the artifact: {why}"),
+            )
         }));
         Ok(Tree {
             discriminator: String::new(),

@@ -11,15 +11,15 @@ use crate::{
         jobs::{own_job, parse_id, visible},
         json_at,
         openapi::JobOrPreview,
-        params::{Consistency, Params, Segment},
+        params::{Consistency, Segment},
         read::with_waits,
-        routes::Routes,
+        routes::{Context, Routes},
     },
     intake::{self, Digests, Origin, Request, Resolved, SeedChoice},
     placement::{Download, is_available, pushed_copies},
     request::json::read_json,
 };
-use axum::{Extension, extract::State, http::Uri, response::Response};
+use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{
         JobDetails, ManifestSpec, PUSH_SOURCE, ProblemCode, PushRequest, PushStatus, Role, Warning,
@@ -31,7 +31,7 @@ use mooncake_proto::{
     manifest::{Sources, Terms},
 };
 use mooncake_state::{RefName, Reply, State as Replicated, TEAMS_CLUSTER_VERSION, TaskKind};
-use std::{collections::HashSet, sync::Arc};
+use std::collections::HashSet;
 use utoipa_axum::routes;
 
 pub(super) fn register(api: &mut Routes) {
@@ -48,7 +48,7 @@ pub(super) fn register(api: &mut Routes) {
     )
 )]
 async fn create(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
@@ -221,13 +221,11 @@ fn seeds(
     responses((status = 200, description = "The push", body = PushStatus))
 )]
 async fn status(
-    State(ctx): State<Arc<MasterContext>>,
+    State(ctx): Context,
     Extension(consistency): Extension<Consistency>,
     Extension(access): Extension<Access>,
     Segment(id): Segment,
-    uri: Uri,
 ) -> Result<Response, ApiError> {
-    Params::parse(uri.query())?.only(&[])?;
     let id = parse_id(&id)?;
     let (state, index, wait) = with_waits(&ctx, consistency, |at, _, waits| {
         let wait = at.job(&id).and_then(|job| waits.main(job));

@@ -71,6 +71,8 @@ pub struct Sim {
     pub broken_on: BTreeMap<ModelRef, NodeId>,
     /// For the next updates of pins.
     pub terms: PinTerms,
+    /// The directory of the next jobs' sources.
+    pub source_dir: &'static str,
     /// The node that lists the sources of pins. Without one, pins have manifests.
     pub lister: Option<NodeId>,
     /// When each model last lost a copy together with its node.
@@ -167,6 +169,7 @@ impl Sim {
             broken: BTreeMap::new(),
             broken_on: BTreeMap::new(),
             terms: PinTerms::default(),
+            source_dir: "/source",
             lister: None,
             accidents: BTreeMap::new(),
             violation: None,
@@ -336,12 +339,13 @@ impl Sim {
     /// Creates a caller's job, which protects the model.
     pub fn distribute(&mut self, model: &ModelRef, seed: &NodeId, targets: &[NodeId]) -> JobId {
         let job = JobId(format!("job-{}", self.next_number()));
+        let sources = Sources(vec![format!("{}/{model}", self.source_dir)]);
         let create = Box::new(CreateJob {
             job: job.clone(),
             request_digest: Digest::sha256(job.0.as_bytes()),
             model: model.clone(),
             manifest: BlobRef::Inline(manifest(model).into()),
-            sources: BlobRef::Inline(Sources(vec![format!("/source/{model}")]).encode().into()),
+            sources: BlobRef::Inline(sources.encode().into()),
             block_size_bytes: seal().block_size_bytes,
             algorithm: seal().algorithm,
             seed: seed.clone(),
@@ -664,7 +668,11 @@ impl Sim {
             return Outcome::Interrupted;
         }
         let supplier = supply.suppliers.iter().find(|node| self.reaches(target, node));
-        let readers = supply.readers.iter().flat_map(|(_, readers)| readers);
+        let readers = supply.readers.iter().flat_map(|(source, readers)| {
+            readers
+                .iter()
+                .filter(|node| source.starts_with(self.nodes[*node].allowed_dir))
+        });
         let mut readers = readers.filter(|node| *node == target || self.reaches(target, node));
         let reader = readers
             .find(|node| self.nodes[*node].access != Access::None)

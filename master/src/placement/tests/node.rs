@@ -31,6 +31,8 @@ pub struct Node {
     pub pool: String,
     pub capacity: usize,
     pub access: Access,
+    /// It downloads for its network only from below this directory.
+    pub allowed_dir: &'static str,
     /// Nodes connect only within their network.
     pub network: usize,
     pub is_behind_nat: bool,

@@ -107,6 +107,21 @@ fn a_network_whose_downloads_fail_stops_trying_and_says_why() {
 }
 
 #[test]
+fn a_network_that_may_read_only_the_last_jobs_source_completes_every_job() {
+    on_fleet::<2>(3, |sim, nodes| {
+        split(sim, nodes, 1);
+        sim.node(&nodes[1]).allowed_dir = "/mirror";
+        let jobs = ["/source", "/source2", "/mirror"].map(|dir| {
+            sim.source_dir = dir;
+            sim.distribute(&model("m", 1), &nodes[0], nodes)
+        });
+        sim.run(5 * MINUTE_MS);
+        let statuses = jobs.map(|job| sim.state.job(&job).unwrap().status);
+        assert_eq!(statuses, [JobStatus::Completed; 3]);
+    });
+}
+
+#[test]
 fn the_only_copy_in_a_network_is_repaired_from_the_source() {
     on_fleet::<2>(3, |sim, nodes| {
         split(sim, nodes, 1);

@@ -337,5 +337,6 @@ fn new_job_with_a_failed_source_does_not_count_as_untried() {
     w.create_with(1, 0, 0, 1, &[1], |job| {
         job.sources = BlobRef::Inline(sources(0).encode().into())
     });
-    assert_eq!([0, 1].map(|job| w.state.download_order(&job_id(job))), [1, 1]);
+    let [failed, new] = [0, 1].map(|job| w.state.download_order(&job_id(job)));
+    assert_eq!((w.state.failed_downloads(&job_id(0)), failed), (1, new));
 }
