@@ -18,6 +18,7 @@ pub mod memory;
 pub mod metrics;
 pub mod node;
 mod policy;
+mod progress;
 pub mod rate;
 mod resources;
 mod scrub;

@@ -24,7 +24,7 @@ const MASTER: &[&str] = &[
 ];
 
 const CLIENT: &[&str] = &[
-    "activity bits budget checksum etag memory rate",
+    "activity bits progress budget checksum etag memory rate",
     "resources",
     "store",
     "engines policy scrub task transport",

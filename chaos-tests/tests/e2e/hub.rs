@@ -468,7 +468,20 @@ async fn a_model_without_checksums_passes_hf_cache_verify_and_is_a_source_for_an
         ),
     )
     .await?;
+    let file = format!("{hub}/org/m/resolve/main/sub/w.bin");
+    let unhashed = cluster.http.head(&file).send().await?.headers()["etag"].clone();
     engine(&[("HF_ENDPOINT", &hub)], "verify", "org/m", dir.path()).await?;
+    let hash = mooncake_proto::digest::Digest::sha256(&std::fs::read(dir.path().join("sub/w.bin"))?);
+    let hashed = cluster.http.head(&file).send().await?.headers()["etag"].clone();
+    assert_eq!(hashed, format!("\"{hash}\""));
+    for etag in [unhashed, hashed] {
+        let resume = cluster.http.get(&file).header("range", "bytes=1-1");
+        let resumed = resume.header("if-range", &etag).send().await?;
+        assert_eq!(
+            (resumed.status().as_u16(), &resumed.headers()["etag"]),
+            (206, &etag)
+        );
+    }
 
     restart(&mut cluster, 0).await?;
     let options = ClusterOptions {

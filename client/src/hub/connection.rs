@@ -82,7 +82,13 @@ pub(super) fn agent(request: &Request<Bytes>) -> String {
 fn patience(request: &Request<Bytes>) -> (bool, Duration) {
     let agent = agent(request);
     let is_patient = agent.is_empty() || PATIENT_AGENTS.iter().any(|known| agent.contains(known));
-    if request.headers().contains_key("sec-fetch-mode") {
+    let preference = request
+        .headers()
+        .get("prefer")
+        .and_then(|value| value.to_str().ok());
+    if let Some(wait_s) = preference.and_then(|text| text.strip_prefix("wait=")?.parse().ok()) {
+        (false, Duration::from_secs(wait_s).max(KEEPALIVE_INTERVAL))
+    } else if request.headers().contains_key("sec-fetch-mode") {
         (false, FETCH_WAIT)
     } else if agent.contains("hf_hub/0.") {
         (true, KEEPALIVE_INTERVAL * LEGACY_KEEPALIVES as u32)
@@ -151,10 +157,18 @@ impl Hub {
             .uri()
             .path_and_query()
             .map_or("", |target| target.as_str());
-        Ok(
-            Reply::new(StatusCode::TEMPORARY_REDIRECT, Body::Bytes(Vec::new()))
-                .header("location", format!("/{}", target.trim_start_matches('/'))),
-        )
+        let location = match request.headers().contains_key("prefer") {
+            // This also works below a proxy's path prefix, but `huggingface_hub` cannot resolve it.
+            true => format!(
+                "./{}",
+                target
+                    .get(request.uri().path().rfind('/').map_or(0, |at| at + 1)..)
+                    .unwrap_or_default()
+            ),
+            false => format!("/{}", target.trim_start_matches('/')),
+        };
+        let reply = Reply::new(StatusCode::TEMPORARY_REDIRECT, Body::Bytes(Vec::new()));
+        Ok(reply.header("location", location).header("retry-after", "0"))
     }
 
     async fn connection(

@@ -11,7 +11,7 @@ use crate::{
     store::{Artifact, PIECE_BYTES, PublishedFile},
 };
 use axum::http::{HeaderMap, StatusCode, header};
-use mooncake_proto::{api::TreeFile, manifest::Checksum};
+use mooncake_proto::{api::TreeFile, digest::Digest, manifest::Checksum};
 use mooncake_tls::Stream;
 use std::{
     io::{self, ErrorKind},
@@ -37,8 +37,13 @@ pub(super) struct FileRange {
     file: Box<PublishedFile>,
 }
 
-/// `None` if the copy turns out to be damaged. Blocking.
-pub(super) fn reply(part: &Part, index: usize, headers: &HeaderMap) -> Option<Reply> {
+/// `computed` is the file's hash, if its manifest has none. `None` if the copy turns out to be damaged. Blocking.
+pub(super) fn reply(
+    part: &Part,
+    index: usize,
+    computed: Option<Digest>,
+    headers: &HeaderMap,
+) -> Option<Reply> {
     let (artifact, entry) = (part.artifact.clone(), &part.artifact.manifest().files[index]);
     let path = &entry.path;
     let file = match open(&artifact, index) {
@@ -46,10 +51,14 @@ pub(super) fn reply(part: &Part, index: usize, headers: &HeaderMap) -> Option<Re
         Err(_) if artifact.damage().is_some() => return None,
         Err(error) => return Some(Reply::unavailable(format!("cannot serve {path:?}: {error}"))),
     };
-    let (size, etag) = (
+    // A download that began before the hash was known keeps its ETag.
+    let (size, earlier) = (
         entry.size_bytes,
         format!("\"{}\"", etag(&entry.checksum, path, &part.root)),
     );
+    let conditions = [header::IF_RANGE, header::IF_MATCH].map(|name| headers.get(name));
+    let computed = computed.filter(|_| conditions.into_iter().flatten().all(|tag| *tag != earlier));
+    let etag = computed.map_or(earlier, |hash| format!("\"{hash}\""));
     let range = headers
         .get(header::RANGE)
         .filter(|_| headers.get(header::IF_RANGE).is_none_or(|tag| *tag == etag))

@@ -1,7 +1,7 @@
 //! The SHA-256 of staged files whose manifests declare no digest, such as a bucket's.
 //!
 //! Computing them during a transfer would limit each file to one core. So a version is hashed when it is first listed, and
-//! while no request waits for that, it gives way to transfers. The results are stored by the digests of a file's blocks, so
+//! while no request waits for that, it slows down for transfers. The results are stored by the digests of a file's blocks, so
 //! the next version of a model needs only its changed files hashed.
 
 use crate::{
@@ -34,7 +34,8 @@ const KIND: Kind = Kind {
     version: 1,
     points: ANY_POINTS,
 };
-const TRANSFER_POLL: Duration = Duration::from_secs(1);
+/// Before each block, while no request waits. Hashing then takes about a tenth of a core for each file.
+const PAUSE_BESIDE_TRANSFERS: Duration = Duration::from_millis(100);
 
 pub(super) struct Hashes {
     store: Store,
@@ -147,8 +148,8 @@ impl Hashes {
     ) -> Option<Digest> {
         let (mut hasher, mut bytes) = (Hasher::new(&ring::digest::SHA256), Vec::new());
         for block in artifact.blocks().of_file(index) {
-            while waiters.is_closed() && !self.reports.totals().running.is_empty() {
-                sleep(TRANSFER_POLL).await;
+            if waiters.is_closed() && !self.reports.totals().running.is_empty() {
+                sleep(PAUSE_BESIDE_TRANSFERS).await;
             }
             let (_slot, artifact) = (self.threads.acquire().await, artifact.clone());
             let step = move || {

@@ -489,10 +489,10 @@ impl Hub {
             let checked = part.artifact.checked(ticket, |_| !part.artifact.has_wrong_file());
             let _ = tokio::time::timeout(REREAD_WAIT, checked).await;
         }
+        let hashes = self.hashes.clone();
         let reply = self.blocking(move || {
-            part.artifact
-                .seal_if_whole()
-                .and_then(|_| file::reply(&part, index, &headers))
+            part.artifact.seal_if_whole()?;
+            file::reply(&part, index, hashes.get(&part.artifact, index), &headers)
         });
         reply.await.map_err(Reply::unavailable)
     }

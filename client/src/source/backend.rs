@@ -3,6 +3,7 @@
 use super::{
     AllowList, Location, Shared, SourceConfig,
     bucket::Object,
+    connections::Connections,
     context::{Context, SourceFile},
     http::{Fetcher, Target, Web},
     hub::HubPath,
@@ -19,7 +20,11 @@ use mooncake_proto::{
     api::{CommitTree, ModelSpec, Warning},
     failure::Code,
 };
-use std::{collections::HashMap, ops::Range, sync::Arc};
+use std::{
+    collections::HashMap,
+    ops::Range,
+    sync::{Arc, atomic::AtomicUsize},
+};
 use url::Url;
 
 /// A file, or a tree of files, outside the cluster.
@@ -66,6 +71,9 @@ pub(super) struct Lister<'a> {
     pub(super) config: SourceConfig,
     pub(super) shared: &'a Shared,
     pub(super) fetcher: Fetcher,
+    pub(super) connections: Connections,
+    /// Requests that have succeeded so far.
+    pub(super) successes: AtomicUsize,
     /// Read nothing of the files, and judge them by their names and sizes.
     pub(super) names_only: bool,
     /// The hub's files that are being read, with their download links.

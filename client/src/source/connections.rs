@@ -1,11 +1,15 @@
-//! Adapts the number of concurrent requests of one download.
+//! Adapts the number of concurrent requests of one download or listing.
 //!
 //! Object stores cap each connection, so more connections help. On a saturated link they only delay each block,
 //! and with it the peers. So the limit is raised on trial, and kept only if throughput rises with it.
 
-use super::limits::{OWN_CONNECTIONS, SHARED_CONNECTIONS};
+use super::{
+    http::Trouble,
+    limits::{OWN_CONNECTIONS, SHARED_CONNECTIONS},
+};
 use parking_lot::Mutex;
 use std::{
+    collections::VecDeque,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -19,8 +23,10 @@ const SAMPLE_BYTES: u64 = 1 << 20;
 const MAX_HOLD: u32 = 64;
 /// Throttled responses within this time count as one signal.
 const THROTTLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The latest requests whose median rate counts as usual.
+const RATE_SAMPLES: usize = 9;
 
-/// The node's limit on concurrent source requests. Each further concurrent download may add one of its own.
+/// The node's limit on concurrent source requests. Each further concurrent download or listing may add one of its own.
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionSlots {
     pub(super) max: usize,
@@ -124,7 +130,7 @@ impl Controller {
     }
 }
 
-/// The requests of one download.
+/// The requests of one download or listing.
 #[derive(Debug)]
 pub(super) struct Connections {
     node: ConnectionSlots,
@@ -135,6 +141,8 @@ pub(super) struct Connections {
     controller: Mutex<Controller>,
     /// Slots in use. Also signals a change of the limit.
     active: watch::Sender<usize>,
+    /// In bytes per second, oldest first. A leaf lock.
+    rates: Mutex<VecDeque<f64>>,
 }
 
 /// The right to have one request in progress.
@@ -166,7 +174,26 @@ impl Connections {
             queue: tokio::sync::Mutex::default(),
             controller: Mutex::new(Controller::new(node.max, Instant::now())),
             active: watch::Sender::new(0),
+            rates: Mutex::default(),
         }
+    }
+
+    /// Starts with the node's whole limit, for requests that wait for round trips instead of bandwidth.
+    pub(super) fn at_maximum(mut self) -> Self {
+        self.controller.get_mut().limit = self.node.max;
+        self
+    }
+
+    /// Records the rate of a request, and returns the usual rate of the earlier ones.
+    pub(super) fn compare_rate(&self, bytes_per_second: f64) -> f64 {
+        let mut rates = self.rates.lock();
+        let mut sorted = Vec::from(rates.clone());
+        sorted.sort_by(f64::total_cmp);
+        if rates.len() == RATE_SAMPLES {
+            rates.pop_front();
+        }
+        rates.push_back(bytes_per_second);
+        sorted.get(sorted.len() / 2).copied().unwrap_or_default()
     }
 
     pub(super) async fn take(&self) -> Slot {
@@ -210,11 +237,24 @@ impl Connections {
         }
     }
 
+    /// Raises the limit by one, after a request that waited only for a round trip has succeeded.
+    pub(super) fn widen(&self) {
+        let mut controller = self.controller.lock();
+        if controller
+            .throttled_at
+            .is_none_or(|at| at.elapsed() >= THROTTLE_INTERVAL)
+        {
+            controller.limit = controller.max.min(controller.limit + 1);
+        }
+    }
+
     /// Halves the limit after a failed request: down to one if the source is throttling, else to the initial limit.
-    pub(super) fn failed(&self, throttled: bool) {
-        self.controller
-            .lock()
-            .reduce(if throttled { 1 } else { INITIAL }, Instant::now());
+    pub(super) fn failed(&self, trouble: &Trouble) {
+        if let Trouble::Transient { status, .. } = trouble {
+            let is_throttled = status.is_some_and(|status| matches!(status.as_u16(), 429 | 503));
+            let floor = if is_throttled { 1 } else { INITIAL };
+            self.controller.lock().reduce(floor, Instant::now());
+        }
     }
 }
 

@@ -23,9 +23,14 @@ use std::{
 use url::Url;
 
 const FLAG: &str = "--source-credentials";
+/// Names a PEM file with more certificate authorities for S3.
+pub(super) const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// For how long requests share one reading of a file.
 const REREAD_AFTER: Duration = Duration::from_secs(1);
+/// How long requests wait for a file that was valid before. `COMMAND >FILE` leaves it empty while the command runs.
+const REWRITE_TIME: Duration = Duration::from_secs(30);
+const REWRITE_POLL: Duration = Duration::from_millis(200);
 
 pub(super) type Variables = BTreeMap<String, String>;
 
@@ -71,7 +76,7 @@ pub(super) fn check_value(name: &str, value: &str) -> Result<(), String> {
 const KINDS: [Kind; 5] = [
     Kind {
         schemes: &["s3"],
-        is_known: parses::<AmazonS3ConfigKey>,
+        is_known: |name| name == CA_BUNDLE || parses::<AmazonS3ConfigKey>(name),
         prefix: "AWS_",
         logins: &[
             &["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"],
@@ -264,7 +269,15 @@ pub(super) struct CredentialFile {
     kind: &'static Kind,
     path: PathBuf,
     /// A leaf lock.
-    latest: Mutex<Option<(Instant, Arc<Variables>)>>,
+    latest: Mutex<Option<Reading>>,
+}
+
+/// The last valid content of a file.
+struct Reading {
+    variables: Arc<Variables>,
+    read_at: Instant,
+    /// When a later reading first failed.
+    broken_at: Option<Instant>,
 }
 
 impl fmt::Debug for CredentialFile {
@@ -321,10 +334,19 @@ impl CredentialFile {
     }
 
     fn recent(&self) -> Option<Arc<Variables>> {
-        let latest = self.latest.lock().clone();
-        latest
-            .filter(|(at, _)| at.elapsed() < REREAD_AFTER)
-            .map(|(_, variables)| variables)
+        let latest = self.latest.lock();
+        let recent = latest
+            .as_ref()
+            .filter(|reading| reading.read_at.elapsed() < REREAD_AFTER);
+        recent.map(|reading| reading.variables.clone())
+    }
+
+    /// Called after a failed reading.
+    fn may_be_rewriting(&self) -> bool {
+        let mut latest = self.latest.lock();
+        latest.as_mut().is_some_and(|reading| {
+            reading.broken_at.get_or_insert_with(Instant::now).elapsed() < REWRITE_TIME
+        })
     }
 
     /// Blocking.
@@ -344,19 +366,30 @@ impl CredentialFile {
                 self.path.display()
             )
         })?);
-        *self.latest.lock() = Some((Instant::now(), variables.clone()));
+        *self.latest.lock() = Some(Reading {
+            variables: variables.clone(),
+            read_at: Instant::now(),
+            broken_at: None,
+        });
         Ok(variables)
     }
 
-    /// The variables as they are now. A failure is retryable, because the file may be half written.
+    /// The variables as they are now. Waits while the file may be half written.
     pub(super) async fn variables(self: &Arc<Self>) -> Result<Arc<Variables>, TaskFailure> {
         if let Some(variables) = self.recent() {
             return Ok(variables);
         }
-        let file = self.clone();
-        blocking(move || file.read().inspect_err(|error| tracing::warn!("{error}")))
-            .await?
-            .map_err(|why| TaskFailure::transient(Code::SourceConfig, why))
+        loop {
+            let file = self.clone();
+            match blocking(move || file.read()).await? {
+                Ok(variables) => return Ok(variables),
+                Err(_) if self.may_be_rewriting() => tokio::time::sleep(REWRITE_POLL).await,
+                Err(why) => {
+                    tracing::warn!("{why}");
+                    return Err(TaskFailure::transient(Code::SourceConfig, why));
+                }
+            }
+        }
     }
 
     /// The `Authorization` header for a hub or a web server.
@@ -379,7 +412,7 @@ impl CredentialFile {
     }
 }
 
-fn environment(name: &str) -> Option<String> {
+pub(super) fn environment(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
@@ -501,6 +534,32 @@ mod tests {
                     .contains("AWS_SECRET_ACCESS_KEY")
             );
         }
+    }
+
+    #[tokio::test]
+    async fn request_waits_for_a_rewrite_but_not_for_a_file_that_stays_broken() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let write = |text| std::fs::write(file.path(), text).unwrap();
+        let credentials =
+            Arc::new(CredentialFile::parse(&format!("hf://={}", file.path().display())).unwrap());
+        assert!(credentials.variables().await.is_err(), "it was never valid");
+        write("HF_TOKEN=old");
+        credentials.variables().await.unwrap();
+        write("");
+        tokio::time::sleep(REREAD_AFTER).await;
+        let rewrite = async {
+            tokio::time::sleep(2 * REWRITE_POLL).await;
+            write("HF_TOKEN=new");
+        };
+        assert_eq!(
+            tokio::join!(credentials.variables(), rewrite).0.unwrap()["HF_TOKEN"],
+            "new"
+        );
+
+        write("");
+        tokio::time::sleep(REREAD_AFTER).await;
+        credentials.latest.lock().as_mut().unwrap().broken_at = Some(Instant::now() - REWRITE_TIME);
+        assert!(credentials.variables().await.is_err());
     }
 
     #[test]

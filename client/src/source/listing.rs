@@ -3,6 +3,7 @@
 use super::{
     AllowList, Location, Shared, SourceConfig,
     backend::{self, Lister, SourceError},
+    connections::Connections,
     context::SourceFile,
     http::Fetcher,
     hub, oci, provenance, signed,
@@ -23,7 +24,7 @@ use std::{path::Path, time::Duration};
 const RETRIES: u32 = 3;
 /// A rate limit that lasts longer is reported immediately.
 const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// Of the documents and headers that describe a model. The shards of the largest models take one round trip.
+/// Reads of documents and headers that may run or wait for a connection.
 pub(super) const CONCURRENT_READS: usize = 256;
 const READ_BUFFER_BYTES: u64 = 32 << 20;
 
@@ -146,6 +147,8 @@ impl<'a> Lister<'a> {
             given,
             allow,
             fetcher: Fetcher::new(allow.clone(), &config, shared)?,
+            connections: Connections::new(&shared.connections).at_maximum(),
+            successes: Default::default(),
             shared,
             config,
             names_only: false,

@@ -20,7 +20,7 @@
 //!   has a missing block, any holder is asked, regardless of role, rack or share.
 //! - Endgame: once every missing block is requested, late ones are also requested from a second, idle peer. At most 1%
 //!   of the blocks, or [`choice::ENDGAME_MIN`] if that is more, are requested twice.
-//! - A peer that delivers none of its outstanding requests is stalled: others are asked instead, and it counts as a
+//! - A peer whose outstanding requests make no [progress](crate::progress) is stalled: others are asked instead, and it counts as a
 //!   holder again once it delivers. After a long stall the caller is told to drop it.
 //!
 //! Not guaranteed: global rarest-first, because a node knows only its own peers. With more than `SAMPLE` candidates,
@@ -41,6 +41,7 @@ pub use mooncake_proto::mesh::hash_id;
 use pace::{Pace, Sample, WINDOW_MIN};
 use shares::Shares;
 use small_map::SmallMap;
+use stalls::Arrivals;
 use std::collections::{HashMap, VecDeque};
 pub use types::{Decline, Delivery, PeerTraits, Pick, Stall};
 
@@ -80,6 +81,7 @@ struct Peer {
     busy_until_us: u64,
     pace: Pace,
     last_delivery_us: u64,
+    arrivals: Arrivals,
     stalled_since_us: Option<u64>,
     /// Blocks from this peer that are being verified. They count against its window until they prove valid.
     verifying: u32,
@@ -281,6 +283,7 @@ impl Chooser {
             busy_until_us: 0,
             pace: Pace::new(self.block_size, self.window_max()),
             last_delivery_us: 0,
+            arrivals: Arrivals::default(),
             stalled_since_us: None,
             verifying: 0,
             trusted: false,

@@ -597,6 +597,9 @@ impl Fetch {
         let disk_works = self.writing == 0 || self.last_progress.elapsed() < OWN_STALL;
         let was_listening = disk_works && since_last < OWN_STALL;
         let now_us = self.now_us();
+        for (&peer, session) in &self.sessions {
+            self.chooser.arrived(peer, session.arrived_bytes(), now_us);
+        }
         for stall in self.chooser.tick(now_us) {
             for block in &stall.cancel {
                 self.cancel(stall.peer, *block);

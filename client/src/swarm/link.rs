@@ -254,11 +254,7 @@ impl Link {
         });
         tokio::spawn(async move {
             let _slot = slot;
-            let why = tokio::select! {
-                () = ended.cancelled() => "closed".to_owned(),
-                error = read(&reader, receiver) => error.to_string(),
-            };
-            reader.fail(why).await;
+            reader.fail(read(&reader, receiver, &ended).await).await;
             ended.cancel();
         });
         Arc::new(Self {
@@ -476,10 +472,15 @@ async fn write(
     }
 }
 
-/// Reads until the connection fails or the peer violates the protocol.
-async fn read(shared: &Shared, mut receiver: Box<dyn FrameReceiver>) -> io::Error {
+/// Reads until the link is closed, the connection fails or the peer violates the protocol, and returns which.
+///
+/// Only the wait for a frame is canceled. Handling a response removes its request, so it must reach the fetch.
+async fn read(shared: &Shared, mut receiver: Box<dyn FrameReceiver>, closed: &CancellationToken) -> String {
     loop {
-        let handled = match receiver.receive(shared).await {
+        let Some(frame) = closed.run_until_cancelled(receiver.receive(shared)).await else {
+            return "closed".into();
+        };
+        let handled = match frame {
             Ok(Frame::Block { id, bytes }) => {
                 let len = bytes.len();
                 shared.received.add(shared.transport, len);
@@ -497,7 +498,7 @@ async fn read(shared: &Shared, mut receiver: Box<dyn FrameReceiver>) -> io::Erro
             Err(e) => Err(e),
         };
         if let Err(e) = handled {
-            return e;
+            return e.to_string();
         }
     }
 }
@@ -702,3 +703,6 @@ impl Shared {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -2,7 +2,7 @@
 //!
 //! Guaranteed: only verified blocks are sent, and every request gets one response. At most `max_uploads` blocks are
 //! sent concurrently, first copies before others ([`super::slots`]), with connections alternating block by block (a
-//! batch of short blocks counts as one). A block holds its slot for at most [`crate::transport::block_time`] plus its
+//! batch of short blocks counts as one). A block holds its slot for at most its transport's time limit plus its
 //! wait for the upload limit. A request that gets no slot within [`BUSY_AFTER`] is declined as `busy`.
 //!
 //! Not guaranteed: that the disk still returns the bytes that were verified. The receiver checks them.
@@ -505,7 +505,7 @@ impl Server {
                         Ok(encoded) => {
                             self.encode_ahead(peer);
                             balance -= Balance::from(encoded.len);
-                            sender.send_batch(encoded.frame).await?;
+                            self.uploads.watch(sender.send_batch(encoded.frame)).await?;
                             let saved = &self.coding.sent_saved_bytes;
                             saved.fetch_add((next.len() - encoded.len).into(), Ordering::Relaxed);
                             self.count_sent(peer, next.reservation, encoded.len);
@@ -569,7 +569,10 @@ impl Server {
             expected,
             _active: active,
         };
-        let sent = sender.send_block(request, Box::new(upload), room).await;
+        let sent = self
+            .uploads
+            .watch(sender.send_block(request, Box::new(upload), room))
+            .await;
         // `sendfile` reports disk and network errors alike.
         if matches!(sent, Err(_) | Ok(Sent::Unreadable(_))) {
             artifact.suspect(block);

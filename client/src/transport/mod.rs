@@ -9,8 +9,8 @@
 //! into its buffer and acknowledges the read.
 //!
 //! Guaranteed: the peer passed the handshake (purpose `Data`) and is the requested node. Frame sizes are checked before
-//! memory is allocated. A half fails if it stalls for [`NO_PROGRESS_TIMEOUT`], or if sending a block takes longer than
-//! [`block_time`]. Not guaranteed: integrity (receivers check digests), or confidentiality without TLS or over RDMA.
+//! memory is allocated. A half fails if it stalls for [`NO_PROGRESS_TIMEOUT`], or if a block is slower than the
+//! transport's minimum rate. Not guaranteed: integrity (receivers check digests), or confidentiality without TLS or over RDMA.
 
 pub mod buffer;
 pub mod frame;
@@ -35,10 +35,10 @@ pub const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// treat a connection as dead.
 pub const PING_INTERVAL: Duration = Duration::from_secs(4);
 
-/// The minimum rate for sending a block. A slower receiver occupies an upload slot that other peers need.
+/// The minimum rate of a block over RDMA. A slower receiver occupies registered memory that other peers need.
 pub const LEAST_BYTES_PER_S: u64 = 1 << 20;
 
-/// The time limit for sending a block of `len` bytes: one stall, plus the transfer at the minimum rate.
+/// The time limit for a block of `len` bytes over RDMA: one stall, plus the transfer at the minimum rate.
 pub fn block_time(len: u32) -> Duration {
     NO_PROGRESS_TIMEOUT + Duration::from_secs_f64(f64::from(len) / LEAST_BYTES_PER_S as f64)
 }

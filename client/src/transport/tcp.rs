@@ -4,7 +4,7 @@ mod receiver;
 mod sender;
 
 use super::{
-    ConnectError, Connection, NO_PROGRESS_TIMEOUT, PeerAddress, Transport, block_time,
+    ConnectError, Connection, NO_PROGRESS_TIMEOUT, PeerAddress, Transport,
     buffer::BufferPool,
     frame::{HEADER_BYTES, Header},
     rdma::Fabric,
@@ -22,6 +22,10 @@ use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 
 /// Longest wait for a TCP connection inside a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A slower block ends its connection, because it holds a buffer at one end and an upload slot at the other. With 64 peers,
+/// this is a link of 8 Mbit/s.
+const MIN_BYTES_PER_S: f64 = (16 << 10) as f64;
 
 /// Maximum concurrent DNS lookups.
 pub const MAX_LOOKUPS: usize = dns::MAX_LOOKUPS;
@@ -135,6 +139,11 @@ pub(super) fn connection(
             block_time,
         }),
     }
+}
+
+/// The time limit for a block of `len` bytes: one stall, plus the transfer at the minimum rate.
+fn block_time(len: u32) -> Duration {
+    NO_PROGRESS_TIMEOUT + Duration::from_secs_f64(f64::from(len) / MIN_BYTES_PER_S)
 }
 
 /// Writes a header and its body, in one call if the socket buffer has space.

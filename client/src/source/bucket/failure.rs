@@ -42,6 +42,8 @@ pub(super) enum Failure {
     },
     #[error("{0}")]
     Network(String),
+    #[error("{0}")]
+    Connection(http::ConnectionError),
     #[error("no credentials")]
     NoCredentials,
     #[error("stored with {0}")]
@@ -120,6 +122,7 @@ pub(super) fn trouble(file: &SourceFile, object: &Object, error: &object_store::
             region,
         }) => (*status, headers, code.as_deref().unwrap_or_default(), region),
         Some(Failure::Network(why)) => return Trouble::transient(why),
+        Some(Failure::Connection(error)) => return error.trouble(file),
         Some(Failure::NoCredentials) => {
             let what = format!(
                 "this node has no credentials, and no instance metadata service provided any. Set its {variables} environment variables{}",

@@ -5,7 +5,7 @@ use crate::{
     source::{
         backend::SourceError,
         context::SourceFile,
-        credentials::{Variables, check_value},
+        credentials::{CA_BUNDLE, Variables, check_value, environment},
         http::{Fetcher, Trouble},
     },
     task::TaskFailure,
@@ -102,8 +102,18 @@ impl Object {
         mut credentials: Option<AwsCredentialProvider>,
     ) -> Result<Bucket, String> {
         let invalid = |error| failure::config_cause(&error);
+        let own_bundle = variables.and_then(|variables| variables.get(CA_BUNDLE).cloned());
+        let bundle = own_bundle
+            .or_else(|| environment(CA_BUNDLE))
+            .filter(|_| self.scheme == "s3");
+        let trusting = bundle.and_then(|path| {
+            let client = fetcher.client.trusting(path.trim());
+            client
+                .inspect_err(|error| tracing::warn!(?path, %error, "ignoring {CA_BUNDLE}"))
+                .ok()
+        });
         let transport = Transport {
-            client: fetcher.client.clone(),
+            client: trusting.unwrap_or_else(|| fetcher.client.clone()),
             timeout: fetcher.head_timeout,
         };
         // The caller retries, so that throttling reduces the number of connections.

@@ -6,7 +6,6 @@ use super::failure::Failure;
 use crate::source::{http, limits};
 use async_trait::async_trait;
 use http_body_util::BodyExt;
-use mooncake_proto::text::chain;
 use object_store::{
     ClientOptions,
     client::{
@@ -48,7 +47,7 @@ const COMPRESSIONS: [(&str, &[&str]); 5] = [
 
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
-    pub(super) client: reqwest::Client,
+    pub(super) client: http::Client,
     pub(super) timeout: Duration,
 }
 
@@ -59,7 +58,7 @@ impl From<Failure> for HttpError {
 }
 
 fn network(error: reqwest::Error) -> Failure {
-    Failure::Network(chain(&error.without_url()))
+    Failure::Connection(error.into())
 }
 
 impl HttpConnector for Transport {
@@ -101,11 +100,12 @@ impl Transport {
         let download = request.headers().contains_key(RANGE);
         // Only uploads have bodies in several pieces.
         let request = request.map(|body| body.as_bytes().cloned().unwrap_or_default());
-        let response =
-            tokio::time::timeout(timeout, self.client.execute(request.try_into().map_err(network)?))
-                .await
-                .map_err(|_| Failure::Network(format!("no response within {timeout:?}")))?
-                .map_err(network)?;
+        let request = request.try_into().map_err(network)?;
+        let response = self
+            .client
+            .send(request, timeout)
+            .await
+            .map_err(Failure::Connection)?;
         let response = if download {
             http::correct_range_status(response)
         } else {

@@ -1,6 +1,6 @@
 //! The body of an answer, read in pieces of known length, never further than wanted.
 
-use super::{fetcher::Trouble, marks_its_end};
+use super::{fetcher::Trouble, lag::Lag, marks_its_end};
 use crate::{
     memory::Buffer,
     rate::Rate,
@@ -45,6 +45,10 @@ pub(super) struct Body {
     /// Waited for since the floor was reached last, and what came meanwhile.
     waited: Duration,
     meanwhile_bytes: u64,
+    started: Instant,
+    lag: Lag,
+    /// Reading fails if the response lags, because the caller can request the rest again.
+    pub(super) is_replaceable: bool,
     counters: Arc<TransferCounters>,
     download: Arc<Rate>,
     connections: Arc<Connections>,
@@ -63,6 +67,9 @@ impl Body {
             floor_bytes: context.config.floor_bytes,
             waited: Duration::ZERO,
             meanwhile_bytes: 0,
+            started: Instant::now(),
+            lag: Lag::default(),
+            is_replaceable: false,
             counters: context.counters.clone(),
             download: context.config.download.clone(),
             connections: context.connections.clone(),
@@ -74,6 +81,11 @@ impl Body {
         self.received
     }
 
+    /// Whether reading has failed because the response lags.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.is_replaceable && self.lag.is_lagging()
+    }
+
     /// Whether the server itself said that there is no more.
     pub(super) fn ended_properly(&self) -> bool {
         self.ended && self.marks_its_end
@@ -82,6 +94,9 @@ impl Body {
     /// The next bytes; none at the end. `rest` is empty before.
     async fn next(&mut self) -> Result<bool, Trouble> {
         loop {
+            if self.is_abandoned() {
+                return Err(Trouble::transient("it is far slower than the other connections"));
+            }
             // What this node does between two pieces is not the source's time.
             let left = self.no_progress_timeout.saturating_sub(self.waited);
             let began = Instant::now();
@@ -91,6 +106,8 @@ impl Body {
                 Ok(Ok(Some(chunk))) => chunk,
                 Ok(Ok(None)) => {
                     self.ended = true;
+                    self.connections
+                        .compare_rate(self.received as f64 / self.started.elapsed().as_secs_f64());
                     return Ok(false);
                 }
                 Ok(Err(e)) => {
@@ -114,6 +131,7 @@ impl Body {
             if !chunk.is_empty() {
                 let len = chunk.len() as u64;
                 self.received += len;
+                self.lag.record(len, began.elapsed(), &self.connections);
                 self.meanwhile_bytes += len;
                 if self.meanwhile_bytes >= self.floor_bytes {
                     (self.waited, self.meanwhile_bytes) = (Duration::ZERO, 0);
@@ -163,6 +181,7 @@ impl Body {
 
     /// Everything wanted was taken: there must be nothing more.
     pub(super) async fn end(&mut self, file: &SourceFile) -> Result<(), Trouble> {
+        self.is_replaceable = false;
         if self.rest.is_empty() && !self.next().await? {
             return Ok(());
         }

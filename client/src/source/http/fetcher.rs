@@ -1,20 +1,25 @@
 //! One request to a source, redirects included, and what its failure means.
 
 use super::{
+    Client, ConnectionError,
     head::{correct_range_status, rate_limit_reset, retry_after},
-    scope::{Resolver, Scope, ScopeRefused},
+    scope::{Resolver, Scope},
     target::{Service, Target},
 };
 use crate::{
     source::{
-        AllowList, Shared, SourceConfig, bucket::Stores, context::SourceFile, hub, limits, oci, redact,
+        AllowList, Shared, SourceConfig,
+        bucket::Stores,
+        connections::{Connections, Slot},
+        context::SourceFile,
+        hub, limits, oci, redact,
     },
     task::TaskFailure,
 };
-use mooncake_proto::{failure::Code, text::chain};
+use mooncake_proto::{LISTING_TIMEOUT, failure::Code};
 use parking_lot::Mutex;
 use reqwest::{
-    Client, Method, Response, StatusCode,
+    Method, Response, StatusCode,
     header::{ACCEPT_ENCODING, HeaderMap, HeaderValue, LOCATION, RANGE},
 };
 use std::{
@@ -25,8 +30,8 @@ use std::{
 use tokio::{sync::OnceCell, time::Instant};
 use url::Url;
 
-/// Idle connections are kept about as long as servers keep them.
-const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The least pause before a request that a hub has asked to repeat.
+const MIN_REPEAT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why a request failed.
 #[derive(Debug)]
@@ -69,9 +74,8 @@ impl From<TaskFailure> for Trouble {
 
 /// Makes the requests of one download or listing.
 ///
-/// It sends no cookies and no referrer, and credentials only to the origin that they are for. A redirect to a URL that holds
-/// credentials is refused. Proxies (`HTTPS_PROXY`, `HTTP_PROXY`, `ALL_PROXY`, `NO_PROXY`)
-/// are honored. A proxy resolves names itself, so its rules decide where they may lead.
+/// It sends credentials only to the origin that they are for, and refuses a redirect to a URL that holds credentials.
+/// A proxy resolves names itself, so its rules decide where they may lead.
 pub(in crate::source) struct Fetcher {
     pub(in crate::source) client: Client,
     pub(in crate::source) stores: Stores,
@@ -95,32 +99,9 @@ impl Fetcher {
         config: &SourceConfig,
         shared: &Shared,
     ) -> Result<Self, TaskFailure> {
-        // This fails only if a provider is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let resolver = Resolver::default();
-        let builder = || {
-            Client::builder()
-                .user_agent(concat!("mooncake_client/", env!("CARGO_PKG_VERSION")))
-                .redirect(reqwest::redirect::Policy::none())
-                .referer(false)
-                .connect_timeout(config.connect_timeout)
-                .dns_resolver(Arc::new(resolver.clone()))
-                .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-                .pool_max_idle_per_host(shared.connections.max)
-        };
-        // A node without CA certificates can still use plain HTTP. A request over TLS fails with an untrusted certificate.
-        let client = builder()
-            .build()
-            .or_else(|_| builder().tls_certs_only([]).build())
-            .map_err(|e| {
-                let message = format!(
-                    "cannot set up HTTP: {}; are the proxy variables valid?",
-                    chain(&e)
-                );
-                TaskFailure::fatal(Code::HttpSetup, message)
-            })?;
         Ok(Self {
-            client,
+            client: Client::new(resolver.clone(), config.connect_timeout, shared.connections.max)?,
             stores: Stores::default(),
             registries: oci::Sessions::default(),
             resolver,
@@ -135,8 +116,15 @@ impl Fetcher {
         })
     }
 
-    pub(super) fn is_paused(&self) -> bool {
-        *self.not_before.lock() > Instant::now()
+    /// Waits for a connection, without occupying one while a server has asked for a pause.
+    pub(in crate::source) async fn slot(&self, connections: &Connections) -> Slot {
+        loop {
+            self.turn().await;
+            let slot = connections.take().await;
+            if *self.not_before.lock() <= Instant::now() {
+                return slot;
+            }
+        }
     }
 
     /// Waits while a server has asked for a pause.
@@ -255,16 +243,35 @@ impl Fetcher {
         url: &Url,
         headers: &HeaderMap,
     ) -> Result<Response, Trouble> {
+        let (started, is_hub) = (
+            Instant::now(),
+            target.service == Service::Hub && target.is_origin(url),
+        );
+        let mut headers = headers.clone();
+        headers.insert(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
+        if is_hub {
+            // Another cluster's hub endpoint may be hashing or pulling. It then asks to be asked again in time (RFC 7240).
+            let wait = format!("wait={}", self.head_timeout.as_secs() / 2);
+            headers.insert("prefer", wait.parse().expect("digits"));
+        }
         loop {
             let had_token = target.has_token();
             let request = target
-                .request(&self.client, method.clone(), url, headers.clone())
+                .request(&self.client.http, method.clone(), url, headers.clone())
                 .await?;
-            let request = request.header(ACCEPT_ENCODING, HeaderValue::from_static("identity"));
-            let response = tokio::time::timeout(self.head_timeout, request.send()).await;
-            let response = response
-                .map_err(|_| Trouble::transient(format!("no response within {:?}", self.head_timeout)))?;
-            let response = response.map_err(|e| broken(file, target, e))?;
+            let send = async { self.client.send(request.build()?, self.head_timeout).await };
+            let response = send.await.map_err(|error| broken(file, target, &error))?;
+            if let Some(pause) = repeat_after(&response).filter(|_| is_hub) {
+                if started.elapsed() >= LISTING_TIMEOUT {
+                    let message = format!(
+                        "{file} is still not ready after {LISTING_TIMEOUT:?}. Check the hub endpoint's node"
+                    );
+                    return Err(TaskFailure::transient(Code::SourceUnavailable, message).into());
+                }
+                self.pause(file, pause.max(MIN_REPEAT_PAUSE))?;
+                self.turn().await;
+                continue;
+            }
             // The hub refuses an expired login even for a public repository.
             let is_refused =
                 had_token && response.status() == StatusCode::UNAUTHORIZED && target.is_origin(url);
@@ -444,60 +451,24 @@ fn judge(file: &SourceFile, target: &Target, response: Response) -> Result<Respo
     }
 }
 
-fn certificate_advice(error: &rustls::CertificateError) -> &'static str {
-    use rustls::CertificateError::*;
-    match error {
-        Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
-            "renew it, or correct this machine's clock"
-        }
-        NotValidForName | NotValidForNameContext { .. } => {
-            "use a name from its subjectAltName, or issue one that has this name"
-        }
-        Other(_) => {
-            "issue one with basicConstraints=CA:FALSE, because a server cannot use a CA's own, such as the \
-             self-signed one of a plain `openssl req -x509`. Add it or its CA to SSL_CERT_FILE"
-        }
-        _ => "add its CA to the system's certificates (or SSL_CERT_FILE)",
-    }
+/// The pause that a redirect to the same URL asks for.
+fn repeat_after(response: &Response) -> Option<Duration> {
+    let location = response.headers().get(LOCATION)?.to_str().ok()?;
+    let is_same = response.status() == StatusCode::TEMPORARY_REDIRECT
+        && response.url().join(location).ok()? == *response.url();
+    retry_after(response.headers(), SystemTime::now()).filter(|_| is_same)
 }
 
-/// Turns a connection error into a failure.
-fn broken(file: &SourceFile, target: &Target, error: reqwest::Error) -> Trouble {
-    let error = error.without_url();
-    let why = chain(&error);
-    let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
-    while let Some(e) = cause {
-        if let Some(rustls::Error::InvalidCertificate(error)) = e.downcast_ref() {
-            let message = format!(
-                "{file} has a certificate that this machine does not trust: {why}; {}",
-                certificate_advice(error)
-            );
-            return Trouble::Final(TaskFailure::fatal(Code::SourceUntrusted, message));
-        }
-        if let (Some(rustls::Error::InvalidMessage(_)), Service::Registry) =
-            (e.downcast_ref(), target.service)
-        {
-            let message = format!(
-                "cannot read {}: the server does not use TLS ({why}). If that is intended, start the client with \
-                 --plain-http-registry",
-                file.location
-            );
-            return Trouble::Final(TaskFailure::fatal(Code::SourceConfig, message));
-        }
-        if e.is::<ScopeRefused>() {
-            let message = format!("a redirect of {file} is refused: {why}");
-            return Trouble::Final(TaskFailure::fatal(Code::RedirectRefused, message));
-        }
-        // `source` of an io::Error skips the error that it wraps.
-        cause = match e
-            .downcast_ref::<std::io::Error>()
-            .and_then(std::io::Error::get_ref)
-        {
-            Some(inner) => Some(inner),
-            None => e.source(),
-        };
+fn broken(file: &SourceFile, target: &Target, error: &ConnectionError) -> Trouble {
+    if !(error.is_not_tls() && target.service == Service::Registry) {
+        return error.trouble(file);
     }
-    Trouble::transient(why)
+    let message = format!(
+        "cannot read {}: the server does not use TLS ({error}). If that is intended, start the client with \
+         --plain-http-registry",
+        file.location
+    );
+    TaskFailure::fatal(Code::SourceConfig, message).into()
 }
 
 #[cfg(test)]

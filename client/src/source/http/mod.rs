@@ -14,11 +14,15 @@
 //! link-local address; see [`scope`]. A place that the allow list names may always be redirected to.
 
 mod body;
+mod client;
 mod fetcher;
 mod head;
+mod lag;
+mod proxies;
 mod retry;
 mod scope;
 mod target;
+mod verifier;
 mod web;
 
 use super::{
@@ -51,10 +55,11 @@ use std::{
 use tokio::sync::watch;
 pub(super) use {
     body::read_all,
+    client::{Client, ConnectionError},
     fetcher::{Fetcher, Trouble, is_content, protocol},
     head::correct_range_status,
     retry::{Retry, read_body, read_range, retrying},
-    target::{Login, Target},
+    target::{Login, Target, bearer},
     web::Web,
 };
 
@@ -179,15 +184,8 @@ pub(super) fn range_header(first: u64, last: u64) -> HeaderMap {
 }
 
 impl Transfer<'_> {
-    /// Waits for a connection, without occupying one while the server has asked for a pause.
     async fn slot(&self) -> Slot {
-        loop {
-            self.fetcher.turn().await;
-            let slot = self.context.connections.take().await;
-            if !self.fetcher.is_paused() {
-                return slot;
-            }
-        }
+        self.fetcher.slot(&self.context.connections).await
     }
 
     /// Requests a range, or the whole file.
@@ -228,10 +226,7 @@ impl Transfer<'_> {
     }
 
     async fn back_off(&self, retry: &mut Retry<'_>, trouble: Trouble) -> Result<(), TaskFailure> {
-        if let Trouble::Transient { status, .. } = trouble {
-            let is_throttled = status.is_some_and(|status| matches!(status.as_u16(), 429 | 503));
-            self.context.connections.failed(is_throttled);
-        }
+        self.context.connections.failed(&trouble);
         retry.after(trouble, self.fetcher).await
     }
 
@@ -289,39 +284,47 @@ impl Transfer<'_> {
         known: Option<&watch::Sender<bool>>,
     ) -> Result<Ranged, TaskFailure> {
         let mut retry = Retry::new(self.file, &self.context.config);
-        let mut next = part.start;
+        // The replacement of a lagging request is not replaced itself, because the whole source may have slowed down.
+        let (mut next, mut replaced_at) = (part.start, None);
         loop {
             let before = next;
-            let result = self.part_once(&mut next, part.end, known).await;
+            let result = self
+                .part_once(&mut next, part.end, known, replaced_at != Some(before))
+                .await;
             if next > before {
                 retry.progress();
             }
             match result {
-                Ok(ranged) => return Ok(ranged),
+                Ok(Some(ranged)) => return Ok(ranged),
+                Ok(None) => replaced_at = Some(next),
                 Err(trouble) => self.back_off(&mut retry, trouble).await?,
             }
         }
     }
 
-    /// One request for blocks `next..end`; `next` moves with what was written.
+    /// One request for blocks `next..end`; `next` moves with what was written. `None` if it was abandoned for lagging.
     async fn part_once(
         &self,
         next: &mut u32,
         end: u32,
         known: Option<&watch::Sender<bool>>,
-    ) -> Result<Ranged, Trouble> {
+        is_replaceable: bool,
+    ) -> Result<Option<Ranged>, Trouble> {
         let (first, last) = self.bytes(*next..end);
         let slot = self.slot().await;
         let honoured = known.is_none_or(|k| *k.borrow());
         let mut body = match self.open(first, last, honoured).await? {
             Opened::Range(body) => body,
-            Opened::Refused(answer) => return Ok(Ranged::Refused(answer)),
+            Opened::Refused(answer) => return Ok(Some(Ranged::Refused(answer))),
         };
         if let Some(known) = known {
             known.send_replace(true);
         }
-        self.read(&mut body, *next..end, next, false, &slot).await?;
-        Ok(Ranged::Done)
+        body.is_replaceable = is_replaceable;
+        match self.read(&mut body, *next..end, next, false, &slot).await {
+            Err(Trouble::Transient { .. }) if body.is_abandoned() => Ok(None),
+            read => read.map(|()| Some(Ranged::Done)),
+        }
     }
 
     /// Requests bytes `first..=last`. `honoured`: the server has served a range before, so a refusal is an error.

@@ -10,7 +10,7 @@ use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 use bytes::Bytes;
 use mooncake_proto::{api::WaitReason, failure::Code, text::chain};
 use reqwest::{Response, StatusCode};
-use std::{ops::Range, time::Duration};
+use std::{ops::Range, sync::atomic::Ordering::Relaxed, time::Duration};
 
 /// The retries of one request, until something was verified.
 pub(in crate::source) struct Retry<'a> {
@@ -90,17 +90,32 @@ impl<'a> Retry<'a> {
     }
 }
 
-/// Makes one request of a listing, with retries.
+/// Makes one request of a listing, within the node's connection limit. `request` must not call this again.
+///
+/// A request is retried for as long as others succeed, which lets the limit fall to what the server takes.
 pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>>>(
     lister: &Lister<'_>,
     request: impl Fn() -> F,
 ) -> Result<T, TaskFailure> {
     let mut retry = Retry::new(&lister.subject, &lister.config);
+    let mut seen_successes = lister.successes.load(Relaxed);
     loop {
-        match request().await {
-            Ok(value) => return Ok(value),
-            Err(trouble) => retry.after(trouble, &lister.fetcher).await?,
+        let slot = lister.fetcher.slot(&lister.connections).await;
+        let trouble = match request().await {
+            Ok(value) => {
+                lister.successes.fetch_add(1, Relaxed);
+                lister.connections.widen();
+                return Ok(value);
+            }
+            Err(trouble) => trouble,
+        };
+        lister.connections.failed(&trouble);
+        drop(slot);
+        let successes = lister.successes.load(Relaxed);
+        if std::mem::replace(&mut seen_successes, successes) != successes {
+            retry.progress();
         }
+        retry.after(trouble, &lister.fetcher).await?;
     }
 }
 

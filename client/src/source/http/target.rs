@@ -9,7 +9,7 @@ use reqwest::{
     Client, Method, RequestBuilder,
     header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderValue},
 };
-use std::sync::Arc;
+use std::{path::PathBuf, sync::Arc};
 use url::Url;
 
 /// What kind of server the origin is, which decides what its responses mean.
@@ -37,6 +37,8 @@ pub(in crate::source) struct Target {
     pub(super) origin: Url,
     pub(super) service: Service,
     token: Option<HeaderValue>,
+    /// Where `token` is from. It is read for each request, because a file can take longer than a token lasts.
+    pub(in crate::source) token_file: Option<PathBuf>,
     /// Replaces `token`.
     pub(super) credentials: Option<Arc<CredentialFile>>,
     /// A leaf lock.
@@ -55,6 +57,7 @@ impl Target {
             origin,
             service: Service::Web,
             token: None,
+            token_file: None,
             credentials: None,
             login: Mutex::new(Login::Anonymous),
             form: None,
@@ -132,7 +135,8 @@ impl Target {
             (None, Some(file)) if self.service == Service::Hub || file.covers(url) => {
                 Some(file.authorization().await?)
             }
-            (None, _) => self.token.clone().filter(|_| self.has_token()),
+            (None, _) if self.has_token() => self.reread_token().await.or_else(|| self.token.clone()),
+            (None, _) => None,
         };
         headers.extend(token.map(|token| (AUTHORIZATION, token)));
         Ok(match self.form.clone().filter(|_| *url == self.origin) {
@@ -143,6 +147,12 @@ impl Target {
                 .body(form),
             None => client.request(method, url.clone()).headers(headers),
         })
+    }
+
+    /// `None` while the file is being rewritten.
+    async fn reread_token(&self) -> Option<HeaderValue> {
+        let text = tokio::fs::read_to_string(self.token_file.as_ref()?).await.ok()?;
+        bearer(&text).filter(|_| !text.trim().is_empty())
     }
 
     pub(super) fn link(&self) -> Option<Url> {
@@ -162,4 +172,11 @@ impl Target {
     pub(super) fn forget(&self, link: &Url) {
         self.link.lock().take_if(|known| known == link);
     }
+}
+
+/// The `Authorization` header for a token. `None` if that contains a control character.
+pub(in crate::source) fn bearer(token: &str) -> Option<HeaderValue> {
+    let mut header = HeaderValue::from_str(&format!("Bearer {}", token.trim())).ok()?;
+    header.set_sensitive(true);
+    Some(header)
 }

@@ -24,11 +24,11 @@ use mooncake_proto::{
 };
 use reqwest::{
     Response,
-    header::{HeaderMap, HeaderValue, LINK},
+    header::{HeaderMap, LINK},
 };
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
-use std::{ops::Range, sync::Arc};
+use std::{ops::Range, path::PathBuf, sync::Arc};
 use url::Url;
 
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
@@ -54,8 +54,8 @@ fn endpoint() -> Result<Url, SourceError> {
         .ok_or_else(|| misconfigured("HF_ENDPOINT is not an http:// or https:// URL"))
 }
 
-/// What `hf auth login` has stored.
-async fn saved_token() -> Option<String> {
+/// What `hf auth login` has stored, and where.
+async fn saved_token() -> Option<(String, PathBuf)> {
     let is_on = |value: String| matches!(&*value.to_ascii_lowercase(), "1" | "on" | "yes" | "true");
     if variable("HF_HUB_DISABLE_IMPLICIT_TOKEN").is_some_and(is_on) {
         return None;
@@ -63,30 +63,32 @@ async fn saved_token() -> Option<String> {
     let cache = || variable("XDG_CACHE_HOME").or_else(|| Some(variable("HOME")? + "/.cache"));
     let home = variable("HF_HOME").or_else(|| Some(cache()? + "/huggingface"))?;
     let home = mooncake_program::input::expand_home(home.into()).ok()?;
-    let token = tokio::fs::read_to_string(home.join("token")).await.ok()?;
-    Some(token).filter(|token| !token.trim().is_empty())
+    let path = home.join("token");
+    let token = tokio::fs::read_to_string(&path).await.ok()?;
+    (!token.trim().is_empty()).then_some((token, path))
 }
 
-/// A request to the hub with this node's token for the repository. A token file is read each time, so that it can be rotated.
+/// A request to the hub with this node's token for the repository.
 async fn target(url: Url, repository: &HubPath, allow: &AllowList) -> Result<Target, SourceError> {
     if let Some(file) = allow.credentials().find(&repository.url()) {
         return Ok(Target::repository(url, file.clone()));
     }
-    let (token, login) = match (variable("HF_TOKEN"), variable("HF_TOKEN_PATH")) {
-        (Some(token), _) => (token, Login::Configured),
-        (None, Some(path)) => match tokio::fs::read_to_string(path).await {
-            Ok(token) => (token, Login::Configured),
+    let (token, file, login) = match (variable("HF_TOKEN"), variable("HF_TOKEN_PATH")) {
+        (Some(token), _) => (token, None, Login::Configured),
+        (None, Some(path)) => match tokio::fs::read_to_string(&path).await {
+            Ok(token) => (token, Some(path.into()), Login::Configured),
             Err(e) => return Err(misconfigured(&format!("cannot read HF_TOKEN_PATH: {e}"))),
         },
         (None, None) => match saved_token().await {
-            Some(token) => (token, Login::Saved),
+            Some((token, path)) => (token, Some(path), Login::Saved),
             None => return Ok(Target::hub(url, None, Login::Anonymous)),
         },
     };
-    let mut header = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
-        .map_err(|_| misconfigured("the token contains a control character"))?;
-    header.set_sensitive(true);
-    Ok(Target::hub(url, Some(header), login))
+    let header =
+        http::bearer(&token).ok_or_else(|| misconfigured("the token contains a control character"))?;
+    let mut target = Target::hub(url, Some(header), login);
+    target.token_file = file;
+    Ok(target)
 }
 
 /// Rewrites a hub's web URL as `hf://` if the allow list covers that. When `listing`, also rewrites those that
@@ -321,6 +323,7 @@ impl Source for HubPath {
             let shard = self.file(&sha, &entry.path);
             async move {
                 let target = shard.shared_download(lister).await.ok()?;
+                let _slot = lister.fetcher.slot(&lister.connections).await;
                 lister.fetcher.resolve(&lister.subject, &target).await.ok()
             }
         });

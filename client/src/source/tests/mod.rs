@@ -1,5 +1,6 @@
 //! Acquisitions into a real store, from real folders and a loopback server that misbehaves.
 
+mod listing;
 mod local;
 mod server;
 mod versions;

@@ -20,7 +20,11 @@ fn data() -> Vec<u8> {
 /// says.
 async fn child(url: String) {
     let node = Node::with_file(&data());
-    match node.acquire_from(&url).await {
+    let result = match &url[..5] {
+        scheme @ ("s3://" | "hf://") => node.acquire(&[&url], &[scheme]).await,
+        _ => node.acquire_from(&url).await,
+    };
+    match result {
         Ok(_) => assert_eq!(node.bytes(), data()),
         Err(failure) => panic!("{failure}"),
     }
@@ -39,6 +43,7 @@ async fn run_child(url: &str, environment: &[(&str, &str)]) -> Output {
         "NO_PROXY",
         "SSL_CERT_FILE",
         "SSL_CERT_DIR",
+        "AWS_CA_BUNDLE",
         "REQUEST_METHOD",
     ] {
         command.env_remove(name).env_remove(name.to_lowercase());
@@ -75,14 +80,88 @@ async fn proxies_are_honoured() {
     let direct = Server::good(data()).await;
     let broken = Server::start(|_| server::Reply::sized("403 Forbidden", b"")).await;
     let unused = broken.url("");
-    let environment = [("HTTP_PROXY", unused.as_str()), ("NO_PROXY", "127.0.0.1")];
-    succeeded(&run_child(&direct.url("f"), &environment).await);
+    for exception in ["127.0.0.1", "*", &direct.address.to_string()] {
+        let environment = [("HTTP_PROXY", unused.as_str()), ("NO_PROXY", exception)];
+        succeeded(&run_child(&direct.url("f"), &environment).await);
+    }
+}
+
+#[tokio::test]
+async fn proxy_gets_its_login_and_errors_name_it_without_that() {
+    let proxy = Server::start(|_| server::Reply::new("not HTTP", Vec::new())).await;
+    let variable = format!("http://user:s3cret@{}", proxy.address);
+    let says = text(&run_child("http://model-source.invalid/f", &[("HTTP_PROXY", &variable)]).await);
+    let name = format!("through the proxy {})", proxy.address);
+    assert!(says.contains(&name) && !says.contains("s3cret"), "{says}");
+    assert_eq!(
+        proxy.requests()[0].header("proxy-authorization"),
+        Some("Basic dXNlcjpzM2NyZXQ=")
+    );
+}
+
+#[tokio::test]
+async fn object_store_names_an_unknown_authority_and_takes_aws_ca_bundle() {
+    let ((server, ca), bundle) = (tls_server().await, tempfile::NamedTempFile::new().unwrap());
+    std::fs::write(bundle.path(), ca).unwrap();
+    let endpoint = format!("https://{}", server.address);
+    let environment = [
+        ("AWS_ENDPOINT_URL", &*endpoint),
+        ("AWS_ACCESS_KEY_ID", "key"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+        ("AWS_CA_BUNDLE", bundle.path().to_str().unwrap()),
+    ];
+    let says = text(&run_child("s3://bucket/f", &environment[..3]).await);
+    assert!(
+        says.contains("CN=Test CA") && says.contains("SSL_CERT_FILE"),
+        "{says}"
+    );
+    succeeded(&run_child("s3://bucket/f", &environment).await);
+    let output = run_child(&format!("{endpoint}/f"), &environment).await;
+    assert!(text(&output).contains("CN=Test CA"), "the bundle is only for S3");
+}
+
+#[tokio::test]
+async fn hub_is_asked_again_for_as_long_as_it_says_so_with_the_current_token() {
+    let token = tempfile::NamedTempFile::new().unwrap();
+    let (path, repeats) = (token.path().to_owned(), 2 * limits::MAX_REDIRECTS);
+    std::fs::write(&path, "old").unwrap();
+    let hub = Server::start(move |request| {
+        std::fs::write(&path, "new").unwrap();
+        let again = format!(
+            "307 Temporary Redirect\nRetry-After: 0\nLocation: {}",
+            request.path
+        );
+        match (request.number < repeats, request.number == repeats) {
+            (true, _) => server::Reply::sized(&again, b""),
+            (_, true) => server::Reply::sized("200 OK", b""),
+            _ => good(&data(), "\"v1\"", request),
+        }
+    })
+    .await;
+    let (endpoint, source) = (hub.url(""), format!("hf://org/name@{}/f", "a".repeat(40)));
+    let environment = [
+        ("HF_ENDPOINT", &*endpoint),
+        ("HF_TOKEN", ""),
+        ("HF_TOKEN_PATH", token.path().to_str().unwrap()),
+    ];
+    succeeded(&run_child(&source, &environment).await);
+    let [first, second, ..] = &hub.requests()[..] else {
+        panic!("it asked only once")
+    };
+    assert_eq!(first.header("prefer"), Some("wait=30"));
+    assert_eq!(
+        [first, second].map(|it| it.header("authorization").unwrap()),
+        ["Bearer old", "Bearer new"]
+    );
 }
 
 /// A server with a certificate for 127.0.0.1 from a CA that nobody knows, and that CA.
 async fn tls_server() -> (Server, String) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new([]).unwrap();
+    params
+        .distinguished_name
+        .push(rcgen::DnType::CommonName, "Test CA");
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let ca = rcgen::CertifiedIssuer::self_signed(params, key).unwrap();
     let key = rcgen::KeyPair::generate().unwrap();

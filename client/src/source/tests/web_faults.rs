@@ -272,6 +272,22 @@ async fn a_connection_that_trickles_is_given_up() {
     assert_eq!(node.bytes(), data);
 }
 
+#[tokio::test]
+async fn range_on_a_far_slower_connection_is_requested_again() {
+    let data = noise(8 * BLOCK, 1);
+    let head = first_range(data.len());
+    let server = faulty(&data, move |n, _| {
+        (n == 0).then(|| Reply::new(&head, vec![Piece::Trickle]))
+    })
+    .await;
+    let node = Node::with_file(&data);
+    // The trickle is above the minimum rate, and would take hours.
+    let download = tokio::time::timeout(Duration::from_secs(60), node.acquire_from(&server.url("f"))).await;
+    download.unwrap().unwrap();
+    assert_eq!(node.bytes(), data);
+    assert_eq!(server.requests().len(), 5);
+}
+
 /// A source that takes every connection it can get, and sends nothing.
 #[tokio::test]
 async fn a_slow_source_takes_no_connection_from_others() {

@@ -1,24 +1,62 @@
-//! Who owes and does not deliver.
+//! Finds the peers whose requests make no progress.
 
 use super::{Chooser, PeerIndex, Stall};
+use crate::progress;
 
-/// How long a peer may owe without delivering, at least, before it counts as stalled.
-pub(super) const STALL_US: u64 = 3_000_000;
-/// Stalled for this long: drop it.
+/// The least time without progress after which a peer is stalled.
+pub(super) const STALL_US: u64 = progress::WINDOW.as_micros() as u64;
+/// A stalled peer is dropped after this much more.
 pub(super) const STALL_DROP_US: u64 = 15_000_000;
-/// Without any answer for this long: drop it, also if nobody else has what it was asked for. More than the slowest
-/// sending of a block that its own end bears ([`crate::transport::block_time`]), so that who is only slow is not left.
+/// A peer that sends no byte for this long is dropped, even if no other has the requested blocks.
 pub(super) const SILENT_DROP_US: u64 = 30_000_000;
 
+/// The bytes of blocks that have arrived from one peer, including those of unfinished blocks.
+#[derive(Debug, Default)]
+pub(super) struct Arrivals {
+    total_bytes: u64,
+    /// Decays with the time constant [`STALL_US`].
+    recent_bytes: f64,
+    updated_us: u64,
+    last_byte_us: u64,
+}
+
+impl Arrivals {
+    fn update(&mut self, total_bytes: u64, now_us: u64) {
+        let new_bytes = total_bytes - std::mem::replace(&mut self.total_bytes, total_bytes);
+        let elapsed_us = now_us - std::mem::replace(&mut self.updated_us, now_us);
+        self.recent_bytes =
+            self.recent_bytes * (-(elapsed_us as f64) / STALL_US as f64).exp() + new_bytes as f64;
+        if new_bytes > 0 {
+            self.last_byte_us = now_us;
+        }
+    }
+}
+
 impl Chooser {
-    /// To be called a few times per second: finds peers that owe and do not deliver.
+    /// Records how many bytes have arrived from the peer so far. Call it for every peer before [`Self::tick`].
+    pub(in crate::swarm) fn arrived(&mut self, peer: PeerIndex, total_bytes: u64, now_us: u64) {
+        if let Some(p) = self.peers.get_mut(&peer) {
+            p.arrivals.update(total_bytes, now_us);
+        }
+    }
+
+    /// Returns the peers that have stalled, or are to be dropped. Call it a few times per second.
     pub fn tick(&mut self, now_us: u64) -> Vec<Stall> {
+        let fastest = self
+            .peers
+            .values()
+            .map(|p| p.arrivals.recent_bytes)
+            .fold(0.0, f64::max);
         let mut stalls = Vec::new();
         let peers: Vec<PeerIndex> = self.peers.keys().copied().collect();
         for peer in peers {
             let p = &self.peers[&peer];
+            let progress_us = match progress::lags(p.arrivals.recent_bytes, fastest) {
+                true => p.last_delivery_us,
+                false => p.last_delivery_us.max(p.arrivals.last_byte_us),
+            };
             if let Some(since) = p.stalled_since_us {
-                if now_us >= since + STALL_DROP_US {
+                if now_us >= since.max(progress_us) + STALL_DROP_US {
                     stalls.push(Stall {
                         peer,
                         cancel: vec![],
@@ -31,19 +69,18 @@ impl Chooser {
                 continue;
             };
             let usual = p.pace.base_latency_us().map_or(0, |base| (base * 8.0) as u64);
-            let silent_us = now_us.saturating_sub(oldest.max(p.last_delivery_us));
-            if silent_us < STALL_US.max(usual) {
+            let waiting_since_us = oldest.max(progress_us);
+            if now_us.saturating_sub(waiting_since_us) < STALL_US.max(usual) {
                 continue;
             }
-            // Where nobody else has a block, waiting is all there is; where every request is canceled, it owes
-            // an answer all the same.
+            // Only blocks that others have are worth canceling. A canceled request still needs its response.
             let standing = p.asked.iter().filter(|(_, a)| !a.canceled).map(|(b, _)| *b);
             let standing: Vec<u32> = standing.collect();
             let others_have = |b: &u32| self.have.get(*b) || self.holders[*b as usize].all > 1;
             let cancel: Vec<u32> = standing.iter().copied().filter(others_have).collect();
             if cancel.is_empty() && !standing.is_empty() {
-                // But not for ever: a connection that brings nothing keeps its part of the budget from others, and
-                // another one to the same peer may do better.
+                // A silent connection holds memory, and a new one to the same peer may do better.
+                let silent_us = now_us.saturating_sub(waiting_since_us.max(p.arrivals.last_byte_us));
                 if silent_us >= SILENT_DROP_US.max(usual) {
                     stalls.push(Stall {
                         peer,

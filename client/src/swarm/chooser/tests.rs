@@ -422,6 +422,44 @@ fn a_peer_that_stays_stalled_is_dropped() {
     assert_ne!(c.next(STALL_US + STALL_DROP_US).unwrap().peer, first.peer);
 }
 
+/// What a minute of ticks reports, while each peer has one request and sends at its rate.
+fn stalls_at_rates(bytes_per_second: &[u64], is_shared: bool) -> BTreeSet<(PeerIndex, bool)> {
+    let peers = 0..bytes_per_second.len() as u32;
+    let mut c = chooser(peers.end);
+    for peer in peers.clone() {
+        c.add_peer(peer, traits(peer, false));
+        for block in peers.clone().filter(|block| is_shared || *block == peer) {
+            c.announce(peer, block, 0);
+        }
+    }
+    assert_eq!(drain(&mut c, 0).len(), peers.len());
+    let second = |second: u64| {
+        for (peer, rate) in (0..).zip(bytes_per_second) {
+            c.arrived(peer, rate * second, second * 1_000_000);
+        }
+        c.tick(second * 1_000_000)
+    };
+    (1..60)
+        .flat_map(second)
+        .map(|stall| (stall.peer, stall.drop))
+        .collect()
+}
+
+#[test]
+fn peers_that_share_a_thin_link_are_not_stalled() {
+    assert_eq!(stalls_at_rates(&[1_000, 2_000, 8_000], true), [].into());
+}
+
+#[test]
+fn far_slower_peer_is_replaced_unless_it_is_the_only_holder() {
+    assert_eq!(
+        stalls_at_rates(&[100, 8_000], true),
+        [(0, false), (0, true)].into()
+    );
+    assert_eq!(stalls_at_rates(&[100, 8_000], false), [].into());
+    assert_eq!(stalls_at_rates(&[0, 8_000], false), [(0, true)].into());
+}
+
 /// It answers pings and no request: it would keep what it was asked for, and the budget for it, for ever.
 #[test]
 fn the_only_holder_is_dropped_too_when_it_answers_nothing() {

@@ -116,7 +116,7 @@ impl Session {
         lanes + usize::from(self.requests.values().any(is_first))
     }
 
-    fn arrived_bytes(&self) -> u64 {
+    pub(super) fn arrived_bytes(&self) -> u64 {
         self.arrived.load(Ordering::Relaxed)
     }
 }

@@ -1,12 +1,15 @@
 //! Lets tasks wait for upload slots, in the order that [`UploadSlots`] decides.
 //!
 //! Few slots make blocks leave one after the other, so that each reaches the next node sooner. But a peer keeps a lane
-//! only if parallel flows are faster, so each lane adds a slot, up to a maximum.
+//! only if parallel flows are faster, so each lane adds a slot, up to a maximum. So does each slow upload.
 
 use crate::swarm::slots::{Rank, UploadSlots};
 use parking_lot::Mutex;
-use std::{collections::HashMap, sync::Arc};
+use std::{collections::HashMap, pin::pin, sync::Arc, time::Duration};
 use tokio::sync::oneshot;
+
+/// An upload that takes longer is probably limited by its receiver, and must not keep faster ones waiting.
+const SLOW_UPLOAD: Duration = Duration::from_secs(15);
 
 /// Identifies one request for a slot.
 pub(super) type Ticket = u64;
@@ -73,6 +76,16 @@ impl SlotQueue {
     pub(super) fn add_lane(self: &Arc<Self>) -> LaneSlot {
         self.change_lanes(1);
         LaneSlot(self.clone())
+    }
+
+    /// Waits for an upload that holds a slot, and adds another slot while it is slow.
+    pub(super) async fn watch<T>(self: &Arc<Self>, upload: impl Future<Output = T>) -> T {
+        let mut upload = pin!(upload);
+        if let Ok(result) = tokio::time::timeout(SLOW_UPLOAD, &mut upload).await {
+            return result;
+        }
+        let _extra = self.add_lane();
+        upload.await
     }
 
     fn change_lanes(self: &Arc<Self>, by: isize) {
@@ -174,5 +187,18 @@ mod tests {
         drop(sixth.as_mut().now_or_never().expect("it waits for longer"));
         drop(eighth.as_mut().now_or_never().expect("the last"));
         assert_eq!(queue.state.lock().slots.taken(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_upload_does_not_keep_others_waiting() {
+        let queue = Arc::new(SlotQueue::new(1, 2));
+        let (_held, started) = (
+            queue.clone().take(1, Rank::First).await,
+            tokio::time::Instant::now(),
+        );
+        tokio::select! {
+            () = queue.watch(tokio::time::sleep(2 * SLOW_UPLOAD)) => panic!("the other upload got no slot"),
+            _ = queue.clone().take(2, Rank::First) => assert_eq!(started.elapsed(), SLOW_UPLOAD),
+        }
     }
 }

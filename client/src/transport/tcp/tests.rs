@@ -148,7 +148,7 @@ async fn send_times_out_when_receiver_is_too_slow() {
         () = trickle => panic!("the connection ended without an error"),
     };
     assert_eq!(sent.expect_err("too slow").kind(), io::ErrorKind::TimedOut);
-    assert_eq!(block_time(4 << 20), Duration::from_secs(19));
+    assert_eq!(block_time(4 << 20), Duration::from_secs(271));
 }
 
 #[tokio::test]

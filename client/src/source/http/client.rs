@@ -1,0 +1,193 @@
+//! The HTTP client under every remote source, and what a failed connection means.
+
+use super::{
+    Trouble,
+    proxies::Proxies,
+    scope::{Resolver, ScopeRefused},
+    verifier::{UnknownAuthority, tls_config},
+};
+use crate::{source::context::SourceFile, task::TaskFailure};
+use mooncake_proto::{failure::Code, text::chain};
+use reqwest::{Proxy, Request, Response};
+use rustls::{
+    CertificateError, ClientConfig,
+    pki_types::{CertificateDer, pem::PemObject},
+};
+use std::{error::Error, sync::Arc, time::Duration};
+
+/// Idle connections are kept about as long as servers keep them.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const ADD_AUTHORITY: &str = "add its CA to the system's certificates, or to SSL_CERT_FILE";
+
+/// Follows no redirects, and sends no cookies and no referrer.
+#[derive(Clone, Debug)]
+pub(in crate::source) struct Client {
+    pub(super) http: reqwest::Client,
+    settings: Arc<Settings>,
+}
+
+#[derive(Debug)]
+struct Settings {
+    resolver: Resolver,
+    proxies: Proxies,
+    connect_timeout: Duration,
+    max_idle: usize,
+}
+
+impl Client {
+    pub(super) fn new(
+        resolver: Resolver,
+        connect_timeout: Duration,
+        max_idle: usize,
+    ) -> Result<Self, TaskFailure> {
+        let settings = Settings {
+            resolver,
+            proxies: Proxies::from_env(),
+            connect_timeout,
+            max_idle,
+        };
+        Self::build(settings.into(), tls_config(Vec::new()).ok()).map_err(|error| {
+            TaskFailure::fatal(Code::HttpSetup, format!("cannot set up HTTP: {}", chain(&error)))
+        })
+    }
+
+    /// A client that also trusts the authorities in a PEM file.
+    pub(in crate::source) fn trusting(&self, path: &str) -> Result<Self, Box<dyn Error>> {
+        let authorities = CertificateDer::pem_file_iter(path)?.collect::<Result<_, _>>()?;
+        Ok(Self::build(
+            self.settings.clone(),
+            Some(tls_config(authorities)?),
+        )?)
+    }
+
+    fn build(settings: Arc<Settings>, tls: Option<ClientConfig>) -> reqwest::Result<Self> {
+        // This fails only if a provider is installed already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let shared = settings.clone();
+        let builder = reqwest::Client::builder()
+            .user_agent(concat!("mooncake_client/", env!("CARGO_PKG_VERSION")))
+            .redirect(reqwest::redirect::Policy::none())
+            .referer(false)
+            .proxy(Proxy::custom(move |url| shared.proxies.find(url).cloned()))
+            .connect_timeout(settings.connect_timeout)
+            .dns_resolver(Arc::new(settings.resolver.clone()))
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+            .pool_max_idle_per_host(settings.max_idle);
+        let http = match tls {
+            Some(config) => builder.tls_backend_preconfigured(config),
+            // A node without any authority can still use plain HTTP.
+            None => builder.tls_certs_only([]),
+        };
+        Ok(Self {
+            http: http.build()?,
+            settings,
+        })
+    }
+
+    /// `timeout` is for the response's headers.
+    pub(in crate::source) async fn send(
+        &self,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Response, ConnectionError> {
+        let url = request.url().clone();
+        let mut error = match tokio::time::timeout(timeout, self.http.execute(request)).await {
+            Ok(Ok(response)) => return Ok(response),
+            Ok(Err(error)) => error.into(),
+            Err(_) => ConnectionError {
+                why: format!("no response within {timeout:?}"),
+                kind: Kind::Transient,
+            },
+        };
+        if let Some(proxy) = self.settings.proxies.name(&url) {
+            error.why += &format!(" (through the proxy {proxy})");
+        }
+        Err(error)
+    }
+}
+
+/// Why a request got no response. It quotes no URL.
+#[derive(Debug, thiserror::Error)]
+#[error("{why}")]
+pub(in crate::source) struct ConnectionError {
+    why: String,
+    kind: Kind,
+}
+
+#[derive(Debug, PartialEq)]
+enum Kind {
+    /// With the remedy.
+    Untrusted(&'static str),
+    NotTls,
+    RedirectRefused,
+    Transient,
+}
+
+impl From<reqwest::Error> for ConnectionError {
+    fn from(error: reqwest::Error) -> Self {
+        let error = error.without_url();
+        let mut why = chain(&error);
+        let mut causes = std::iter::successors(Some::<&(dyn Error + 'static)>(&error), |&cause| {
+            // The `source` of an I/O error skips the error that it wraps.
+            match cause.downcast_ref().and_then(std::io::Error::get_ref) {
+                Some(inner) => Some(inner),
+                None => cause.source(),
+            }
+        });
+        let kind = causes.find_map(|cause| match cause.downcast_ref() {
+            Some(rustls::Error::InvalidCertificate(CertificateError::Other(other)))
+                if other.0.is::<UnknownAuthority>() =>
+            {
+                why = other.0.to_string();
+                Some(Kind::Untrusted(ADD_AUTHORITY))
+            }
+            Some(rustls::Error::InvalidCertificate(error)) => Some(Kind::Untrusted(remedy(error))),
+            Some(rustls::Error::InvalidMessage(_)) => Some(Kind::NotTls),
+            _ => cause.is::<ScopeRefused>().then_some(Kind::RedirectRefused),
+        });
+        Self {
+            why,
+            kind: kind.unwrap_or(Kind::Transient),
+        }
+    }
+}
+
+impl ConnectionError {
+    /// Whether the server responded to the handshake with something other than TLS.
+    pub(super) fn is_not_tls(&self) -> bool {
+        self.kind == Kind::NotTls
+    }
+
+    pub(in crate::source) fn trouble(&self, file: &SourceFile) -> Trouble {
+        match self.kind {
+            Kind::Untrusted(remedy) => {
+                let message =
+                    format!("{file} has a certificate that this machine does not trust: {self}; {remedy}");
+                TaskFailure::fatal(Code::SourceUntrusted, message).into()
+            }
+            Kind::RedirectRefused => TaskFailure::fatal(
+                Code::RedirectRefused,
+                format!("a redirect of {file} is refused: {self}"),
+            )
+            .into(),
+            Kind::NotTls | Kind::Transient => Trouble::transient(&self.why),
+        }
+    }
+}
+
+fn remedy(error: &CertificateError) -> &'static str {
+    use CertificateError::*;
+    match error {
+        Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. } => {
+            "renew it, or correct this machine's clock"
+        }
+        NotValidForName | NotValidForNameContext { .. } => {
+            "use a name from its subjectAltName, or issue one that has this name"
+        }
+        Other(_) => {
+            "issue one with basicConstraints=CA:FALSE, because a server cannot use a CA's own, such as the \
+             self-signed one of a plain `openssl req -x509`. Add it or its CA to SSL_CERT_FILE"
+        }
+        _ => ADD_AUTHORITY,
+    }
+}

@@ -1,0 +1,45 @@
+//! The requests of a listing.
+
+use super::*;
+use crate::source::{
+    backend::Lister,
+    context::SourceFile,
+    http::{Trouble, retrying},
+};
+use futures_util::future::try_join_all;
+use reqwest::StatusCode;
+use std::cell::Cell;
+
+/// Makes 300 concurrent requests to a store that refuses more than `capacity`. Returns the most that it saw concurrently.
+async fn most_concurrent_requests(capacity: usize) -> usize {
+    let (given, allow, shared) = (
+        Default::default(),
+        AllowList::default(),
+        crate::compat::source_limits(),
+    );
+    let subject = SourceFile::named("", Location::parse("s3://bucket/").unwrap());
+    let lister = Lister::new(subject, &given, &allow, &quick(), &shared).unwrap();
+    let (running, most) = (Cell::new(0), Cell::new(0));
+    let request = || async {
+        let position = running.replace(running.get() + 1);
+        most.set(most.get().max(running.get()));
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        running.set(running.get() - 1);
+        let throttled = Trouble::of_status(StatusCode::SERVICE_UNAVAILABLE, &Default::default());
+        throttled.filter(|_| position >= capacity).map_or(Ok(()), Err)
+    };
+    try_join_all((0..300).map(|_| retrying(&lister, request)))
+        .await
+        .unwrap();
+    most.get()
+}
+
+#[tokio::test]
+async fn listing_keeps_to_the_connection_limit() {
+    assert!(most_concurrent_requests(usize::MAX).await <= limits::DEFAULT_MAX_CONNECTIONS);
+}
+
+#[tokio::test]
+async fn listing_succeeds_on_a_store_that_throttles_most_requests() {
+    assert!(most_concurrent_requests(8).await > 8, "nothing was throttled");
+}
