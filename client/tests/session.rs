@@ -278,6 +278,27 @@ async fn redirects_are_followed_and_dead_and_silent_masters_are_passed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_node_does_not_follow_a_stale_redirect_into_another_cluster() {
+    let folder = tempfile::tempdir().unwrap();
+    let (follower, mut leader) = (FakeMaster::start().await, FakeMaster::start().await);
+    let mut stranger = FakeMaster::start().await;
+    for (master, disks) in [
+        (&follower, ["2", "1"]),
+        (&leader, ["4", "2"]),
+        (&stranger, ["8", "9"]),
+    ] {
+        *master.members.0.lock().unwrap() = disks.map(String::from).into();
+    }
+    follower.answer(Answer::Redirect(stranger.address.clone()));
+    let node = node_with(&folder.path().join("n1"), &follower.address, &[]).await;
+    let joined = tokio::time::timeout(2 * QUICK_HEARTBEAT, stranger.session()).await;
+    assert!(joined.is_err(), "it joined the unrelated cluster");
+    follower.answer(Answer::Redirect(leader.address.clone()));
+    leader.session().await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refusals_are_shown_and_end_when_their_cause_does() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");

@@ -24,6 +24,8 @@ pub struct Masters {
     dialer: Dialer,
     pub(super) directory: watch::Sender<Directory>,
     is_redirected: bool,
+    /// The members of the master that the last attempt reached. Empty if they are unknown, or after a session.
+    last_members: Vec<String>,
     dialed: Instant,
     welcomed: Option<Instant>,
 }
@@ -36,6 +38,7 @@ impl Masters {
             dialer: Dialer::new(configured.clone(), rand::random::<u32>() as usize),
             directory: watch::Sender::new(Directory::new(&configured, stored)),
             is_redirected: false,
+            last_members: Vec::new(),
             dialed: Instant::now(),
             welcomed: None,
         }
@@ -69,6 +72,18 @@ impl Masters {
             IdentifyRequest::default(),
         )
         .await?;
+        let members = found.as_ref().map(|found| found.member_disk_ids.clone());
+        let expected = std::mem::replace(&mut self.last_members, members.unwrap_or_default());
+        // A follower that was down may name a removed leader, and a new node has nothing else to recognize its cluster by.
+        if self.is_redirected
+            && found.is_some()
+            && !expected.is_empty()
+            && !expected.iter().any(|id| self.last_members.contains(id))
+        {
+            return Err(Status::unavailable(
+                "it belongs to another cluster than the master that named it",
+            ));
+        }
         let relation = self.directory.borrow().relation(address, found.as_ref());
         match (relation, found) {
             (Relation::Own, _) => self.dialer.met_member(),
@@ -96,6 +111,7 @@ impl Masters {
     /// Records the start of a session. The future returns the address of the master that replaces this leader.
     pub fn registered(&mut self, address: &str, welcome: &Welcome) -> impl Future<Output = String> + use<> {
         self.welcomed = Some(Instant::now());
+        self.last_members.clear();
         self.dialer.registered(address, &welcome.master_addresses);
         let standby = Standby {
             hello: self.hello.clone(),

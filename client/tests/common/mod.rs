@@ -15,6 +15,10 @@ use mooncake_proto::{
         node_session_server::{NodeSession, NodeSessionServer},
         order::Body as OrderBody,
     },
+    wire::session::{
+        IdentifyRequest, MasterIdentity,
+        identity_server::{Identity, IdentityServer},
+    },
 };
 use std::{
     net::SocketAddr,
@@ -48,8 +52,25 @@ pub enum Answer {
     Silence,
 }
 
+/// The disk ids of a master's cluster. Without any, it responds like a release that cannot identify itself.
+#[derive(Clone, Default)]
+pub struct Members(pub Arc<Mutex<Vec<String>>>);
+
+#[tonic::async_trait]
+impl Identity for Members {
+    async fn identify(&self, _: Request<IdentifyRequest>) -> Result<Response<MasterIdentity>, Status> {
+        let members = self.0.lock().unwrap().clone();
+        Ok(Response::new(MasterIdentity {
+            disk_id: members.first().ok_or(Status::unimplemented(""))?.clone(),
+            member_disk_ids: members,
+            ..Default::default()
+        }))
+    }
+}
+
 pub struct FakeMaster {
     pub address: String,
+    pub members: Members,
     answer: Arc<Mutex<Answer>>,
     sessions: mpsc::UnboundedReceiver<FakeSession>,
     stop: CancellationToken,
@@ -188,7 +209,9 @@ impl FakeMaster {
             stop: stop.clone(),
         };
         let incoming = hello::incoming(listener, hello, vec![Purpose::Session]);
+        let members = Members::default();
         let server = tonic::transport::Server::builder()
+            .add_service(IdentityServer::new(members.clone()))
             .add_service(NodeSessionServer::new(service))
             .serve_with_incoming(incoming);
         let ended = stop.clone();
@@ -200,6 +223,7 @@ impl FakeMaster {
         });
         Self {
             address,
+            members,
             answer,
             sessions,
             stop,
