@@ -287,12 +287,19 @@ async fn new_node_does_not_follow_a_stale_redirect_into_another_cluster() {
         (&leader, ["4", "2"]),
         (&stranger, ["8", "9"]),
     ] {
-        *master.members.0.lock().unwrap() = disks.map(String::from).into();
+        *master.members.disk_ids.lock().unwrap() = disks.map(String::from).into();
     }
     follower.answer(Answer::Redirect(stranger.address.clone()));
     let node = node_with(&folder.path().join("n1"), &follower.address, &[]).await;
-    let joined = tokio::time::timeout(2 * QUICK_HEARTBEAT, stranger.session()).await;
-    assert!(joined.is_err(), "it joined the unrelated cluster");
+    let mut asked = stranger.members.asked.subscribe();
+    tokio::select! {
+        _ = stranger.session() => panic!("it joined the unrelated cluster"),
+        _ = asked.wait_for(|count| *count >= 3) => {}
+    }
+    assert!(
+        stranger.try_session().is_none(),
+        "it joined the unrelated cluster"
+    );
     follower.answer(Answer::Redirect(leader.address.clone()));
     leader.session().await;
     node.shutdown().await;

@@ -122,8 +122,18 @@ impl Controller {
         self.next_hold = (self.next_hold * 4).clamp(2, MAX_HOLD);
     }
 
+    fn was_just_reduced(&self, now: Instant) -> bool {
+        self.throttled_at.is_some_and(|at| now - at < THROTTLE_INTERVAL)
+    }
+
+    fn widen(&mut self, now: Instant) {
+        if !self.was_just_reduced(now) {
+            self.limit = self.max.min(self.limit + 1);
+        }
+    }
+
     fn reduce(&mut self, floor: usize, now: Instant) {
-        if self.limit > floor && self.throttled_at.is_none_or(|at| now - at >= THROTTLE_INTERVAL) {
+        if self.limit > floor && !self.was_just_reduced(now) {
             self.retreat((self.limit / 2).max(floor));
             (self.throttled_at, self.since, self.bytes) = (Some(now), now, 0);
         }
@@ -239,13 +249,7 @@ impl Connections {
 
     /// Raises the limit by one, after a request that waited only for a round trip has succeeded.
     pub(super) fn widen(&self) {
-        let mut controller = self.controller.lock();
-        if controller
-            .throttled_at
-            .is_none_or(|at| at.elapsed() >= THROTTLE_INTERVAL)
-        {
-            controller.limit = controller.max.min(controller.limit + 1);
-        }
+        self.controller.lock().widen(Instant::now());
     }
 
     /// Halves the limit after a failed request: down to one if the source is throttling, else to the initial limit.
@@ -286,6 +290,19 @@ mod tests {
         let limits = simulate(&mut Controller::new(128, Instant::now()), 4, 300);
         assert_eq!(limits.iter().max(), Some(&(2 * INITIAL)));
         assert!(limits.iter().filter(|&&limit| limit > INITIAL).count() < limits.len() / 10);
+    }
+
+    #[test]
+    fn successes_raise_the_limit_only_after_the_throttling_has_passed() {
+        let now = Instant::now();
+        let mut controller = Controller::new(4, now);
+        controller.reduce(1, now);
+        let later = now + THROTTLE_INTERVAL;
+        let limits = [now, later, later, later].map(|at| {
+            controller.widen(at);
+            controller.limit
+        });
+        assert_eq!(limits, [2, 3, 4, 4]);
     }
 
     #[test]

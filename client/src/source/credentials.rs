@@ -545,20 +545,27 @@ mod tests {
         assert!(credentials.variables().await.is_err(), "it was never valid");
         write("HF_TOKEN=old");
         credentials.variables().await.unwrap();
-        write("");
-        tokio::time::sleep(REREAD_AFTER).await;
-        let rewrite = async {
-            tokio::time::sleep(2 * REWRITE_POLL).await;
-            write("HF_TOKEN=new");
+        let truncate = |broken_at| {
+            write("");
+            let mut latest = credentials.latest.lock();
+            let reading = latest.as_mut().unwrap();
+            (reading.read_at, reading.broken_at) = (Instant::now() - REREAD_AFTER, broken_at);
         };
-        assert_eq!(
-            tokio::join!(credentials.variables(), rewrite).0.unwrap()["HF_TOKEN"],
-            "new"
-        );
+        truncate(None);
+        let rewrite = async {
+            while credentials.latest.lock().as_ref().unwrap().broken_at.is_none() {
+                tokio::task::yield_now().await;
+            }
+            write("HF_TOKEN=new");
+            std::future::pending().await
+        };
+        let variables = tokio::select! {
+            variables = credentials.variables() => variables,
+            never = rewrite => never,
+        };
+        assert_eq!(variables.unwrap()["HF_TOKEN"], "new");
 
-        write("");
-        tokio::time::sleep(REREAD_AFTER).await;
-        credentials.latest.lock().as_mut().unwrap().broken_at = Some(Instant::now() - REWRITE_TIME);
+        truncate(Some(Instant::now() - REWRITE_TIME));
         assert!(credentials.variables().await.is_err());
     }
 

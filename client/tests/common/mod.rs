@@ -27,7 +27,10 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::{net::TcpListener, sync::mpsc};
+use tokio::{
+    net::TcpListener,
+    sync::{mpsc, watch},
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
@@ -54,12 +57,17 @@ pub enum Answer {
 
 /// The disk ids of a master's cluster. Without any, it responds like a release that cannot identify itself.
 #[derive(Clone, Default)]
-pub struct Members(pub Arc<Mutex<Vec<String>>>);
+pub struct Members {
+    pub disk_ids: Arc<Mutex<Vec<String>>>,
+    /// How often a node has asked for them.
+    pub asked: watch::Sender<usize>,
+}
 
 #[tonic::async_trait]
 impl Identity for Members {
     async fn identify(&self, _: Request<IdentifyRequest>) -> Result<Response<MasterIdentity>, Status> {
-        let members = self.0.lock().unwrap().clone();
+        self.asked.send_modify(|count| *count += 1);
+        let members = self.disk_ids.lock().unwrap().clone();
         Ok(Response::new(MasterIdentity {
             disk_id: members.first().ok_or(Status::unimplemented(""))?.clone(),
             member_disk_ids: members,
