@@ -23,7 +23,10 @@ use mooncake_proto::{
 use std::{
     collections::HashMap,
     ops::Range,
-    sync::{Arc, atomic::AtomicUsize},
+    sync::{
+        Arc,
+        atomic::{AtomicU32, AtomicUsize},
+    },
 };
 use url::Url;
 
@@ -74,6 +77,8 @@ pub(super) struct Lister<'a> {
     pub(super) connections: Connections,
     /// Requests that have succeeded so far.
     pub(super) successes: AtomicUsize,
+    /// Throttled requests since the last success that had no other beside them.
+    pub(super) refusals: AtomicU32,
     /// Read nothing of the files, and judge them by their names and sizes.
     pub(super) names_only: bool,
     /// The hub's files that are being read, with their download links.

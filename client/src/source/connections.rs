@@ -233,9 +233,14 @@ impl Connections {
         self.controller.lock().limit
     }
 
+    /// The requests in progress.
+    pub(super) fn active(&self) -> usize {
+        *self.active.borrow()
+    }
+
     /// Counts payload bytes.
     pub(super) fn received(&self, bytes: u64) {
-        let active = *self.active.borrow();
+        let active = self.active();
         let mut controller = self.controller.lock();
         let before = controller.limit;
         controller.received(bytes, active, Instant::now());
@@ -254,9 +259,8 @@ impl Connections {
 
     /// Halves the limit after a failed request: down to one if the source is throttling, else to the initial limit.
     pub(super) fn failed(&self, trouble: &Trouble) {
-        if let Trouble::Transient { status, .. } = trouble {
-            let is_throttled = status.is_some_and(|status| matches!(status.as_u16(), 429 | 503));
-            let floor = if is_throttled { 1 } else { INITIAL };
+        if let Trouble::Transient { .. } = trouble {
+            let floor = if trouble.is_throttling() { 1 } else { INITIAL };
             self.controller.lock().reduce(floor, Instant::now());
         }
     }

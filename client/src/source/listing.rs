@@ -149,6 +149,7 @@ impl<'a> Lister<'a> {
             fetcher: Fetcher::new(allow.clone(), &config, shared)?,
             connections: Connections::new(&shared.connections).at_maximum(),
             successes: Default::default(),
+            refusals: 0.into(),
             shared,
             config,
             names_only: false,

@@ -48,6 +48,11 @@ pub(in crate::source) enum Trouble {
 }
 
 impl Trouble {
+    /// Whether the server asks for fewer requests.
+    pub(in crate::source) fn is_throttling(&self) -> bool {
+        matches!(self, Self::Transient { status: Some(status), .. } if matches!(status.as_u16(), 429 | 503))
+    }
+
     /// `None` unless a request that got this status is worth retrying.
     pub(in crate::source) fn of_status(status: StatusCode, headers: &HeaderMap) -> Option<Self> {
         matches!(status.as_u16(), 408 | 425 | 429 | 500 | 502..=504 | 506..=599).then(|| Self::Transient {

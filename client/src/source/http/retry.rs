@@ -36,6 +36,11 @@ impl<'a> Retry<'a> {
         self.delays = delays(self.config);
     }
 
+    /// Makes the next failure final.
+    fn exhaust(&mut self) {
+        self.failures += self.delays.by_ref().count() as u32;
+    }
+
     /// Waits until the request may be retried, or fails if it must not be.
     pub(in crate::source) async fn after(
         &mut self,
@@ -92,7 +97,7 @@ impl<'a> Retry<'a> {
 
 /// Makes one request of a listing, within the node's connection limit. `request` must not call this again.
 ///
-/// A request is retried for as long as others succeed, which lets the limit fall to what the server takes.
+/// A failure does not count while other requests succeed, or while the limit is still falling to what the server takes.
 pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>>>(
     lister: &Lister<'_>,
     request: impl Fn() -> F,
@@ -101,19 +106,29 @@ pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>
     let mut seen_successes = lister.successes.load(Relaxed);
     loop {
         let slot = lister.fetcher.slot(&lister.connections).await;
+        let was_crowded = lister.connections.active() > 1;
         let trouble = match request().await {
             Ok(value) => {
                 lister.successes.fetch_add(1, Relaxed);
+                lister.refusals.store(0, Relaxed);
                 lister.connections.widen();
                 return Ok(value);
             }
             Err(trouble) => trouble,
         };
         lister.connections.failed(&trouble);
+        let is_overload = trouble.is_throttling() && (was_crowded || lister.connections.active() > 1);
         drop(slot);
         let successes = lister.successes.load(Relaxed);
-        if std::mem::replace(&mut seen_successes, successes) != successes {
+        if std::mem::replace(&mut seen_successes, successes) != successes || is_overload {
             retry.progress();
+        }
+        // Requests that are refused even one at a time share their retries, or each would wait out its own.
+        if trouble.is_throttling()
+            && !is_overload
+            && lister.refusals.fetch_add(1, Relaxed) >= lister.config.retries
+        {
+            retry.exhaust();
         }
         retry.after(trouble, &lister.fetcher).await?;
     }

@@ -10,8 +10,9 @@ use futures_util::future::try_join_all;
 use reqwest::StatusCode;
 use std::cell::Cell;
 
-/// Makes 300 concurrent requests to a store that refuses more than `capacity`. Returns the most that it saw concurrently.
-async fn most_concurrent_requests(capacity: usize) -> usize {
+/// Makes 300 concurrent requests to a store that refuses all of them while it has more than `capacity`. Returns the most
+/// that it saw concurrently.
+async fn most_concurrent_requests(capacity: usize) -> Result<usize, TaskFailure> {
     let (given, allow, shared) = (
         Default::default(),
         AllowList::default(),
@@ -21,25 +22,34 @@ async fn most_concurrent_requests(capacity: usize) -> usize {
     let lister = Lister::new(subject, &given, &allow, &quick(), &shared).unwrap();
     let (running, most) = (Cell::new(0), Cell::new(0));
     let request = || async {
-        let position = running.replace(running.get() + 1);
+        running.set(running.get() + 1);
         most.set(most.get().max(running.get()));
-        tokio::time::sleep(Duration::from_millis(20)).await;
+        tokio::task::yield_now().await;
+        let is_overloaded = running.get() > capacity;
+        tokio::time::sleep(Duration::from_millis(2)).await;
         running.set(running.get() - 1);
         let throttled = Trouble::of_status(StatusCode::SERVICE_UNAVAILABLE, &Default::default());
-        throttled.filter(|_| position >= capacity).map_or(Ok(()), Err)
+        throttled.filter(|_| is_overloaded).map_or(Ok(()), Err)
     };
-    try_join_all((0..300).map(|_| retrying(&lister, request)))
-        .await
-        .unwrap();
-    most.get()
+    try_join_all((0..300).map(|_| retrying(&lister, request))).await?;
+    Ok(most.get())
 }
 
 #[tokio::test]
 async fn listing_keeps_to_the_connection_limit() {
-    assert!(most_concurrent_requests(usize::MAX).await <= limits::DEFAULT_MAX_CONNECTIONS);
+    assert!(most_concurrent_requests(usize::MAX).await.unwrap() <= limits::DEFAULT_MAX_CONNECTIONS);
 }
 
 #[tokio::test]
 async fn listing_succeeds_on_a_store_that_throttles_most_requests() {
-    assert!(most_concurrent_requests(8).await > 8, "nothing was throttled");
+    assert!(
+        most_concurrent_requests(8).await.unwrap() > 8,
+        "nothing was throttled"
+    );
+}
+
+#[tokio::test]
+async fn listing_fails_on_a_store_that_throttles_even_one_request() {
+    let failure = most_concurrent_requests(0).await.unwrap_err();
+    assert!(failure.is(Code::SourceUnavailable), "{failure:?}");
 }
