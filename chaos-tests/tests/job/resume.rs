@@ -1,8 +1,8 @@
 //! A client killed in the middle resumes from what its journal proves.
 
-use crate::bed::{BLOCK_BYTES, Bed};
+use crate::bed::{BLOCK_BYTES, Bed, JOB};
 use anyhow::{Context, Result};
-use mooncake_chaos::model::staging_folders;
+use mooncake_chaos::{ClusterOptions, model::staging_folders};
 use mooncake_testing::eventually;
 use std::{fs::File, os::unix::fs::FileExt, path::Path};
 
@@ -119,4 +119,23 @@ async fn a_frozen_follower_goes_on() -> Result<()> {
     bed.finish("freeze").await?;
     assert_eq!(bed.source.bytes_served_again(), 0);
     Ok(())
+}
+
+#[tokio::test]
+async fn download_outlasts_three_stalls_if_it_advances_between_them() -> Result<()> {
+    let mut options = ClusterOptions::calm();
+    options.master_args.push("--no-progress-s=4".into());
+    let mut bed = Bed::start_with("stalls", &[("a.bin", SIZE)], None, options).await?;
+    bed.source.hold_at(0);
+    bed.cluster.create(&bed.request("j", 0, &[0])?).await?;
+    for attempt in 1..=3 {
+        bed.source.hold_at(attempt * SIZE / 4);
+        let has_ended = |job: &serde_json::Value| {
+            job["placements"][0]["attempt"].as_u64() > Some(attempt) || job["status"] == "failed"
+        };
+        bed.cluster.wait_job("j", JOB, has_ended).await?;
+    }
+    bed.source.release();
+    let job = bed.completed("j").await?;
+    bed.assert_staged(&job, 0)
 }

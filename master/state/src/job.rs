@@ -39,6 +39,8 @@ record! {
             8 => failed_downloads: u32,
             /// The attempt number of the last failed download from its sources, which may be older than the job.
             9 => last_failed_download: u64,
+            /// How much of each lost copy was back when its last attempt failed. Its view still shows the full size.
+            10 => refetched_bytes: BTreeMap<NodeId, u64>,
         }
     }
 }

@@ -4,6 +4,7 @@ use crate::types::{Artifact, Fence, TaskKind};
 use mooncake_proto::{
     api::{JobStatus, PlacementState},
     digest::{Algorithm, Digest},
+    failure::Code,
     manifest::Seal,
 };
 
@@ -92,6 +93,22 @@ pub fn placement_state(
         Outcome::Failed { .. } => P::Failed,
     };
     (after != before).then_some(after)
+}
+
+/// An attempt has made progress if it added this fraction of the model, so at most this many in a row can.
+const PROGRESS_SHARES: u64 = 100;
+/// A model's small files arrive even from a source that never delivers its weights.
+const MIN_PROGRESS_BYTES: u64 = 1 << 20;
+
+/// Whether an attempt that verified `new_bytes` of a model, and then failed with `code`, has made progress. After wrong
+/// content, its other bytes prove nothing.
+pub(crate) fn made_progress(code: &str, new_bytes: u64, total_bytes: u64) -> bool {
+    use Code::{ChecksumMismatch, RootMismatch, SizeMismatch, SourceChanged};
+    let is_wrong_content = matches!(
+        Code::parse(code),
+        Some(ChecksumMismatch | RootMismatch | SizeMismatch | SourceChanged)
+    );
+    !is_wrong_content && new_bytes >= total_bytes.div_ceil(PROGRESS_SHARES).max(MIN_PROGRESS_BYTES)
 }
 
 /// The seed's task assignment. The blobs that it names are sent separately.

@@ -30,8 +30,10 @@ pub const NETWORKS_CLUSTER_VERSION: u32 = 13;
 pub const RELOADS_CLUSTER_VERSION: u32 = 14;
 /// The cluster version from which jobs stage lost copies again, answer only for their own sources, and record extra digests.
 pub const OUTCOMES_CLUSTER_VERSION: u32 = 15;
+/// The cluster version from which an attempt that made progress does not count against the default limit.
+pub(crate) const PROGRESS_CLUSTER_VERSION: u32 = 16;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = OUTCOMES_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = PROGRESS_CLUSTER_VERSION;
 
 impl State {
     /// Whether the cluster version is at least [`LIFECYCLE_CLUSTER_VERSION`].

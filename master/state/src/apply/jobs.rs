@@ -122,6 +122,7 @@ impl Apply<'_> {
             (job.views[at].failures >= job.max_attempts).then_some("No attempt is left. Check the disk")
         };
         self.mark(&job.model.clone());
+        self.job_record(id).refetched_bytes.remove(node);
         // Counting the loss bounds the loop on a disk that loses every copy.
         let view = &mut self.job_mut(id).views[at];
         (view.failures, view.checksum_verified) = (view.failures + 1, false);

@@ -6,12 +6,13 @@ use crate::{
     Reply, ReportId, TaskKind, YIELDED,
     log::ExtraDigests,
     rules::{self, Outcome},
+    version::PROGRESS_CLUSTER_VERSION,
 };
 use mooncake_proto::{
     api::{NodeStatus, PlacementState, WarningCode},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
-    manifest::Seal,
+    manifest::{DEFAULT_MAX_ATTEMPTS, Seal},
 };
 
 impl Apply<'_> {
@@ -663,6 +664,8 @@ impl Apply<'_> {
         let cause = self.cause.take().unwrap_or_else(|| Cause::new(&failure.code, ""));
         // The consecutive failures as each job that allows another attempt counts them.
         let mut retries = Vec::new();
+        let may_be_exempt =
+            failure.retryable && !whole && self.state.cluster_version() >= PROGRESS_CLUSTER_VERSION;
         for id in self.live_jobs(model) {
             let is_own = self.state.answers_for(&self.state.data.jobs[&id].job, read);
             let mut in_a_row = in_a_row;
@@ -688,9 +691,23 @@ impl Apply<'_> {
                 retries.push(in_a_row);
                 continue;
             }
+            let had_bytes = match view.is_lost() {
+                true => self.state.data.jobs[&id]
+                    .refetched_bytes
+                    .get(node)
+                    .copied()
+                    .unwrap_or(0),
+                false => view.staged_bytes,
+            };
+            let new_bytes = verified_bytes.min(total).saturating_sub(had_bytes);
+            let is_exempt = may_be_exempt
+                && open
+                && max_attempts == DEFAULT_MAX_ATTEMPTS
+                && rules::made_progress(&failure.code, new_bytes, total);
             // A failed download counts only for jobs that this node seeds, and only while no copy is available. A failed
             // replication on a job's own seed counts only after the seal, because until then that node may download next.
             let counts = match downloading {
+                _ if is_exempt => false,
                 true => is_seed && !available,
                 false => seeded || whole || !is_seed,
             };
@@ -715,12 +732,16 @@ impl Apply<'_> {
                 view.failures += u32::from(counts);
                 if !whole && !view.is_lost() {
                     view.staged_bytes = verified_bytes.min(total);
+                } else if may_be_exempt {
+                    self.job_record(&id)
+                        .refetched_bytes
+                        .insert(node.clone(), verified_bytes);
                 }
                 self.set_error(&id, at, &failure.message, Some(&cause));
                 self.touch(&id);
             }
             if !failed {
-                retries.push(in_a_row);
+                retries.push(if is_exempt { 1 } else { in_a_row });
             } else if downloading && seeded {
                 self.fail_job(
                     &id,

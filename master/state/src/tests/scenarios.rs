@@ -4,6 +4,7 @@ mod creating;
 mod ending;
 mod nodes;
 mod outcomes;
+mod progress;
 mod seeding;
 
 use super::*;
