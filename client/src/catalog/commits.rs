@@ -107,7 +107,7 @@ impl Commits {
             if joins.contains(&true) || existing.contains(&name) {
                 artifacts
                     .iter()
-                    .for_each(|artifact| *artifact.commit_dir.lock() = Some(store.root().join(&path)));
+                    .for_each(|artifact| artifact.set_commit_dir(store.root().join(&path)));
                 let written = finding.write(store.root(), &path, &artifacts);
                 if let Err(error) = written.with_context(|| path.display().to_string()) {
                     missing = missing.or(joins.contains(&true).then(|| format!("cannot write {error:#}")));

@@ -26,7 +26,7 @@ use std::{
     path::PathBuf,
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
 };
 use tokio::sync::watch;
@@ -52,6 +52,8 @@ pub struct Live {
     pub(crate) before_files: Arc<activity::Activity>,
     /// The task is copying files from other models on this node.
     pub(crate) is_copying: AtomicBool,
+    /// The most that the store was seen to have reread after a restart.
+    rescanned_bytes: AtomicU64,
     /// The download limit that all tasks share.
     limit: Arc<Rate>,
     /// The scope of the token that requested the model.
@@ -73,6 +75,18 @@ impl Live {
             scope: scope.map(Arc::new),
             ..Self::default()
         }
+    }
+
+    /// The bytes that were read to check them. It only grows, which tells the leader that the task has not stalled.
+    fn checked_bytes(&self) -> u64 {
+        if let Some((read, _)) = self
+            .artifact
+            .get()
+            .and_then(|artifact| artifact.rescan_progress())
+        {
+            self.rescanned_bytes.fetch_max(read, Ordering::Relaxed);
+        }
+        self.counters.checked() + self.rescanned_bytes.load(Ordering::Relaxed)
     }
 
     /// Records a peer that the transfer gave up on.
@@ -143,6 +157,14 @@ impl Entry {
             };
             return Some(live.before_files.obstacle().unwrap_or_else(starting));
         };
+        if let Some((read, total)) = artifact.rescan_progress() {
+            let detail = format!(
+                "resuming: reread {} of the {} MiB that the node already has",
+                read >> 20,
+                total.div_ceil(1 << 20)
+            );
+            return Some(activity::wait(WaitReason::Verifying, &detail));
+        }
         Some(artifact.activity.wait(Progress {
             from_source: self.kind == TaskKind::Acquire,
             fetched_bytes: live.counters.load().0,
@@ -171,7 +193,7 @@ impl Entry {
             wait: self.wait(),
             fetched_bytes,
             refetched_bytes,
-            checked_bytes: live.map_or(0, |l| l.counters.checked()),
+            checked_bytes: live.map_or(0, Live::checked_bytes),
             rdma_bytes: live.map_or(0, |l| l.counters.rdma()),
             saved_bytes: live.map_or(0, |l| l.savings.bytes.load(std::sync::atomic::Ordering::Relaxed)),
             base: live.and_then(|l| l.savings.base.get()).cloned().map(Into::into),
@@ -179,7 +201,7 @@ impl Entry {
             ..Default::default()
         };
         if let Some(artifact) = live.and_then(|l| l.artifact.get()) {
-            report.verified_bytes = artifact.verified_bytes();
+            report.verified_bytes = artifact.stored_bytes();
             report.verified_blocks = artifact.have_count().into();
             report.objects_done = artifact.objects_done();
             report.unreachable_peers = artifact.activity.unreachable_peers();
@@ -478,7 +500,7 @@ impl Reports {
                     NodeTransfer::new(model.clone(), WaitReason::named(&wait.reason), wait.detail);
                 if let Some(artifact) = entry.live.as_ref()?.artifact.get() {
                     (transfer.staged_bytes, transfer.total_bytes) =
-                        (artifact.verified_bytes(), artifact.manifest().total_size_bytes);
+                        (artifact.stored_bytes(), artifact.manifest().total_size_bytes);
                 }
                 Some(transfer)
             }));

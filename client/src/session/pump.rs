@@ -213,6 +213,9 @@ fn inventory(store: &Store) -> Vec<pb::Holding> {
             .map(|(reason, id)| pb::Damage { reason, id });
         pb::Holding {
             damage,
+            verified_bytes: artifact
+                .as_ref()
+                .map_or(holding.verified_bytes, |artifact| artifact.stored_bytes()),
             refused_pins: artifact.map_or(Vec::new(), |artifact| artifact.refused_pins()),
             ..wire_holding(holding)
         }

@@ -33,6 +33,7 @@ pub(crate) mod access;
 pub mod allow;
 mod backend;
 mod bucket;
+mod checked;
 mod connections;
 mod context;
 mod credentials;
@@ -302,6 +303,9 @@ fn no_bytes(context: &Context, path: &str, checksum: &Checksum) -> Result<(), Ta
 
 /// Transfers one file, and again from its start if its resumed blocks prove wrong.
 async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), TaskFailure> {
+    if checked::is_marked(&context, &file).await? {
+        return Ok(());
+    }
     match one_pass(&context, &file).await {
         Err(failure) if file.carried_over && failure.is(Code::ChecksumMismatch) => {
             tracing::warn!(model = %context.artifact.model(), "{}", failure.message);
@@ -321,6 +325,7 @@ async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), Ta
 /// Transfers one file while computing its checksum.
 async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
     let (check, fetched) = (hash::Check::start(context, file).await, CancellationToken::new());
+    let is_checked = check.is_some();
     let verify = async {
         match check {
             Some(check) => check.finish(context, file, &fetched).await,
@@ -345,6 +350,10 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
         context.condemn(&file.blocks);
         quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
         context.forget_condemned(&file.blocks).await?;
+    }
+    // A checksum that only looks like a digest may have failed without an error.
+    if result.is_ok() && is_checked && (file.checksum.is_digest() || context.unmatched_file.get().is_none()) {
+        checked::mark(context, file).await?;
     }
     result
 }

@@ -3,11 +3,12 @@
 use super::{
     adopt::Adoption,
     checker::Checker,
-    damage::{Damage, RecordState},
     error::StoreError,
+    held_blocks::HeldBlocks,
     journal::{Journal, Recorded},
+    phase::{Phase, Published, Rescan, Staging},
     plumbing::StoreContext,
-    reuse::Donor,
+    reuse::Donors,
     types::ArtifactState,
     usage::Probe,
     version::Version,
@@ -26,7 +27,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
-    time::SystemTime,
+    time::{Instant, SystemTime},
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -62,15 +63,7 @@ pub struct Artifact {
     pub(crate) extra_digests: Mutex<Option<Result<(), String>>>,
     /// The cached summary, with the value of [`Self::replacements`] when it was computed.
     pub(super) summary: Mutex<Option<(u64, mooncake_proto::api::ModelSummary)>>,
-    /// A directory of links to this copy's files. Locking that directory leases the copy. A leaf lock.
-    pub(crate) commit_dir: Mutex<Option<PathBuf>>,
-    /// See `Holding.refused_pins`. A leaf lock.
-    refused_pins: Mutex<std::collections::BTreeSet<String>>,
     pub(crate) activity: Arc<crate::activity::Activity>,
-    /// For each file, the index of its first object in `State::missing`.
-    pub(crate) first_object: Vec<usize>,
-    /// Whether whole blocks bypass the page cache. Cleared if the file system refuses that, and by the commit.
-    pub(super) is_direct: AtomicBool,
     /// This model's share of the node's write slots.
     pub(super) write_slots: Arc<Semaphore>,
     /// Held for a whole commit.
@@ -82,7 +75,7 @@ pub struct Artifact {
     pub(super) directory: Mutex<()>,
     pub(super) checker: Checker,
     /// Held briefly, and never across I/O.
-    pub(crate) state: Mutex<State>,
+    pub(super) state: Mutex<State>,
     /// Held while computing the root digest, which copies the digest list (up to 32 MiB), so that concurrent callers
     /// share one computation. Lock it after `journal` and before `state`.
     sealing: Mutex<()>,
@@ -94,15 +87,6 @@ pub struct Artifact {
     progress: watch::Sender<u64>,
     #[cfg(test)]
     pub(crate) roots_computed: AtomicU64,
-}
-
-/// The lifecycle stage of a local copy.
-#[derive(Debug)]
-pub(crate) enum Phase {
-    Staging,
-    Staged,
-    /// Removed, replaced or failed, with the reason. The handle is no longer usable.
-    Closed(String),
 }
 
 /// The location of a file version.
@@ -129,88 +113,28 @@ impl Slot {
     }
 }
 
+/// The phase, and the data that a first copy and a repair both use.
 #[derive(Debug)]
-pub(crate) struct State {
-    pub(crate) phase: Phase,
+pub(super) struct State {
+    pub(super) phase: Phase,
     /// Parallel to the manifest's files.
     pub(super) files: Vec<Slot>,
     /// The number of times a file in the final directory has been replaced.
     replacements: u64,
-    /// One bit per block: whether a current version has it verified.
-    have: Vec<u64>,
-    /// One bit per block: whether it is held and this node read it from the source.
-    own: Vec<u64>,
-    /// Indexed by block. In staging, an entry is valid only if its bit in `have` is set.
-    pub(crate) digests: Vec<Digest>,
-    added: Vec<u32>,
-    have_count: u32,
-    pub(crate) verified_bytes: u64,
-    /// The number of missing blocks of each object.
-    pub(super) missing: Vec<u32>,
-    objects_done: u64,
+    /// The blocks that a current version has verified.
+    pub(super) held: HeldBlocks,
     /// Blocks being written or rehashed, each by one thread at a time.
-    pub(crate) busy: HashSet<u32>,
-    /// Blocks that are verified but not yet journaled.
-    pub(crate) pending: Vec<u32>,
-    pub(crate) pending_bytes: u64,
-    /// Blocks that the journal listed at startup and whose rehash has not started.
-    pub(crate) recorded: BTreeMap<u32, Recorded>,
-    /// The initial keys of `recorded`, kept until the rehash ends.
-    pub(super) resumed: Vec<u32>,
-    /// The number of recorded blocks that are being rehashed.
-    pub(crate) rehashing: usize,
-    /// Recorded blocks that failed their rehash.
-    pub(crate) damaged: BTreeSet<u32>,
-    /// Whether all recorded blocks, if any, have been rehashed.
-    pub(crate) rescanned: bool,
-    /// Whether the file tree exists and its space is reserved.
-    pub(crate) prepared: bool,
-    /// Bytes that the file system could not preallocate, minus those written since.
-    pub(crate) unallocated_bytes: u64,
-    /// The cached root of `digests`. Cleared when a block is no longer held.
-    seal: Option<Seal>,
-    /// By file, the published file with the same content that it is copied from.
-    pub(super) donors: BTreeMap<usize, Donor>,
-    /// The blocks that are being copied from `donors`, in ascending order.
-    pub(super) reusing: Vec<u32>,
-    /// By file, the file at the same path in another version of the model, which may have blocks in common with it.
-    pub(super) predecessors: BTreeMap<usize, Donor>,
-    /// Set while a published copy needs repair.
-    pub(super) damage: Option<Damage>,
+    pub(super) busy: HashSet<u32>,
+    pub(super) donors: Donors,
     /// Blocks that a reader could not read or found corrupt.
     pub(super) reported: BTreeSet<u32>,
-    /// The reported blocks that the checker has not yet found intact.
-    pub(super) suspects: BTreeSet<u32>,
-    /// Blocks that became corrupt on disk. Clones of their files may share the damage.
-    pub(super) rotten: BTreeSet<u32>,
-    /// The final directory is not the one that was published, and is not yet known to hold the model.
-    pub(super) is_foreign: bool,
-    pub(super) record: RecordState,
     /// When this process last wrote or read every byte. A clone inherits the time of its origin.
     pub(super) reread_at: Option<SystemTime>,
 }
 
 impl State {
-    pub(crate) fn has(&self, block: u32) -> bool {
-        self.have
-            .get(block as usize / 64)
-            .is_some_and(|word| word >> (block % 64) & 1 == 1)
-    }
-
-    pub(super) fn set_own(&mut self, block: u32) {
-        self.own[block as usize / 64] |= u64::from(self.has(block)) << (block % 64);
-    }
-
-    fn is_own(&self, block: u32) -> bool {
-        self.own[block as usize / 64] >> (block % 64) & 1 == 1
-    }
-
-    /// The journal entry for a held block.
-    pub(crate) fn recorded_of(&self, block: u32) -> Recorded {
-        Recorded {
-            digest: self.digests[block as usize],
-            own: self.is_own(block),
-        }
+    pub(super) fn is_whole(&self) -> bool {
+        self.phase.rescan().is_none() && self.held.bits().ones() == self.held.bits().len()
     }
 }
 
@@ -235,89 +159,57 @@ impl Artifact {
         journal: Journal,
         recorded: BTreeMap<u32, Recorded>,
     ) -> Self {
-        let artifact = Self::new(plumbing, parts, Some(journal), Phase::Staging);
-        {
-            let mut state = artifact.state.lock();
-            state.rescanned = recorded.is_empty();
-            state.resumed = recorded.keys().copied().collect();
-            state.recorded = recorded;
+        let blocks = BlockMap::new(&parts.manifest, parts.block_size);
+        let size_bytes = blocks.total_bytes();
+        let is_direct = plumbing.direct_io.applies_in(&parts.dir, size_bytes);
+        if is_direct {
+            tracing::info!(model = %parts.model, size_bytes, "writing with direct I/O");
         }
-        artifact
+        let staging = Staging::new(Rescan::new(recorded, &blocks, Instant::now()), is_direct);
+        Self {
+            journal: Mutex::new(Some(journal)),
+            ..Self::new(plumbing, parts, blocks, Phase::Staging(staging), &[])
+        }
     }
 
     /// Creates a published artifact with its sealed digests. It holds no blocks until [`Self::load`].
     pub(crate) fn staged(plumbing: Arc<StoreContext>, parts: Parts, digests: &[Digest]) -> Self {
-        let artifact = Self::new(plumbing, parts, None, Phase::Staged);
-        let mut state = artifact.state.lock();
-        state
-            .digests
-            .iter_mut()
-            .zip(digests)
-            .for_each(|(own, sealed)| *own = *sealed);
-        drop(state);
-        artifact
+        let blocks = BlockMap::new(&parts.manifest, parts.block_size);
+        Self::new(
+            plumbing,
+            parts,
+            blocks,
+            Phase::Published(Published::default()),
+            digests,
+        )
     }
 
-    fn new(plumbing: Arc<StoreContext>, parts: Parts, journal: Option<Journal>, phase: Phase) -> Self {
-        let blocks = BlockMap::new(&parts.manifest, parts.block_size);
-        let mut first_object = Vec::with_capacity(parts.manifest.files.len());
-        let mut missing = Vec::with_capacity(parts.manifest.object_count() as usize);
-        for (f, file) in parts.manifest.files.iter().enumerate() {
-            first_object.push(missing.len());
-            for chunk in 0..file.chunk_count {
-                missing.push(blocks.overlapping(f, file.chunk_range(chunk)).len() as u32);
-            }
-        }
-        let size_bytes = blocks.total_bytes();
-        let is_direct =
-            matches!(phase, Phase::Staging) && plumbing.direct_io.applies_in(&parts.dir, size_bytes);
-        if is_direct {
-            tracing::info!(model = %parts.model, size_bytes, "writing with direct I/O");
-        }
+    fn new(
+        plumbing: Arc<StoreContext>,
+        parts: Parts,
+        blocks: BlockMap,
+        phase: Phase,
+        sealed: &[Digest],
+    ) -> Self {
         let state = State {
             phase,
             files: vec![Slot::default(); parts.manifest.files.len()],
             replacements: 0,
-            have: vec![0; (blocks.len() as usize).div_ceil(64)],
-            own: vec![0; (blocks.len() as usize).div_ceil(64)],
-            digests: vec![Digest::new([0; 32]); blocks.len() as usize],
-            added: Vec::new(),
-            have_count: 0,
-            verified_bytes: 0,
-            missing,
-            objects_done: 0,
+            held: HeldBlocks::new(&parts.manifest, &blocks, sealed),
             busy: HashSet::new(),
-            pending: Vec::new(),
-            pending_bytes: 0,
-            recorded: BTreeMap::new(),
-            resumed: Vec::new(),
-            rehashing: 0,
-            damaged: BTreeSet::new(),
-            rescanned: true,
-            prepared: false,
-            unallocated_bytes: 0,
-            seal: None,
-            donors: BTreeMap::new(),
-            predecessors: BTreeMap::new(),
-            reusing: Vec::new(),
-            damage: None,
+            donors: Donors::default(),
             reported: BTreeSet::new(),
-            rotten: BTreeSet::new(),
-            is_foreign: false,
-            record: RecordState::default(),
-            suspects: BTreeSet::new(),
             reread_at: None,
         };
         Self {
             id: plumbing.next_id(),
-            is_direct: is_direct.into(),
             write_slots: Arc::new(Semaphore::new(plumbing.resources.limits.writers / 2)),
             plumbing,
             model: parts.model,
             generation: AtomicU64::new(parts.generation),
             manifest: parts.manifest,
             manifest_digest: parts.manifest_digest,
-            size_bytes,
+            size_bytes: blocks.total_bytes(),
             blocks,
             algorithm: parts.algorithm,
             staging: parts.staging,
@@ -327,12 +219,9 @@ impl Artifact {
             matches_signature: false.into(),
             extra_digests: Mutex::default(),
             summary: Mutex::default(),
-            commit_dir: Mutex::default(),
-            refused_pins: Mutex::default(),
             activity: Arc::default(),
-            first_object,
             committing: Mutex::default(),
-            journal: Mutex::new(journal),
+            journal: Mutex::default(),
             directory: Mutex::default(),
             checker: Checker::default(),
             state: Mutex::new(state),
@@ -343,6 +232,16 @@ impl Artifact {
             #[cfg(test)]
             roots_computed: AtomicU64::new(0),
         }
+    }
+
+    /// Runs `access` under the state lock, if the copy is in staging.
+    pub(super) fn if_staging<T>(&self, access: impl FnOnce(&mut Staging) -> T) -> Option<T> {
+        self.state.lock().phase.staging().map(access)
+    }
+
+    /// Runs `access` under the state lock, if the copy is published.
+    pub(super) fn if_published<T>(&self, access: impl FnOnce(&mut Published) -> T) -> Option<T> {
+        self.state.lock().phase.published().map(access)
     }
 
     /// The model version.
@@ -384,22 +283,19 @@ impl Artifact {
     pub fn state(&self) -> ArtifactState {
         let state = self.state.lock();
         match state.phase {
-            Phase::Staged if state.damage.is_some() => ArtifactState::Partial,
-            Phase::Staged => ArtifactState::Staged {
+            Phase::Published(_) if state.phase.damage().is_some() => ArtifactState::Partial,
+            Phase::Published(_) => ArtifactState::Staged {
                 local_path: self.final_path.clone(),
             },
-            Phase::Staging if self.is_whole(&state) => ArtifactState::Whole,
-            Phase::Staging | Phase::Closed(_) => ArtifactState::Partial,
+            Phase::Staging(_) if state.is_whole() => ArtifactState::Whole,
+            Phase::Staging(_) | Phase::Closed { .. } => ArtifactState::Partial,
         }
     }
 
     /// The reason why this handle is closed, if it is: its staging was removed or replaced, or a write or sync failed.
     /// [`Store::begin`](super::Store::begin) returns a new handle.
     pub fn closed(&self) -> Option<String> {
-        match &self.state.lock().phase {
-            Phase::Closed(why) => Some(why.clone()),
-            _ => None,
-        }
+        self.state.lock().phase.closed().cloned()
     }
 
     /// Fails if the handle is [`closed`](Self::closed).
@@ -414,70 +310,76 @@ impl Artifact {
 
     /// Whether the copy is in its final directory, intact or not.
     pub fn is_published(&self) -> bool {
-        matches!(self.state.lock().phase, Phase::Staged)
-    }
-
-    pub(crate) fn is_whole(&self, state: &State) -> bool {
-        state.rescanned && state.have_count == self.blocks.len()
+        matches!(self.state.lock().phase, Phase::Published(_))
     }
 
     /// Whether the block is verified.
     pub fn has(&self, block: u32) -> bool {
-        self.state.lock().has(block)
+        self.state.lock().held.has(block)
     }
 
     /// The held blocks in `blocks` that were verified only against digests announced by peers: this node did not read
     /// them from the source, either before or since its last restart.
     pub fn unproven(&self, blocks: std::ops::Range<u32>) -> Vec<u32> {
         let state = self.state.lock();
-        blocks.filter(|&b| state.has(b) && !state.is_own(b)).collect()
+        blocks
+            .filter(|&b| state.held.has(b) && !state.held.recorded(b).own)
+            .collect()
     }
 
     /// Marks the held blocks among `blocks` as read from the source. The mark may be lost in a restart.
     pub(crate) fn take_as_own(&self, blocks: &[u32]) {
         let mut state = self.state.lock();
-        blocks.iter().for_each(|&block| state.set_own(block));
+        blocks.iter().for_each(|&block| state.held.set_own(block));
     }
 
     /// Number of verified blocks.
     pub fn have_count(&self) -> u32 {
-        self.state.lock().have_count
+        self.state.lock().held.bits().ones()
     }
 
     /// Sum of the verified blocks' lengths.
     pub fn verified_bytes(&self) -> u64 {
-        self.state.lock().verified_bytes
+        self.state.lock().held.bytes()
     }
 
     /// Number of objects all of whose blocks are verified.
     pub fn objects_done(&self) -> u64 {
-        self.state.lock().objects_done
+        self.state.lock().held.objects_done()
     }
 
     /// The digest of a verified block.
     pub fn digest(&self, block: u32) -> Option<Digest> {
         let state = self.state.lock();
-        state.has(block).then(|| state.digests[block as usize])
+        state
+            .held
+            .has(block)
+            .then(|| state.held.digests()[block as usize])
     }
 
     /// The digest that the seal proves for a block of a published copy, even if the block is damaged.
     pub fn sealed_digest(&self, block: u32) -> Option<Digest> {
         let state = self.state.lock();
-        let digest = state.digests.get(block as usize).copied();
-        digest.filter(|_| matches!(state.phase, Phase::Staged))
+        let digest = state.held.digests().get(block as usize).copied();
+        digest.filter(|_| matches!(state.phase, Phase::Published(_)))
     }
 
     /// All digests, once every block is verified.
     pub fn digests(&self) -> Option<Vec<Digest>> {
         let state = self.state.lock();
-        self.is_whole(&state).then(|| state.digests.clone())
+        state.is_whole().then(|| state.held.digests().to_vec())
     }
 
     /// Blocks in the order they were verified, starting at position `from`. The list is append-only for the life of the
     /// process, so a block that is forgotten and verified again appears again.
     pub fn added(&self, from: usize) -> Vec<u32> {
         let state = self.state.lock();
-        state.added.get(from..).map(<[u32]>::to_vec).unwrap_or_default()
+        state
+            .held
+            .added()
+            .get(from..)
+            .map(<[u32]>::to_vec)
+            .unwrap_or_default()
     }
 
     /// A counter that increases when a block is verified or forgotten, or the state changes.
@@ -490,15 +392,13 @@ impl Artifact {
     }
 
     pub(crate) fn refused_pins(&self) -> Vec<String> {
-        self.refused_pins.lock().iter().cloned().collect()
+        self.if_published(|copy| copy.refused_pins.iter().cloned().collect())
+            .unwrap_or_default()
     }
 
     /// `change` returns whether it has changed anything.
-    pub(crate) fn change_refused_pins(
-        &self,
-        change: impl FnOnce(&mut std::collections::BTreeSet<String>) -> bool,
-    ) {
-        if change(&mut self.refused_pins.lock()) {
+    pub(crate) fn change_refused_pins(&self, change: impl FnOnce(&mut BTreeSet<String>) -> bool) {
+        if self.if_published(|copy| change(&mut copy.refused_pins)) == Some(true) {
             self.plumbing.bump();
         }
     }
@@ -540,14 +440,16 @@ impl Artifact {
         index: usize,
         version: Option<Arc<Version>>,
     ) -> Option<Arc<Version>> {
-        if matches!(state.phase, Phase::Closed(_)) {
+        if state.phase.closed().is_some() {
             return version;
         }
         let old = std::mem::replace(&mut state.files[index].0[place as usize], version);
         let blocks = self.blocks.of_file(index);
         if place == Place::Final {
             state.replacements += 1;
-            state.suspects.retain(|block| !blocks.contains(block));
+            if let Some(published) = state.phase.published() {
+                published.clear_suspects(blocks.clone());
+            }
         }
         blocks.for_each(|block| self.recount(state, index, block));
         old
@@ -563,66 +465,29 @@ impl Artifact {
 
     fn recount(&self, state: &mut State, index: usize, block: u32) {
         let is_held = state.files[index].versions().any(|version| version.has(block));
-        if is_held == state.has(block) || matches!(state.phase, Phase::Closed(_)) {
-            return;
+        if state.phase.closed().is_none() {
+            let chunk_bytes = self.manifest.files[index].chunk_size_bytes;
+            state
+                .held
+                .assign(block, self.block_range(block), chunk_bytes, is_held);
         }
-        let range = self.block_range(block);
-        state.have[block as usize / 64] ^= 1 << (block % 64);
-        if is_held {
-            state.added.push(block);
-            state.have_count += 1;
-            state.verified_bytes += u64::from(range.len);
-            for object in self.objects_of(range) {
-                state.missing[object] -= 1;
-                state.objects_done += u64::from(state.missing[object] == 0);
-            }
-        } else {
-            state.own[block as usize / 64] &= !(1 << (block % 64));
-            state.have_count -= 1;
-            state.seal = None;
-            state.verified_bytes -= u64::from(range.len);
-            for object in self.objects_of(range) {
-                state.objects_done -= u64::from(state.missing[object] == 0);
-                state.missing[object] += 1;
-            }
-        }
-    }
-
-    /// Frees the state that only staging needs, once the copy is published. `added` is kept because its readers may not
-    /// have reached its end.
-    pub(crate) fn shrink(state: &mut State) {
-        state.busy = HashSet::new();
-        state.pending = Vec::new();
-        state.added.shrink_to_fit();
-        state.recorded = BTreeMap::new();
-        state.donors = BTreeMap::new();
-        state.predecessors = BTreeMap::new();
-    }
-
-    /// The objects that overlap a block, as indices into `State::missing`.
-    fn objects_of(&self, range: BlockRange) -> std::ops::Range<usize> {
-        let chunk = self.manifest.files[range.file].chunk_size_bytes;
-        let base = self.first_object[range.file];
-        let first = range.offset / chunk;
-        let last = (range.offset + u64::from(range.len) - 1) / chunk;
-        base + first as usize..base + last as usize + 1
     }
 
     /// The root of this node's digest list, once every block is verified.
     pub fn seal_if_whole(&self) -> Option<Seal> {
         {
             let state = self.state.lock();
-            if !self.is_whole(&state) || state.seal.is_some() {
-                return state.seal.filter(|_| self.is_whole(&state));
+            if !state.is_whole() || state.held.seal().is_some() {
+                return state.held.seal().filter(|_| state.is_whole());
             }
         }
         let _sealing = self.sealing.lock();
         let digests = {
             let state = self.state.lock();
-            if !self.is_whole(&state) || state.seal.is_some() {
-                return state.seal.filter(|_| self.is_whole(&state));
+            if !state.is_whole() || state.held.seal().is_some() {
+                return state.held.seal().filter(|_| state.is_whole());
             }
-            state.digests.clone()
+            state.held.digests().to_vec()
         };
         #[cfg(test)]
         self.roots_computed.fetch_add(1, Ordering::Relaxed);
@@ -633,14 +498,7 @@ impl Artifact {
             algorithm: self.algorithm,
             root: own,
         };
-        let mut state = self.state.lock();
-        // The root is stale if a block was forgotten or rewritten in the meantime.
-        if self.is_whole(&state) && state.digests == digests {
-            state.seal = Some(seal);
-            Some(seal)
-        } else {
-            None
-        }
+        self.state.lock().held.cache_seal(seal, &digests)
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{
     Depth, NewArtifact, Reusable, STAGED, STAGING, Store,
     adopt::{self, Adoption},
-    artifact::{Artifact, DATA, JOURNAL, Parts, RECORD, Slot},
+    artifact::{Artifact, DATA, JOURNAL, Parts, RECORD},
     crash, create_dir, durable,
     error::{self, StoreError, io_error},
     journal::{self, Journal},
@@ -24,10 +24,9 @@ use std::{
 };
 
 impl Store {
-    /// Creates the staging of a model version, or resumes what the disk has of it; one that is staged
-    /// already comes back as it is. Staging of another manifest under the same name is removed. Blocking:
-    /// returns once the space is allocated. What was recorded before a restart is not held before it is hashed
-    /// again: see [`Artifact::rehash`]. Files that are clones of `reusable` ones take no space.
+    /// Creates the staging of a model version, or resumes it. A published copy is returned as it is, and staging of another
+    /// manifest under the same name is removed. Blocks until the space is allocated. Journaled blocks count only after
+    /// [`Artifact::rehash`]. Files that are clones of `reusable` ones take no space.
     pub(crate) fn begin_staging(
         &self,
         new: NewArtifact,
@@ -74,7 +73,7 @@ impl Store {
                     self.plan_repair(&artifact);
                 }
                 return Ok(artifact);
-            } else if same && artifact.closed().is_none() && artifact.can_resume()? {
+            } else if same && artifact.resume()? {
                 self.renew(&artifact, new.generation)?;
                 let _space = self.inner.space.lock();
                 self.prepare(&artifact)?;
@@ -103,9 +102,9 @@ impl Store {
         self.allocate_as_clones(&artifact, reusable);
         let space = self.inner.space.lock();
         let prepared = self.prepare(&artifact);
-        if prepared.is_err() && artifact.state.lock().recorded.is_empty() {
+        if prepared.is_err() && artifact.rehashed() {
             drop(space);
-            // An empty shell: nothing was verified before.
+            // The journal is empty, so nothing is lost.
             artifact.close("it could not be prepared");
             recover::discard(&self.inner.plumbing, &artifact.staging)?;
         } else {
@@ -118,7 +117,7 @@ impl Store {
         prepared.map(|()| artifact)
     }
 
-    /// A published model that could not be examined when the store opened is there once it can be.
+    /// Loads a published copy that could not be examined when the store was opened.
     pub(super) fn look_again(&self, model: &ModelRef) -> Result<Option<Arc<Artifact>>, StoreError> {
         if let Some(known) = self.inner.artifacts.lock().get(model) {
             return Ok(Some(known.clone()));
@@ -138,7 +137,7 @@ impl Store {
         Ok(Some(artifact))
     }
 
-    /// The staging folder with record and journal, new or as found.
+    /// Creates or opens the staging directory, with its record and journal.
     fn open_staging(&self, new: &NewArtifact) -> Result<Artifact, StoreError> {
         let plumbing = &self.inner.plumbing;
         let final_path = self.root().join(naming::final_path(&new.model));
@@ -193,9 +192,9 @@ impl Store {
         Ok(artifact)
     }
 
-    /// The space is checked and taken, the tree is there. Once per life of an artifact.
+    /// Reserves the space and creates the files, once per handle.
     fn prepare(&self, artifact: &Artifact) -> Result<(), StoreError> {
-        if artifact.state.lock().prepared {
+        if artifact.if_staging(|staging| staging.is_prepared()) != Some(false) {
             return Ok(());
         }
         self.check_limit(artifact)?;
@@ -210,12 +209,14 @@ impl Store {
         })?;
         crash::step("begin::after_tree");
         let mut state = artifact.state.lock();
-        state.unallocated_bytes = unallocated.saturating_sub(state.verified_bytes);
-        state.prepared = true;
+        let unallocated = unallocated.saturating_sub(state.held.bytes());
+        if let Some(staging) = state.phase.staging() {
+            staging.set_prepared(unallocated);
+        }
         Ok(())
     }
 
-    /// Takes the generation of a repeated order.
+    /// Records the generation of a new task assignment.
     fn renew(&self, artifact: &Artifact, generation: u64) -> Result<(), StoreError> {
         if artifact.generation() == generation {
             return Ok(());
@@ -225,7 +226,7 @@ impl Store {
         if artifact.is_published() {
             let directory = artifact.directory.lock();
             let earlier = artifact.generation.swap(generation, Ordering::Relaxed);
-            if !artifact.state.lock().is_foreign {
+            if !artifact.is_foreign() {
                 let restore = |_: &_| artifact.generation.store(earlier, Ordering::Relaxed);
                 artifact.save_record(&directory).inspect_err(restore)?;
             }
@@ -242,43 +243,6 @@ impl Store {
         artifact.generation.store(generation, Ordering::Relaxed);
         self.inner.plumbing.bump();
         Ok(())
-    }
-}
-
-impl Artifact {
-    /// Whether staging and the final path are as this handle left them. Fails if something else is in the way there.
-    /// What is resumed is reread by the commit.
-    fn can_resume(&self) -> Result<bool, StoreError> {
-        // The journal's lock keeps publish away: what is there now and is not published is not ours.
-        let mut journal = self.journal.lock();
-        if self.is_published() {
-            return Ok(true);
-        }
-        let now = adopt::survey(&self.final_path, &self.manifest)?;
-        let state = self.state.lock();
-        let (is_prepared, files) = (state.prepared, state.files.clone());
-        drop(state);
-        let is_untouched = |(index, slot): (usize, &Slot)| match slot.versions().next() {
-            Some(version) => {
-                version.set_doubted(true);
-                self.check_untouched(version).is_ok()
-            }
-            None if is_prepared && !self.was_adopted(index) => {
-                let file = &self.manifest.files[index];
-                tree::metadata(self.staging_tree().0, &file.path)
-                    .is_ok_and(|meta| meta.len() == file.size_bytes)
-            }
-            None => true,
-        };
-        let can_resume = now.as_ref().map(|(_, survey)| survey)
-            == self.adoption.as_ref().map(|adoption| &adoption.survey)
-            && self.check_directory().is_ok()
-            && files.iter().enumerate().all(is_untouched);
-        if !can_resume {
-            // The next handle starts from the journal.
-            let _ = self.flush_locked(&mut journal);
-        }
-        Ok(can_resume)
     }
 }
 
@@ -302,7 +266,7 @@ fn check_same_mount(staging: &Path, final_path: &Path) -> Result<(), String> {
     }
 }
 
-/// Whether this can be staged at all. Orders come from a master that checked; a store does not rely on it.
+/// Validates a task assignment. The master has done so too, but the store does not rely on that.
 fn check(new: &NewArtifact) -> Result<(), String> {
     if new.manifest.model != new.model {
         return Err(format!("the manifest is of {}", new.manifest.model));

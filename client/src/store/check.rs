@@ -9,8 +9,8 @@ use super::{
     bulk::Buffer,
     checker::{Reason, Ticket},
     crash::broken,
-    damage::Finding,
     error::StoreError,
+    phase::{Finding, MAX_SUSPECTS},
     recover::{self, Fault},
     tree,
     version::{Stamp, Version},
@@ -22,9 +22,6 @@ use std::{
     ops::Range,
     sync::{Arc, atomic::Ordering},
 };
-
-/// Reported blocks per model. One confirmed report is enough to reread the whole copy.
-pub(super) const MAX_SUSPECTS: usize = 16;
 
 /// How much a check reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -181,7 +178,7 @@ impl Artifact {
     /// Has a block checked that could not be read, or that a reader found corrupt. Does not block.
     pub(crate) fn suspect(&self, block: u32) {
         let mut state = self.state.lock();
-        if state.has(block) && state.reported.len() < MAX_SUSPECTS && state.reported.insert(block) {
+        if state.held.has(block) && state.reported.len() < MAX_SUSPECTS && state.reported.insert(block) {
             self.plumbing.suspected.notify_one();
         }
     }
@@ -204,11 +201,7 @@ impl Artifact {
                     self.look(index)?;
                     // A change explains the block. Otherwise the disk has failed, and may have in other places.
                     if !self.checker.covers(Reason::Doubt, block..block + 1) && self.has(block) {
-                        let mut state = self.state.lock();
-                        if state.suspects.len() < MAX_SUSPECTS {
-                            state.suspects.insert(block);
-                        }
-                        drop(state);
+                        self.if_published(|copy| copy.add_suspect(block));
                         self.checker.push([block]);
                     }
                 }
@@ -250,17 +243,19 @@ impl Artifact {
                     let cut = self
                         .blocks
                         .overlapping(index, stamp.size_bytes.min(size_bytes)..size_bytes);
-                    self.condemn(&directory, index, cut, Finding::Size);
+                    self.mark_damaged(&directory, index, cut, Finding::Size);
                 }
             }
             _ => self.adopt_version(&directory, index, found),
         }
-        self.state.lock().record.is_stale |= was_modified;
+        if was_modified {
+            self.if_published(|copy| copy.record.mark_stale());
+        }
         self.void_record(&directory);
         if found.is_some() {
             self.checker.push(self.blocks.of_file(index));
         }
-        self.absolve(&directory, index);
+        self.clear_damage(&directory, index);
         Ok(())
     }
 
@@ -293,7 +288,8 @@ impl Artifact {
         let Some(version) = self.version(Place::Final, range.file) else {
             return Ok(());
         };
-        let (stamp, is_suspect) = (version.stamp(), self.state.lock().suspects.contains(&block));
+        let stamp = version.stamp();
+        let is_suspect = self.if_published(|copy| copy.is_suspect(block)) == Some(true);
         // What a reader reported came through the page cache, which can be wrong while the disk is right.
         let is_intact = (!is_suspect || self.is_intact_in_cache(&version, block, buffer)?)
             && self.is_intact_on_disk(&version, block, buffer)?;
@@ -312,18 +308,16 @@ impl Artifact {
             if is_unexplained && !self.checker.covers(Reason::Full, 0..self.blocks.len()) {
                 self.checker.push_all(self.blocks.len());
             }
-            self.condemn(
+            self.mark_damaged(
                 &directory,
                 range.file,
                 block..block + 1,
                 Finding::Block(range.offset),
             );
         } else if version.stamp() == stamp && (is_suspect || !version.has(block)) {
-            let mut state = self.state.lock();
-            state.suspects.remove(&block);
-            self.set_verified(&mut state, &version, block, true);
-            drop(state);
-            self.absolve(&directory, range.file);
+            self.if_published(|copy| copy.clear_suspects(block..block + 1));
+            self.set_verified(&mut self.state.lock(), &version, block, true);
+            self.clear_damage(&directory, range.file);
             self.bump();
         }
         Ok(())
@@ -377,6 +371,6 @@ impl Artifact {
     ) -> Result<bool, StoreError> {
         let mut hasher = self.algorithm.hasher();
         let read = self.with_own_file(version, |file| read(file, self.block_range(block), &mut hasher))?;
-        Ok(read.is_some() && self.state.lock().digests[block as usize] == hasher.finish())
+        Ok(read.is_some() && self.state.lock().held.digests()[block as usize] == hasher.finish())
     }
 }

@@ -3,8 +3,8 @@
 //! 1. The copy must reproduce the seal, and its directories must be the ones that it began with.
 //! 2. A repair completes its files from the damaged ones.
 //! 3. Every file must be the inode that was written, at full size. It is made read-only and durable.
-//! 4. A file that was repaired or resumed, or whose metadata shows a change by anyone else, is reread from the disk.
-//!    One that may have had [another writer](super::writers) is reread as readers would get it.
+//! 4. A file that was repaired, or whose metadata shows a change by anyone else, is reread from the disk, and so are
+//!    [inherited](super::resume) blocks. One that may have had [another writer](super::writers) is reread as readers get it.
 //! 5. If no file has changed since, they are [published](super::publish).
 //!
 //! Only the last step excludes flushes, checks and deletion.
@@ -13,9 +13,9 @@ use super::{
     artifact::{Artifact, DATA, Place},
     bulk::{self, bytes_of},
     crash::{broken, step},
-    damage::Finding,
     descriptors::Access,
     error::{PublishError, StoreError, io_error},
+    phase::Finding,
     recover::{self, Fault},
     version::{Stamp, Version},
 };
@@ -211,23 +211,27 @@ impl Artifact {
 
     fn reread(&self, versions: &[Arc<Version>], progress: Progress<'_>) -> Result<(), PublishError> {
         let doubted = Vec::from_iter(versions.iter().filter(|version| version.is_doubted()));
-        let needs_read = |version: &&Arc<Version>| {
-            !(version.had_one_writer() || self.is_adopted(version.index)) || version.is_doubted()
-        };
-        let reads = versions.iter().filter(needs_read);
-        let reads = Vec::from_iter(
-            reads.flat_map(|version| version.blocks.clone().map(move |block| (version, block))),
-        );
+        let is_inherited = |block| self.if_staging(|staging| staging.is_inherited(block)) == Some(true);
+        let mut reads = Vec::new();
+        for version in versions {
+            let is_trusted =
+                (version.had_one_writer() || self.is_adopted(version.index)) && !version.is_doubted();
+            let blocks = version
+                .blocks
+                .clone()
+                .filter(|&block| !is_trusted || is_inherited(block));
+            reads.extend(blocks.map(|block| (version, block)));
+        }
         let is_skipped = broken("commit::skip_reread") || broken("publish::skip_checks");
         let bad = Mutex::new(Vec::new());
         bulk::in_parallel(&reads, |&(version, block), buffer| {
             self.proceed(block, progress)?;
-            let is_intact = match version.is_doubted() {
+            let is_intact = match version.is_doubted() || is_inherited(block) {
                 true => Self::is_intact_on_disk,
                 false => Self::is_intact_in_cache,
             };
             match is_skipped || is_intact(self, version, block, buffer)? {
-                true if version.has(block) => {}
+                true if version.has(block) => _ = self.if_staging(|staging| staging.confirm(block)),
                 true => self.verify_copied(version, block),
                 false => bad.lock().push(block),
             }
@@ -255,10 +259,8 @@ impl Artifact {
         let ranges = || blocks.iter().map(|&block| (block, self.block_range(block)));
         if !self.is_published() {
             for (_, range) in ranges() {
-                // The block may be a clone, and is written next time.
-                let predecessor = self.state.lock().predecessors.remove(&range.file);
-                let donor = self.state.lock().donors.get(&range.file).cloned();
-                donor.or(predecessor).inspect(|donor| donor.suspect(range));
+                let donor = self.state.lock().donors.distrust(range.file);
+                donor.inspect(|donor| donor.suspect(range));
             }
             match self.forget(blocks) {
                 Err(_) if self.is_published() => {}
@@ -271,7 +273,7 @@ impl Artifact {
                 .version(Place::Final, range.file)
                 .is_some_and(|origin| origin.has(block))
             {
-                self.condemn(
+                self.mark_damaged(
                     &directory,
                     range.file,
                     block..block + 1,

@@ -7,11 +7,11 @@
 //! reread the whole copy. When the checker is done, the record is written with an impossible time for each damaged file.
 
 use super::{
-    artifact::{Artifact, Phase, Place},
-    check::MAX_SUSPECTS,
+    artifact::{Artifact, Place},
     checker::Reason,
     crash::broken,
     error::StoreError,
+    phase::{Finding, Phase, Published, RecordUpdate},
     records::{FolderIdentity, StagedFile, StagedRecord},
     recover,
     version::{Stamp, Version},
@@ -23,14 +23,11 @@ use std::{
     fs::File,
     ops::Range,
     sync::atomic::Ordering,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
 /// A modification time that no file has.
 const UNKNOWN_MTIME: i64 = i64::MIN;
-
-/// How often a record that could not be written is tried again.
-const RECORD_RETRY: Duration = Duration::from_secs(60);
 
 /// Where the directory at a model's final path comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,46 +39,14 @@ pub(super) enum Origin {
     Foreign,
 }
 
-/// How the stored record relates to what is known.
-#[derive(Debug, Default)]
-pub(super) struct RecordState {
-    pub(super) is_stale: bool,
-    is_void: bool,
-    failed_at: Option<Instant>,
-    /// Its modification time at the start, unless it was void.
-    reread_at: Option<SystemTime>,
-}
-
 /// Proves that [`Artifact::directory`] is held.
 pub(super) type Directory<'a> = MutexGuard<'a, ()>;
-
-#[derive(Debug)]
-pub(super) struct Damage {
-    reason: String,
-    id: u64,
-    /// The files that are not verified.
-    files: BTreeSet<usize>,
-    /// Of these, the ones that are known to be wrong.
-    wrong: BTreeSet<usize>,
-    /// There is no space for replacement files.
-    pub(super) repairs_in_place: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Finding {
-    /// It may be intact.
-    Unread,
-    Missing,
-    Size,
-    /// With its offset.
-    Block(u64),
-}
 
 impl Artifact {
     /// What is wrong with the published copy, and an id of this occurrence.
     pub fn damage(&self) -> Option<(String, u64)> {
         let state = self.state.lock();
-        let damage = state.damage.as_ref()?;
+        let damage = state.phase.damage()?;
         Some((damage.reason.clone(), damage.id))
     }
 
@@ -89,16 +54,16 @@ impl Artifact {
     pub(crate) fn has_wrong_file(&self) -> bool {
         self.state
             .lock()
-            .damage
-            .as_ref()
+            .phase
+            .damage()
             .is_some_and(|damage| !damage.wrong.is_empty())
     }
 
     pub(super) fn is_wrong(&self, index: usize) -> bool {
         self.state
             .lock()
-            .damage
-            .as_ref()
+            .phase
+            .damage()
             .is_some_and(|damage| damage.wrong.contains(&index))
     }
 
@@ -106,15 +71,22 @@ impl Artifact {
     pub(super) fn repairs_in_place(&self, index: usize) -> Option<bool> {
         let state = self.state.lock();
         let damage = state
-            .damage
-            .as_ref()
+            .phase
+            .damage()
             .filter(|damage| damage.files.contains(&index))?;
         Some(damage.repairs_in_place)
     }
 
     pub(super) fn damaged_files(&self) -> Vec<usize> {
         let state = self.state.lock();
-        Vec::from_iter(state.damage.iter().flat_map(|damage| &damage.files).copied())
+        Vec::from_iter(
+            state
+                .phase
+                .damage()
+                .into_iter()
+                .flat_map(|damage| &damage.files)
+                .copied(),
+        )
     }
 
     /// Takes the files as the record describes them. Those that differ from it count only after a reread.
@@ -128,15 +100,9 @@ impl Artifact {
                 .as_ref()
                 .is_some_and(|meta| stamp.identity.is_younger_than(FolderIdentity::of(meta)))
         };
-        let (is_usable, mut state) = (reread_at.is_some(), self.state.lock());
-        state.is_foreign = origin == Origin::Foreign;
-        state.record = RecordState {
-            is_stale: !is_usable,
-            is_void: !is_usable,
-            failed_at: None,
-            reread_at,
-        };
-        drop(state);
+        let is_usable = reread_at.is_some();
+        self.state.lock().phase =
+            Phase::Published(Published::recovered(origin == Origin::Foreign, reread_at));
         for (index, (entry, recorded)) in self.manifest.files.iter().zip(&record.files).enumerate() {
             let (found, blocks) = (self.stamp(index)?, self.blocks.of_file(index));
             let is_unchanged =
@@ -149,8 +115,8 @@ impl Artifact {
                 self.adopt_version(&directory, index, found);
                 self.checker
                     .push(blocks.filter(|_| found.is_some() && self.is_published()));
-                self.state.lock().record.is_stale = true;
-                self.absolve(&directory, index);
+                self.if_published(|copy| copy.record.mark_stale());
+                self.clear_damage(&directory, index);
             }
         }
         if !is_usable {
@@ -159,7 +125,7 @@ impl Artifact {
         }
         if origin == Origin::Copied {
             // The next start can no longer tell a copy, so the record must name the new directory.
-            self.remember(&directory);
+            self.try_save_record(&directory);
         }
         self.conclude_check(&directory);
         Ok(())
@@ -173,7 +139,7 @@ impl Artifact {
             Some(stamp) if stamp.size_bytes != self.manifest.files[index].size_bytes => Finding::Size,
             Some(_) => Finding::Unread,
         };
-        self.condemn(directory, index, blocks.clone(), finding);
+        self.mark_damaged(directory, index, blocks.clone(), finding);
         let version =
             found.map(|stamp| Version::new(&self.plumbing.descriptors, index, blocks, stamp, false));
         let old = self.swap_version(&mut self.state.lock(), Place::Final, index, version);
@@ -181,47 +147,28 @@ impl Artifact {
     }
 
     /// Marks a published file as damaged, and takes these blocks of it back.
-    pub(super) fn condemn(
+    pub(super) fn mark_damaged(
         &self,
         directory: &Directory<'_>,
         index: usize,
         blocks: Range<u32>,
         finding: Finding,
     ) {
-        let file = &self.manifest.files[index];
-        let problem = match finding {
-            Finding::Unread => "is not verified, and is being reread".into(),
-            Finding::Missing => "is missing, unreadable or not a regular file".into(),
-            Finding::Size => format!("no longer has {} bytes", file.size_bytes),
-            Finding::Block(offset) => format!("is corrupt or unreadable in the block at byte {offset}"),
-        };
-        let reason = format!("{:?} {problem}", file.path);
+        let reason = finding.describe(&self.manifest.files[index]);
         let mut state = self.state.lock();
-        if !matches!(state.phase, Phase::Staged) {
+        let was_held = state.held.has(blocks.start);
+        let Some(published) = state.phase.published() else {
             return;
-        }
-        let damage = state.damage.get_or_insert_with(|| Damage {
-            reason: reason.clone(),
-            id: rand::random(),
-            files: BTreeSet::new(),
-            wrong: BTreeSet::new(),
-            repairs_in_place: false,
-        });
-        let is_new = damage.files.insert(index);
-        let is_newly_wrong = finding != Finding::Unread && damage.wrong.insert(index);
-        if is_newly_wrong && damage.wrong.len() == 1 {
-            damage.reason.clone_from(&reason);
-        }
-        let is_rot = matches!(finding, Finding::Block(_));
-        if is_rot && state.has(blocks.start) && state.rotten.len() < MAX_SUSPECTS {
-            state.rotten.insert(blocks.start);
+        };
+        let (is_new, is_newly_wrong) = published.add_damage(index, finding, &reason);
+        let (is_rot, is_foreign) = (matches!(finding, Finding::Block(_)), published.is_foreign());
+        if is_rot && was_held {
+            published.add_rotten(blocks.start);
             self.plumbing.suspected.notify_one();
         }
         if let Some(version) = state.files[index].at(Place::Final).clone() {
             blocks.for_each(|block| self.set_verified(&mut state, &version, block, false));
         }
-        state.record.is_stale = true;
-        let is_foreign = state.is_foreign;
         drop(state);
         if is_newly_wrong && is_foreign {
             return self.disown(&reason);
@@ -240,7 +187,7 @@ impl Artifact {
     }
 
     /// Ends the damage of a file if its published version is verified.
-    pub(super) fn absolve(&self, _directory: &Directory<'_>, index: usize) {
+    pub(super) fn clear_damage(&self, _directory: &Directory<'_>, index: usize) {
         let size_bytes = self.manifest.files[index].size_bytes;
         let is_intact = |version: &Version| version.is_whole() && version.stamp().size_bytes == size_bytes;
         if !self
@@ -251,16 +198,14 @@ impl Artifact {
         }
         let mut state = self.state.lock();
         let is_being_repaired = state.files[index].at(Place::Staging).is_some();
-        let Some(damage) = state.damage.as_mut().filter(|_| !is_being_repaired) else {
-            return;
-        };
-        damage.files.remove(&index);
-        damage.wrong.remove(&index);
-        if damage.files.is_empty() {
-            state.damage = None;
+        if !is_being_repaired
+            && state
+                .phase
+                .published()
+                .is_some_and(|copy| copy.remove_damage(index))
+        {
             self.plumbing.bump();
         }
-        state.record.is_stale = true;
     }
 
     /// Another directory was at the final path, and it is not the model. It is neither repaired nor deleted.
@@ -276,8 +221,18 @@ impl Artifact {
     }
 
     pub(super) fn is_disowned(&self) -> bool {
-        let state = self.state.lock();
-        state.is_foreign && matches!(state.phase, Phase::Closed(_))
+        matches!(
+            self.state.lock().phase,
+            Phase::Closed {
+                is_disowned: true,
+                ..
+            }
+        )
+    }
+
+    /// Whether the final directory is not the one that was published, and is not yet known to hold the model.
+    pub(super) fn is_foreign(&self) -> bool {
+        self.if_published(|copy| copy.is_foreign()) == Some(true)
     }
 
     /// Records what the reads have found, once none is left.
@@ -285,29 +240,22 @@ impl Artifact {
         if let Some(requested) = self.checker.take_finished_full() {
             self.note_reread(directory, Some(requested));
         }
-        if self.checker.is_idle() && self.is_published() {
-            let mut state = self.state.lock();
-            state.is_foreign &= state.damage.is_some();
-            let RecordState {
-                is_stale,
-                is_void,
-                failed_at,
-                ..
-            } = state.record;
-            drop(state);
-            if is_stale && failed_at.is_none_or(|at| at.elapsed() > RECORD_RETRY) {
-                self.remember(directory);
-            } else if is_void && !is_stale {
-                self.state.lock().record.is_void = false;
-                self.note_reread(directory, None);
+        if self.checker.is_idle() {
+            match self
+                .if_published(|copy| copy.conclude_check(Instant::now()))
+                .flatten()
+            {
+                Some(RecordUpdate::Rewrite) => self.try_save_record(directory),
+                Some(RecordUpdate::RestoreTime) => self.note_reread(directory, None),
+                None => {}
             }
         }
     }
 
     /// When every byte was last read. The record keeps that as its modification time.
     pub(crate) fn last_reread(&self) -> SystemTime {
-        let state = self.state.lock();
-        state.reread_at.or(state.record.reread_at).unwrap_or(UNIX_EPOCH)
+        let recorded = self.if_published(|copy| copy.record.reread_at()).flatten();
+        self.state.lock().reread_at.or(recorded).unwrap_or(UNIX_EPOCH)
     }
 
     /// The scrub has read every byte since `began`. Blocking.
@@ -318,7 +266,7 @@ impl Artifact {
     fn note_reread(&self, _directory: &Directory<'_>, began: Option<SystemTime>) {
         let mut state = self.state.lock();
         state.reread_at = began.or(state.reread_at);
-        if !state.record.is_void && matches!(state.phase, Phase::Staged) {
+        if state.phase.published().is_some_and(|copy| !copy.record.is_void()) {
             drop(state);
             let _ =
                 File::open(self.staged_record()).and_then(|record| record.set_modified(self.last_reread()));
@@ -327,31 +275,23 @@ impl Artifact {
 
     /// Best effort: a read-only store keeps its findings in memory.
     pub(super) fn void_record(&self, _directory: &Directory<'_>) {
-        let was_void = std::mem::replace(&mut self.state.lock().record.is_void, true);
-        if !was_void && self.is_published() && !broken("damage::forget") {
+        if self.if_published(|copy| copy.record.mark_void()) == Some(true) && !broken("damage::forget") {
             let zero = |record: File| record.set_modified(UNIX_EPOCH).and_then(|()| record.sync_all());
             let _ = File::open(self.staged_record()).and_then(zero);
         }
     }
 
     pub(super) fn has_failed_to_record(&self) -> bool {
-        self.state.lock().record.failed_at.is_some()
+        self.if_published(|copy| copy.record.has_failed()) == Some(true)
     }
 
     /// Writes the record if it can.
-    pub(super) fn remember(&self, directory: &Directory<'_>) {
-        if broken("damage::forget") || self.state.lock().is_foreign {
+    pub(super) fn try_save_record(&self, directory: &Directory<'_>) {
+        if broken("damage::forget") || self.is_foreign() {
             return;
         }
         if let Err(error) = self.save_record(directory)
-            && self.closed().is_none()
-            && self
-                .state
-                .lock()
-                .record
-                .failed_at
-                .replace(Instant::now())
-                .is_none()
+            && self.if_published(|copy| copy.record.mark_failed(Instant::now())) == Some(true)
         {
             tracing::warn!(model = %self.model, %error, "cannot record the result of a check");
         }
@@ -380,8 +320,7 @@ impl Artifact {
             version.map_or(UNKNOWN_MTIME, |version| version.stamp().mtime_ns)
         };
         self.write_record(seal, mtime_ns, self.last_reread())?;
-        let record = &mut self.state.lock().record;
-        (record.is_stale, record.is_void, record.failed_at) = (is_checking, false, None);
+        self.if_published(|copy| copy.record.mark_written(is_checking));
         Ok(())
     }
 
@@ -400,7 +339,7 @@ impl Artifact {
                 mtime_ns: mtime_ns(index),
                 sha256: file.checksum.sha256(),
             });
-        let digests = self.state.lock().digests.clone();
+        let digests = self.state.lock().held.digests().to_vec();
         let record = StagedRecord {
             model: self.model.clone(),
             generation: self.generation(),
@@ -420,7 +359,8 @@ impl Artifact {
     pub(crate) fn published_seal(&self) -> Option<Seal> {
         self.seal_if_whole().or_else(|| {
             let state = self.state.lock();
-            let digests = matches!(state.phase, Phase::Staged).then(|| state.digests.clone())?;
+            let digests =
+                matches!(state.phase, Phase::Published(_)).then(|| state.held.digests().to_vec())?;
             drop(state);
             let (algorithm, block_size_bytes) = (self.algorithm, self.blocks.block_size());
             Some(Seal {

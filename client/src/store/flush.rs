@@ -1,7 +1,7 @@
 //! Makes verified blocks durable, forgets blocks whose digests proved wrong, and closes artifacts.
 
 use super::{
-    artifact::{Artifact, Phase},
+    artifact::Artifact,
     crash::{broken, step},
     error::{StoreError, io_error},
     journal::{Entry, Journal},
@@ -24,20 +24,16 @@ impl Artifact {
         {
             let mut state = self.state.lock();
             for &block in blocks {
-                if state.has(block) {
+                if state.held.has(block) {
                     let slot = state.files[self.block_range(block).file].clone();
                     slot.versions()
                         .for_each(|version| self.set_verified(&mut state, version, block, false));
                     gone.insert(block);
                 }
             }
-            let (dropped, kept) = std::mem::take(&mut state.pending)
-                .into_iter()
-                .partition(|b| gone.contains(b));
-            state.pending = kept;
-            let dropped: Vec<u32> = dropped;
-            freed += self.bytes_of(&dropped);
-            state.pending_bytes -= freed;
+            if let Some(staging) = state.phase.staging() {
+                freed = staging.take_unjournaled(|block| gone.contains(&block)).1;
+            }
         }
         self.plumbing.release(freed);
         let entries: Vec<_> = gone.into_iter().map(Entry::Forgotten).collect();
@@ -55,14 +51,6 @@ impl Artifact {
             StoreError::Io { source, .. } => source,
             other => io::Error::other(other),
         })
-    }
-
-    fn bytes_of(&self, blocks: &[u32]) -> u64 {
-        blocks
-            .iter()
-            .filter_map(|&b| self.blocks.locate(b))
-            .map(|r| u64::from(r.len))
-            .sum()
     }
 
     /// Makes every verified block durable and journaled.
@@ -89,11 +77,14 @@ impl Artifact {
         };
         let (batch, bytes, entries) = {
             let mut state = self.state.lock();
-            let batch = std::mem::take(&mut state.pending);
-            let bytes = std::mem::take(&mut state.pending_bytes);
+            let unjournaled = state
+                .phase
+                .staging()
+                .map(|staging| staging.take_unjournaled(|_| true));
+            let (batch, bytes) = unjournaled.unwrap_or_default();
             let entries: Vec<_> = batch
                 .iter()
-                .map(|&b| Entry::Verified(b, state.recorded_of(b)))
+                .map(|&b| Entry::Verified(b, state.held.recorded(b)))
                 .collect();
             (batch, bytes, entries)
         };
@@ -148,7 +139,7 @@ impl Artifact {
     /// is left unchanged.
     pub(crate) fn close(&self, why: &str) -> bool {
         let mut journal = self.journal.lock();
-        if matches!(self.state.lock().phase, Phase::Staged) {
+        if self.is_published() {
             return false;
         }
         *journal = None;
@@ -163,7 +154,7 @@ impl Artifact {
     /// Closes the handle without waiting for its writers, which may hang. Their writes no longer count, and reopening
     /// the staging waits for them in [`close`](Self::close). A published copy is left unchanged.
     pub(crate) fn abandon(&self, why: &str) {
-        if !matches!(self.state.lock().phase, Phase::Staged) {
+        if !self.is_published() {
             self.close_state(why.to_owned());
         }
     }
@@ -171,13 +162,7 @@ impl Artifact {
     /// Retires every version. A file closes when its last reader is done.
     pub(super) fn close_state(&self, why: String) {
         let mut state = self.state.lock();
-        if !matches!(state.phase, Phase::Closed(_)) {
-            state.phase = Phase::Closed(why);
-        }
-        state.pending.clear();
-        let bytes = std::mem::take(&mut state.pending_bytes);
-        state.recorded.clear();
-        state.rescanned = true;
+        let bytes = state.phase.close(why);
         let retired = Vec::from_iter(state.files.iter_mut().map(std::mem::take));
         drop((state, retired));
         self.checker.close();

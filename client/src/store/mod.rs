@@ -48,11 +48,13 @@ mod fences;
 mod flush;
 #[cfg(test)]
 pub(crate) mod held;
+mod held_blocks;
 mod identity;
 mod journal;
 mod min_free;
 mod model_locks;
 mod naming;
+mod phase;
 mod plumbing;
 mod publish;
 mod published_file;
@@ -61,7 +63,7 @@ mod recent;
 mod records;
 mod recover;
 mod remove;
-mod rescan;
+mod resume;
 mod reuse;
 mod sample;
 mod space;
@@ -89,7 +91,7 @@ pub(crate) use journal::fuzz as fuzz_journal;
 pub use min_free::MinFree;
 pub(crate) use published_file::{PIECE_BYTES, PublishedFile};
 pub(crate) use recent::{Reader, ReaderGuard};
-pub use rescan::Rehash;
+pub use resume::Rehash;
 pub(crate) use reuse::{Reusable, Reuse};
 pub(crate) use sample::Sampler;
 pub(crate) use types::StoreOptions;
@@ -99,7 +101,7 @@ pub use types::{
 };
 
 use crate::resources::Resources;
-use artifact::{JOURNAL, Phase, RECORD};
+use artifact::{JOURNAL, RECORD};
 use checker::Reason;
 use error::io_error;
 use fences::Fences;
@@ -367,8 +369,7 @@ impl Store {
         let artifacts = self.artifacts();
         let mut removed = Vec::new();
         for artifact in artifacts {
-            let staging = matches!(artifact.state.lock().phase, Phase::Staging | Phase::Closed(_));
-            if !staging || wanted(&artifact.model) {
+            if artifact.is_published() || wanted(&artifact.model) {
                 continue;
             }
             let touched = |name| {
@@ -391,17 +392,6 @@ impl Store {
             }
         }
         removed
-    }
-}
-
-impl Artifact {
-    fn unallocated_bytes(&self) -> u64 {
-        let state = self.state.lock();
-        if matches!(state.phase, Phase::Staging) {
-            state.unallocated_bytes
-        } else {
-            0
-        }
     }
 }
 

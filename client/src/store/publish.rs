@@ -9,11 +9,15 @@
 
 use super::{
     QUARANTINE,
-    artifact::{Artifact, DATA, Phase},
+    artifact::{Artifact, DATA},
     crash::{broken, step},
     durable::sync_dir,
     error::{PublishError, StoreError, io_error},
-    naming, recover, remove, tree,
+    naming,
+    phase::{Phase, Published},
+    recover, remove,
+    reuse::Donors,
+    tree,
     version::{Stamp, Version},
 };
 use mooncake_proto::manifest::Seal;
@@ -68,9 +72,9 @@ impl Artifact {
         if is_repair {
             versions
                 .iter()
-                .for_each(|version| self.absolve(&directory, version.index));
+                .for_each(|version| self.clear_damage(&directory, version.index));
             step("repair::before_record");
-            self.remember(&directory);
+            self.try_save_record(&directory);
             step("repair::after_record");
             tracing::info!(model = %self.model, path = %self.final_path.display(), files = versions.len(), "model repaired");
         } else {
@@ -84,13 +88,11 @@ impl Artifact {
             *journal = None;
             versions.iter().for_each(|version| self.promote(version));
             let mut state = self.state.lock();
-            state.phase = Phase::Staged;
-            Self::shrink(&mut state);
+            (state.phase, state.donors) = (Phase::Published(Published::default()), Donors::default());
             drop(state);
             self.note_use();
             tracing::info!(model = %self.model, path = %self.final_path.display(), root = %seal.root, "model staged");
         }
-        self.is_direct.store(false, std::sync::atomic::Ordering::Relaxed);
         // They were opened for writing.
         self.plumbing.descriptors.close_artifact(self.id);
         self.bump();

@@ -1,7 +1,7 @@
 //! Reads verified blocks and objects, from staging or from the published directory.
 
 use super::{
-    artifact::{Artifact, DATA, Phase, Place},
+    artifact::{Artifact, DATA, Place},
     bulk,
     descriptors::Access,
     recent::{Reader, ReaderGuard},
@@ -85,9 +85,9 @@ impl Artifact {
 
     /// The current path of the data directory.
     pub(crate) fn folder(&self) -> PathBuf {
-        match self.state.lock().phase {
-            Phase::Staged => self.final_path.clone(),
-            _ => self.staging.join(DATA),
+        match self.is_published() {
+            true => self.final_path.clone(),
+            false => self.staging.join(DATA),
         }
     }
 
@@ -142,15 +142,11 @@ impl Artifact {
     /// The open file, offset and length of a verified block, for calls such as `sendfile`.
     pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
         let (file, range) = self.open_block(block)?;
-        self.prefetch(&file, range);
-        Ok((file, range.offset, range.len))
-    }
-
-    /// Starts reading a whole block where [`Self::share_descriptor`] has turned the kernel's read-ahead off.
-    pub(super) fn prefetch(&self, file: &File, range: BlockRange) {
+        // `share_descriptor` has turned the kernel's read-ahead off.
         if self.is_direct() {
-            bulk::read_ahead(file, bulk::bytes_of(range));
+            bulk::read_ahead(&file, bulk::bytes_of(range));
         }
+        Ok((file, range.offset, range.len))
     }
 
     fn open_block(&self, block: u32) -> io::Result<(Arc<File>, BlockRange)> {
@@ -247,7 +243,7 @@ impl Artifact {
     pub fn object(&self, id: &str) -> Option<ObjectRange> {
         let (file, chunk) = self.manifest.find_object(id)?;
         let range = self.manifest.files[file].chunk_range(chunk);
-        let held = self.state.lock().missing[self.first_object[file] + chunk as usize] == 0;
+        let held = self.state.lock().held.has_object(file, chunk);
         Some(ObjectRange {
             file,
             blocks: self.blocks.overlapping(file, range.clone()),

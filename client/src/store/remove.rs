@@ -35,7 +35,7 @@ impl Store {
         let artifact = self.inner.artifacts.lock().get(model).cloned();
         let published = artifact
             .as_ref()
-            .filter(|artifact| artifact.is_published() && !artifact.state.lock().is_foreign);
+            .filter(|artifact| artifact.if_published(|copy| copy.is_foreign()) == Some(false));
         let held = published.and_then(|artifact| Some(FolderIdentity::of(&artifact.dir.metadata().ok()?)));
         if let Some(artifact) = artifact {
             artifact.close("it was deleted");

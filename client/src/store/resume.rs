@@ -1,40 +1,67 @@
-//! After a start: what the journal recorded is believed only once it is hashed again.
+//! Continues the staging of an earlier process or task. Each inherited block is read from the disk once.
 //!
-//! Guaranteed: verified blocks appear as they are found; any number of threads, of any tasks, may take part, step by
-//! step; whoever stops leaves the rest to the others; the end comes once, with the last step.
+//! After a restart, the **rescan** does that before a journaled block counts. From then on the file is watched like any
+//! that is being written. After a failed or canceled task the blocks keep counting, and the commit reads them.
 
 use super::{
-    artifact::{Artifact, Phase},
+    adopt,
+    artifact::{Artifact, Slot, State},
     bulk::{self, Buffer},
-    descriptors::Access,
+    error::StoreError,
     journal::{Entry, Recorded},
+    phase::Rescan,
+    recover, tree,
+    version::Version,
 };
-use std::collections::BTreeSet;
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-/// Bytes of one step: milliseconds, after which others get their turn and a stop is seen.
+/// The size of one step. It takes milliseconds, after which other tasks can run and a cancellation is noticed.
 const STEP_BYTES: u64 = 16 << 20;
+/// How long one block waits for a free descriptor before it is fetched again instead.
+const SHORTAGE_WAIT: Duration = Duration::from_secs(2);
 
-/// How far a re-hash is after a step.
+/// The state of a rescan after one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rehash {
     /// There may be more to do.
     More,
-    /// Others do the last of it; [`Artifact::progress`] tells when they have.
+    /// Other threads are reading the last blocks. [`Artifact::progress`] signals their end.
     Others,
-    /// All that was recorded is held, or was found damaged.
+    /// Every journaled block is held, or was found damaged.
     Done,
 }
 
 impl Artifact {
-    /// Whether nothing is left to re-hash.
+    /// Whether nothing is left to rehash.
     pub fn rehashed(&self) -> bool {
-        self.state.lock().rescanned
+        self.state.lock().phase.rescan().is_none()
     }
 
-    /// The blocks that a rehash or a [copy](super::Reuse) is getting from the local disk, in ascending order.
+    /// The bytes that a running rescan has read, and its total.
+    pub(crate) fn rescan_progress(&self) -> Option<(u64, u64)> {
+        let state = self.state.lock();
+        state
+            .phase
+            .rescan()
+            .map(|rescan| (rescan.read_bytes(), rescan.total_bytes()))
+    }
+
+    /// The progress to report: the held bytes, and the journaled ones that a running rescan has not confirmed.
+    pub(crate) fn stored_bytes(&self) -> u64 {
+        let state = self.state.lock();
+        let unread = state.phase.rescan().map_or(0, Rescan::unconfirmed_bytes);
+        self.size_bytes.min(state.held.bytes() + unread)
+    }
+
+    /// The blocks that the rescan or a [copy](super::Reuse) is getting from the local disk, in ascending order.
     pub(crate) fn local_blocks(&self) -> Vec<u32> {
         let state = self.state.lock();
-        let mut blocks = [&state.resumed[..], &state.reusing].concat();
+        let journaled = state.phase.rescan().map(Rescan::blocks).unwrap_or_default();
+        let mut blocks = [journaled, state.donors.copying()].concat();
         drop(state);
         blocks.sort_unstable();
         blocks
@@ -42,138 +69,152 @@ impl Artifact {
 
     pub(crate) fn is_reading_locally(&self) -> bool {
         let state = self.state.lock();
-        !state.rescanned || !state.reusing.is_empty()
+        state.phase.rescan().is_some() || !state.donors.copying().is_empty()
     }
 
-    /// Re-hashes a few megabytes of what the journal recorded before this start. Blocking.
+    /// Rehashes a few megabytes of the journaled blocks. Any number of threads may take part. Blocking.
     pub fn rehash(&self) -> Rehash {
         self.rehash_step(STEP_BYTES)
     }
 
-    pub(crate) fn rehash_step(&self, bytes: u64) -> Rehash {
-        let mut step = Vec::new();
-        {
-            let mut state = self.state.lock();
-            if state.rescanned {
-                return Rehash::Done;
-            }
-            let mut taken = 0;
-            while taken < bytes
-                && let Some((block, recorded)) = state.recorded.pop_first()
-            {
-                taken += self.blocks.locate(block).map_or(0, |r| u64::from(r.len));
-                step.push((block, recorded));
-            }
-            state.rehashing += step.len();
-        }
-        if step.is_empty() {
-            return Rehash::Others;
-        }
-        let mut buffer = Buffer::default();
-        let damaged: Vec<u32> = step
-            .iter()
-            .filter(|(block, recorded)| !self.rescan_block(*block, *recorded, &mut buffer))
-            .map(|(block, _)| *block)
-            .collect();
-        let damaged = {
-            let mut state = self.state.lock();
-            if state.rescanned {
-                return Rehash::Done; // closed meanwhile: nothing was found out
-            }
-            state.damaged.extend(damaged);
-            if !state.recorded.is_empty() || state.rehashing > step.len() {
-                state.rehashing -= step.len();
-                return Rehash::More;
-            }
-            // The last step; `rehashing` stays up, so that nobody else ends it, too.
-            std::mem::take(&mut state.damaged)
+    pub(super) fn rehash_step(&self, bytes: u64) -> Rehash {
+        let step = self.if_staging(|staging| staging.rescan.start_step(bytes, &self.blocks));
+        let Some(step) = step.filter(|step| !step.is_empty()) else {
+            return if self.rehashed() {
+                Rehash::Done
+            } else {
+                Rehash::Others
+            };
         };
-        self.end_rescan(damaged);
-        {
-            let mut state = self.state.lock();
-            state.resumed = Vec::new();
-            state.rehashing = 0;
-            state.rescanned = true;
+        let mut buffer = Buffer::default();
+        for (block, recorded) in step {
+            self.rescan_block(block, recorded, &mut buffer);
         }
-        self.idle.notify_all();
-        self.bump();
-        self.plumbing.bump();
+        match self.if_staging(|staging| staging.rescan.finish_step()) {
+            Some(None) => return Rehash::More,
+            Some(Some(damaged)) => self.end_rescan(damaged),
+            None => {}
+        }
         Rehash::Done
     }
 
-    /// Re-hashes everything that is left; returns once that is done, by whichever thread, or `stopped`.
+    /// Rehashes everything that is left. Returns when the rescan has ended, or once `stopped` is true.
     pub(crate) fn rescan(&self, stopped: &(dyn Fn() -> bool + Sync)) {
         if self.rehashed() {
             return;
         }
-        let threads = bulk::workers() / 2;
         std::thread::scope(|scope| {
-            for _ in 0..threads {
+            for _ in 0..bulk::workers() / 2 {
                 scope.spawn(|| while !stopped() && self.rehash() == Rehash::More {});
             }
         });
         let mut state = self.state.lock();
-        while !state.rescanned && !stopped() {
+        while state.phase.rescan().is_some() && !stopped() {
             self.idle.wait(&mut state);
         }
     }
 
-    fn end_rescan(&self, mut bad: BTreeSet<u32>) {
+    fn end_rescan(&self, mut damaged: Vec<u32>) {
         let mut journal = self.journal.lock();
-        {
-            let state = self.state.lock();
-            bad.retain(|&b| !state.has(b)); // written again meanwhile
+        // Some may have been written again meanwhile.
+        damaged.retain(|&block| !self.has(block));
+        damaged.sort_unstable();
+        tracing::info!(model = %self.model, verified = self.have_count(), damaged = damaged.len(), "staging re-hashed");
+        if !damaged.is_empty() {
+            tracing::warn!(
+                model = %self.model, blocks = ?&damaged[..damaged.len().min(16)], count = damaged.len(),
+                "recorded blocks do not match their digests any more: they are fetched again"
+            );
+            let entries = Vec::from_iter(damaged.into_iter().map(Entry::Forgotten));
+            if let Some(Err(error)) = journal.as_mut().map(|open| open.append(&entries, || ())) {
+                self.fail(&mut journal, &error);
+            }
         }
-        tracing::info!(model = %self.model, verified = self.have_count(), damaged = bad.len(), "staging re-hashed");
-        if bad.is_empty() {
-            return;
-        }
-        tracing::warn!(
-            model = %self.model, blocks = ?bad.iter().take(16).collect::<Vec<_>>(), count = bad.len(),
-            "recorded blocks do not match their digests any more: they are fetched again"
-        );
-        let entries: Vec<_> = bad.into_iter().map(Entry::Forgotten).collect();
-        if let Some(open) = journal.as_mut()
-            && let Err(e) = open.append(&entries, || ())
-        {
-            self.fail(&mut journal, &e);
-        }
+        drop(journal);
+        self.if_staging(|staging| staging.rescan.end(Instant::now()));
+        self.idle.notify_all();
+        self.bump();
+        self.plumbing.bump();
     }
 
-    /// Whether the block is held now.
-    pub(super) fn rescan_block(&self, block: u32, recorded: Recorded, buffer: &mut Buffer) -> bool {
-        let Some(range) = self.blocks.locate(block) else {
-            return false;
-        };
-        {
-            let mut state = self.state.lock();
-            if state.has(block) {
-                return true;
-            }
-            if !matches!(state.phase, Phase::Staging) || !state.busy.insert(block) {
-                return false;
+    pub(super) fn rescan_block(&self, block: u32, recorded: Recorded, buffer: &mut Buffer) {
+        // A version must be dropped after the state lock.
+        let version;
+        let mut state = self.state.lock();
+        if !state.held.has(block) && state.phase.staging().is_some() && state.busy.insert(block) {
+            drop(state);
+            version = self.read_journaled(block, recorded, buffer);
+            state = self.state.lock();
+            state.busy.remove(&block);
+            if let Some(version) = version.as_ref().filter(|_| state.phase.staging().is_some()) {
+                self.accept(&mut state, version, block, recorded);
             }
         }
-        let mut hasher = self.algorithm.hasher();
-        let read = self.bind(range.file).and_then(|version| {
-            // It may wait for a job for a long time after this.
-            version.set_doubted(true);
-            let file = self.descriptor(&version, Access::Read)?;
-            self.prefetch(&file, range);
-            buffer.read_cached(&file, range, |_, piece| hasher.update(piece))?;
-            Ok(version)
-        });
-        let good = read.is_ok() && hasher.finish() == recorded.digest;
-        let mut state = self.state.lock();
-        state.busy.remove(&block);
-        if let (Ok(version), true, Phase::Staging) = (&read, good, &state.phase) {
-            self.accept(&mut state, version, block, recorded);
+        let is_intact = state.held.has(block);
+        if let Some(staging) = state.phase.staging() {
+            staging.rescan.record(block, is_intact, &self.blocks);
         }
         drop(state);
         self.idle.notify_all();
-        if good {
-            self.bump();
+        self.bump();
+    }
+
+    /// The version that has the block, if the disk still has the journaled bytes.
+    fn read_journaled(&self, block: u32, recorded: Recorded, buffer: &mut Buffer) -> Option<Arc<Version>> {
+        let range = self.blocks.locate(block)?;
+        let open = || {
+            let version = self.bind(range.file)?;
+            Ok::<_, io::Error>((self.open_version(&version, false)?, version))
+        };
+        // A shortage of descriptors or memory says nothing about the block.
+        let (mut opened, deadline) = (open(), Instant::now() + SHORTAGE_WAIT);
+        while opened.as_ref().is_err_and(recover::is_shortage)
+            && Instant::now() < deadline
+            && !self.plumbing.stopped()
+        {
+            std::thread::sleep(SHORTAGE_WAIT / 20);
+            opened = open();
         }
-        good
+        let ((file, version), mut hasher) = (opened.ok()?, self.algorithm.hasher());
+        buffer
+            .read_disk(&file, range, |piece| hasher.update(piece))
+            .ok()?;
+        (hasher.finish() == recorded.digest).then_some(version)
+    }
+
+    /// Hands the staging to a new task. Returns `false` if its files or the final path are not as this handle left them,
+    /// and fails if something else is in the way there.
+    pub(super) fn resume(&self) -> Result<bool, StoreError> {
+        // This lock excludes a commit's renames, so whatever is at the final path of an unpublished copy is not ours.
+        let mut journal = self.journal.lock();
+        let (is_prepared, files) = {
+            let State {
+                phase, held, files, ..
+            } = &mut *self.state.lock();
+            let Some(staging) = phase.staging() else {
+                return Ok(phase.closed().is_none());
+            };
+            staging.resume(held.bits(), Instant::now());
+            (staging.is_prepared(), files.clone())
+        };
+        let found = adopt::survey(&self.final_path, &self.manifest)?;
+        let is_untouched = |(index, slot): (usize, &Slot)| match slot.versions().next() {
+            Some(version) => self.check_untouched(version).is_ok(),
+            None if is_prepared && !self.was_adopted(index) => {
+                let file = &self.manifest.files[index];
+                tree::metadata(self.staging_tree().0, &file.path)
+                    .is_ok_and(|meta| meta.len() == file.size_bytes)
+            }
+            None => true,
+        };
+        let can_resume = found.as_ref().map(|(_, survey)| survey)
+            == self.adoption.as_ref().map(|adoption| &adoption.survey)
+            && self.check_directory().is_ok()
+            && files.iter().enumerate().all(is_untouched);
+        if !can_resume {
+            // The next handle starts from the journal.
+            let _ = self.flush_locked(&mut journal);
+        }
+        Ok(can_resume)
     }
 }

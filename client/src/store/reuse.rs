@@ -120,6 +120,29 @@ fn written_at(artifact: &Artifact, index: usize) -> SystemTime {
     UNIX_EPOCH + Duration::from_nanos(since_epoch.unwrap_or(0))
 }
 
+/// The files of other models that one copy takes blocks from.
+#[derive(Debug, Default)]
+pub(super) struct Donors {
+    /// By file, the published file with the same content.
+    identical: BTreeMap<usize, Donor>,
+    /// By file, the file at the same path in another version of the model, which may have blocks in common with it.
+    predecessors: BTreeMap<usize, Donor>,
+    copying: Vec<u32>,
+}
+
+impl Donors {
+    /// The blocks that are being copied from identical files, in ascending order.
+    pub(super) fn copying(&self) -> &[u32] {
+        &self.copying
+    }
+
+    /// A block of this file proved wrong, so the next one is written instead of cloned. Returns where it may have come from.
+    pub(super) fn distrust(&mut self, index: usize) -> Option<Donor> {
+        let predecessor = self.predecessors.remove(&index);
+        self.identical.get(&index).cloned().or(predecessor)
+    }
+}
+
 /// A file of a published model.
 #[derive(Clone, Debug)]
 pub(super) struct Donor {
@@ -237,7 +260,7 @@ impl Reuse {
 
 impl Drop for Reuse {
     fn drop(&mut self) {
-        self.artifact.state.lock().reusing = Vec::new();
+        self.artifact.state.lock().donors.copying = Vec::new();
         self.artifact.bump();
     }
 }
@@ -318,11 +341,16 @@ impl Store {
             (Vec::new(), 0, 0, !artifact.is_published());
         if can_clone {
             let found = predecessors(artifact, &others);
-            artifact.state.lock().predecessors = found;
+            artifact.state.lock().donors.predecessors = found;
         }
         for (index, donor) in find_donors(artifact, wanted.into_iter(), &others, reusable) {
             let (own, size_bytes) = (artifact.blocks.of_file(index), files[index].size_bytes);
-            artifact.state.lock().donors.insert(index, donor.clone());
+            artifact
+                .state
+                .lock()
+                .donors
+                .identical
+                .insert(index, donor.clone());
             bytes += size_bytes;
             if can_clone && size_bytes >= MIN_CLONE_BYTES && own.clone().all(|block| is_missing(&block)) {
                 let is_cloned = artifact.clone_file(index, &donor, pace);
@@ -335,7 +363,7 @@ impl Store {
             tracing::info!(model = %artifact.model, bytes, cloned_bytes, "taking files from other models on this node");
         }
         blocks.sort_unstable();
-        artifact.state.lock().reusing.clone_from(&blocks);
+        artifact.state.lock().donors.copying.clone_from(&blocks);
         Reuse {
             artifact: artifact.clone(),
             blocks,
@@ -345,7 +373,9 @@ impl Store {
 
     /// Has the blocks that went bad in one copy checked in the files that may be its clones. Blocking.
     pub(crate) fn suspect_clones(&self, artifact: &Artifact) {
-        let rotten = std::mem::take(&mut artifact.state.lock().rotten);
+        let rotten = artifact
+            .if_published(|copy| copy.take_rotten())
+            .unwrap_or_default();
         for block in rotten {
             let (range, digest) = (artifact.block_range(block), artifact.sealed_digest(block));
             for other in self
@@ -365,7 +395,7 @@ impl Store {
 impl Artifact {
     /// Whether the file is known to have its declared digest, because its blocks are those of a published file that has it.
     pub(crate) fn is_proven_by_donor(&self, index: usize) -> bool {
-        let donor = self.state.lock().donors.get(&index).cloned();
+        let donor = self.state.lock().donors.identical.get(&index).cloned();
         donor.is_some_and(|donor| {
             let is_same = |block| {
                 self.digest(block)
@@ -378,11 +408,11 @@ impl Artifact {
     /// For a file that was reused although its store has not been seen to renew an ETag: when the reused copy was written.
     /// An object that is newer may have other content.
     pub(crate) fn current_as_of(&self, index: usize) -> Option<SystemTime> {
-        self.state.lock().donors.get(&index)?.current_as_of
+        self.state.lock().donors.identical.get(&index)?.current_as_of
     }
 
     pub(crate) fn has_donors(&self) -> bool {
-        !self.state.lock().donors.is_empty()
+        !self.state.lock().donors.identical.is_empty()
     }
 
     /// `Some(false)`: the filesystem cannot clone. `None`: this file cannot be cloned.
@@ -419,7 +449,7 @@ impl Artifact {
 
     /// Returns whether `to` now has the block with this digest, as a clone from its predecessor.
     pub(super) fn clone_block(&self, to: &Version, range: BlockRange, digest: Digest) -> bool {
-        let donor = self.state.lock().predecessors.get(&range.file).cloned();
+        let donor = self.state.lock().donors.predecessors.get(&range.file).cloned();
         let Some(donor) = donor.filter(|donor| donor.digest(self, range) == Some(digest)) else {
             return false;
         };
@@ -434,7 +464,7 @@ impl Artifact {
                 }
                 donor.suspect(range);
             }
-            Some(Cloned::Unsupported) => self.state.lock().predecessors.clear(),
+            Some(Cloned::Unsupported) => self.state.lock().donors.predecessors.clear(),
             None => {}
         }
         false
@@ -472,7 +502,7 @@ impl Artifact {
     /// Fails only if this copy cannot be written.
     fn copy_block(self: &Arc<Self>, block: u32, bytes: &mut Vec<u8>) -> Result<(), WriteError> {
         let range = self.block_range(block);
-        let donor = self.state.lock().donors.get(&range.file).cloned();
+        let donor = self.state.lock().donors.identical.get(&range.file).cloned();
         let other = donor.as_ref().and_then(|donor| donor.artifact.upgrade());
         let Some((donor, other)) = donor.zip(other).filter(|_| !self.has(block)) else {
             return Ok(());

@@ -198,9 +198,7 @@ impl Store {
             self.clear_quarantine();
         }
         let in_place = !fits();
-        if let Some(damage) = &mut artifact.state.lock().damage {
-            damage.repairs_in_place = in_place;
-        }
+        artifact.if_published(|copy| copy.set_repairs_in_place(in_place));
     }
 
     /// Moves something that is in the store's way into quarantine, and returns its new path. Blocking.

@@ -116,9 +116,19 @@ pub(crate) fn create(dir: &File, manifest: &Manifest) -> Result<u64, TreeError> 
     for file in &manifest.files {
         step("begin::before_allocate");
         let size = file.size_bytes;
-        unallocated += open_for_writing(dir, &file.path, OFlags::CREATE, FILE_MODE)
-            .and_then(|file| reserve(&file, size, sparse))
-            .map_err(|e| ("allocate", file.path.clone(), e))?;
+        unallocated += match metadata(dir, &file.path) {
+            // Opening a resumed file for writing would look like another program's write, and cost a second read.
+            Ok(meta)
+                if meta.is_file()
+                    && meta.len() == size
+                    && (sparse || meta.blocks() * STAT_BLOCK_BYTES >= size) =>
+            {
+                size * u64::from(meta.blocks() * STAT_BLOCK_BYTES < size)
+            }
+            _ => open_for_writing(dir, &file.path, OFlags::CREATE, FILE_MODE)
+                .and_then(|file| reserve(&file, size, sparse))
+                .map_err(|e| ("allocate", file.path.clone(), e))?,
+        };
         step("begin::after_allocate");
     }
     sync_folders(dir, manifest, || (), || ())?;

@@ -12,6 +12,7 @@ use std::{
     io,
     ops::Range,
     os::fd::AsRawFd,
+    path::PathBuf,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -61,6 +62,11 @@ impl Artifact {
         self.tolerate_damage(version.index, result)
     }
 
+    /// Names a directory of links to this copy's files. Locking that directory leases the copy.
+    pub(crate) fn set_commit_dir(&self, path: PathBuf) {
+        self.if_published(|copy| copy.commit_dir = Some(path));
+    }
+
     /// Records a use as the directory's access time. Best effort.
     pub(crate) fn note_use(&self) {
         let _ = self
@@ -103,7 +109,7 @@ impl Artifact {
         if leases.holder(&naming::final_path(self.model())).ok()?.is_some() {
             return None;
         }
-        let commit_dir = self.commit_dir.lock().clone();
+        let commit_dir = self.if_published(|copy| copy.commit_dir.clone()).flatten();
         if let Some(dir) = commit_dir.and_then(|path| File::open(path).ok()) {
             dir.try_lock().ok()?;
         }

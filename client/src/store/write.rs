@@ -5,7 +5,7 @@
 //! an interruption cannot add damage.
 
 use super::{
-    artifact::{Artifact, DATA, Phase, Place, State},
+    artifact::{Artifact, DATA, Place, State},
     bulk,
     crash::{broken, step},
     descriptors::Access,
@@ -23,7 +23,7 @@ use parking_lot::MutexGuard;
 use std::{
     fs,
     io::{self, ErrorKind},
-    sync::{Arc, atomic::Ordering},
+    sync::Arc,
 };
 
 impl Artifact {
@@ -126,12 +126,9 @@ impl Artifact {
         let mut state = self.state.lock();
         state.busy.remove(&block);
         self.idle.notify_all();
-        let closed = match &state.phase {
-            Phase::Closed(why) => Some(why.clone()),
-            _ => None,
-        };
+        let closed = state.phase.closed().cloned();
         let (Ok(version), None) = (&written, &closed) else {
-            let was_restored = closed.is_none() && state.has(block);
+            let was_restored = closed.is_none() && state.held.has(block);
             drop(state);
             self.plumbing.release(len);
             if was_restored {
@@ -149,16 +146,15 @@ impl Artifact {
             });
         };
         self.accept(&mut state, version, block, recorded);
-        let (is_repair, is_whole) = (matches!(state.phase, Phase::Staged), self.is_whole(&state));
-        if is_repair {
+        let is_whole = state.is_whole();
+        if let Some(staging) = state.phase.staging() {
+            staging.push_unjournaled(block, range.len);
+            drop(state);
+            self.plumbing.dirty(self);
+        } else {
             drop(state);
             self.plumbing.release(len);
             step("repair::after_write");
-        } else {
-            state.pending.push(block);
-            state.pending_bytes += len;
-            drop(state);
-            self.plumbing.dirty(self);
         }
         self.bump();
         if is_whole {
@@ -168,7 +164,13 @@ impl Artifact {
     }
 
     pub(super) fn is_direct(&self) -> bool {
-        self.is_direct.load(Ordering::Relaxed)
+        self.if_staging(|staging| staging.is_direct) == Some(true)
+    }
+
+    /// The space that this copy will still take because it could not be preallocated.
+    pub(super) fn unallocated_bytes(&self) -> u64 {
+        self.if_staging(|staging| staging.unallocated_bytes())
+            .unwrap_or(0)
     }
 
     /// Returns whether the block bypassed the page cache.
@@ -182,7 +184,7 @@ impl Artifact {
             let direct = self.descriptor(version, Access::Direct);
             match direct.and_then(|direct| version.write_direct(&direct, aligned, range.offset)) {
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
-                    if self.is_direct.swap(false, Ordering::Relaxed) {
+                    if self.if_staging(|staging| std::mem::take(&mut staging.is_direct)) == Some(true) {
                         tracing::warn!(model = %self.model, %error, "the file system refuses direct I/O; using the page cache");
                     }
                 }
@@ -199,14 +201,16 @@ impl Artifact {
 
     /// Records that `version` contains the block, with the digest in `recorded`.
     pub(super) fn accept(&self, state: &mut State, version: &Version, block: u32, recorded: Recorded) {
-        state.digests[block as usize] = recorded.digest;
+        state.held.set_digest(block, recorded.digest);
         self.set_verified(state, version, block, true);
         if recorded.own {
-            state.set_own(block);
+            state.held.set_own(block);
         }
-        if !self.was_adopted(version.index) {
-            let len = self.block_range(block).len;
-            state.unallocated_bytes = state.unallocated_bytes.saturating_sub(len.into());
+        if let Some(staging) = state.phase.staging() {
+            staging.confirm(block);
+            if !self.was_adopted(version.index) {
+                staging.count_allocated(self.block_range(block).len);
+            }
         }
     }
 
@@ -218,12 +222,11 @@ impl Artifact {
         given: Digest,
     ) -> Result<bool, WriteError> {
         loop {
-            if let Phase::Closed(why) = &state.phase {
-                let why = why.clone();
+            if let Some(why) = state.phase.closed().cloned() {
                 return Err(WriteError::Closed { block, why });
             }
-            let held = state.digests[block as usize];
-            if state.damage.is_some() && held != given {
+            let held = state.held.digests()[block as usize];
+            if state.phase.damage().is_some() && held != given {
                 let (expected, actual) = (held, given);
                 return Err(WriteError::DigestMismatch {
                     block,
@@ -231,7 +234,7 @@ impl Artifact {
                     actual,
                 });
             }
-            if state.has(block) {
+            if state.held.has(block) {
                 return match held == given {
                     true => Ok(false),
                     false => Err(WriteError::AlreadyHeld { block, held, given }),
@@ -320,7 +323,7 @@ impl Artifact {
     pub(crate) fn abandon_repair(&self) {
         let _committing = self.committing.lock();
         let mut state = self.state.lock();
-        if matches!(state.phase, Phase::Staging) {
+        if state.phase.staging().is_some() {
             return;
         }
         while !state.busy.is_empty() {
@@ -331,7 +334,7 @@ impl Artifact {
         for index in self.damaged_files() {
             let staged = self.swap_version(&mut self.state.lock(), Place::Staging, index, None);
             drop(staged);
-            self.absolve(&directory, index);
+            self.clear_damage(&directory, index);
         }
         self.conclude_check(&directory);
         if let Err(error) = remove::tree(&self.staging) {

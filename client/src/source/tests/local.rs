@@ -572,6 +572,24 @@ async fn what_is_held_is_checked_and_that_is_counted() {
     assert_eq!(node.counters.load(), (0, 0));
 }
 
+#[tokio::test]
+async fn verified_file_is_not_hashed_again_unless_its_blocks_change() {
+    let data = noise(3 * BLOCK, 1);
+    let mut node = Node::with_file(&data);
+    (0..)
+        .zip(data.chunks(BLOCK))
+        .for_each(|(block, bytes)| node.write(block, bytes));
+    for _ in 0..2 {
+        node.acquire(&["/nowhere/f"], &["/nowhere"]).await.unwrap();
+        assert_eq!(node.counters.checked(), data.len() as u64);
+        node.restart();
+    }
+    node.artifact.forget(&[1]).unwrap();
+    node.write_from_peer(1, &noise(BLOCK, 2));
+    node.acquire(&["/nowhere/f"], &["/nowhere"]).await.unwrap_err();
+    assert_eq!(node.artifact.have_count(), 0);
+}
+
 /// The source is as fast as can be; the disk that is written to takes nothing for a while.
 #[tokio::test]
 async fn a_stall_of_the_own_disk_is_no_fault_of_the_source() {

@@ -8,7 +8,7 @@ fn begin(store: &Store) -> Arc<Artifact> {
     let files = [("large", 8 * u64::from(BLOCK) + 1000), ("small", BLOCK.into())];
     let artifact = store.begin(new(&manifest("m", &files))).unwrap();
     // Where the temporary directory is a tmpfs, the store would not write directly.
-    artifact.is_direct.store(true, Ordering::Relaxed);
+    artifact.if_staging(|staging| staging.is_direct = true);
     artifact
 }
 

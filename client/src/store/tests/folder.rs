@@ -509,7 +509,7 @@ fn rescanned_blocks_are_not_booked_twice() {
         digest: Algorithm::Blake3.digest(&data),
         own: true,
     };
-    artifact.state.lock().unallocated_bytes = 3 * len;
-    assert!(artifact.rescan_block(1, recorded, &mut Default::default()));
+    artifact.if_staging(|staging| staging.set_prepared(3 * len));
+    artifact.rescan_block(1, recorded, &mut Default::default());
     assert_eq!(artifact.unallocated_bytes(), 2 * len);
 }

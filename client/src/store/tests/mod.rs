@@ -6,6 +6,7 @@ mod folder;
 mod history;
 mod model;
 mod repair;
+mod resume;
 mod usage;
 
 use super::*;

@@ -111,7 +111,7 @@ impl World {
         self.cancel();
         self.task = self.store().begin(new(&self.manifest)).ok();
         if let Some(damage) = self.task.as_ref().and_then(|task| task.damage().map(|_| task)) {
-            damage.state.lock().damage.as_mut().unwrap().repairs_in_place = self.random.random_ratio(1, 4);
+            damage.if_published(|copy| copy.set_repairs_in_place(self.random.random_ratio(1, 4)));
         }
     }
 

@@ -1,0 +1,87 @@
+//! How often resumed blocks are read, and that this misses no change.
+
+use super::*;
+use std::sync::atomic::AtomicU64;
+
+const HAD_BYTES: u64 = 2 * BLOCK as u64;
+
+fn large() -> Arc<Manifest> {
+    manifest("m", &[("a.bin", 3 * HAD_BYTES)])
+}
+
+fn with_two_blocks(root: &Path) -> Store {
+    let store = open(root);
+    let artifact = store.begin(new(&large())).unwrap();
+    for block in 0..2 {
+        artifact
+            .write_own_block(block, &bytes(&artifact, block, 0))
+            .unwrap();
+    }
+    artifact.flush().unwrap();
+    store
+}
+
+fn restarted(root: &Path) -> Store {
+    drop(with_two_blocks(root));
+    let store = open(root);
+    store.artifacts()[0].rescan(&|| false);
+    store
+}
+
+/// Runs a new task to its end, and returns the bytes that its commit read.
+fn finish(store: &Store) -> Result<u64, PublishError> {
+    let (artifact, read) = (store.begin(new(&large())).unwrap(), AtomicU64::new(0));
+    let count = |bytes| {
+        read.fetch_add(bytes, Ordering::Relaxed);
+        true
+    };
+    check_folder(&artifact.commit(&fill(&artifact), &count)?, &artifact);
+    Ok(read.into_inner())
+}
+
+#[test]
+fn commit_does_not_repeat_the_rescan() {
+    let root = tempfile::tempdir().unwrap();
+    assert_eq!(finish(&restarted(root.path())).unwrap(), 0);
+}
+
+#[test]
+fn commit_reads_only_the_blocks_of_an_earlier_task() {
+    let root = tempfile::tempdir().unwrap();
+    assert_eq!(finish(&with_two_blocks(root.path())).unwrap(), HAD_BYTES);
+}
+
+#[test]
+fn write_after_the_rescan_is_found_even_if_file_times_hide_it() {
+    let root = tempfile::tempdir().unwrap();
+    let store = restarted(root.path());
+    let file = File::options()
+        .write(true)
+        .open(staging_file(root.path(), &large(), "a.bin"))
+        .unwrap();
+    file.write_all_at(b"wrong", 0).unwrap();
+    store.artifacts()[0]
+        .bind(0)
+        .unwrap()
+        .restamp(version::Stamp::of_open(&file).unwrap());
+    assert!(matches!(
+        finish(&store),
+        Err(PublishError::NotWhole { missing: 1 })
+    ));
+    finish(&store).unwrap();
+}
+
+#[test]
+fn reported_progress_includes_the_blocks_that_await_the_rescan() {
+    let root = tempfile::tempdir().unwrap();
+    let store = with_two_blocks(root.path());
+    store.artifacts()[0].close("for the test");
+    let artifact = store.begin_unhashed(new(&large())).unwrap();
+    for expected in [Some((0, HAD_BYTES)), Some((HAD_BYTES / 2, HAD_BYTES)), None] {
+        assert_eq!(
+            (artifact.stored_bytes(), artifact.rescan_progress()),
+            (HAD_BYTES, expected)
+        );
+        artifact.rehash_step(1);
+    }
+}
