@@ -84,7 +84,7 @@ pub(crate) fn blocking_threads(limits: &Limits, max_uploads: Option<usize>) -> u
         + source::BLOCKING_CALLS * limits.source_scale
         + executor::BLOCKING_CALLS
         + http::BLOCKING_CALLS
-        + hub::BLOCKING_CALLS
+        + hub::blocking_calls(limits)
         + catalog::BLOCKING_CALLS
         + scrub::BLOCKING_CALLS
         + OWN_BLOCKING_CALLS
@@ -225,10 +225,9 @@ impl Node {
         let reports = Arc::new(Reports::default());
         if let Some(listener) = hub_listener {
             tracing::info!(address = %listener.local_addr()?, "serving the hub endpoint");
-            let (store, reports, publisher, leader) =
-                (store.clone(), reports.clone(), publisher.clone(), leader.clone());
+            let (store, publisher, leader) = (store.clone(), publisher.clone(), leader.clone());
             let (pull_through, access_log) = (settings.serving.hub_pull_through, access_log.clone());
-            let open = move || Hub::new(store, reports, publisher, leader, pull_through, access_log);
+            let open = move || Hub::new(store, publisher, leader, pull_through, access_log);
             let hub = tokio::task::spawn_blocking(open).await?;
             vital.spawn(until(stop.clone(), hub.serve(listener, tls.clone())));
         }

@@ -1,12 +1,11 @@
 //! The SHA-256 of staged files whose manifests declare no digest, such as a bucket's.
 //!
 //! Computing them during a transfer would limit each file to one core. So a version is hashed when it is first listed, and
-//! while no request waits for that, it slows down for transfers. The results are stored by the digests of a file's blocks, so
+//! while no request waits for that, it runs at a low priority. The results are stored by the digests of a file's blocks, so
 //! the next version of a model needs only its changed files hashed.
 
 use crate::{
     checksum::Hasher,
-    executor::Reports,
     store::{
         Artifact, Store,
         durable::{self, ANY_POINTS, Kind},
@@ -19,14 +18,14 @@ use parking_lot::Mutex;
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
-    time::Duration,
+    thread,
 };
 use tokio::{
     sync::{Semaphore, watch},
-    time::{Instant, sleep},
+    time::Instant,
 };
 
-/// The blocks that are hashed concurrently. The same slots serve for all other blocking work here.
+/// The blocks that are hashed concurrently, per four cores. The same slots serve for all other blocking work here.
 pub(super) const BLOCKING_CALLS: usize = 4;
 const FILE: &str = ".mooncake/hashes";
 const KIND: Kind = Kind {
@@ -34,12 +33,11 @@ const KIND: Kind = Kind {
     version: 1,
     points: ANY_POINTS,
 };
-/// Before each block, while no request waits. Hashing then takes about a tenth of a core for each file.
-const PAUSE_BESIDE_TRANSFERS: Duration = Duration::from_millis(100);
+/// Added to the niceness while no request waits. Hashing then gets all of an idle core, and a tenth of a busy one.
+const BACKGROUND_NICENESS: i32 = 10;
 
 pub(super) struct Hashes {
     store: Store,
-    reports: Arc<Reports>,
     /// By [`content_key`]. A leaf lock.
     known: Mutex<HashMap<Digest, Digest>>,
     /// By the artifact's id: when its hashing began, and a channel that closes at the end. A leaf lock.
@@ -77,9 +75,23 @@ fn content_keys(artifact: &Artifact) -> impl Iterator<Item = (usize, Digest)> {
     (0..artifact.manifest().files.len()).filter_map(|index| Some((index, content_key(artifact, index)?)))
 }
 
+fn thread_count(store: &Store) -> usize {
+    BLOCKING_CALLS * store.resources().limits.source_scale
+}
+
+/// Uses a new thread, because an unprivileged one cannot raise its priority again. `None` if none can be started.
+fn at_low_priority<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+    let run = move || {
+        // On Linux this applies to the calling thread alone.
+        let _ = rustix::process::nice(BACKGROUND_NICENESS);
+        work()
+    };
+    thread::Builder::new().spawn(run).ok()?.join().ok()
+}
+
 impl Hashes {
     /// Blocking.
-    pub(super) fn open(store: Store, reports: Arc<Reports>) -> Arc<Self> {
+    pub(super) fn open(store: Store) -> Arc<Self> {
         let read = || -> anyhow::Result<_> {
             let bytes = durable::read(&store.root().join(FILE), KIND)?;
             Ok(bytes.map(|bytes| postcard::from_bytes(&bytes)).transpose()?)
@@ -87,10 +99,9 @@ impl Hashes {
         let known = read().inspect_err(|error| tracing::warn!(%error, "cannot read the stored hashes of files; they will be computed again"));
         Arc::new(Self {
             known: Mutex::new(known.ok().flatten().unwrap_or_default()),
+            threads: Semaphore::new(thread_count(&store)),
             store,
-            reports,
             running: Mutex::default(),
-            threads: Semaphore::new(BLOCKING_CALLS),
             writer: Mutex::default(),
         })
     }
@@ -132,7 +143,7 @@ impl Hashes {
             }
         };
         stream::iter(files)
-            .for_each_concurrent(BLOCKING_CALLS, hash)
+            .for_each_concurrent(thread_count(&self.store), hash)
             .await;
         let (_slot, this) = (self.threads.acquire().await, self.clone());
         let _ = blocking(move || this.save()).await;
@@ -148,9 +159,6 @@ impl Hashes {
     ) -> Option<Digest> {
         let (mut hasher, mut bytes) = (Hasher::new(&ring::digest::SHA256), Vec::new());
         for block in artifact.blocks().of_file(index) {
-            if waiters.is_closed() && !self.reports.totals().running.is_empty() {
-                sleep(PAUSE_BESIDE_TRANSFERS).await;
-            }
             let (_slot, artifact) = (self.threads.acquire().await, artifact.clone());
             let step = move || {
                 if !artifact.read_published(block, &mut bytes) {
@@ -160,7 +168,16 @@ impl Hashes {
                 hasher.update(&bytes);
                 Some((hasher, bytes))
             };
-            (hasher, bytes) = blocking(step).await.ok()??;
+            let is_awaited = !waiters.is_closed();
+            (hasher, bytes) = blocking(move || {
+                if is_awaited {
+                    step()
+                } else {
+                    at_low_priority(step)?
+                }
+            })
+            .await
+            .ok()??;
         }
         crate::checksum::hex(hasher).parse().ok()
     }

@@ -15,10 +15,7 @@ mod route;
 
 pub(crate) use connection::fuzz as fuzz_requests;
 
-use crate::{
-    access_log::AccessLog, catalog::Publisher, executor::Reports, policy::Caller, session::Leader,
-    store::Store,
-};
+use crate::{access_log::AccessLog, catalog::Publisher, policy::Caller, session::Leader, store::Store};
 use axum::http::{Method, Request, StatusCode};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -42,7 +39,9 @@ use tokio::{
     time::{timeout, timeout_at},
 };
 
-pub(crate) const BLOCKING_CALLS: usize = REQUEST_THREADS + hashes::BLOCKING_CALLS;
+pub(crate) fn blocking_calls(limits: &crate::budget::Limits) -> usize {
+    REQUEST_THREADS + hashes::BLOCKING_CALLS * limits.source_scale
+}
 const REQUEST_THREADS: usize = 16;
 /// How long after the hashing of a version began a listing still waits for it, if its client can do without.
 const HASH_WAIT: Duration = Duration::from_secs(2);
@@ -70,14 +69,13 @@ impl Hub {
     /// Blocking.
     pub(crate) fn new(
         store: Store,
-        reports: Arc<Reports>,
         publisher: Arc<Publisher>,
         leader: Leader,
         pull_through: bool,
         access_log: AccessLog,
     ) -> Arc<Self> {
         Arc::new(Self {
-            hashes: Hashes::open(store.clone(), reports),
+            hashes: Hashes::open(store.clone()),
             store,
             publisher,
             leader,
