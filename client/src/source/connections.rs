@@ -163,6 +163,14 @@ pub(super) struct Slot {
 }
 
 impl Slot {
+    /// Runs a request, and also returns whether another one was in progress at any moment of it.
+    pub(super) async fn detect_overlap<T>(&self, request: impl Future<Output = T>) -> (T, bool) {
+        let mut active = self.active.subscribe();
+        let had_others = *active.borrow_and_update() > 1;
+        let result = request.await;
+        (result, had_others || active.has_changed().unwrap_or(false))
+    }
+
     /// Slots beyond the initial ones have one buffer each and take none from the shared pool, so that they cannot
     /// starve other downloads. The buffer keeps this permit until it is written.
     pub(super) fn buffer_permit(&self) -> Option<Arc<OwnedSemaphorePermit>> {
@@ -233,14 +241,9 @@ impl Connections {
         self.controller.lock().limit
     }
 
-    /// The requests in progress.
-    pub(super) fn active(&self) -> usize {
-        *self.active.borrow()
-    }
-
     /// Counts payload bytes.
     pub(super) fn received(&self, bytes: u64) {
-        let active = self.active();
+        let active = *self.active.borrow();
         let mut controller = self.controller.lock();
         let before = controller.limit;
         controller.received(bytes, active, Instant::now());

@@ -106,8 +106,8 @@ pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>
     let mut seen_successes = lister.successes.load(Relaxed);
     loop {
         let slot = lister.fetcher.slot(&lister.connections).await;
-        let was_crowded = lister.connections.active() > 1;
-        let trouble = match request().await {
+        let (result, overlapped) = slot.detect_overlap(request()).await;
+        let trouble = match result {
             Ok(value) => {
                 lister.successes.fetch_add(1, Relaxed);
                 lister.refusals.store(0, Relaxed);
@@ -117,7 +117,7 @@ pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>
             Err(trouble) => trouble,
         };
         lister.connections.failed(&trouble);
-        let is_overload = trouble.is_throttling() && (was_crowded || lister.connections.active() > 1);
+        let is_overload = trouble.is_throttling() && overlapped;
         drop(slot);
         let successes = lister.successes.load(Relaxed);
         if std::mem::replace(&mut seen_successes, successes) != successes || is_overload {
