@@ -29,7 +29,9 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// First byte of a TLS connection. The cluster handshake starts with 0, HTTP with a letter.
 const HANDSHAKE_RECORD: u8 = 22;
 /// rustls reads a few KiB per system call without a buffer below it.
-const READ_BUFFER_BYTES: usize = 64 << 10;
+const ACCEPTOR_BUFFER_BYTES: usize = 64 << 10;
+/// Blocks travel to the end that dialed. Pages that no read reaches take no memory.
+const DIALER_BUFFER_BYTES: usize = 256 << 10;
 
 /// How far a cluster has moved to TLS. Processes in neighbouring modes work together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,7 +117,7 @@ impl Tls {
         }
         let connector = TlsConnector::from(self.0.material.read().client.clone());
         let name = socket.peer_addr()?.ip().into();
-        let socket = BufReader::with_capacity(READ_BUFFER_BYTES, socket);
+        let socket = BufReader::with_capacity(DIALER_BUFFER_BYTES, socket);
         match connector.connect(name, socket).await {
             Ok(stream) => Ok(Stream::Tls(Box::new(stream.into()))),
             Err(e) if certificate_error(&e).is_some() => Err(e),
@@ -130,7 +132,7 @@ impl Tls {
     /// in its own protocol; see [`Tls::is_required`]. The caller sets a timeout.
     pub async fn accept_member(&self, socket: TcpStream) -> io::Result<Stream> {
         let config = self.0.material.read().mutual.clone();
-        accept(socket, config, READ_BUFFER_BYTES).await
+        accept(socket, config, ACCEPTOR_BUFFER_BYTES).await
     }
 
     /// Like [`Tls::accept_member`], without asking for a client certificate.

@@ -9,7 +9,7 @@
 //! into its buffer and acknowledges the read.
 //!
 //! Guaranteed: the peer passed the handshake (purpose `Data`) and is the requested node. Frame sizes are checked before
-//! memory is allocated. A half fails if it stalls for [`NO_PROGRESS_TIMEOUT`], or if a block is slower than the
+//! memory is allocated. A half fails if it stalls for [`NO_PROGRESS_TIMEOUT`] (a TLS sender for twice that), or if a block is slower than the
 //! transport's minimum rate. Not guaranteed: integrity (receivers check digests), or confidentiality without TLS or over RDMA.
 
 pub mod buffer;

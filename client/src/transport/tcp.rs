@@ -14,11 +14,12 @@ use mooncake_proto::{
     dns,
     hello::{self, FEATURE_RDMA, HelloConfig, HelloError, PeerInfo, Purpose},
 };
-use mooncake_tls::{ReadHalf, WriteHalf};
-use receiver::TcpReceiver;
-use sender::TcpSender;
+use mooncake_tls::{Stream, WriteHalf};
+use receiver::{Reader, TcpReceiver};
+use sender::{TLS_PIECE_BYTES, TcpSender};
 use std::{io, sync::Arc, time::Duration};
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
+use tokio_rustls::TlsStream;
 
 /// Longest wait for a TCP connection inside a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -84,12 +85,12 @@ impl Tcp {
                 found,
             });
         }
-        let (read, write) = stream.into_split();
         match &self.rdma {
-            Some(rdma) if info.features & FEATURE_RDMA != 0 => {
-                rdma.dialled((read, write), info, buffers).await.map_err(failed)
-            }
-            _ => Ok(connection((read, write), info, buffers)),
+            Some(rdma) if info.features & FEATURE_RDMA != 0 => rdma
+                .dialled(stream.into_split(), info, buffers)
+                .await
+                .map_err(failed),
+            _ => Ok(connection(split(stream), info, buffers)),
         }
     }
 }
@@ -112,16 +113,29 @@ pub async fn accept(
     rdma: Option<&Arc<Fabric>>,
 ) -> Result<Connection, HelloError> {
     let (stream, info) = hello::admit(stream, config, &[Purpose::Data]).await?;
-    let halves = stream.into_split();
     match rdma {
-        Some(rdma) if info.features & FEATURE_RDMA != 0 => Ok(rdma.accepted(halves, info, buffers).await?),
-        _ => Ok(connection(halves, info, buffers)),
+        Some(rdma) if info.features & FEATURE_RDMA != 0 => {
+            Ok(rdma.accepted(stream.into_split(), info, buffers).await?)
+        }
+        _ => Ok(connection(split(stream), info, buffers)),
     }
+}
+
+/// Splits a connection that will carry blocks.
+fn split(mut stream: Stream) -> (Reader, WriteHalf) {
+    if let Stream::Tls(tls) = &mut stream {
+        let limit = Some(HEADER_BYTES + TLS_PIECE_BYTES);
+        match &mut **tls {
+            TlsStream::Client(tls) => tls.get_mut().1.set_buffer_limit(limit),
+            TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(limit),
+        }
+    }
+    Reader::split_from(stream)
 }
 
 /// Builds a connection that carries its blocks over TCP.
 pub(super) fn connection(
-    (read, write): (ReadHalf, WriteHalf),
+    (reader, write): (Reader, WriteHalf),
     peer: PeerInfo,
     buffers: Arc<BufferPool>,
 ) -> Connection {
@@ -134,7 +148,7 @@ pub(super) fn connection(
             block_time,
         }),
         receiver: Box::new(TcpReceiver {
-            reader: read.into(),
+            reader,
             buffers,
             block_time,
         }),
@@ -161,8 +175,17 @@ async fn write_all(half: &mut WriteHalf, mut rest: &[u8]) -> io::Result<()> {
             return Err(io::ErrorKind::WriteZero.into());
         }
         rest = &rest[written..];
+        flush(half).await?;
     }
-    progress(half.flush()).await
+    Ok(())
+}
+
+/// Sends what TLS has buffered. Its progress cannot be seen, so it gets the time that it takes at the minimum rate.
+async fn flush(half: &mut WriteHalf) -> io::Result<()> {
+    let len = TLS_PIECE_BYTES as u32;
+    timeout(block_time(len), half.flush())
+        .await
+        .unwrap_or_else(|_| Err(too_slow("took", len, block_time(len))))
 }
 
 pub(super) fn stalled() -> io::Error {

@@ -39,7 +39,7 @@ impl Server {
             (batch, requests, active)
         });
         let (batch, requests, _active) = read.await.map_err(io::Error::other)?;
-        sender.send_batch(batch).await?;
+        self.uploads.watch(sender.send_batch(batch)).await?;
         for request in requests {
             let len = request.len();
             self.count_sent(peer, request.reservation, len);

@@ -198,7 +198,7 @@ fn plain(
     why: &str,
 ) -> Connection {
     tracing::info!(node = %peer.node_id, %why, "blocks go over TCP");
-    let mut connection = tcp::connection((frames.into_half(), writer.into_half()), peer, buffers);
+    let mut connection = tcp::connection((frames.into_half().into(), writer.into_half()), peer, buffers);
     connection.better_from = Some(better_from);
     connection
 }

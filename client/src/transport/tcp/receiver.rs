@@ -9,12 +9,17 @@ use crate::{
         frame::{HEADER_BYTES, Header, Kind},
     },
 };
-use futures_util::future::BoxFuture;
-use mooncake_tls::ReadHalf;
-use std::{io, os::fd::AsRawFd, sync::Arc, time::Duration};
+use futures_util::{FutureExt, future::BoxFuture};
+use mooncake_tls::{ReadHalf, Stream, WriteHalf};
+use std::{
+    io,
+    os::fd::{AsRawFd, RawFd},
+    sync::Arc,
+    time::Duration,
+};
 use tokio::{
     io::AsyncReadExt,
-    net::TcpStream,
+    task::coop::unconstrained,
     time::{Instant, timeout},
 };
 
@@ -23,6 +28,10 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The reader wakes at least this often per block, so that a slow connection's rate is known early.
 const MIN_WAKES: usize = 8;
 const MIN_WAKE_BYTES: usize = 32 << 10;
+/// On a thin link, the reader takes less than it waits for after this time, so that arriving bytes count as progress.
+const MAX_WAKE_DELAY: Duration = Duration::from_secs(1);
+/// TLS may already have taken almost a whole record of the awaited bytes from the socket.
+const TLS_RECORD_BYTES: usize = 17 << 10;
 /// The low watermark while the reader is behind. Otherwise each segment would wake an idle worker thread for nothing.
 /// Linux raises the socket's buffer limit to match, within `tcp_rmem`. The request window still bounds what is queued.
 const BUSY_WATERMARK_BYTES: usize = 8 << 20;
@@ -36,7 +45,7 @@ pub(super) struct TcpReceiver {
 
 impl TcpReceiver {
     async fn frame(&mut self, gate: &dyn BlockGate) -> io::Result<Frame> {
-        // `try_read` does not yield, so a stream of frames would keep the thread.
+        // `read_queued` does not yield, so a stream of frames would keep the thread.
         tokio::task::coop::consume_budget().await;
         let mut header = [0; HEADER_BYTES];
         self.reader.read_exact(&mut header).await?;
@@ -87,49 +96,83 @@ impl FrameReceiver for TcpReceiver {
     }
 }
 
-/// The read half of a connection. Without TLS, it wakes its task once per piece instead of once per TCP segment.
-pub(super) struct Reader {
+/// The read half of a connection. It wakes its task once per piece instead of once per TCP segment.
+pub(in crate::transport) struct Reader {
     half: ReadHalf,
+    /// The socket that `half` keeps open. A TLS half does not show it.
+    socket: Option<RawFd>,
     /// The socket's `SO_RCVLOWAT`.
     watermark: usize,
 }
 
 impl From<ReadHalf> for Reader {
     fn from(half: ReadHalf) -> Self {
-        Self { half, watermark: 1 }
+        let socket = match &half {
+            ReadHalf::Plain(half) => Some(half.as_ref().as_raw_fd()),
+            ReadHalf::Tls(_) => None,
+        };
+        Self {
+            half,
+            socket,
+            watermark: 1,
+        }
     }
 }
 
 impl Reader {
+    pub(super) fn split_from(stream: Stream) -> (Self, WriteHalf) {
+        let socket = Some(stream.socket().as_raw_fd());
+        let (read, write) = stream.into_split();
+        (
+            Self {
+                socket,
+                ..read.into()
+            },
+            write,
+        )
+    }
+
+    fn set_watermark(&mut self, bytes: usize) {
+        if std::mem::replace(&mut self.watermark, bytes) != bytes
+            && let Some(socket) = self.socket
+        {
+            set_low_watermark(socket, bytes);
+        }
+    }
+
+    /// Reads what has arrived, which may be nothing.
+    fn read_queued(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut filled = 0;
+        // TLS yields one record at a time.
+        while filled < buffer.len()
+            && let Some(count) = unconstrained(self.half.read(&mut buffer[filled..])).now_or_never()
+        {
+            filled += unless_closed(count?)?;
+        }
+        Ok(filled)
+    }
+
     /// Reads at least one byte. If none is queued, it waits for `wake_bytes`, which the peer must be about to send.
     async fn read(&mut self, buffer: &mut [u8], wake_bytes: usize) -> io::Result<usize> {
-        let count = match &mut self.half {
-            ReadHalf::Tls(half) => progress(half.read(buffer)).await?,
-            ReadHalf::Plain(half) => {
-                let mut set_watermark = |bytes| {
-                    if std::mem::replace(&mut self.watermark, bytes) != bytes {
-                        set_low_watermark(half.as_ref(), bytes);
-                    }
-                };
-                let mut has_waited = false;
-                let count = loop {
-                    match half.try_read(buffer) {
-                        Err(e) if e.kind() == io::ErrorKind::WouldBlock => set_watermark(wake_bytes),
-                        result => break result?,
-                    }
-                    progress(half.readable()).await?;
-                    has_waited = true;
-                };
-                if count == PIECE_BYTES && !has_waited {
-                    set_watermark(BUSY_WATERMARK_BYTES);
-                }
-                count
-            }
-        };
-        match count {
-            0 => Err(io::ErrorKind::UnexpectedEof.into()),
-            _ => Ok(count),
+        let count = self.read_queued(buffer)?;
+        if count == PIECE_BYTES {
+            self.set_watermark(BUSY_WATERMARK_BYTES);
         }
+        if count > 0 {
+            return Ok(count);
+        }
+        let wake_bytes = match self.half {
+            ReadHalf::Plain(_) => wake_bytes,
+            ReadHalf::Tls(_) => wake_bytes.saturating_sub(TLS_RECORD_BYTES),
+        };
+        if wake_bytes > 1 {
+            self.set_watermark(wake_bytes);
+            if let Ok(count) = timeout(MAX_WAKE_DELAY, self.half.read(buffer)).await {
+                return unless_closed(count?);
+            }
+        }
+        self.set_watermark(1);
+        unless_closed(progress(self.half.read(buffer)).await?)
     }
 
     async fn read_exact(&mut self, mut rest: &mut [u8]) -> io::Result<()> {
@@ -152,13 +195,20 @@ impl Reader {
     }
 }
 
+fn unless_closed(count: usize) -> io::Result<usize> {
+    match count {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(count),
+    }
+}
+
 /// Sets `SO_RCVLOWAT`. Linux signals readiness again if `bytes` are already queued. Without it, reads wake more often.
-fn set_low_watermark(socket: &TcpStream, bytes: usize) {
+fn set_low_watermark(socket: RawFd, bytes: usize) {
     let (value, size) = (bytes as libc::c_int, size_of::<libc::c_int>() as libc::socklen_t);
     // SAFETY: the descriptor is open, and the kernel only reads `size` bytes of `value`.
     unsafe {
         libc::setsockopt(
-            socket.as_raw_fd(),
+            socket,
             libc::SOL_SOCKET,
             libc::SO_RCVLOWAT,
             (&raw const value).cast(),

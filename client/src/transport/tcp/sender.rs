@@ -3,7 +3,7 @@
 //! Reading a file may wait for the disk, so it runs on a blocking thread, with `sendfile` or, for TLS, piece by piece.
 //! The upload slots bound these threads.
 
-use super::{progress, too_slow, write_all, write_frame};
+use super::{flush, progress, too_slow, write_all, write_frame};
 use crate::transport::{
     BlockSource, FrameSender, Room, Sent,
     frame::{Batch, HEADER_BYTES, Header, Kind, MAX_CONTROL_BYTES},
@@ -13,8 +13,8 @@ use mooncake_tls::WriteHalf;
 use prost::bytes::Bytes;
 use rustix::{io::Errno, net::SendFlags};
 use std::{
-    io,
-    os::{fd::AsRawFd, unix::fs::FileExt},
+    io::{self, IoSlice},
+    os::fd::AsRawFd,
     sync::Arc,
     time::Duration,
 };
@@ -24,8 +24,8 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// Bytes read from the file per TLS write: what rustls buffers.
-const TLS_PIECE_BYTES: usize = 64 << 10;
+/// The bytes that are read, encrypted and sent together. They fit a core's cache.
+pub(super) const TLS_PIECE_BYTES: usize = 256 << 10;
 /// How long a sending thread polls a full socket before it leaves the wait to the runtime. On a fast link, polling is
 /// cheaper than switching threads twice.
 const DRAIN_WAIT_MS: libc::c_int = 5;
@@ -97,11 +97,11 @@ impl TcpSender {
                     }
                     match &mut upload.half {
                         WriteHalf::Plain(half) => progress(half.writable()).await?,
-                        WriteHalf::Tls(half) => progress(half.flush()).await?,
+                        tls => flush(tls).await?,
                     }
                 }
                 Pushed::Done(sent) => {
-                    progress(upload.half.flush()).await?;
+                    flush(&mut upload.half).await?;
                     self.half = Some(upload.half);
                     return Ok(sent);
                 }
@@ -153,16 +153,21 @@ struct Open {
 impl Open {
     /// Writes as much as the TLS connection accepts without waiting. Blocks on file reads.
     fn encrypt(&mut self, half: &mut WriteHalf) -> io::Result<Pushed> {
-        let mut buffer = [0; TLS_PIECE_BYTES];
+        let mut buffer = Box::<[u8]>::new_uninit_slice(TLS_PIECE_BYTES.min(self.len as usize));
         while self.header_sent < HEADER_BYTES || self.at < self.end {
             let header = &self.header[self.header_sent..];
-            let len = (header.len() + (self.end - self.at) as usize).min(TLS_PIECE_BYTES);
-            buffer[..header.len()].copy_from_slice(header);
-            self.file.read_exact_at(&mut buffer[header.len()..len], self.at)?;
-            let written = half.write(&buffer[..len]).now_or_never().unwrap_or(Ok(0))?;
+            let wanted = buffer.len().min((self.end - self.at) as usize);
+            let piece = match rustix::io::pread(&self.file, &mut buffer[..wanted], self.at) {
+                Err(Errno::INTR) => continue,
+                Ok(([], _)) if wanted > 0 => return Err(truncated()),
+                read => read?.0,
+            };
+            let (len, parts) = (header.len() + piece.len(), [header, piece].map(IoSlice::new));
+            let written = half.write_vectored(&parts).now_or_never().unwrap_or(Ok(0))?;
             self.at += written.saturating_sub(header.len()) as u64;
             self.header_sent += written.min(header.len());
-            if written < len {
+            // Reading on while TLS still holds a part would be in vain.
+            if written < len || half.flush().now_or_never().transpose()?.is_none() {
                 return Ok(Pushed::Full);
             }
         }
@@ -217,8 +222,7 @@ impl Upload {
                     rustix::fs::sendfile(socket, &open.file, Some(&mut open.at), left)
                 })?;
                 if sent == Some(0) {
-                    let what = "the file became shorter while a block of it was sent";
-                    return Err(io::Error::new(io::ErrorKind::UnexpectedEof, what));
+                    return Err(truncated());
                 }
                 sent
             } else {
@@ -240,6 +244,13 @@ impl Upload {
             Pushed::Done(Sent::Done)
         })
     }
+}
+
+fn truncated() -> io::Error {
+    io::Error::new(
+        io::ErrorKind::UnexpectedEof,
+        "the file became shorter while a block of it was sent",
+    )
 }
 
 /// Retries `call` if it is interrupted. Returns `None` if the socket is full.

@@ -4,6 +4,10 @@ use super::*;
 use crate::transport::{
     BlockGate, BlockSource, Frame, FrameReceiver, FrameSender, Room, Sent, buffer::MIN_RECEIVED, frame::Kind,
 };
+use mooncake_tls::{
+    Files, Identity, Mode, Tls,
+    authority::{Authority, generate_key},
+};
 use prost::bytes::Bytes;
 use std::io::Write;
 use tokio::io::AsyncReadExt;
@@ -265,4 +269,96 @@ async fn truncated_file_fails_the_connection() {
         .await
         .expect_err("half a frame is out");
     assert_eq!(e.kind(), io::ErrorKind::NotConnected);
+}
+
+/// The dialing and the accepting end of a connection, which is encrypted unless `mode` is `Accept`.
+async fn streams(mode: Mode) -> (Stream, Stream) {
+    let (dir, key) = (tempfile::tempdir().unwrap(), generate_key().unwrap());
+    let (ca, node) = (Authority::create(&key).unwrap(), Identity::Node("a:1".into()));
+    let cert = Authority::open(&ca, &key)
+        .unwrap()
+        .issue("a", &node, [], Duration::from_secs(3600), &key)
+        .unwrap();
+    let [cert, key, ca] = [("cert", cert), ("key", key), ("ca", ca)].map(|(name, pem)| {
+        std::fs::write(dir.path().join(name), pem).unwrap();
+        dir.path().join(name)
+    });
+    let tls = Tls::load(Files { cert, key, ca }, mode).unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let dialed = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+    let accepted = listener.accept().await.unwrap().0;
+    match mode {
+        Mode::Accept => (dialed.into(), accepted.into()),
+        _ => tokio::try_join!(tls.connect(dialed), tls.accept_member(accepted)).unwrap(),
+    }
+}
+
+fn receiver(reader: Reader) -> TcpReceiver {
+    TcpReceiver {
+        reader,
+        buffers: Arc::default(),
+        block_time,
+    }
+}
+
+#[tokio::test]
+async fn blocks_around_the_sizes_of_records_and_pieces_arrive_over_tls() {
+    let bytes = Vec::from_iter((0..4 << 20).map(|i| (i % 251) as u8));
+    let (source, (dialed, accepted)) = (file(&bytes), streams(Mode::Require).await);
+    let ((reader, _write), (_read, write)) = (split(dialed), split(accepted));
+    let (mut receiver, mut sender) = (
+        receiver(reader),
+        TcpSender {
+            half: Some(write),
+            block_time,
+        },
+    );
+    for size in [16 << 10, TLS_PIECE_BYTES, bytes.len()] {
+        for len in [1, size - HEADER_BYTES, size - HEADER_BYTES + 1, size] {
+            let (block, gate) = (Box::new(Part(source.clone(), 0, len as u32)), Due(7, len as u32));
+            let (_, frame) = tokio::try_join!(
+                sender.send_block(7, block, Room::default()),
+                receiver.receive(&gate)
+            )
+            .unwrap();
+            assert!(
+                matches!(frame, Frame::Block { bytes: got, .. } if *got == bytes[..len]),
+                "{len}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn bytes_below_the_wake_threshold_count_as_progress() {
+    const LEN: u32 = 4 << 20;
+    struct Arrivals(tokio::sync::Notify);
+    impl BlockGate for Arrivals {
+        fn due(&self, _: u64) -> Option<u32> {
+            Some(LEN)
+        }
+        fn arrived(&self, _: u64, _: usize) {
+            self.0.notify_one();
+        }
+    }
+    for mode in [Mode::Accept, Mode::Require] {
+        let ((dialed, accepted), gate) = (streams(mode).await, Arrivals(Default::default()));
+        let ((reader, _write), (_read, mut write)) = (split(dialed), split(accepted));
+        let mut receiver = receiver(reader);
+        let trickle = async {
+            let header = Header {
+                kind: Kind::Block,
+                len: LEN,
+                id: 7,
+            };
+            write_frame(&mut write, &header, &[1]).await.unwrap();
+            gate.0.notified().await;
+            write_all(&mut write, &[2]).await.unwrap();
+            gate.0.notified().await;
+        };
+        tokio::select! {
+            result = receiver.receive(&gate) => panic!("{mode:?}: {result:?}"),
+            () = trickle => {}
+        }
+    }
 }
