@@ -5,7 +5,7 @@ use clap::Parser;
 use indicatif::ProgressBar;
 use mooncake_chaos::{
     arguments::{parse_duration, parse_size},
-    loopback::{Loopback, Options, Report, Setup, floor, store, xrootd},
+    loopback::{Loopback, Options, Report, Setup, floor, store, thin, xrootd},
     process,
     report::{cores, exit_code, print_if_interrupted},
     testbed::DirectIo,
@@ -42,9 +42,19 @@ struct Arguments {
     /// Nodes and floor write to memory instead of the disk.
     #[arg(long)]
     memory: bool,
-    /// Also transfer over TLS. The target is 0.7 times the plaintext throughput.
+    /// Also transfer over TLS. The targets are 0.7 times the plaintext throughput, and at both ends together 1.2 times the CPU
+    /// of a floor that also runs the cipher.
     #[arg(long)]
     tls: bool,
+    /// Instead of the comparison, stage a sparse model of any --size once, with TLS and default settings, and kill the
+    /// leader, the seed and the target on the way.
+    ///
+    /// Needs xfsprogs, libfuse3-dev, a C compiler, and 4 GiB in TMPDIR per TiB.
+    #[arg(long, conflicts_with_all = ["chunk", "runs", "streams", "memory", "direct_io", "first_read", "disk_limit", "write_delay", "sync_delay"])]
+    thin: bool,
+    /// With --thin, declare each file's SHA-256.
+    #[arg(long, requires = "thin")]
+    sha256: bool,
     /// The nodes' --direct-io [default: on; auto with --memory or --first-read]
     #[arg(long, value_enum)]
     direct_io: Option<DirectIo>,
@@ -174,6 +184,9 @@ fn main() -> ExitCode {
 }
 
 fn measure(arguments: &Arguments) -> Result<bool> {
+    if arguments.thin {
+        return measure_thin(arguments);
+    }
     ensure!(arguments.runs > 0, "--runs must be at least 1");
     let cores = cores();
     let streams = arguments.streams.unwrap_or(cores);
@@ -212,6 +225,16 @@ fn measure(arguments: &Arguments) -> Result<bool> {
     print(&report, json);
     done?;
     Ok(report.broken().is_empty())
+}
+
+fn measure_thin(arguments: &Arguments) -> Result<bool> {
+    let run = thin::measure(arguments.size, arguments.files, arguments.sha256);
+    let report = tokio::runtime::Runtime::new()?.block_on(run)?;
+    match arguments.json {
+        true => println!("{}", serde_json::to_string(&report)?),
+        false => println!("{report}"),
+    }
+    Ok(report.holds())
 }
 
 async fn all(runs: usize, loopback: &Loopback, report: &Mutex<Report>) -> Result<()> {

@@ -10,6 +10,7 @@ use crate::{
 };
 use anyhow::{Context, Result, ensure};
 use mooncake_proto::{digest::Algorithm, manifest::block_size_for};
+use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     fs::File,
@@ -42,6 +43,8 @@ struct Order {
     streams: u64,
     /// Whether the receiver writes with `O_DIRECT`.
     direct: bool,
+    /// Whether both ends run the cipher over each block.
+    cipher: bool,
 }
 
 impl Order {
@@ -67,7 +70,13 @@ pub fn main(order: Option<String>) -> Result<()> {
 }
 
 /// Moves the model's bytes, as one file, from the seed's host to the receiver's.
-pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path, direct: bool) -> Result<Sample> {
+pub(super) async fn transfer(
+    bed: &Testbed,
+    setup: &Setup,
+    model: &Path,
+    direct: bool,
+    cipher: bool,
+) -> Result<Sample> {
     let to = bed.network.host(&client_host(RECEIVER))?;
     let written = bed.cluster.roots[RECEIVER].join("floor.bin");
     let order = |receives, file: &Path| Order {
@@ -78,6 +87,7 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path, direct:
         block_bytes: block_size_for(setup.size_bytes).into(),
         streams: (setup.streams * if direct { DIRECT_STREAMS_FACTOR } else { 1 }) as u64,
         direct,
+        cipher,
     };
     let program = std::env::current_exe()?.display().to_string();
     let start = |client, name: &str, order: Order| {
@@ -173,12 +183,22 @@ fn take(order: &Order, mut connection: TcpStream, file: &File, direct: Option<&F
     for (at, len) in blocks(order, u64::from_le_bytes(number)) {
         for block in buffer[..len].chunks_mut(order.block_bytes as usize) {
             connection.read_exact(block)?;
+            if order.cipher {
+                apply_cipher(block);
+            }
             std::hint::black_box(Algorithm::default().digest(block));
         }
         let file = direct.filter(|_| len == write_bytes).unwrap_or(file);
         file.write_all_at(&buffer[..len], at)?;
     }
     Ok(())
+}
+
+/// Does the work of the nodes' cipher, in place. With a fixed key and nonce, a second call restores the bytes.
+fn apply_cipher(block: &mut [u8]) {
+    let key = LessSafeKey::new(UnboundKey::new(&AES_128_GCM, &[0; 16]).expect("16 bytes"));
+    let tag = key.seal_in_place_separate_tag(Nonce::assume_unique_for_key([0; 12]), Aad::empty(), block);
+    std::hint::black_box(tag.expect("a block is short enough").as_ref());
 }
 
 fn send(order: &Order) -> Result<Sender> {
@@ -204,6 +224,18 @@ fn give(order: &Order, stream: u64, mut connection: TcpStream, file: &File) -> R
     // The receiver's clock is running when it says so.
     connection.read_exact(&mut [0])?;
     connection.write_all(&stream.to_le_bytes())?;
+    if order.cipher {
+        let mut buffer = vec![0; order.block_bytes as usize];
+        for (at, len) in blocks(order, stream) {
+            for done in (0..len).step_by(buffer.len()) {
+                let block = &mut buffer[..(len - done).min(order.block_bytes as usize)];
+                file.read_exact_at(block, at + done as u64)?;
+                apply_cipher(block);
+                connection.write_all(block)?;
+            }
+        }
+        return Ok(());
+    }
     for (mut at, mut len) in blocks(order, stream) {
         while len > 0 {
             let sent = rustix::fs::sendfile(&connection, file, Some(&mut at), len)?;
@@ -230,6 +262,7 @@ mod tests {
                 block_bytes: 10,
                 streams,
                 direct: false,
+                cipher: false,
             };
             let mut all: Vec<_> = (0..streams).flat_map(|i| blocks(&order, i)).collect();
             all.sort_unstable();
@@ -244,15 +277,20 @@ mod tests {
 
     #[test]
     fn what_is_received_is_what_is_sent() {
-        copy(100_003, false);
+        copy(100_003, false, false);
     }
 
     #[test]
     fn direct_floor_writes_whole_units_and_the_tail() {
-        copy(DIRECT_WRITE_BYTES + 100_003, true);
+        copy(DIRECT_WRITE_BYTES + 100_003, true, false);
     }
 
-    fn copy(size: u64, direct: bool) {
+    #[test]
+    fn cipher_floor_writes_the_plaintext() {
+        copy(DIRECT_WRITE_BYTES + 100_003, true, true);
+    }
+
+    fn copy(size: u64, direct: bool, cipher: bool) {
         let folder = tempfile::tempdir().unwrap();
         let (from, to) = (folder.path().join("from"), folder.path().join("to"));
         let bytes: Vec<u8> = (0..size).map(|i| (i % 251) as u8).collect();
@@ -266,6 +304,7 @@ mod tests {
             block_bytes: 4096,
             streams: 3,
             direct,
+            cipher,
         };
         let (receives, sends) = (order(true, &to), order(false, &from));
         std::thread::scope(|scope| {

@@ -22,6 +22,7 @@ pub mod floor;
 mod options;
 mod report;
 pub mod store;
+pub mod thin;
 mod tls;
 pub mod xrootd;
 
@@ -211,8 +212,11 @@ impl Loopback {
         let first_chunk = *setup.chunks.first().context("--chunk needs a size")?;
         let model = &self.prepared[&first_chunk].model.folder;
         match subject {
-            Subject::Floor => floor::transfer(bed, setup, model, false).await,
-            Subject::DirectFloor => floor::transfer(bed, setup, model, true).await,
+            Subject::Floor | Subject::DirectFloor | Subject::CipherFloor => {
+                let cipher = subject == Subject::CipherFloor;
+                let direct = subject == Subject::DirectFloor || (cipher && self.options.is_direct(setup));
+                floor::transfer(bed, setup, model, direct, cipher).await
+            }
             Subject::Product { chunk_bytes } => self.product(bed, chunk_bytes).await,
             Subject::Tls | Subject::Baseline => self.product(bed, first_chunk).await,
             Subject::Xrdcp => xrootd::transfer(bed, setup, model).await,

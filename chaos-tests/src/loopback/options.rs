@@ -25,6 +25,11 @@ pub struct Options {
 }
 
 impl Options {
+    /// Whether the nodes are told to write with direct I/O.
+    pub(super) fn is_direct(&self, setup: &Setup) -> bool {
+        self.direct_io == DirectIo::On && !setup.memory
+    }
+
     /// The subjects of one run. Those that need differently configured nodes have a testbed of their own.
     pub(super) fn subjects_by_testbed(&self, setup: &Setup, with_store: bool) -> Vec<Vec<Subject>> {
         if self.baseline.is_some() {
@@ -40,6 +45,7 @@ impl Options {
         }
         let mut shared = Vec::from_iter(Side::all(setup, with_store).into_iter().map(Subject::from));
         shared.extend((!setup.memory && self.direct_io != DirectIo::Off).then_some(Subject::DirectFloor));
+        shared.extend(self.tls.then_some(Subject::CipherFloor));
         shared.extend(self.xrdcp.then_some(Subject::Xrdcp));
         let has_delays = !(self.write_delay + self.sync_delay).is_zero();
         let mut testbeds = vec![shared];
@@ -72,6 +78,8 @@ pub enum Subject {
     Delayed,
     /// The nodes of another release, with the first chunk size.
     Baseline,
+    /// The floor that writes as the nodes do, and also runs AES-128-GCM over each block at both ends.
+    CipherFloor,
 }
 
 impl From<Side> for Subject {
@@ -91,6 +99,7 @@ impl Subject {
             Self::Floor => "floor",
             Self::DirectFloor => "direct floor",
             Self::Product { .. } => "mooncake",
+            Self::CipherFloor => "cipher floor",
             Self::Store => "mooncake store",
             Self::Xrdcp => "xrdcp",
             Self::Tls => "mooncake over TLS",

@@ -1,10 +1,7 @@
 //! CPU seconds per GiB and throughput, the product's by the floor's, for people and for programs.
 
 use super::{Options, Sample, Setup, Subject, floor::DIRECT_STREAMS_FACTOR, store};
-use crate::{
-    report::{cores, load_average, median_and_worst, right, size_text, table},
-    testbed::DirectIo,
-};
+use crate::report::{cores, load_average, median_and_worst, right, size_text, table};
 use comfy_table::Cell;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,6 +20,8 @@ const DELAYED_THROUGHPUT: f64 = 0.8;
 const FIRST_READ: f64 = 1.05;
 /// Throughput with TLS, relative to plaintext.
 const TLS_THROUGHPUT: f64 = 0.7;
+/// CPU of both ends with TLS, relative to the cipher floor.
+const TLS_CPU: f64 = 1.2;
 /// Resident memory of the product's receiver, whatever the sizes of model and chunks.
 const RSS_MIB: u64 = 256;
 const GIB: f64 = (1u64 << 30) as f64;
@@ -120,8 +119,17 @@ impl Report {
         Some(self.variant_ratios(Subject::Baseline)?.1)
     }
 
+    fn tls_cpu_ratio(&self) -> Option<f64> {
+        let both_ends = |side| {
+            self.median(side, |s| {
+                s.cpu.total_s() + s.sender.map_or(0.0, |sender| sender.cpu_s)
+            })
+        };
+        Some(both_ends(Subject::Tls)? / both_ends(Subject::CipherFloor)?)
+    }
+
     fn is_direct(&self) -> bool {
-        self.options.direct_io == DirectIo::On && !self.setup.memory
+        self.options.is_direct(&self.setup)
     }
 
     fn limits(&self) -> (f64, f64) {
@@ -197,6 +205,11 @@ impl Report {
                     "{name}: the throughput is {throughput:.2} times xrdcp's; the target is above 1"
                 ));
             }
+        }
+        if let Some(cpu) = self.tls_cpu_ratio().filter(|cpu| *cpu > TLS_CPU) {
+            broken.push(format!(
+                "with TLS, both ends take {cpu:.2} times the cipher floor's CPU; the target is {TLS_CPU}"
+            ));
         }
         if let Some((_, throughput)) = self.variant_ratios(Subject::Tls)
             && throughput < TLS_THROUGHPUT
@@ -299,6 +312,10 @@ impl Report {
                 "TLS relative to plaintext: CPU {cpu:.2}, throughput {throughput:.2} (at least {TLS_THROUGHPUT})\n"
             );
         }
+        if let Some(cpu) = self.tls_cpu_ratio() {
+            text +=
+                &format!("TLS relative to the cipher floor: CPU of both ends {cpu:.2} (at most {TLS_CPU})\n");
+        }
         text += &format!(
             "medians, seconds of CPU per GiB; softirq is that of the whole machine; RSS is the largest of all runs. {} MiB; the \
              floor has {} streams, the direct floor {}; direct I/O {}; folders {}.\n{} cores; load average {:.2} before, {:.2} after.\n",
@@ -366,6 +383,7 @@ impl Report {
                 "throughput_ratio": throughput(floor),
                 "cpu_ratio_to_store": store.map(|(cpu, _)| cpu),
                 "throughput_ratio_to_store": throughput(store),
+                "tls_cpu_ratio": self.tls_cpu_ratio(),
                 "tls_throughput_ratio": throughput(self.variant_ratios(Subject::Tls)),
                 "throughput_ratio_to_xrdcp": throughput(self.ratios(side, Subject::Xrdcp)),
                 "delayed_throughput_ratio": throughput(self.variant_ratios(Subject::Delayed)),
@@ -387,7 +405,10 @@ impl Report {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::loopback::{Cpu, Sender};
+    use crate::{
+        loopback::{Cpu, Sender},
+        testbed::DirectIo,
+    };
 
     const CHUNK: Side = Side::Product { chunk_bytes: 4 << 20 };
 

@@ -27,6 +27,7 @@ mod namespace;
 pub mod network;
 pub mod run;
 mod slow_sync;
+pub(crate) mod thin_disk;
 pub mod tool;
 pub mod wire;
 
