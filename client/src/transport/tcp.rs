@@ -87,7 +87,7 @@ impl Tcp {
         }
         match &self.rdma {
             Some(rdma) if info.features & FEATURE_RDMA != 0 => rdma
-                .dialled(stream.into_split(), info, buffers)
+                .dialled(enlarge_tls_buffer(stream).into_split(), info, buffers)
                 .await
                 .map_err(failed),
             _ => Ok(connection(split(stream), info, buffers)),
@@ -114,15 +114,20 @@ pub async fn accept(
 ) -> Result<Connection, HelloError> {
     let (stream, info) = hello::admit(stream, config, &[Purpose::Data]).await?;
     match rdma {
-        Some(rdma) if info.features & FEATURE_RDMA != 0 => {
-            Ok(rdma.accepted(stream.into_split(), info, buffers).await?)
-        }
+        Some(rdma) if info.features & FEATURE_RDMA != 0 => Ok(rdma
+            .accepted(enlarge_tls_buffer(stream).into_split(), info, buffers)
+            .await?),
         _ => Ok(connection(split(stream), info, buffers)),
     }
 }
 
 /// Splits a connection that will carry blocks.
-fn split(mut stream: Stream) -> (Reader, WriteHalf) {
+fn split(stream: Stream) -> (Reader, WriteHalf) {
+    Reader::split_from(enlarge_tls_buffer(stream))
+}
+
+/// Lets TLS take a whole piece of a block. Connections that try RDMA need that too, because they can fall back to TCP.
+fn enlarge_tls_buffer(mut stream: Stream) -> Stream {
     if let Stream::Tls(tls) = &mut stream {
         let limit = Some(HEADER_BYTES + TLS_PIECE_BYTES);
         match &mut **tls {
@@ -130,7 +135,7 @@ fn split(mut stream: Stream) -> (Reader, WriteHalf) {
             TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(limit),
         }
     }
-    Reader::split_from(stream)
+    stream
 }
 
 /// Builds a connection that carries its blocks over TCP.
