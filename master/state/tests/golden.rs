@@ -454,6 +454,21 @@ fn entries_of_cluster_version_15_are_frozen() {
     }
 }
 
+/// The job in this snapshot has lost a copy, and an attempt has failed with 200 MiB of it back.
+#[test]
+fn job_record_of_cluster_version_16_is_frozen() {
+    let path = folder().join(NUMBERED).join("snapshot_with_lost_copy.hex");
+    let bytes = unhex(&std::fs::read_to_string(path).unwrap());
+    let state = State::decode_snapshot(&bytes).unwrap();
+    assert_eq!((state.cluster_version(), state.encode_snapshot()), (16, bytes));
+    let text = format!("{state:?}");
+    let (_, field) = text.split_once("refetched_bytes: {").unwrap();
+    assert!(
+        field.split('}').next().unwrap().ends_with(": 209715200"),
+        "{field}"
+    );
+}
+
 /// A snapshot of each version stays readable, and is read as what it was.
 #[test]
 fn snapshots_are_frozen() {
