@@ -3,6 +3,8 @@
 mod receiver;
 mod sender;
 
+pub(super) use receiver::Reader;
+
 use super::{
     ConnectError, Connection, NO_PROGRESS_TIMEOUT, PeerAddress, Transport,
     buffer::BufferPool,
@@ -15,7 +17,7 @@ use mooncake_proto::{
     hello::{self, FEATURE_RDMA, HelloConfig, HelloError, PeerInfo, Purpose},
 };
 use mooncake_tls::{Stream, WriteHalf};
-use receiver::{Reader, TcpReceiver};
+use receiver::TcpReceiver;
 use sender::{TLS_PIECE_BYTES, TcpSender};
 use std::{io, sync::Arc, time::Duration};
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
@@ -86,10 +88,9 @@ impl Tcp {
             });
         }
         match &self.rdma {
-            Some(rdma) if info.features & FEATURE_RDMA != 0 => rdma
-                .dialled(enlarge_tls_buffer(stream).into_split(), info, buffers)
-                .await
-                .map_err(failed),
+            Some(rdma) if info.features & FEATURE_RDMA != 0 => {
+                rdma.dialled(split(stream), info, buffers).await.map_err(failed)
+            }
             _ => Ok(connection(split(stream), info, buffers)),
         }
     }
@@ -114,20 +115,15 @@ pub async fn accept(
 ) -> Result<Connection, HelloError> {
     let (stream, info) = hello::admit(stream, config, &[Purpose::Data]).await?;
     match rdma {
-        Some(rdma) if info.features & FEATURE_RDMA != 0 => Ok(rdma
-            .accepted(enlarge_tls_buffer(stream).into_split(), info, buffers)
-            .await?),
+        Some(rdma) if info.features & FEATURE_RDMA != 0 => {
+            Ok(rdma.accepted(split(stream), info, buffers).await?)
+        }
         _ => Ok(connection(split(stream), info, buffers)),
     }
 }
 
-/// Splits a connection that will carry blocks.
-fn split(stream: Stream) -> (Reader, WriteHalf) {
-    Reader::split_from(enlarge_tls_buffer(stream))
-}
-
-/// Lets TLS take a whole piece of a block. Connections that try RDMA need that too, because they can fall back to TCP.
-fn enlarge_tls_buffer(mut stream: Stream) -> Stream {
+/// Splits a data connection, and lets its TLS layer take a whole piece of a block.
+pub(super) fn split(mut stream: Stream) -> (Reader, WriteHalf) {
     if let Stream::Tls(tls) = &mut stream {
         let limit = Some(HEADER_BYTES + TLS_PIECE_BYTES);
         match &mut **tls {
@@ -135,7 +131,7 @@ fn enlarge_tls_buffer(mut stream: Stream) -> Stream {
             TlsStream::Server(tls) => tls.get_mut().1.set_buffer_limit(limit),
         }
     }
-    stream
+    Reader::split_from(stream)
 }
 
 /// Builds a connection that carries its blocks over TCP.

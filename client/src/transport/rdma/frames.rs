@@ -3,9 +3,9 @@
 
 use crate::transport::{
     frame::{HEADER_BYTES, Header, Kind},
-    tcp::write_frame,
+    tcp::{Reader, write_frame},
 };
-use mooncake_tls::{ReadHalf, WriteHalf};
+use mooncake_tls::WriteHalf;
 use prost::bytes::{BufMut, Bytes};
 use std::{
     io,
@@ -16,7 +16,7 @@ use tokio::{io::AsyncReadExt, sync::Mutex};
 /// Reads frames.
 #[derive(Debug)]
 pub(super) struct Frames {
-    half: ReadHalf,
+    reader: Reader,
     header: [u8; HEADER_BYTES],
     filled: usize,
     /// Set once the header has been read completely.
@@ -26,9 +26,9 @@ pub(super) struct Frames {
 }
 
 impl Frames {
-    pub(super) fn new(half: ReadHalf) -> Self {
+    pub(super) fn new(reader: Reader) -> Self {
         Self {
-            half,
+            reader,
             header: [0; HEADER_BYTES],
             filled: 0,
             parsed: None,
@@ -37,13 +37,13 @@ impl Frames {
         }
     }
 
-    /// Returns the underlying half. Panics if a frame is partly read.
-    pub(super) fn into_half(self) -> ReadHalf {
+    /// Panics if a frame is partly read.
+    pub(super) fn into_reader(self) -> Reader {
         assert!(
             self.filled == 0 && self.parsed.is_none(),
             "half a frame would be lost"
         );
-        self.half
+        self.reader
     }
 
     /// The time since the last received byte or the last [`Self::reset_idle_timer`].
@@ -60,14 +60,17 @@ impl Frames {
     pub(super) async fn next(&mut self) -> io::Result<(Header, Bytes)> {
         loop {
             let got = match self.parsed {
-                None => self.half.read(&mut self.header[self.filled..]).await?,
+                None => self.reader.half.read(&mut self.header[self.filled..]).await?,
                 Some(header) => {
                     let rest = header.len as usize - self.body.len();
                     if rest == 0 {
                         self.parsed = None;
                         return Ok((header, std::mem::take(&mut self.body).into()));
                     }
-                    self.half.read_buf(&mut (&mut self.body).limit(rest)).await?
+                    self.reader
+                        .half
+                        .read_buf(&mut (&mut self.body).limit(rest))
+                        .await?
                 }
             };
             if got == 0 {
@@ -128,7 +131,7 @@ mod tests {
             listener.accept()
         );
         (
-            Frames::new(mooncake_tls::Stream::from(b.unwrap().0).into_split().0),
+            Frames::new(crate::transport::tcp::split(b.unwrap().0.into()).0),
             a.unwrap(),
         )
     }
@@ -167,7 +170,7 @@ mod tests {
             (Kind::Granted, 8, Bytes::from_static(b"0123456789")),
         ];
         assert_eq!(got, expected);
-        frames.into_half();
+        frames.into_reader();
     }
 
     #[tokio::test]
@@ -190,8 +193,8 @@ mod tests {
             TcpStream::connect(listener.local_addr().unwrap()),
             listener.accept()
         );
-        let writer = Writer::new(mooncake_tls::Stream::from(a.unwrap()).into_split().1);
-        let mut frames = Frames::new(mooncake_tls::Stream::from(b.unwrap().0).into_split().0);
+        let writer = Writer::new(crate::transport::tcp::split(a.unwrap().into()).1);
+        let mut frames = Frames::new(crate::transport::tcp::split(b.unwrap().0.into()).0);
         let body = vec![3; 100_000];
         let writing = async {
             tokio::join!(

@@ -29,7 +29,7 @@ use mooncake_rdma::{
     device::Device,
     rail::{PortInfo, RailEnd},
 };
-use mooncake_tls::{ReadHalf, WriteHalf};
+use mooncake_tls::WriteHalf;
 use parking_lot::Mutex;
 use prost::Message;
 use rests::Rests;
@@ -60,7 +60,7 @@ const TRIAL_ID: u64 = 0;
 /// Maximum length of a peer's text in logs and errors.
 const MAX_SHOWN_CHARS: usize = 256;
 
-type Halves = (ReadHalf, WriteHalf);
+type Halves = (tcp::Reader, WriteHalf);
 
 /// This node's RDMA, as its data connections use it.
 #[derive(Debug)]
@@ -198,7 +198,7 @@ fn plain(
     why: &str,
 ) -> Connection {
     tracing::info!(node = %peer.node_id, %why, "blocks go over TCP");
-    let mut connection = tcp::connection((frames.into_half().into(), writer.into_half()), peer, buffers);
+    let mut connection = tcp::connection((frames.into_reader(), writer.into_half()), peer, buffers);
     connection.better_from = Some(better_from);
     connection
 }

@@ -121,7 +121,7 @@ async fn stranger() -> (
         .await
         .unwrap();
     assert_eq!(info.features, FEATURE_RDMA);
-    let (read, write) = mooncake_tls::Stream::from(stream).into_split();
+    let (read, write) = tcp::split(stream.into());
     (Frames::new(read), Writer::new(write), accepting)
 }
 

@@ -97,46 +97,32 @@ impl FrameReceiver for TcpReceiver {
 }
 
 /// The read half of a connection. It wakes its task once per piece instead of once per TCP segment.
+#[derive(Debug)]
 pub(in crate::transport) struct Reader {
-    half: ReadHalf,
+    pub(in crate::transport) half: ReadHalf,
     /// The socket that `half` keeps open. A TLS half does not show it.
-    socket: Option<RawFd>,
+    socket: RawFd,
     /// The socket's `SO_RCVLOWAT`.
     watermark: usize,
 }
 
-impl From<ReadHalf> for Reader {
-    fn from(half: ReadHalf) -> Self {
-        let socket = match &half {
-            ReadHalf::Plain(half) => Some(half.as_ref().as_raw_fd()),
-            ReadHalf::Tls(_) => None,
-        };
-        Self {
-            half,
-            socket,
-            watermark: 1,
-        }
-    }
-}
-
 impl Reader {
     pub(super) fn split_from(stream: Stream) -> (Self, WriteHalf) {
-        let socket = Some(stream.socket().as_raw_fd());
-        let (read, write) = stream.into_split();
+        let (socket, watermark) = (stream.socket().as_raw_fd(), 1);
+        let (half, write) = stream.into_split();
         (
             Self {
+                half,
                 socket,
-                ..read.into()
+                watermark,
             },
             write,
         )
     }
 
     fn set_watermark(&mut self, bytes: usize) {
-        if std::mem::replace(&mut self.watermark, bytes) != bytes
-            && let Some(socket) = self.socket
-        {
-            set_low_watermark(socket, bytes);
+        if std::mem::replace(&mut self.watermark, bytes) != bytes {
+            set_low_watermark(self.socket, bytes);
         }
     }
 

@@ -137,7 +137,7 @@ async fn send_times_out_when_receiver_is_too_slow() {
     let (mut slow, stream) = (dialled.unwrap(), accepted.unwrap().0);
     // Time out as soon as the socket is full. The real limit is at least 15 s.
     let mut sender = TcpSender {
-        half: Some(mooncake_tls::Stream::from(stream).into_split().1),
+        half: Some(split(stream.into()).1),
         block_time: |_| Duration::ZERO,
     };
     let source = file(&vec![1; LEN as usize]);
@@ -164,7 +164,7 @@ async fn receive_times_out_and_frees_its_slot_when_sender_is_too_slow() {
     let (mut slow, stream) = (dialled.unwrap(), accepted.unwrap().0);
     let buffers = Arc::new(BufferPool::default());
     let mut receiver = TcpReceiver {
-        reader: mooncake_tls::Stream::from(stream).into_split().0.into(),
+        reader: split(stream.into()).0,
         buffers: buffers.clone(),
         // The real limit is at least 15 s.
         block_time: |_| Duration::from_millis(50),
@@ -198,15 +198,12 @@ async fn block_waits_for_a_buffer_slot_and_arrives_intact() {
     let (dialled, accepted) = tokio::join!(dialled, listener.accept());
     let buffers = Arc::new(BufferPool::default());
     let mut receiver = TcpReceiver {
-        reader: mooncake_tls::Stream::from(accepted.unwrap().0)
-            .into_split()
-            .0
-            .into(),
+        reader: split(accepted.unwrap().0.into()).0,
         buffers: buffers.clone(),
         block_time,
     };
     let mut sender = TcpSender {
-        half: Some(mooncake_tls::Stream::from(dialled.unwrap()).into_split().1),
+        half: Some(split(dialled.unwrap().into()).1),
         block_time,
     };
     let bytes = vec![9; 1 << 20];

@@ -198,7 +198,7 @@ async fn a_server_that_gives_nothing_to_try_is_used_untried() {
         mooncake_proto::hello::accept(&mut stream, &hello, &[Purpose::Data])
             .await
             .unwrap();
-        let (read, write) = mooncake_tls::Stream::from(stream).into_split();
+        let (read, write) = tcp::split(stream.into());
         let (mut frames, writer) = (Frames::new(read), Writer::new(write));
         let mut offered = set_up(&mut frames).await.unwrap();
         offered.tries = false;
