@@ -81,6 +81,8 @@ pub(super) struct Session {
     pub(super) own_root: Option<Digest>,
     /// When the peer first declined a block that it had announced.
     declined_at: Option<Instant>,
+    /// The connections are closed, but blocks from lanes may still be on their way to the inbox.
+    is_closing: bool,
 }
 
 /// A request that has no response yet.
@@ -280,6 +282,7 @@ impl Fetch {
                     while let Ok(event) = inbox.try_recv() {
                         self.event(event);
                     }
+                    self.end_closed_sessions();
                 }
                 got = async { waiting.as_mut().expect("guarded").await }, if waiting.is_some() => {
                     permit = Some(got);
@@ -475,15 +478,25 @@ impl Fetch {
             }
             Event::Digests { peer, first, digests } => self.list_part(peer, first, digests),
             Event::Down { peer, why } => {
-                if let Some(session) = self.sessions.get(&peer) {
+                if let Some(session) = self.sessions.get_mut(&peer) {
                     tracing::info!(model = %self.artifact.model(), node = %session.node_id, %why, "lost a peer; dialling it again");
                     if let Some(listed) = self.listed.get_mut(&session.node_id) {
                         let error = format!("lost the connection to {}: {why}", session.node_id);
                         listed.last_error = Some((WaitReason::PeerConnection, error));
                     }
-                    self.leave(peer, false);
+                    session.close();
                 }
             }
+        }
+    }
+
+    fn end_closed_sessions(&mut self) {
+        while let Some((&peer, _)) = self
+            .sessions
+            .iter()
+            .find(|(_, s)| s.is_closing && s.requests.is_empty())
+        {
+            self.leave(peer, false);
         }
     }
 

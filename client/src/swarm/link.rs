@@ -82,7 +82,7 @@ pub(super) enum Event {
         first: u32,
         digests: Option<Vec<Digest>>,
     },
-    /// The connection closed. No more events follow from this peer.
+    /// The connection closed. Only the events of the peer's lanes can follow.
     Down { peer: PeerIndex, why: String },
 }
 
@@ -583,6 +583,9 @@ impl Shared {
                 )
             }
             Some(Body::Have(_)) if self.role == Role::Lane => return Ok(()),
+            Some(Body::Digests(_)) if self.role == Role::Lane => {
+                return Err(misbehaved("sent digests on a lane"));
+            }
             Some(Body::Have(have)) => {
                 let Some((events, peer, blocks)) = self.subscriber(have.subscription) else {
                     return Ok(());

@@ -87,11 +87,11 @@ fn new_artifact(manifest: &Arc<Manifest>) -> NewArtifact {
     }
 }
 
-struct Node {
+pub(super) struct Node {
     dir: tempfile::TempDir,
     store: Store,
-    swarm: Swarm,
-    artifact: Arc<Artifact>,
+    pub(super) swarm: Swarm,
+    pub(super) artifact: Arc<Artifact>,
     address: SocketAddr,
     node_id: String,
     stop: CancellationToken,
@@ -119,7 +119,7 @@ impl Default for Options {
 }
 
 impl Node {
-    async fn start(name: &str, manifest: &Arc<Manifest>) -> Self {
+    pub(super) async fn start(name: &str, manifest: &Arc<Manifest>) -> Self {
         Self::start_with(name, manifest, Options::default()).await
     }
 
@@ -172,7 +172,7 @@ impl Node {
         }
     }
 
-    fn peer(&self, seed: bool) -> PeerAddress {
+    pub(super) fn peer(&self, seed: bool) -> PeerAddress {
         PeerAddress {
             node_id: self.node_id.clone(),
             data_address: self.address.to_string(),
@@ -198,7 +198,7 @@ impl Node {
     }
 
     /// Writes blocks as a seed does.
-    fn fill(&self, bytes: &[Vec<u8>], blocks: impl IntoIterator<Item = u32>) {
+    pub(super) fn fill(&self, bytes: &[Vec<u8>], blocks: impl IntoIterator<Item = u32>) {
         for block in blocks {
             let r = self.artifact.blocks().locate(block).unwrap();
             let part = &bytes[r.file][r.offset as usize..r.offset as usize + r.len as usize];
@@ -314,7 +314,7 @@ fn small_model() -> (Arc<Manifest>, Vec<Vec<u8>>, Seal) {
 }
 
 /// A model of `blocks` whole blocks in one file.
-fn model_of(blocks: u32) -> (Arc<Manifest>, Vec<Vec<u8>>, Seal) {
+pub(super) fn model_of(blocks: u32) -> (Arc<Manifest>, Vec<Vec<u8>>, Seal) {
     let m = manifest(&[("model.bin", (blocks * BLOCK) as usize)]);
     let bytes = model_bytes(&m, 7);
     let seal = seal_of(&m, &bytes);

@@ -231,6 +231,7 @@ impl Fetch {
             coding: Default::default(),
             own_root: None,
             declined_at: None,
+            is_closing: false,
         };
         self.sessions.insert(peer, session);
     }

@@ -116,6 +116,14 @@ impl Session {
         lanes + usize::from(self.requests.values().any(is_first))
     }
 
+    /// The first connection has closed. Closes the lanes too, which still report the outcome of each of their requests.
+    pub(super) fn close(&mut self) {
+        self.is_closing = true;
+        self.lanes.open.clear();
+        self.requests
+            .retain(|_, request| request.link.as_ptr() != Arc::as_ptr(&self.link));
+    }
+
     pub(super) fn arrived_bytes(&self) -> u64 {
         self.arrived.load(Ordering::Relaxed)
     }
@@ -168,7 +176,7 @@ impl Fetch {
         for (&peer, session) in self
             .sessions
             .iter_mut()
-            .filter(|(_, s)| s.link.transport() == TCP)
+            .filter(|(_, s)| s.link.transport() == TCP && !s.is_closing)
         {
             // The lead may take half of the node's lanes, and the others share the rest.
             let is_lead = Some(peer) == self.widening.lead;
@@ -227,6 +235,7 @@ impl Fetch {
             lanes,
             coding,
             arrived,
+            is_closing: false,
             ..
         }) = self.sessions.get_mut(&peer)
         else {
@@ -251,5 +260,67 @@ impl Fetch {
         } else {
             lanes.failed_at = Some(Instant::now());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::swarm::{
+        link::Event,
+        tests::{Node, model_of},
+    };
+
+    #[tokio::test]
+    async fn block_from_a_lane_is_kept_although_the_first_connection_closed_before_it() {
+        let (manifest, bytes, _) = model_of(1);
+        let (holder, node) = (
+            Node::start("a", &manifest).await,
+            Node::start("b", &manifest).await,
+        );
+        holder.fill(&bytes, [0]);
+        let (swarm, address) = (node.swarm.inner.clone(), holder.peer(true));
+        let mut fetch = Fetch::new(
+            swarm.clone(),
+            node.artifact.clone(),
+            Arc::default(),
+            Arc::default(),
+            Arc::new(drop),
+        );
+        let (events, mut inbox) = tokio::sync::mpsc::channel(16);
+        fetch.events = events;
+        fetch.list_peers(std::slice::from_ref(&address));
+        let dialed = fetch.tasks.join_next().await.unwrap().unwrap();
+        fetch.done(dialed).unwrap();
+        // With two lanes, the first connection gets no request.
+        let Session { lanes, link, .. } = fetch.sessions.get_mut(&0).unwrap();
+        (lanes.allowed, lanes.dialing) = (2, 2);
+        let first = link.clone();
+        for _ in 0..2 {
+            let permit = swarm.links.lane_permit(&first).unwrap();
+            fetch.lane_dialed(0, Some(swarm.links.lane(&address, permit).await.unwrap()));
+        }
+        while fetch.sessions[&0].lanes.is_opening() {
+            tokio::task::yield_now().await;
+        }
+        let block = loop {
+            match inbox.recv().await.unwrap() {
+                block @ Event::Block { .. } => break block,
+                other => fetch.event(other),
+            }
+            fetch.pump(&mut None, &mut None);
+        };
+
+        for event in [
+            Event::Down {
+                peer: 0,
+                why: "reset".into(),
+            },
+            block,
+        ] {
+            fetch.event(event);
+            fetch.end_closed_sessions();
+        }
+        assert_eq!((fetch.writing, fetch.sessions.len()), (1, 0));
     }
 }
