@@ -29,6 +29,12 @@ enum HashState {
     Md5(Md5),
 }
 
+impl std::fmt::Debug for FileCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "FileCheck({}{})", self.prefix, self.expected_hex)
+    }
+}
+
 impl FileCheck {
     /// `None` unless [`Checksum::is_digest`].
     pub(crate) fn declared(checksum: &Checksum, size_bytes: u64) -> Option<Self> {

@@ -164,6 +164,10 @@ impl Buffer {
         &mut self.memory[start..len]
     }
 
+    pub(crate) fn truncate(&mut self, len: usize) {
+        self.len = self.len.min(len);
+    }
+
     pub(crate) fn extend_from_slice(&mut self, bytes: &[u8]) {
         self.grow_to(self.len + bytes.len()).copy_from_slice(bytes);
     }

@@ -26,10 +26,10 @@ const FLAG: &str = "--source-credentials";
 /// Names a PEM file with more certificate authorities for S3.
 pub(super) const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 const MAX_FILE_BYTES: u64 = 64 << 10;
-/// For how long requests share one reading of a file.
-const REREAD_AFTER: Duration = Duration::from_secs(1);
 /// How long requests wait for a file that was valid before. `COMMAND >FILE` leaves it empty while the command runs.
 const REWRITE_TIME: Duration = Duration::from_secs(30);
+/// How long a request with expired keys waits for new ones.
+const RENEWAL_TIME: Duration = Duration::from_secs(10);
 const REWRITE_POLL: Duration = Duration::from_millis(200);
 
 pub(super) type Variables = BTreeMap<String, String>;
@@ -269,15 +269,15 @@ pub(super) struct CredentialFile {
     kind: &'static Kind,
     path: PathBuf,
     /// A leaf lock.
-    latest: Mutex<Option<Reading>>,
+    validity: Mutex<Validity>,
 }
 
-/// The last valid content of a file.
-struct Reading {
-    variables: Arc<Variables>,
-    read_at: Instant,
-    /// When a later reading first failed.
-    broken_at: Option<Instant>,
+/// What the readings of a file have found.
+#[derive(Clone, Copy, PartialEq)]
+enum Validity {
+    Never,
+    Valid,
+    BrokenSince(Instant),
 }
 
 impl fmt::Debug for CredentialFile {
@@ -312,7 +312,7 @@ impl CredentialFile {
             prefix,
             kind,
             path: input::expand_home(path.trim().into()).map_err(|why| format!("{FLAG}: {why}"))?,
-            latest: Mutex::default(),
+            validity: Mutex::new(Validity::Never),
         })
     }
 
@@ -333,27 +333,17 @@ impl CredentialFile {
         failure
     }
 
-    fn recent(&self) -> Option<Arc<Variables>> {
-        let latest = self.latest.lock();
-        let recent = latest
-            .as_ref()
-            .filter(|reading| reading.read_at.elapsed() < REREAD_AFTER);
-        recent.map(|reading| reading.variables.clone())
-    }
-
     /// Called after a failed reading.
     fn may_be_rewriting(&self) -> bool {
-        let mut latest = self.latest.lock();
-        latest.as_mut().is_some_and(|reading| {
-            reading.broken_at.get_or_insert_with(Instant::now).elapsed() < REWRITE_TIME
-        })
+        let mut validity = self.validity.lock();
+        if *validity == Validity::Valid {
+            *validity = Validity::BrokenSince(Instant::now());
+        }
+        matches!(*validity, Validity::BrokenSince(since) if since.elapsed() < REWRITE_TIME)
     }
 
     /// Blocking.
     fn read(&self) -> Result<Arc<Variables>, String> {
-        if let Some(variables) = self.recent() {
-            return Ok(variables);
-        }
         let variables = match self.path.is_dir() {
             true => read_directory(&self.path, self.kind),
             false => input::read_text(&self.path, MAX_FILE_BYTES).and_then(|text| parse_lines(&text)),
@@ -366,19 +356,12 @@ impl CredentialFile {
                 self.path.display()
             )
         })?);
-        *self.latest.lock() = Some(Reading {
-            variables: variables.clone(),
-            read_at: Instant::now(),
-            broken_at: None,
-        });
+        *self.validity.lock() = Validity::Valid;
         Ok(variables)
     }
 
     /// The variables as they are now. Waits while the file may be half written.
     pub(super) async fn variables(self: &Arc<Self>) -> Result<Arc<Variables>, TaskFailure> {
-        if let Some(variables) = self.recent() {
-            return Ok(variables);
-        }
         loop {
             let file = self.clone();
             match blocking(move || file.read()).await? {
@@ -390,6 +373,18 @@ impl CredentialFile {
                 }
             }
         }
+    }
+
+    /// Waits briefly for other variables than the `expired` ones, and returns whether they came.
+    pub(super) async fn is_renewed(self: &Arc<Self>, expired: &Variables) -> Result<bool, TaskFailure> {
+        let deadline = Instant::now() + RENEWAL_TIME;
+        while *self.variables().await? == *expired {
+            if Instant::now() >= deadline {
+                return Ok(false);
+            }
+            tokio::time::sleep(REWRITE_POLL).await;
+        }
+        Ok(true)
     }
 
     /// The `Authorization` header for a hub or a web server.
@@ -543,17 +538,13 @@ mod tests {
         let credentials =
             Arc::new(CredentialFile::parse(&format!("hf://={}", file.path().display())).unwrap());
         assert!(credentials.variables().await.is_err(), "it was never valid");
-        write("HF_TOKEN=old");
-        credentials.variables().await.unwrap();
-        let truncate = |broken_at| {
-            write("");
-            let mut latest = credentials.latest.lock();
-            let reading = latest.as_mut().unwrap();
-            (reading.read_at, reading.broken_at) = (Instant::now() - REREAD_AFTER, broken_at);
-        };
-        truncate(None);
+        for line in ["HF_TOKEN=older", "HF_TOKEN=old"] {
+            write(line);
+            assert_eq!(credentials.variables().await.unwrap()["HF_TOKEN"], line[9..]);
+        }
+        write("");
         let rewrite = async {
-            while credentials.latest.lock().as_ref().unwrap().broken_at.is_none() {
+            while *credentials.validity.lock() == Validity::Valid {
                 tokio::task::yield_now().await;
             }
             write("HF_TOKEN=new");
@@ -565,7 +556,8 @@ mod tests {
         };
         assert_eq!(variables.unwrap()["HF_TOKEN"], "new");
 
-        truncate(Some(Instant::now() - REWRITE_TIME));
+        write("");
+        *credentials.validity.lock() = Validity::BrokenSince(Instant::now() - REWRITE_TIME);
         assert!(credentials.variables().await.is_err());
     }
 

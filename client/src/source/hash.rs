@@ -2,6 +2,7 @@
 //!
 //! A source that delivers blocks in order has them [hashed from its buffers](absorb). Any other block is hashed as
 //! soon as those before it are: from the store's recent blocks or the page cache, and failing that from the disk.
+//! After a restart, the digest continues where the store's rescan has left it.
 
 use super::{
     Location,
@@ -61,6 +62,21 @@ pub(super) async fn absorb(
         .await
 }
 
+/// Discards the file's blocks during its transfer, and with them what its digest has covered.
+pub(super) async fn restart(context: &Context, file: &SourceFile) -> Result<(), TaskFailure> {
+    let mut prefix = file.digest.lock().await;
+    if let Some((prefix, hasher)) = prefix
+        .as_deref_mut()
+        .zip(context.file_check(&file.checksum, file.size_bytes))
+    {
+        *prefix = Prefix {
+            hasher,
+            next: file.blocks.start,
+        };
+    }
+    context.forget(file.blocks.clone()).await
+}
+
 /// The verification of one file's declared digest.
 pub(super) struct Check {
     _recent: Option<ReaderGuard>,
@@ -77,6 +93,7 @@ impl Check {
         let hasher = context
             .file_check(&file.checksum, file.size_bytes)
             .filter(|_| !is_proven && context.share.is_none())?;
+        let (hasher, next) = artifact.take_checksum(next).unwrap_or((hasher, next));
         *file.digest.0.lock().await = Some(Prefix { hasher, next });
         // A local source's blocks are hashed before they are written.
         let is_local = matches!(file.location, Location::Path(_));
@@ -101,9 +118,11 @@ impl Check {
             let no_more = fetched.is_cancelled();
             progress.borrow_and_update();
             let prefix = file.digest.lock().await.expect("set by `start`");
-            if prefix.next == file.blocks.end {
+            // Until the transfer ends, it can still restart the digest.
+            let is_hashed = prefix.next == file.blocks.end;
+            if is_hashed && no_more {
                 break prefix.hasher.clone();
-            } else if context.artifact.has(prefix.next) {
+            } else if !is_hashed && context.artifact.has(prefix.next) {
                 read_back(context, file, prefix).await?;
             } else if no_more {
                 return Err(super::blocks_lost(&context.artifact));
@@ -121,8 +140,6 @@ impl Check {
         let Err(difference) = context.conclude(&file.path, hasher) else {
             return Ok(());
         };
-        // The transfer may yet find that the source has changed, which explains more.
-        fetched.cancelled().await;
         Err(
             match context.validator_changes.lock().remove(&file.blocks.start) {
                 Some(how) => file.changed(format!("{how}, and the checksum does not match")),
@@ -165,7 +182,7 @@ async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> 
                         TaskFailure::transient(Code::DiskError, message)
                     })?;
                 let len = u64::from(artifact.blocks().locate(*next).map_or(0, |r| r.len));
-                // Block by block: on a slow disk this is all that shows that the attempt gets on.
+                // Counted per block, because on a slow disk nothing else shows progress.
                 counters.add_checked(len);
                 hashed += len;
                 *next += 1;

@@ -68,6 +68,8 @@ pub(super) const MIN_PART_BYTES: u64 = 2 << 20;
 pub const CONNECTIONS_PER_FILE: usize = 4;
 /// Files of one model that are read concurrently at first: many small files cost one round trip each.
 pub const FILES_AT_ONCE: usize = 8;
+/// The default of [`SourceConfig::floor_bytes`].
+pub(super) const FLOOR_BYTES: u64 = 64 << 10;
 /// Maximum files whose SHA-256 is computed concurrently. Each keeps one core busy.
 pub const HASHERS: usize = 4;
 /// Maximum bytes hashed between two checks for cancellation.
@@ -114,7 +116,7 @@ impl Default for SourceConfig {
             connect_timeout: Duration::from_secs(10),
             no_progress_timeout: Duration::from_secs(30),
             // 2 KiB/s: a model would take years.
-            floor_bytes: 64 << 10,
+            floor_bytes: FLOOR_BYTES,
             backoff_min: Duration::from_millis(500),
             backoff_max: Duration::from_secs(30),
             retries: 8,

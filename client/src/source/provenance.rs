@@ -99,7 +99,7 @@ pub(super) async fn bind(
     let key = file.blocks.start;
     let unchanged = context.provenance.lock().get(&key) == record.as_ref();
     if record.is_none() || !unchanged {
-        context.forget(file.blocks.clone()).await?;
+        super::hash::restart(context, file).await?;
     }
     if unchanged {
         return Ok(());

@@ -165,7 +165,10 @@ impl Artifact {
         if is_direct {
             tracing::info!(model = %parts.model, size_bytes, "writing with direct I/O");
         }
-        let staging = Staging::new(Rescan::new(recorded, &blocks, Instant::now()), is_direct);
+        let staging = Staging::new(
+            Rescan::new(recorded, &parts.manifest, &blocks, Instant::now()),
+            is_direct,
+        );
         Self {
             journal: Mutex::new(Some(journal)),
             ..Self::new(plumbing, parts, blocks, Phase::Staging(staging), &[])

@@ -211,7 +211,6 @@ impl Artifact {
 
     fn reread(&self, versions: &[Arc<Version>], progress: Progress<'_>) -> Result<(), PublishError> {
         let doubted = Vec::from_iter(versions.iter().filter(|version| version.is_doubted()));
-        let is_inherited = |block| self.if_staging(|staging| staging.is_inherited(block)) == Some(true);
         let mut reads = Vec::new();
         for version in versions {
             let is_trusted =
@@ -219,14 +218,14 @@ impl Artifact {
             let blocks = version
                 .blocks
                 .clone()
-                .filter(|&block| !is_trusted || is_inherited(block));
+                .filter(|&block| !is_trusted || self.is_inherited(block));
             reads.extend(blocks.map(|block| (version, block)));
         }
         let is_skipped = broken("commit::skip_reread") || broken("publish::skip_checks");
         let bad = Mutex::new(Vec::new());
         bulk::in_parallel(&reads, |&(version, block), buffer| {
             self.proceed(block, progress)?;
-            let is_intact = match version.is_doubted() || is_inherited(block) {
+            let is_intact = match version.is_doubted() || self.is_inherited(block) {
                 true => Self::is_intact_on_disk,
                 false => Self::is_intact_in_cache,
             };

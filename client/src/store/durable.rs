@@ -1,6 +1,5 @@
-//! Small durable files: magic, version, length, payload, SHA-256 of all that; replaced as a whole
-//! (partial → fsync → rename → fsync of the folder), so that a reader finds the old or the new one.
-//! Not for large or growing files: those have formats of their own.
+//! Small files that are replaced atomically and durably: write a temporary file, sync it, rename it, sync the directory.
+//! The format is magic, version, length, payload, and the SHA-256 of all those.
 
 use super::{
     crash::step,
@@ -16,7 +15,7 @@ use std::{
 const HEADER_BYTES: usize = 8 + 4 + 8;
 const DIGEST_BYTES: usize = 32;
 
-/// What kind of file it is. Frozen: it is on disks.
+/// A file type. Its magic and version are part of the stored format.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Kind {
     pub(crate) magic: &'static [u8; 8],
@@ -28,7 +27,7 @@ pub(crate) struct Kind {
 /// See [`Kind::points`]: create, write, sync, rename, sync of the folder, done.
 pub(crate) type Points = [&'static str; 6];
 
-/// For files that no crash test looks at on their own.
+/// For files without a crash test of their own.
 pub(crate) const ANY_POINTS: Points = ["durable::any"; 6];
 
 /// Makes a folder's entries durable.
@@ -73,7 +72,7 @@ pub(crate) fn write(path: &Path, kind: Kind, payload: &[u8]) -> Result<(), Store
     Ok(())
 }
 
-/// Reads and checks; `None` where there is no such file.
+/// Returns the verified payload, or `None` if the file does not exist.
 pub(crate) fn read(path: &Path, kind: Kind) -> Result<Option<Vec<u8>>, StoreError> {
     let mut bytes = match fs::read(path) {
         Ok(bytes) => bytes,

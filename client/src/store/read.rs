@@ -114,14 +114,15 @@ impl Artifact {
         })
     }
 
-    /// Passes a verified block to a checksum: from memory, or else in pieces that fit `scratch`.
+    /// Passes a verified block to a checksum: whole if it is recent or inherited, or else in pieces that fit `scratch`.
     pub(crate) fn read_pieces(
         &self,
         block: u32,
         scratch: &mut [u8],
         mut consume: impl FnMut(&[u8]),
     ) -> io::Result<()> {
-        if let Some(bytes) = self.recent(block, Reader::Checksum) {
+        let recent = self.recent(block, Reader::Checksum);
+        if let Some(bytes) = recent.or_else(|| self.read_inherited(block)) {
             consume(&bytes);
             return Ok(());
         }

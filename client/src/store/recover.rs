@@ -1,4 +1,4 @@
-//! Opening a store's folder, and what becomes of what is found there.
+//! Opens a store's directory, and recovers the copies in it.
 
 use super::{
     OWN, QUARANTINE, STAGED, STAGING, TRASH,
@@ -39,7 +39,7 @@ const IDENTITY: Kind = Kind {
     points: ANY_POINTS,
 };
 
-/// Creates or opens the folder, takes its lock, and gives the store's id.
+/// Creates or opens the store's directory and locks it. Also returns the store's id.
 pub(crate) fn open_root(
     mut config: StoreConfig,
     direct_io: super::DirectIo,
@@ -78,7 +78,7 @@ pub(crate) fn open_root(
     }
     for entry in list(&own.join(TRASH))? {
         if let Err(error) = remove(&entry) {
-            tracing::warn!(%error, "what is in the trash is removed at the next start");
+            tracing::warn!(%error, "cannot empty the trash; retrying at the next start");
         }
     }
     let context = StoreContext::new(config, own, lock, direct_io, resources);
@@ -131,9 +131,8 @@ pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
     Ok(entries)
 }
 
-/// Everything the folder has: published models first, then staging. One bad entry never hides the others, nor
-/// does one that cannot be read now: it is neither offered nor moved, and the next order for its model looks
-/// at it again.
+/// Recovers the published copies, then those in staging. An entry that cannot be read now stays where it is, until the
+/// next task for its model. It does not affect the others.
 pub(crate) fn artifacts(
     plumbing: &Arc<StoreContext>,
 ) -> Result<BTreeMap<ModelRef, Arc<Artifact>>, StoreError> {
@@ -146,7 +145,7 @@ pub(crate) fn artifacts(
     for path in list(&plumbing.own.join(STAGED))? {
         if path.extension().is_some_and(|e| e == "partial") {
             if let Err(e) = fs::remove_file(&path) {
-                tracing::warn!(path = %path.display(), error = %e, "a record that was not finished stays");
+                tracing::warn!(path = %path.display(), error = %e, "cannot remove an unfinished record");
             }
             continue;
         }
@@ -158,7 +157,7 @@ pub(crate) fn artifacts(
             Err(error @ StoreError::Damaged { .. }) => {
                 tracing::error!(%error, "a published model's record is set aside; the model is not offered");
                 if let Err(error) = move_to_quarantine(plumbing, &path) {
-                    tracing::error!(%error, "it stays where it is");
+                    tracing::error!(%error, "cannot quarantine the record");
                 }
             }
             Err(error) => {
@@ -187,18 +186,18 @@ pub(crate) fn artifacts(
                 discard(plumbing, &path)
             }
             Err(error) => {
-                tracing::error!(path = %path.display(), %error, "what is there is left as it is for now");
+                tracing::error!(path = %path.display(), %error, "cannot open a staging directory; skipping it");
                 Ok(())
             }
         };
         if let Err(error) = discarded {
-            tracing::error!(path = %path.display(), %error, "it stays where it is");
+            tracing::error!(path = %path.display(), %error, "cannot remove a staging directory");
         }
     }
     Ok(found)
 }
 
-/// What a staging folder has; `None` where it never got a record, or is left over from a publish.
+/// Opens a staging directory. `None` if it has no record.
 fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<Artifact>, StoreError> {
     let record_path = path.join(RECORD);
     let Some((record, manifest)) = StagingRecord::read(&record_path)? else {
@@ -317,17 +316,17 @@ pub(super) fn open_dir(path: &Path) -> io::Result<File> {
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
 }
 
-/// What a look at a published copy found.
+/// Why the check of a published copy failed.
 #[derive(Debug)]
 pub(crate) enum Fault {
-    /// It is gone, unreadable, or another.
+    /// The copy is missing, unreadable or replaced.
     Wrong(String),
-    /// The look itself failed (no descriptors, no permission, no memory): nothing is known.
+    /// The process lacked descriptors, permission or memory, so the copy may be intact.
     Unknown(StoreError),
 }
 
 impl Fault {
-    /// Only what the filesystem says about the path itself is held against the copy.
+    /// Only an error about the path itself counts as damage.
     pub(super) fn of(path: &Path, error: io::Error) -> Self {
         let gone = matches!(
             error.kind(),
@@ -362,7 +361,7 @@ pub(super) fn is_shortage(error: &io::Error) -> bool {
     error.raw_os_error().is_some_and(|code| shortages.contains(&code))
 }
 
-/// A symbolic link, a path that leads out of the folder, or a socket, is where a file or folder of ours was.
+/// Whether a symbolic link or a socket has replaced the file or one of its directories.
 fn is_elsewhere(error: &io::Error) -> bool {
     use rustix::io::Errno;
     let errno = Errno::from_io_error(error);
@@ -396,7 +395,7 @@ pub(super) fn move_to_quarantine(plumbing: &StoreContext, record: &Path) -> Resu
     sync_dir(record.parent().expect("own files are in a folder"))
 }
 
-/// Removes a folder of the store's own: out of the way in one step, then for good.
+/// Atomically moves one of the store's directories to the trash, and deletes it there.
 pub(crate) fn discard(plumbing: &StoreContext, path: &Path) -> Result<(), StoreError> {
     discard_as(plumbing, path, path)
 }

@@ -2,6 +2,7 @@
 //!
 //! After a restart, the **rescan** does that before a journaled block counts. From then on the file is watched like any
 //! that is being written. After a failed or canceled task the blocks keep counting, and the commit reads them.
+//! On a seed, the one read also serves the declared checksum.
 
 use super::{
     adopt,
@@ -13,6 +14,9 @@ use super::{
     recover, tree,
     version::Version,
 };
+use crate::checksum::FileCheck;
+use bytes::Bytes;
+use mooncake_proto::digest::Digest;
 use std::{
     io,
     sync::Arc,
@@ -79,7 +83,7 @@ impl Artifact {
 
     pub(super) fn rehash_step(&self, bytes: u64) -> Rehash {
         let step = self.if_staging(|staging| staging.rescan.start_step(bytes, &self.blocks));
-        let Some(step) = step.filter(|step| !step.is_empty()) else {
+        let Some(mut step) = step.flatten() else {
             return if self.rehashed() {
                 Rehash::Done
             } else {
@@ -87,10 +91,22 @@ impl Artifact {
             };
         };
         let mut buffer = Buffer::default();
-        for (block, recorded) in step {
-            self.rescan_block(block, recorded, &mut buffer);
+        let mut no_check = None;
+        let check = step
+            .prefix
+            .as_mut()
+            .map_or(&mut no_check, |prefix| &mut prefix.check);
+        for &(block, recorded) in &step.blocks {
+            let update = |piece: &[u8]| check.iter_mut().for_each(|check| check.update(piece));
+            if !self.rescan_block(block, recorded, &mut buffer, update) {
+                *check = None;
+            }
         }
-        match self.if_staging(|staging| staging.rescan.finish_step()) {
+        let outcome = self.if_staging(|staging| staging.rescan.finish_step(step));
+        // If this thread stops now, another must continue the prefix.
+        self.idle.notify_all();
+        self.bump();
+        match outcome {
             Some(None) => return Rehash::More,
             Some(Some(damaged)) => self.end_rescan(damaged),
             None => {}
@@ -103,15 +119,45 @@ impl Artifact {
         if self.rehashed() {
             return;
         }
+        let work = || {
+            while !stopped() && self.rehash() != Rehash::Done {
+                let mut state = self.state.lock();
+                if state.phase.rescan().is_some_and(|rescan| !rescan.has_step()) {
+                    self.idle.wait(&mut state);
+                }
+            }
+        };
         std::thread::scope(|scope| {
             for _ in 0..bulk::workers() / 2 {
-                scope.spawn(|| while !stopped() && self.rehash() == Rehash::More {});
+                scope.spawn(work);
             }
         });
-        let mut state = self.state.lock();
-        while state.phase.rescan().is_some() && !stopped() {
-            self.idle.wait(&mut state);
-        }
+    }
+
+    /// The declared checksum of the file that starts at `first_block`, as far as the rescan has computed it, and the next
+    /// block to hash. `None` if one of those blocks has been lost or replaced since.
+    pub(crate) fn take_checksum(&self, first_block: u32) -> Option<(FileCheck, u32)> {
+        let prefix = self.if_staging(|staging| staging.rescan.take_prefix(first_block))??;
+        let blocks = first_block..first_block + prefix.digests.len() as u32;
+        let held = blocks.clone().map(|block| self.digest(block));
+        held.eq(prefix.digests.into_iter().map(Some))
+            .then_some((prefix.check?, blocks.end))
+    }
+
+    /// Reads an earlier task's block from the disk, so that the commit need not. `None` for any other block, and for a
+    /// damaged one, which is left to the commit.
+    pub(super) fn read_inherited(&self, block: u32) -> Option<Bytes> {
+        let digest = self.digest(block).filter(|_| self.is_inherited(block))?;
+        let mut bytes = Vec::with_capacity(self.block_range(block).len as usize);
+        self.read_journaled(block, digest, &mut Buffer::default(), |piece| {
+            bytes.extend_from_slice(piece)
+        })?;
+        self.if_staging(|staging| staging.confirm(block));
+        Some(bytes.into())
+    }
+
+    pub(super) fn is_inherited(&self, block: u32) -> bool {
+        self.if_staging(|staging| staging.is_inherited(block)) == Some(true)
     }
 
     fn end_rescan(&self, mut damaged: Vec<u32>) {
@@ -137,13 +183,20 @@ impl Artifact {
         self.plumbing.bump();
     }
 
-    pub(super) fn rescan_block(&self, block: u32, recorded: Recorded, buffer: &mut Buffer) {
+    /// Returns whether `consume` got exactly the journaled bytes.
+    pub(super) fn rescan_block(
+        &self,
+        block: u32,
+        recorded: Recorded,
+        buffer: &mut Buffer,
+        consume: impl FnMut(&[u8]),
+    ) -> bool {
         // A version must be dropped after the state lock.
-        let version;
+        let mut version = None;
         let mut state = self.state.lock();
         if !state.held.has(block) && state.phase.staging().is_some() && state.busy.insert(block) {
             drop(state);
-            version = self.read_journaled(block, recorded, buffer);
+            version = self.read_journaled(block, recorded.digest, buffer, consume);
             state = self.state.lock();
             state.busy.remove(&block);
             if let Some(version) = version.as_ref().filter(|_| state.phase.staging().is_some()) {
@@ -157,10 +210,17 @@ impl Artifact {
         drop(state);
         self.idle.notify_all();
         self.bump();
+        version.is_some()
     }
 
     /// The version that has the block, if the disk still has the journaled bytes.
-    fn read_journaled(&self, block: u32, recorded: Recorded, buffer: &mut Buffer) -> Option<Arc<Version>> {
+    fn read_journaled(
+        &self,
+        block: u32,
+        digest: Digest,
+        buffer: &mut Buffer,
+        mut consume: impl FnMut(&[u8]),
+    ) -> Option<Arc<Version>> {
         let range = self.blocks.locate(block)?;
         let open = || {
             let version = self.bind(range.file)?;
@@ -177,9 +237,12 @@ impl Artifact {
         }
         let ((file, version), mut hasher) = (opened.ok()?, self.algorithm.hasher());
         buffer
-            .read_disk(&file, range, |piece| hasher.update(piece))
+            .read_disk(&file, range, |piece| {
+                hasher.update(piece);
+                consume(piece);
+            })
             .ok()?;
-        (hasher.finish() == recorded.digest).then_some(version)
+        (hasher.finish() == digest).then_some(version)
     }
 
     /// Hands the staging to a new task. Returns `false` if its files or the final path are not as this handle left them,

@@ -1,5 +1,5 @@
-//! The files of one artifact below its data folder, reached through that folder's descriptor: it stays
-//! valid through the rename that publishes the folder.
+//! Creates and opens a copy's files through the descriptor of its data directory, which stays valid when that is
+//! renamed into place.
 
 use super::crash::step;
 use mooncake_proto::manifest::Manifest;
@@ -9,18 +9,18 @@ use rustix::{
 };
 use std::{collections::BTreeSet, fs::File, io, os::unix::fs::MetadataExt};
 
-/// Folders: readable and enterable by all, writable by the owner, less the umask.
+/// The umask applies to this mode and to [`FILE_MODE`].
 const DIR_MODE: Mode = Mode::from_raw_mode(0o755);
 const DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
-/// Files while they are written, less the umask; publishing takes the write bits away.
+/// Publishing removes the write bits.
 const FILE_MODE: Mode = Mode::from_raw_mode(0o666);
-/// `st_blocks` counts in these.
+/// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// What went wrong with which path.
+/// The operation that failed, its path and the cause.
 pub(crate) type TreeError = (&'static str, String, io::Error);
 
-/// Every folder the files need, parents before children.
+/// The directories of the manifest's files, parents before children.
 pub(crate) fn folders(manifest: &Manifest) -> BTreeSet<&str> {
     let mut all = BTreeSet::new();
     for file in &manifest.files {
@@ -31,8 +31,7 @@ pub(crate) fn folders(manifest: &Manifest) -> BTreeSet<&str> {
     all
 }
 
-/// Opens what is at `path` below `dir`: where the kernel can do that, nothing that somebody put in the way (a
-/// symbolic link in place of a folder) leads out of it; elsewhere only the last component is protected.
+/// Opens `path` below `dir` without following symbolic links. Without `openat2`, only the last component is checked.
 fn open_below(dir: &File, path: &str, flags: OFlags, mode: Mode) -> Result<File, Errno> {
     let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;
@@ -106,8 +105,7 @@ pub(crate) fn allocated_bytes(dir: &File, manifest: &Manifest) -> u64 {
         .sum()
 }
 
-/// Creates what is missing, at full size, allocated where the filesystem can do that. Gives the bytes
-/// that could not be allocated. What blocks were written is kept.
+/// Creates the missing files at full size, and keeps existing content. Returns the bytes that are not preallocated.
 pub(crate) fn create(dir: &File, manifest: &Manifest) -> Result<u64, TreeError> {
     create_folders(dir, manifest)?;
     // tmpfs allocates page by page, which takes as long as writing the files and would leave the link idle.
@@ -118,11 +116,7 @@ pub(crate) fn create(dir: &File, manifest: &Manifest) -> Result<u64, TreeError> 
         let size = file.size_bytes;
         unallocated += match metadata(dir, &file.path) {
             // Opening a resumed file for writing would look like another program's write, and cost a second read.
-            Ok(meta)
-                if meta.is_file()
-                    && meta.len() == size
-                    && (sparse || meta.blocks() * STAT_BLOCK_BYTES >= size) =>
-            {
+            Ok(meta) if meta.is_file() && meta.len() == size => {
                 size * u64::from(meta.blocks() * STAT_BLOCK_BYTES < size)
             }
             _ => open_for_writing(dir, &file.path, OFlags::CREATE, FILE_MODE)
@@ -184,7 +178,7 @@ fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<u64> {
         // It extends the file, but does not shorten it.
         Ok(()) if meta.len() < size => Ok(0),
         Ok(()) => resize(0),
-        // The filesystem cannot: the file is sparse and space is only reserved in our own books.
+        // The file stays sparse, and only the store's accounting reserves its space.
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => resize(size),
         Err(e) => Err(e.into()),
     }
@@ -210,7 +204,7 @@ pub(crate) fn sync_folders(
     Ok(())
 }
 
-/// Creates `path` and what is missing above it, down from `root` (which exists), each made durable.
+/// Durably creates the directories of `relative` below the existing `root`.
 pub(crate) fn create_parents(
     root: &std::path::Path,
     relative: &std::path::Path,

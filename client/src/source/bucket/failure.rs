@@ -39,6 +39,7 @@ pub(super) enum Failure {
         headers: Box<HeaderMap>,
         code: Option<String>,
         region: Option<String>,
+        proxy_note: String,
     },
     #[error("{0}")]
     Network(String),
@@ -86,6 +87,18 @@ pub(super) fn region(error: &object_store::Error) -> Option<String> {
     }
 }
 
+pub(super) fn is_expired(error: &object_store::Error) -> bool {
+    matches!(root(error).downcast_ref(), Some(Failure::Refused { code: Some(code), .. }) if code == "ExpiredToken")
+}
+
+/// Names the proxy, which may have sent the refusal itself.
+pub(super) fn proxy_note(error: &object_store::Error) -> &str {
+    match root(error).downcast_ref() {
+        Some(Failure::Refused { proxy_note, .. }) => proxy_note,
+        _ => "",
+    }
+}
+
 /// Says so if the node has AWS settings that other tools would use.
 fn ignored_settings(object: &Object) -> &'static str {
     let variable = std::env::var_os;
@@ -120,6 +133,7 @@ pub(super) fn trouble(file: &SourceFile, object: &Object, error: &object_store::
             headers,
             code,
             region,
+            ..
         }) => (*status, headers, code.as_deref().unwrap_or_default(), region),
         Some(Failure::Network(why)) => return Trouble::transient(why),
         Some(Failure::Connection(error)) => return error.trouble(file),
@@ -164,6 +178,10 @@ pub(super) fn trouble(file: &SourceFile, object: &Object, error: &object_store::
         (301 | 307, Some(region), _) => (
             Code::SourceConfig,
             format!("The bucket is in {region}. Remove AWS_ENDPOINT_URL on this node, or point it there"),
+        ),
+        (407, ..) => (
+            Code::SourceRefused,
+            "Put the proxy's login in this node's HTTP_PROXY".into(),
         ),
         (404, ..) => (Code::SourceNotFound, "Check the bucket and the key".into()),
         (401 | 403, ..) => (

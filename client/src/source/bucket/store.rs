@@ -65,7 +65,17 @@ impl Object {
             if let Some(region) = region.filter(|_| self.scheme == "s3") {
                 result = request(self.client(fetcher, &key, Some(region))?).await;
             }
-            result.map_err(|e| failure::trouble(file, self, &e))
+            let error = match result {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+            if let Some((credentials, used)) = credentials.zip(key.1.as_ref())
+                && failure::is_expired(&error)
+                && credentials.is_renewed(used).await?
+            {
+                return Err(Trouble::transient("its keys had expired"));
+            }
+            Err(failure::trouble(file, self, &error).append(failure::proxy_note(&error)))
         };
         call.await.map_err(|trouble| match (trouble, credentials) {
             (Trouble::Final(failure), Some(credentials)) => credentials.explain(failure).into(),
@@ -106,12 +116,7 @@ impl Object {
         let bundle = own_bundle
             .or_else(|| environment(CA_BUNDLE))
             .filter(|_| self.scheme == "s3");
-        let trusting = bundle.and_then(|path| {
-            let client = fetcher.client.trusting(path.trim());
-            client
-                .inspect_err(|error| tracing::warn!(?path, %error, "ignoring {CA_BUNDLE}"))
-                .ok()
-        });
+        let trusting = bundle.map(|path| fetcher.client.trusting(CA_BUNDLE, path.trim()));
         let transport = Transport {
             client: trusting.unwrap_or_else(|| fetcher.client.clone()),
             timeout: fetcher.head_timeout,

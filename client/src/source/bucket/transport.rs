@@ -113,6 +113,7 @@ impl Transport {
         };
         let (status, headers) = (response.status(), response.headers().clone());
         if !status.is_success() {
+            let proxy_note = self.client.proxy_note(response.url());
             let body = http::read_all(response, MAX_ERROR_BYTES, timeout)
                 .await
                 .unwrap_or_default();
@@ -120,6 +121,7 @@ impl Transport {
             let word = |name| Some(header(&headers, name).to_owned()).filter(|text| is_word(text));
             return Err(Failure::Refused {
                 status,
+                proxy_note,
                 code: element(&body, "Code").or_else(|| word("x-ms-error-code")),
                 region: word("x-amz-bucket-region").or_else(|| element(&body, "Region")),
                 headers: Box::new(headers),
@@ -130,6 +132,7 @@ impl Transport {
                 status: StatusCode::NOT_FOUND,
                 code: None,
                 region: None,
+                proxy_note: String::new(),
                 headers: Box::new(headers),
             });
         }

@@ -7,6 +7,7 @@ use crate::{
     source::{
         connections::Connections,
         context::{Context, SourceFile},
+        limits::FLOOR_BYTES,
     },
     task::TransferCounters,
 };
@@ -17,17 +18,28 @@ use reqwest::Response;
 use std::{sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// Reads a small body, such as a page of a listing, within a size and time limit.
+/// Reads a small body, such as a page of a listing. `timeout` starts again whenever [`FLOOR_BYTES`] have arrived.
 pub(in crate::source) async fn read_all(
     response: Response,
     max_bytes: usize,
     timeout: Duration,
 ) -> Result<Bytes, String> {
-    let body = reqwest::Body::from(response).map_err(reqwest::Error::without_url);
-    match tokio::time::timeout(timeout, Limited::new(body, max_bytes).collect()).await {
-        Ok(Ok(body)) => Ok(body.to_bytes()),
-        Ok(Err(e)) => Err(chain(&*e)),
-        Err(_) => Err(format!("the response took longer than {timeout:?}")),
+    let mut body = Limited::new(
+        reqwest::Body::from(response).map_err(reqwest::Error::without_url),
+        max_bytes,
+    );
+    let (mut bytes, mut counted, mut deadline) = (Vec::new(), 0, Instant::now() + timeout);
+    loop {
+        let frame = tokio::time::timeout_at(deadline, body.frame()).await;
+        match frame.map_err(|_| format!("the response stalled for {timeout:?}"))? {
+            Some(frame) => {
+                bytes.extend_from_slice(&frame.map_err(|e| chain(&*e))?.into_data().unwrap_or_default())
+            }
+            None => return Ok(bytes.into()),
+        }
+        if (bytes.len() - counted) as u64 >= FLOOR_BYTES {
+            (counted, deadline) = (bytes.len(), Instant::now() + timeout);
+        }
     }
 }
 
@@ -186,5 +198,24 @@ impl Body {
             return Ok(());
         }
         Err(file.size_mismatch("more bytes").into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::{StreamExt, stream};
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_page_arrives_but_a_trickle_ends() {
+        for (bytes_per_s, expected) in [(4096, Some(409_600)), (100, None)] {
+            let pieces = stream::iter(0..100).then(move |_| async move {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                std::io::Result::Ok(vec![0u8; bytes_per_s])
+            });
+            let response = axum::http::Response::new(reqwest::Body::wrap_stream(pieces));
+            let page = read_all(response.into(), 1 << 20, Duration::from_secs(30)).await;
+            assert_eq!(page.ok().map(|page| page.len()), expected);
+        }
     }
 }

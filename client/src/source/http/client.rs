@@ -9,10 +9,7 @@ use super::{
 use crate::{source::context::SourceFile, task::TaskFailure};
 use mooncake_proto::{failure::Code, text::chain};
 use reqwest::{Proxy, Request, Response};
-use rustls::{
-    CertificateError, ClientConfig,
-    pki_types::{CertificateDer, pem::PemObject},
-};
+use rustls::{CertificateError, ClientConfig};
 use std::{error::Error, sync::Arc, time::Duration};
 
 /// Idle connections are kept about as long as servers keep them.
@@ -24,6 +21,8 @@ const ADD_AUTHORITY: &str = "add its CA to the system's certificates, or to SSL_
 pub(in crate::source) struct Client {
     pub(super) http: reqwest::Client,
     settings: Arc<Settings>,
+    /// Why the configured authorities are not trusted. Certificate errors quote it.
+    bundle_error: Option<String>,
 }
 
 #[derive(Debug)]
@@ -51,13 +50,33 @@ impl Client {
         })
     }
 
-    /// A client that also trusts the authorities in a PEM file.
-    pub(in crate::source) fn trusting(&self, path: &str) -> Result<Self, Box<dyn Error>> {
-        let authorities = CertificateDer::pem_file_iter(path)?.collect::<Result<_, _>>()?;
-        Ok(Self::build(
-            self.settings.clone(),
-            Some(tls_config(authorities)?),
-        )?)
+    /// A client that also trusts the authorities in the PEM file that `variable` names. The system's may be enough, so an
+    /// unusable file is no error.
+    pub(in crate::source) fn trusting(&self, variable: &str, path: &str) -> Self {
+        let build = || -> Result<Self, Box<dyn Error>> {
+            let authorities =
+                mooncake_tls::read_certificates(&mooncake_program::input::expand_home(path.into())?)?;
+            Ok(Self::build(
+                self.settings.clone(),
+                Some(tls_config(authorities)?),
+            )?)
+        };
+        build().unwrap_or_else(|error| {
+            let why = format!("{variable} is ignored: {error}");
+            tracing::warn!("{why}");
+            Self {
+                bundle_error: Some(why),
+                ..self.clone()
+            }
+        })
+    }
+
+    /// The end of an error message about `url`. Empty unless its requests go through a proxy.
+    pub(in crate::source) fn proxy_note(&self, url: &url::Url) -> String {
+        let proxy = self.settings.proxies.name(url);
+        proxy
+            .map(|proxy| format!(" (through the proxy {proxy})"))
+            .unwrap_or_default()
     }
 
     fn build(settings: Arc<Settings>, tls: Option<ClientConfig>) -> reqwest::Result<Self> {
@@ -80,6 +99,7 @@ impl Client {
         };
         Ok(Self {
             http: http.build()?,
+            bundle_error: None,
             settings,
         })
     }
@@ -99,8 +119,9 @@ impl Client {
                 kind: Kind::Transient,
             },
         };
-        if let Some(proxy) = self.settings.proxies.name(&url) {
-            error.why += &format!(" (through the proxy {proxy})");
+        error.why += &self.proxy_note(&url);
+        if let (Kind::Untrusted(_), Some(why)) = (&error.kind, &self.bundle_error) {
+            error.why += &format!(" ({why})");
         }
         Err(error)
     }

@@ -20,7 +20,7 @@ use mooncake_proto::{LISTING_TIMEOUT, failure::Code};
 use parking_lot::Mutex;
 use reqwest::{
     Method, Response, StatusCode,
-    header::{ACCEPT_ENCODING, HeaderMap, HeaderValue, LOCATION, RANGE},
+    header::{ACCEPT_ENCODING, AUTHORIZATION, HeaderMap, HeaderValue, LOCATION, RANGE},
 };
 use std::{
     collections::HashMap,
@@ -60,6 +60,12 @@ impl Trouble {
             retry_after: retry_after(headers, SystemTime::now()).or_else(|| rate_limit_reset(headers)),
             status: Some(status),
         })
+    }
+
+    pub(in crate::source) fn append(mut self, note: &str) -> Self {
+        let (Self::Final(TaskFailure { message: text, .. }) | Self::Transient { why: text, .. }) = &mut self;
+        text.push_str(note);
+        self
     }
 
     pub(in crate::source) fn transient(why: impl Into<String>) -> Self {
@@ -217,7 +223,11 @@ impl Fetcher {
             match self.redirect(file, target, &response).await? {
                 Some(next) if target.is_origin(&next) => url = next,
                 Some(next) => return Ok(target.remember(&next)),
-                None => return judge(file, target, response).map(|_| target.remember(&url)),
+                None => {
+                    return judge(file, target, response)
+                        .map_err(|trouble| trouble.append(&self.client.proxy_note(&url)))
+                        .map(|_| target.remember(&url));
+                }
             }
         }
         Err(too_many_redirects(file).into())
@@ -234,7 +244,10 @@ impl Fetcher {
             let response = self.send(file, target, Method::GET, &url, headers).await?;
             match self.redirect(file, target, &response).await? {
                 Some(next) => url = next,
-                None => return judge(file, target, response),
+                None => {
+                    return judge(file, target, response)
+                        .map_err(|trouble| trouble.append(&self.client.proxy_note(&url)));
+                }
             }
         }
         Err(too_many_redirects(file).into())
@@ -264,8 +277,21 @@ impl Fetcher {
             let request = target
                 .request(&self.client.http, method.clone(), url, headers.clone())
                 .await?;
-            let send = async { self.client.send(request.build()?, self.head_timeout).await };
-            let response = send.await.map_err(|error| broken(file, target, &error))?;
+            let request = request
+                .build()
+                .map_err(|error| broken(file, target, &error.into()))?;
+            let is_token_empty = is_hub && request.headers().get(AUTHORIZATION) == super::bearer("").as_ref();
+            let response = self
+                .client
+                .send(request, self.head_timeout)
+                .await
+                .map_err(|error| broken(file, target, &error))?;
+            // The file may be in the middle of a rewrite.
+            if is_token_empty && response.status() == StatusCode::UNAUTHORIZED {
+                return Err(Trouble::transient(
+                    "it needs a token, and the file in HF_TOKEN_PATH is empty",
+                ));
+            }
             if let Some(pause) = repeat_after(&response).filter(|_| is_hub) {
                 if started.elapsed() >= LISTING_TIMEOUT {
                     let message = format!(

@@ -65,6 +65,10 @@ pub(super) use {
 
 /// Most requests for one block, from a server that sends shorter ranges than requested.
 const MAX_REQUESTS_PER_BLOCK: usize = 1024;
+/// The end of a cut response is requested again, because a failing server can append an error page.
+const CUT_TAIL_BYTES: usize = 32 << 10;
+/// How often one block's lagging request is replaced. After that, the whole source has probably slowed down.
+const MAX_REPLACEMENTS: u32 = 3;
 
 /// Where a file's ranges are requested.
 pub(super) enum Endpoint<'a> {
@@ -284,19 +288,19 @@ impl Transfer<'_> {
         known: Option<&watch::Sender<bool>>,
     ) -> Result<Ranged, TaskFailure> {
         let mut retry = Retry::new(self.file, &self.context.config);
-        // The replacement of a lagging request is not replaced itself, because the whole source may have slowed down.
-        let (mut next, mut replaced_at) = (part.start, None);
+        let (mut next, mut replacements) = (part.start, 0);
         loop {
             let before = next;
             let result = self
-                .part_once(&mut next, part.end, known, replaced_at != Some(before))
+                .part_once(&mut next, part.end, known, replacements < MAX_REPLACEMENTS)
                 .await;
             if next > before {
+                replacements = 0;
                 retry.progress();
             }
             match result {
                 Ok(Some(ranged)) => return Ok(ranged),
-                Ok(None) => replaced_at = Some(next),
+                Ok(None) => replacements += 1,
                 Err(trouble) => self.back_off(&mut retry, trouble).await?,
             }
         }
@@ -371,9 +375,12 @@ impl Transfer<'_> {
                 && content_length(answer.headers()).is_none_or(|length| length == to - from + 1)
         });
         let Some((_, to)) = sent else {
-            let got = answer.headers().get(reqwest::header::CONTENT_RANGE);
+            let got = &answer.headers()[reqwest::header::CONTENT_RANGE];
             let what = format!("answers a request for {range} with another range ({got:?})");
-            return Err(protocol(self.file, what).into());
+            return Err(match honoured {
+                true => Trouble::transient(format!("it {what}")),
+                false => protocol(self.file, what).into(),
+            });
         };
         let mut body = Box::new(Body::new(answer, self.context));
         body.range = Some(first..to + 1);
@@ -389,12 +396,22 @@ impl Transfer<'_> {
                 .as_ref()
                 .map_or(u64::MAX, |range| range.end)
                 .min(last + 1);
-            body.fill(buffer, (end - first) as usize).await?;
-            if end > last {
-                return Ok(());
+            match body.fill(buffer, (end - first) as usize).await {
+                Ok(()) if end > last => return Ok(()),
+                Ok(()) => body.end(self.file).await?,
+                // The response was cut within its first block, so a retry of that block might get no further.
+                Err(Trouble::Transient { .. })
+                    if body.range.as_ref().is_some_and(|range| range.start >= first)
+                        && body.received() >= 2 * CUT_TAIL_BYTES as u64
+                        && !body.is_abandoned() =>
+                {
+                    buffer.truncate(buffer.len() - CUT_TAIL_BYTES);
+                    self.context.counters.add_refetched(CUT_TAIL_BYTES as u64);
+                }
+                Err(trouble) => return Err(trouble),
             }
-            body.end(self.file).await?;
-            *body = match self.open(end, self.bytes(blocks.clone()).1, true).await? {
+            let next = first + buffer.len() as u64;
+            *body = match self.open(next, self.bytes(blocks.clone()).1, true).await? {
                 Opened::Range(body) => *body,
                 Opened::Refused(_) => unreachable!("only the first request may be refused"),
             };
@@ -459,7 +476,7 @@ impl Transfer<'_> {
         }
         self.same_version(&answer).await?;
         if self.needs_one_response() {
-            self.context.forget(self.file.blocks.clone()).await?;
+            super::hash::restart(self.context, self.file).await?;
         }
         Ok((Body::new(answer, self.context), permit))
     }

@@ -30,7 +30,13 @@ impl Proxies {
             let parsed = parse(&variable(name)?).inspect_err(|error| {
                 tracing::warn!(%error, "ignoring {name}, which is not a URL. Percent-encode the characters of a password");
             });
-            parsed.ok()
+            parsed.ok().inspect(|url| {
+                if !url.scheme().starts_with("http") && !url.scheme().starts_with("socks") {
+                    tracing::warn!(
+                        "ignoring {name}. Start it with http://, https://, socks5:// or socks5h://"
+                    );
+                }
+            })
         };
         Self {
             http: proxy("HTTP_PROXY"),
@@ -52,7 +58,7 @@ impl Proxies {
             let port = url.port_or_known_default()?;
             let hosts = Vec::from_iter(
                 self.exceptions
-                    .split(',')
+                    .split([',', ' '])
                     .filter_map(|entry| host_at(entry.trim(), port)),
             );
             let matcher = Matcher::builder().all(proxy.as_str()).no(hosts.join(",")).build();
@@ -85,7 +91,8 @@ fn host_at(entry: &str, port: u16) -> Option<&str> {
         }
         _ => entry,
     };
-    Some(host.trim_matches(['[', ']']))
+    let host = host.strip_prefix("*.").unwrap_or(host);
+    Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty())
 }
 
 #[cfg(test)]
@@ -97,6 +104,8 @@ mod tests {
         for (exceptions, url, is_direct) in [
             ("", "https://store.example/a", false),
             ("*", "http://10.0.0.1/a", true),
+            ("a *.example", "https://store.example/a", true),
+            ("*.ample", "https://store.example/a", false),
             ("a, .example", "https://store.example:9000/a", true),
             ("store.example:9000", "https://store.example:9000/a", true),
             ("store.example:9000", "https://store.example/a", false),

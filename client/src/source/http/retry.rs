@@ -36,7 +36,7 @@ impl<'a> Retry<'a> {
         self.delays = delays(self.config);
     }
 
-    /// Makes the next failure final.
+    /// Makes the next failure final, once the listing's requests together have failed as often as one may.
     fn exhaust(&mut self) {
         self.failures += self.delays.by_ref().count() as u32;
     }

@@ -590,6 +590,58 @@ async fn verified_file_is_not_hashed_again_unless_its_blocks_change() {
     assert_eq!(node.artifact.have_count(), 0);
 }
 
+#[tokio::test]
+async fn restarted_seed_continues_the_checksum_of_unchanged_blocks() {
+    let (data, dir) = (noise(5 * BLOCK, 1), tempfile::tempdir().unwrap());
+    let source = dir.path().join("f");
+    std::fs::write(&source, &data).unwrap();
+    for (change, hashed_blocks) in [
+        ("none", 3),
+        ("rot before the rescan", 5),
+        ("replaced after it", 10),
+    ] {
+        let mut node = Node::with_file(&data);
+        for block in [0, 1, 3] {
+            node.write(block as u32, &data[block * BLOCK..][..BLOCK]);
+        }
+        if change == "rot before the rescan" {
+            std::os::unix::fs::FileExt::write_all_at(&*node.artifact.file(0).unwrap(), b"rot", 0).unwrap();
+        }
+        node.restart();
+        if change == "replaced after it" {
+            node.artifact.forget(&[1]).unwrap();
+            node.write_from_peer(1, &noise(BLOCK, 2));
+        }
+        node.acquire(&[source.to_str().unwrap()], &[dir.path().to_str().unwrap()])
+            .await
+            .unwrap();
+        assert!(node.bytes() == data, "{change}");
+        assert_eq!(node.counters.checked(), hashed_blocks * BLOCK as u64, "{change}");
+    }
+}
+
+#[tokio::test]
+async fn extra_digest_does_not_cover_blocks_of_a_replaced_source() {
+    let (mut data, dir) = (noise(12 * BLOCK, 1), tempfile::tempdir().unwrap());
+    let mut hasher = crate::checksum::Hasher::new(&ring::digest::SHA512);
+    hasher.update(&data);
+    let checksum = Checksum::Opaque(format!("sha512:{}", crate::checksum::hex(hasher)));
+    let (mut node, source) = (
+        Node::new(vec![manifest_file("f", data.len(), checksum)]),
+        dir.path().join("f"),
+    );
+    let (sources, allow) = ([source.to_str().unwrap()], [dir.path().to_str().unwrap()]);
+    std::fs::write(&source, &data).unwrap();
+    node.acquire(&sources, &allow).await.unwrap();
+    node.artifact.forget(&[11]).unwrap();
+    node.restart();
+
+    data[5 * BLOCK] ^= 1;
+    std::fs::write(&source, &data).unwrap();
+    let failure = node.acquire(&sources, &allow).await.unwrap_err();
+    assert!(failure.is(Code::ChecksumMismatch), "{failure:?}");
+}
+
 /// The source is as fast as can be; the disk that is written to takes nothing for a while.
 #[tokio::test]
 async fn a_stall_of_the_own_disk_is_no_fault_of_the_source() {

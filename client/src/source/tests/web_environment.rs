@@ -100,9 +100,28 @@ async fn proxy_gets_its_login_and_errors_name_it_without_that() {
 }
 
 #[tokio::test]
+async fn refusal_names_the_proxy() {
+    let proxy = Server::start(|_| server::Reply::sized("403 Forbidden", b"")).await;
+    let environment = [
+        ("HTTP_PROXY", &*proxy.url("")),
+        ("AWS_ENDPOINT_URL", "http://model-source.invalid"),
+        ("AWS_ALLOW_HTTP", "true"),
+        ("AWS_ACCESS_KEY_ID", "key"),
+        ("AWS_SECRET_ACCESS_KEY", "secret"),
+    ];
+    for source in ["http://model-source.invalid/f", "s3://bucket/f"] {
+        let says = text(&run_child(source, &environment).await);
+        assert!(
+            says.contains(&format!("through the proxy {})", proxy.address)),
+            "{says}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn object_store_names_an_unknown_authority_and_takes_aws_ca_bundle() {
     let ((server, ca), bundle) = (tls_server().await, tempfile::NamedTempFile::new().unwrap());
-    std::fs::write(bundle.path(), ca).unwrap();
+    std::fs::write(bundle.path(), format!("\u{feff}{ca}")).unwrap();
     let endpoint = format!("https://{}", server.address);
     let environment = [
         ("AWS_ENDPOINT_URL", &*endpoint),
@@ -116,6 +135,14 @@ async fn object_store_names_an_unknown_authority_and_takes_aws_ca_bundle() {
         "{says}"
     );
     succeeded(&run_child("s3://bucket/f", &environment).await);
+    for path in ["/nonexistent", "/dev/null"] {
+        let unusable = [&environment[..3], &[("AWS_CA_BUNDLE", path)]].concat();
+        let says = text(&run_child("s3://bucket/f", &unusable).await);
+        assert!(
+            says.contains("(AWS_CA_BUNDLE is ignored") && says.contains(path),
+            "{says}"
+        );
+    }
     let output = run_child(&format!("{endpoint}/f"), &environment).await;
     assert!(text(&output).contains("CN=Test CA"), "the bundle is only for S3");
 }
@@ -153,6 +180,61 @@ async fn hub_is_asked_again_for_as_long_as_it_says_so_with_the_current_token() {
         [first, second].map(|it| it.header("authorization").unwrap()),
         ["Bearer old", "Bearer new"]
     );
+}
+
+#[tokio::test]
+async fn download_outlasts_an_empty_token_file() {
+    let token = tempfile::NamedTempFile::new().unwrap();
+    let path = token.path().to_owned();
+    let hub = Server::start(move |request| match request.header("authorization") {
+        Some("Bearer new") if request.range().is_none() => server::Reply::sized("200 OK", b""),
+        Some("Bearer new") => good(&data(), "\"v1\"", request),
+        _ => {
+            std::fs::write(&path, "new").unwrap();
+            server::Reply::sized("401 Unauthorized", b"")
+        }
+    })
+    .await;
+    let environment = [
+        ("HF_ENDPOINT", &*hub.url("")),
+        ("HF_TOKEN", ""),
+        ("HF_TOKEN_PATH", token.path().to_str().unwrap()),
+    ];
+    succeeded(&run_child(&format!("hf://org/name@{}/f", "a".repeat(40)), &environment).await);
+}
+
+#[tokio::test]
+async fn expired_keys_are_replaced_from_their_file() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let path = file.path().to_owned();
+    let store = Server::start(move |request| {
+        if request.header("authorization").unwrap().contains("NEWKEY") {
+            return good(&data(), "\"v1\"", request);
+        }
+        std::fs::write(
+            &path,
+            std::fs::read_to_string(&path)
+                .unwrap()
+                .replace("OLDKEY", "NEWKEY"),
+        )
+        .unwrap();
+        server::Reply::sized("400 Bad Request", b"<Error><Code>ExpiredToken</Code></Error>")
+    })
+    .await;
+    let keys = "AWS_ACCESS_KEY_ID=OLDKEY\nAWS_SECRET_ACCESS_KEY=secret";
+    std::fs::write(
+        &file,
+        format!("{keys}\nAWS_ENDPOINT_URL=http://{}", store.address),
+    )
+    .unwrap();
+    let node = Node::with_file(&data());
+    let mut task = node.task(&["s3://bucket/f"], &["s3://"]);
+    task.allow = task
+        .allow
+        .with_rules(&[], &[], &[format!("s3://={}", file.path().display())])
+        .unwrap();
+    acquire(task, quick(), CancellationToken::new()).await.unwrap();
+    assert!(node.bytes() == data());
 }
 
 /// A server with a certificate for 127.0.0.1 from a CA that nobody knows, and that CA.

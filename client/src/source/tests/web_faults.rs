@@ -213,6 +213,29 @@ async fn a_cut_range_goes_on_at_the_block_boundary() {
 }
 
 #[tokio::test]
+async fn download_advances_although_every_response_is_cut_within_a_block() {
+    let data = noise(4 * BLOCK, 1);
+    let content = data.clone();
+    let server = faulty(&data, move |_, request| {
+        let (first, last) = request.range()?;
+        let head = format!(
+            "206 Partial Content\nETag: \"v1\"\nContent-Range: bytes {first}-{last}/{}\nContent-Length: {}",
+            content.len(),
+            last + 1 - first
+        );
+        let part = &content[first..last].get(..BLOCK / 2)?[..BLOCK / 3];
+        Some(Reply::new(
+            &head,
+            vec![Piece::Bytes([part, b"error page"].concat()), Piece::Cut],
+        ))
+    })
+    .await;
+    let node = Node::with_file(&data);
+    node.acquire_from(&server.url("f")).await.unwrap();
+    assert!(node.bytes() == data);
+}
+
+#[tokio::test]
 async fn a_stalled_connection_is_given_up() {
     let data = noise(4 * BLOCK, 1);
     let d = data.clone();
@@ -276,8 +299,9 @@ async fn a_connection_that_trickles_is_given_up() {
 async fn range_on_a_far_slower_connection_is_requested_again() {
     let data = noise(8 * BLOCK, 1);
     let head = first_range(data.len());
+    // The first replacement is as slow.
     let server = faulty(&data, move |n, _| {
-        (n == 0).then(|| Reply::new(&head, vec![Piece::Trickle]))
+        matches!(n, 0 | 4).then(|| Reply::new(&head, vec![Piece::Trickle]))
     })
     .await;
     let node = Node::with_file(&data);
@@ -285,7 +309,20 @@ async fn range_on_a_far_slower_connection_is_requested_again() {
     let download = tokio::time::timeout(Duration::from_secs(60), node.acquire_from(&server.url("f"))).await;
     download.unwrap().unwrap();
     assert_eq!(node.bytes(), data);
-    assert_eq!(server.requests().len(), 5);
+    assert_eq!(server.requests().len(), 6);
+}
+
+#[tokio::test]
+async fn wrong_range_after_a_right_one_is_retried() {
+    let data = noise(4 * BLOCK, 1);
+    let head = first_range(data.len());
+    let server = faulty(&data, move |n, _| {
+        (n == 1).then(|| Reply::new(&head, vec![Piece::Cut]))
+    })
+    .await;
+    let node = Node::with_file(&data);
+    node.acquire_from(&server.url("f")).await.unwrap();
+    assert!(node.bytes() == data);
 }
 
 /// A source that takes every connection it can get, and sends nothing.

@@ -1,15 +1,62 @@
 //! The queue of journaled blocks that must be read again after a restart.
 
-use crate::store::journal::Recorded;
-use mooncake_proto::manifest::BlockMap;
+use crate::{checksum::FileCheck, store::journal::Recorded};
+use mooncake_proto::{
+    digest::Digest,
+    manifest::{BlockMap, Manifest},
+};
 use std::{collections::BTreeMap, time::Instant};
+
+type Blocks = BTreeMap<u32, Recorded>;
+
+/// The leading blocks of a file that this node was downloading. They are read in order, so that the same read also
+/// computes the file's declared checksum.
+#[derive(Debug)]
+pub(crate) struct Prefix {
+    first: u32,
+    unread: Blocks,
+    /// The journaled digests of all its blocks.
+    pub(crate) digests: Vec<Digest>,
+    /// `None` once a block was not read intact.
+    pub(crate) check: Option<FileCheck>,
+}
+
+impl Prefix {
+    /// Moves the blocks out of `journaled`. A complete file has no prefix, because it is usually verified already.
+    fn take(journaled: &mut Blocks, manifest: &Manifest, map: &BlockMap, index: usize) -> Option<Self> {
+        let (file, blocks) = (&manifest.files[index], map.of_file(index));
+        journaled.get(&blocks.start).filter(|recorded| recorded.own)?;
+        let gap = blocks.clone().find(|block| !journaled.contains_key(block))?;
+        let check = FileCheck::declared(&file.checksum, file.size_bytes)
+            .or_else(|| FileCheck::extra(&file.checksum))?;
+        let unread =
+            Blocks::from_iter((blocks.start..gap).filter_map(|block| journaled.remove_entry(&block)));
+        Some(Self {
+            first: blocks.start,
+            digests: unread.values().map(|recorded| recorded.digest).collect(),
+            unread,
+            check: Some(check),
+        })
+    }
+}
+
+/// The blocks that one thread reads next.
+pub(crate) struct Step {
+    pub(crate) blocks: Vec<(u32, Recorded)>,
+    /// The prefix that they continue.
+    pub(crate) prefix: Option<Prefix>,
+}
 
 /// Any number of threads take steps from it. Whoever finishes the last one ends it.
 #[derive(Debug, Default)]
 pub(crate) struct Rescan {
     /// All journaled blocks, in ascending order.
     blocks: Vec<u32>,
-    waiting: BTreeMap<u32, Recorded>,
+    /// The blocks that can be read in any order.
+    waiting: Blocks,
+    waiting_prefixes: Vec<Prefix>,
+    /// By first block. They outlast the rescan, until a download takes them.
+    read_prefixes: BTreeMap<u32, Prefix>,
     running_steps: usize,
     damaged: Vec<u32>,
     total_bytes: u64,
@@ -24,11 +71,14 @@ fn size(map: &BlockMap, block: u32) -> u64 {
 }
 
 impl Rescan {
-    pub(crate) fn new(journaled: BTreeMap<u32, Recorded>, map: &BlockMap, now: Instant) -> Self {
+    pub(crate) fn new(mut journaled: Blocks, manifest: &Manifest, map: &BlockMap, now: Instant) -> Self {
         Self {
             blocks: journaled.keys().copied().collect(),
             total_bytes: journaled.keys().map(|&block| size(map, block)).sum(),
             ended_at: journaled.is_empty().then_some(now),
+            waiting_prefixes: (0..manifest.files.len())
+                .filter_map(|index| Prefix::take(&mut journaled, manifest, map, index))
+                .collect(),
             waiting: journaled,
             ..Self::default()
         }
@@ -55,17 +105,27 @@ impl Rescan {
         self.ended_at
     }
 
-    /// Takes about `bytes` of blocks. Empty if other threads have the last ones.
-    pub(crate) fn start_step(&mut self, bytes: u64, map: &BlockMap) -> Vec<(u32, Recorded)> {
-        let (mut step, mut taken) = (Vec::new(), 0);
-        while taken < bytes
-            && let Some((block, recorded)) = self.waiting.pop_first()
-        {
-            taken += size(map, block);
-            step.push((block, recorded));
-        }
-        self.running_steps += usize::from(!step.is_empty());
-        step
+    /// False while other threads have the last blocks, or the only prefixes.
+    pub(crate) fn has_step(&self) -> bool {
+        !self.waiting.is_empty() || !self.waiting_prefixes.is_empty()
+    }
+
+    /// Takes about `bytes` of blocks. Prefixes go first, because they take longest.
+    pub(crate) fn start_step(&mut self, bytes: u64, map: &BlockMap) -> Option<Step> {
+        self.has_step().then(|| {
+            let (mut prefix, mut blocks, mut taken) = (self.waiting_prefixes.pop(), Vec::new(), 0);
+            let queue = prefix
+                .as_mut()
+                .map_or(&mut self.waiting, |prefix| &mut prefix.unread);
+            while taken < bytes
+                && let Some((block, recorded)) = queue.pop_first()
+            {
+                taken += size(map, block);
+                blocks.push((block, recorded));
+            }
+            self.running_steps += 1;
+            Step { blocks, prefix }
+        })
     }
 
     pub(crate) fn record(&mut self, block: u32, is_intact: bool, map: &BlockMap) {
@@ -77,9 +137,18 @@ impl Rescan {
     }
 
     /// After the last step, returns the damaged blocks. The caller journals their loss, and then calls [`Self::end`].
-    pub(crate) fn finish_step(&mut self) -> Option<Vec<u32>> {
+    pub(crate) fn finish_step(&mut self, step: Step) -> Option<Vec<u32>> {
+        match step.prefix {
+            Some(prefix) if prefix.check.is_none() => self.waiting.extend(prefix.unread),
+            Some(prefix) if prefix.unread.is_empty() => _ = self.read_prefixes.insert(prefix.first, prefix),
+            prefix => self.waiting_prefixes.extend(prefix),
+        }
         self.running_steps -= 1;
-        (self.running_steps == 0 && self.waiting.is_empty()).then(|| std::mem::take(&mut self.damaged))
+        (self.running_steps == 0 && !self.has_step()).then(|| std::mem::take(&mut self.damaged))
+    }
+
+    pub(crate) fn take_prefix(&mut self, first_block: u32) -> Option<Prefix> {
+        self.read_prefixes.remove(&first_block)
     }
 
     pub(crate) fn end(&mut self, now: Instant) {

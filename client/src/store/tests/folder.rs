@@ -510,6 +510,6 @@ fn rescanned_blocks_are_not_booked_twice() {
         own: true,
     };
     artifact.if_staging(|staging| staging.set_prepared(3 * len));
-    artifact.rescan_block(1, recorded, &mut Default::default());
+    artifact.rescan_block(1, recorded, &mut Default::default(), |_| ());
     assert_eq!(artifact.unallocated_bytes(), 2 * len);
 }

@@ -30,12 +30,16 @@ fn restarted(root: &Path) -> Store {
 
 /// Runs a new task to its end, and returns the bytes that its commit read.
 fn finish(store: &Store) -> Result<u64, PublishError> {
-    let (artifact, read) = (store.begin(new(&large())).unwrap(), AtomicU64::new(0));
+    commit(&store.begin(new(&large())).unwrap())
+}
+
+fn commit(artifact: &Arc<Artifact>) -> Result<u64, PublishError> {
+    let read = AtomicU64::new(0);
     let count = |bytes| {
         read.fetch_add(bytes, Ordering::Relaxed);
         true
     };
-    check_folder(&artifact.commit(&fill(&artifact), &count)?, &artifact);
+    check_folder(&artifact.commit(&fill(artifact), &count)?, artifact);
     Ok(read.into_inner())
 }
 
@@ -84,4 +88,37 @@ fn reported_progress_includes_the_blocks_that_await_the_rescan() {
         );
         artifact.rehash_step(1);
     }
+}
+
+#[test]
+fn commit_does_not_repeat_the_rescan_of_a_sparse_file() {
+    use rustix::fs::{FallocateFlags, fallocate};
+    let root = tempfile::tempdir().unwrap();
+    drop(with_two_blocks(root.path()));
+    let file = File::options()
+        .write(true)
+        .open(staging_file(root.path(), &large(), "a.bin"))
+        .unwrap();
+    fallocate(
+        file,
+        FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
+        HAD_BYTES,
+        HAD_BYTES,
+    )
+    .unwrap();
+    let store = open(root.path());
+    store.artifacts()[0].rescan(&|| false);
+    assert_eq!(finish(&store).unwrap(), 0);
+}
+
+#[test]
+fn commit_does_not_repeat_the_read_of_a_checksum() {
+    let root = tempfile::tempdir().unwrap();
+    let store = with_two_blocks(root.path());
+    let (artifact, mut read) = (store.begin(new(&large())).unwrap(), Vec::new());
+    artifact
+        .read_pieces(0, &mut [0; 4096], |piece| read.extend_from_slice(piece))
+        .unwrap();
+    assert!(read == bytes(&artifact, 0, 0));
+    assert_eq!(commit(&artifact).unwrap(), HAD_BYTES / 2);
 }
