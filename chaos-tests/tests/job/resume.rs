@@ -94,6 +94,30 @@ async fn a_bit_flipped_while_down_is_found_and_only_that_block_fetched_again() -
     assert_resumed(&bed, had.len() - 1).await
 }
 
+#[tokio::test]
+async fn lone_seed_returns_to_its_source_for_a_block_that_its_commit_finds_damaged() -> Result<()> {
+    let mut bed = Bed::start(
+        "damaged-seed",
+        &[("a.bin", 2 * BLOCK_BYTES), ("b.bin", SIZE)],
+        Some(RATE),
+    )
+    .await?;
+    bed.source.hold_at(HOLD);
+    bed.cluster.create(&bed.request("j", 0, &[0])?).await?;
+    eventually(
+        "the first file is complete, and its checksum verified",
+        async || {
+            let blocks = bed.wait_journaled(0, EARLY).await?;
+            Ok([0, 1].iter().all(|block| blocks.contains(block)).then_some(()))
+        },
+    )
+    .await?;
+    flip_first_data_bit(&bed.cluster.roots[0])?;
+    bed.source.release();
+    let job = bed.completed("j").await?;
+    bed.assert_staged(&job, 0)
+}
+
 /// Flips a bit in the model's first block.
 fn flip_first_data_bit(root: &Path) -> Result<()> {
     let folders = staging_folders(root);

@@ -9,7 +9,7 @@ use mooncake_proto::{
     api::{NodeStatus, PlacementState},
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Artifact, Command, Node, Operation};
+use mooncake_state::{Artifact, Command, Node, Operation, TaskKind};
 
 pub(crate) const OTHER_CONTENT: &str =
     "the node has other content under this name. Delete it with `models delete --from`";
@@ -158,9 +158,13 @@ impl<'a> Plan<'a> {
             // A seed that restarted before it published: what it had is probably still there. Its order comes again,
             // and if something is gone after all, that brings it.
             Some(held) if held.rehashing && placement.state == PlacementState::Acquiring => false,
-            // Only at the beginning of a session: later, a list made before the last block may come in after the
-            // report that the model is staged.
-            Some(held) => held.state == HeldState::Partial && held.from_inventory,
+            // An inventory update from before the last block can arrive after the report that the copy is sealed or staged.
+            // But once a sealed download has failed, its missing blocks may be nowhere except in the source.
+            Some(held) => {
+                let may_be_late = placement.state == PlacementState::Staged
+                    || (placement.state == PlacementState::Acquiring && placement.kind == TaskKind::Acquire);
+                held.state == HeldState::Partial && (held.from_inventory || !may_be_late)
+            }
         };
         let damage = session.damaged.get(model);
         if !gone && damage.is_none() {

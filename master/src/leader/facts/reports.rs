@@ -159,7 +159,15 @@ impl Facts {
             task.refetched_bytes = task.refetched_bytes.max(report.refetched_bytes);
             task.verified_bytes = verified_bytes;
             task.objects_done = report.objects_done;
-            task.meter.add(now, verified_bytes);
+            // A task reports zero until it has opened its partial copy, whose bytes are no throughput.
+            if verified_bytes > 0
+                || session
+                    .holdings
+                    .get(&model)
+                    .is_none_or(|held| held.verified_bytes == 0)
+            {
+                task.meter.add(now, verified_bytes);
+            }
         }
         let reported = Reported {
             verified_bytes,
