@@ -28,8 +28,6 @@ pub(super) const CA_BUNDLE: &str = "AWS_CA_BUNDLE";
 const MAX_FILE_BYTES: u64 = 64 << 10;
 /// How long requests wait for a file that was valid before. `COMMAND >FILE` leaves it empty while the command runs.
 const REWRITE_TIME: Duration = Duration::from_secs(30);
-/// How long a request with expired keys waits for new ones.
-const RENEWAL_TIME: Duration = Duration::from_secs(10);
 const REWRITE_POLL: Duration = Duration::from_millis(200);
 
 pub(super) type Variables = BTreeMap<String, String>;
@@ -375,10 +373,14 @@ impl CredentialFile {
         }
     }
 
-    /// Waits briefly for other variables than the `expired` ones, and returns whether they came.
-    pub(super) async fn is_renewed(self: &Arc<Self>, expired: &Variables) -> Result<bool, TaskFailure> {
-        let deadline = Instant::now() + RENEWAL_TIME;
-        while *self.variables().await? == *expired {
+    /// Waits for other variables than the `refused` ones, and returns whether they came.
+    pub(super) async fn is_renewed(
+        self: &Arc<Self>,
+        refused: &Variables,
+        wait: Duration,
+    ) -> Result<bool, TaskFailure> {
+        let deadline = Instant::now() + wait;
+        while *self.variables().await? == *refused {
             if Instant::now() >= deadline {
                 return Ok(false);
             }

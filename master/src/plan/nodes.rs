@@ -163,7 +163,9 @@ impl<'a> Plan<'a> {
             Some(held) => {
                 let may_be_late = placement.state == PlacementState::Staged
                     || (placement.state == PlacementState::Acquiring && placement.kind == TaskKind::Acquire);
-                held.state == HeldState::Partial && (held.from_inventory || !may_be_late)
+                // A copy is also partial while it is closed or being read again.
+                let lacks_blocks = !held.rehashing && held.verified_bytes < artifact.total_size_bytes;
+                held.state == HeldState::Partial && (held.from_inventory || (lacks_blocks && !may_be_late))
             }
         };
         let damage = session.damaged.get(model);

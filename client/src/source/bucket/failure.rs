@@ -87,8 +87,15 @@ pub(super) fn region(error: &object_store::Error) -> Option<String> {
     }
 }
 
-pub(super) fn is_expired(error: &object_store::Error) -> bool {
-    matches!(root(error).downcast_ref(), Some(Failure::Refused { code: Some(code), .. }) if code == "ExpiredToken")
+/// How long to wait for new keys, if those could help. Refused keys may have been read in the middle of a rotation.
+pub(super) fn renewal_wait(error: &object_store::Error) -> Option<Duration> {
+    match root(error).downcast_ref()? {
+        Failure::Refused { code: Some(code), .. } if code == "ExpiredToken" => Some(Duration::from_secs(10)),
+        Failure::Refused { status, .. } if matches!(status.as_u16(), 401 | 403) => {
+            Some(Duration::from_millis(200))
+        }
+        _ => None,
+    }
 }
 
 /// Names the proxy, which may have sent the refusal itself.

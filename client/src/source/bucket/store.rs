@@ -70,10 +70,12 @@ impl Object {
                 Err(error) => error,
             };
             if let Some((credentials, used)) = credentials.zip(key.1.as_ref())
-                && failure::is_expired(&error)
-                && credentials.is_renewed(used).await?
+                && let Some(wait) = failure::renewal_wait(&error)
+                && credentials.is_renewed(used, wait).await?
             {
-                return Err(Trouble::transient("its keys had expired"));
+                return Err(Trouble::transient(
+                    "it refused keys that have since been replaced",
+                ));
             }
             Err(failure::trouble(file, self, &error).append(failure::proxy_note(&error)))
         };

@@ -52,6 +52,8 @@ pub(super) struct Body {
     received: u64,
     marks_its_end: bool,
     ended: bool,
+    /// The connection broke, as opposed to stalling.
+    pub(super) is_cut: bool,
     no_progress_timeout: Duration,
     floor_bytes: u64,
     /// Waited for since the floor was reached last, and what came meanwhile.
@@ -75,6 +77,7 @@ impl Body {
             rest: Bytes::new(),
             received: 0,
             ended: false,
+            is_cut: false,
             no_progress_timeout: context.config.no_progress_timeout,
             floor_bytes: context.config.floor_bytes,
             waited: Duration::ZERO,
@@ -123,6 +126,7 @@ impl Body {
                     return Ok(false);
                 }
                 Ok(Err(e)) => {
+                    self.is_cut = true;
                     let why = chain(&e.without_url());
                     return Err(Trouble::transient(format!(
                         "cut off after {} bytes: {why}",

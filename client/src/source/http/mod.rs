@@ -65,8 +65,8 @@ pub(super) use {
 
 /// Most requests for one block, from a server that sends shorter ranges than requested.
 const MAX_REQUESTS_PER_BLOCK: usize = 1024;
-/// The end of a cut response is requested again, because a failing server can append an error page.
-const CUT_TAIL_BYTES: usize = 32 << 10;
+/// The end of a cut response is requested again and compared, because a failing server can append an error page.
+const CUT_TAIL_BYTES: usize = 4 << 10;
 /// How often one block's lagging request is replaced. After that, the whole source has probably slowed down.
 const MAX_REPLACEMENTS: u32 = 3;
 
@@ -390,6 +390,7 @@ impl Transfer<'_> {
     /// Reads the first of `blocks` into `buffer`. Where a short range ends, requests the rest of `blocks`.
     async fn fill(&self, body: &mut Body, buffer: &mut Buffer, blocks: Range<u32>) -> Result<(), Trouble> {
         let (first, last) = self.bytes(blocks.start..blocks.start + 1);
+        let (is_replaceable, mut cut_tails) = (body.is_replaceable, Vec::<(usize, Vec<u8>)>::new());
         for _ in 0..MAX_REQUESTS_PER_BLOCK {
             let end = body
                 .range
@@ -397,15 +398,25 @@ impl Transfer<'_> {
                 .map_or(u64::MAX, |range| range.end)
                 .min(last + 1);
             match body.fill(buffer, (end - first) as usize).await {
-                Ok(()) if end > last => return Ok(()),
+                Ok(()) if end > last => {
+                    return match cut_tails.iter().all(|(at, tail)| buffer[*at..].starts_with(tail)) {
+                        true => Ok(()),
+                        false => Err(Trouble::transient(
+                            "a response was cut off, and ended with wrong bytes",
+                        )),
+                    };
+                }
                 Ok(()) => body.end(self.file).await?,
                 // The response was cut within its first block, so a retry of that block might get no further.
-                Err(Trouble::Transient { .. })
-                    if body.range.as_ref().is_some_and(|range| range.start >= first)
-                        && body.received() >= 2 * CUT_TAIL_BYTES as u64
-                        && !body.is_abandoned() =>
+                Err(trouble)
+                    if body.is_cut
+                        && body.received() >= limits::FLOOR_BYTES
+                        && body.range.as_ref().is_some_and(|range| range.start >= first) =>
                 {
-                    buffer.truncate(buffer.len() - CUT_TAIL_BYTES);
+                    self.context.connections.failed(&trouble);
+                    let kept = buffer.len() - CUT_TAIL_BYTES;
+                    cut_tails.push((kept, buffer[kept..].to_vec()));
+                    buffer.truncate(kept);
                     self.context.counters.add_refetched(CUT_TAIL_BYTES as u64);
                 }
                 Err(trouble) => return Err(trouble),
@@ -415,6 +426,7 @@ impl Transfer<'_> {
                 Opened::Range(body) => *body,
                 Opened::Refused(_) => unreachable!("only the first request may be refused"),
             };
+            body.is_replaceable = is_replaceable;
         }
         Err(protocol(
             self.file,

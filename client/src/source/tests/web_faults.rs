@@ -216,7 +216,7 @@ async fn a_cut_range_goes_on_at_the_block_boundary() {
 async fn download_advances_although_every_response_is_cut_within_a_block() {
     let data = noise(4 * BLOCK, 1);
     let content = data.clone();
-    let server = faulty(&data, move |_, request| {
+    let server = faulty(&data, move |number, request| {
         let (first, last) = request.range()?;
         let head = format!(
             "206 Partial Content\nETag: \"v1\"\nContent-Range: bytes {first}-{last}/{}\nContent-Length: {}",
@@ -224,9 +224,10 @@ async fn download_advances_although_every_response_is_cut_within_a_block() {
             last + 1 - first
         );
         let part = &content[first..last].get(..BLOCK / 2)?[..BLOCK / 3];
+        let error_page = vec![b'!'; if number == 0 { BLOCK / 3 } else { 0 }];
         Some(Reply::new(
             &head,
-            vec![Piece::Bytes([part, b"error page"].concat()), Piece::Cut],
+            vec![Piece::Bytes([part, &error_page].concat()), Piece::Cut],
         ))
     })
     .await;

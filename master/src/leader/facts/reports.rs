@@ -206,7 +206,6 @@ impl Facts {
             pb::TaskOutcome::Unspecified => return Err(Violation("a report without an outcome".into())),
             pb::TaskOutcome::Acquired => {
                 let seal = seal.ok_or_else(|| missing("a seal"))?;
-                session.acquired(&model, seal);
                 // The node goes on reporting this with its progress while it rereads the files, which can take hours.
                 let placement = artifact
                     .filter(|a| a.seal == Some(seal))
@@ -214,6 +213,7 @@ impl Facts {
                 if placement.is_some_and(|p| p.whole && p.fence == fence) {
                     return Ok(());
                 }
+                session.acquired(&model, seal);
                 let bucket_location =
                     Some(report.bucket_location).filter(|text| (1..=MAX_URL_BYTES).contains(&text.len()));
                 let extra_digests =
