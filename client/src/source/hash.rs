@@ -19,6 +19,9 @@ use std::sync::Arc;
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
+/// The most held blocks that a transfer waits for the digest to read back. Concurrent writes leave such gaps at a restart.
+pub(super) const MAX_GAP_BLOCKS: u32 = 32;
+
 /// A file's digest so far. Empty unless a [`Check`] computes one.
 #[derive(Clone, Default)]
 pub(super) struct Running(Arc<Mutex<Option<Prefix>>>);
@@ -32,20 +35,30 @@ struct Prefix {
 type Locked = OwnedMappedMutexGuard<Option<Prefix>, Prefix>;
 
 impl Running {
+    pub(super) async fn next_block(&self) -> Option<u32> {
+        Some(self.lock().await?.next)
+    }
+
     async fn lock(&self) -> Option<Locked> {
         OwnedMutexGuard::try_map(self.0.clone().lock_owned().await, Option::as_mut).ok()
     }
 }
 
-/// Hashes a block that is about to be written, if it is the next one.
+/// Hashes a block that is about to be written, after the held blocks before it. Does nothing if one of those is missing.
 pub(super) async fn absorb(
     context: &Context,
     file: &SourceFile,
     block: u32,
     buffer: Buffer,
 ) -> Result<Buffer, TaskFailure> {
-    let Some(mut prefix) = file.digest.lock().await.filter(|prefix| prefix.next == block) else {
-        return Ok(buffer);
+    let mut prefix = loop {
+        match file.digest.lock().await {
+            Some(prefix) if prefix.next == block => break prefix,
+            Some(prefix) if prefix.next < block && context.artifact.has(prefix.next) => {
+                read_back(context, file, prefix).await?
+            }
+            _ => return Ok(buffer),
+        }
     };
     let (permit, counters) = (
         limits::permit(&context.shared.hashers).await,

@@ -290,15 +290,15 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     let source = Arc::new(source);
     // One block is read while the one before it is hashed, and several before that are written.
     let (mut arrived, mut writing) = (None, VecDeque::new());
-    // After a gap the hash reads back, and the transfer does not wait for it.
-    let mut in_order = file.blocks.start;
+    // After a long gap the hash reads back. The transfer does not wait for that, because it holds shared buffers.
+    let mut in_order = file.digest.next_block().await.unwrap_or(file.blocks.start);
     loop {
         let previous = arrived.take();
         let store = async {
             let Some((block, mut buffer)) = previous else {
                 return Ok(());
             };
-            if block == in_order {
+            if block <= in_order + hash::MAX_GAP_BLOCKS {
                 (buffer, in_order) = (hash::absorb(context, file, block, buffer).await?, block + 1);
             }
             writing.push_back(context.write(file, block, buffer));
