@@ -321,7 +321,7 @@ impl Context {
     ) -> Writing {
         let artifact = self.artifact.clone();
         let handle = self.tracker.spawn(async move {
-            let slot = artifact.write_slot().await;
+            let slot = artifact.write_slot(true).await;
             let work = tokio::task::spawn_blocking(move || {
                 let _slot = slot;
                 write()

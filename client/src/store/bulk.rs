@@ -112,8 +112,8 @@ pub(super) fn clone_range(from: &File, to: &File, bytes: Range<u64>) -> bool {
     !bytes.is_empty() && unsafe { libc::ioctl(to.as_raw_fd(), libc::FICLONERANGE, &request) } == 0
 }
 
-/// Starts reading a block into the page cache, unless its end is there. Does not wait.
-pub(super) fn read_ahead(file: &File, bytes: Range<u64>) {
+/// Starts reading a block into the page cache, unless its end is there. Returns whether it had to. Does not wait.
+pub(super) fn read_ahead(file: &File, bytes: Range<u64>) -> bool {
     /// The kernel cuts a longer hint to the device's read-ahead, which is this by default.
     const HINT_BYTES: u64 = 128 << 10;
     let mut byte = [0];
@@ -123,11 +123,13 @@ pub(super) fn read_ahead(file: &File, bytes: Range<u64>) {
         bytes.end - 1,
         ReadWriteFlags::NOWAIT,
     );
-    if probe == Err(Errno::AGAIN) {
+    let is_missing = probe == Err(Errno::AGAIN);
+    if is_missing {
         for offset in bytes.step_by(HINT_BYTES as usize) {
             let _ = rustix::fs::fadvise(file, offset, NonZeroU64::new(HINT_BYTES), Advice::WillNeed);
         }
     }
+    is_missing
 }
 
 /// Starts writing a block to the disk, and does not wait.

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use mooncake_files::Declarations;
 use mooncake_proto::{api::ModelSummary, digest::Hasher, manifest::BlockRange};
 use rustix::fs::{Advice, OFlags};
-use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc};
+use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc, time::Instant};
 
 impl Artifact {
     /// Opens the inode of a version, wherever it is now. Fails with `NotFound` if another file has taken its place.
@@ -144,8 +144,8 @@ impl Artifact {
     pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
         let (file, range) = self.open_block(block)?;
         // `share_descriptor` has turned the kernel's read-ahead off.
-        if self.is_direct() {
-            bulk::read_ahead(&file, bulk::bytes_of(range));
+        if self.is_direct() && bulk::read_ahead(&file, bulk::bytes_of(range)) {
+            self.if_staging(|staging| staging.note_waiting_reader(Instant::now()));
         }
         Ok((file, range.offset, range.len))
     }

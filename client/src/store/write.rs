@@ -47,8 +47,15 @@ impl Artifact {
     }
 
     /// Waits for a slot to run one write on a blocking thread. A model gets at most half of the node's slots.
-    pub(crate) async fn write_slot(&self) -> impl Send + use<> {
-        let own = self.write_slots.clone().acquire_owned().await;
+    pub(crate) async fn write_slot(&self, is_from_source: bool) -> impl Send + use<> {
+        let slots = self.resources().limits.writers / 2;
+        let cost = is_from_source
+            .then(|| self.if_staging(|staging| staging.source_write_cost(slots, std::time::Instant::now())));
+        let own = self
+            .write_slots
+            .clone()
+            .acquire_many_owned(cost.flatten().unwrap_or(1) as u32)
+            .await;
         (own, self.resources().write_slots.clone().acquire_owned().await)
     }
 

@@ -6,6 +6,10 @@ use std::time::{Duration, Instant};
 
 /// For how long a rescan's reads spare the next task its own. A running transfer can be idle for as long.
 const RESCAN_VALID_FOR: Duration = Duration::from_secs(600);
+/// For how long a download keeps the disk's queue short after a reader had to wait.
+const YIELD_FOR: Duration = Duration::from_secs(3);
+/// Its concurrent writes meanwhile. Uploads read more blocks ahead, and so get most of the disk.
+const YIELDING_WRITES: usize = 2;
 
 #[derive(Debug)]
 pub(crate) struct Staging {
@@ -18,6 +22,8 @@ pub(crate) struct Staging {
     unallocated_bytes: Option<u64>,
     /// Blocks of earlier tasks that the commit must read from the disk.
     inherited: Bits,
+    /// When a reader last needed a block that was still on its way from the disk.
+    reader_waited_at: Option<Instant>,
 }
 
 impl Staging {
@@ -28,6 +34,20 @@ impl Staging {
             unjournaled: Vec::new(),
             unallocated_bytes: None,
             inherited: Bits::new(0),
+            reader_waited_at: None,
+        }
+    }
+
+    pub(crate) fn note_waiting_reader(&mut self, now: Instant) {
+        self.reader_waited_at = Some(now);
+    }
+
+    /// How many of the model's write `slots` one write from the source takes. A download that is ahead of its readers
+    /// gains nothing by delaying them.
+    pub(crate) fn source_write_cost(&self, slots: usize, now: Instant) -> usize {
+        match self.reader_waited_at.is_some_and(|at| now - at < YIELD_FOR) {
+            true => (slots / YIELDING_WRITES).max(1),
+            false => 1,
         }
     }
 
@@ -91,6 +111,18 @@ impl Staging {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn download_yields_the_disk_only_while_readers_wait() {
+        let (start, mut staging) = (Instant::now(), Staging::new(Rescan::default(), true));
+        assert_eq!(staging.source_write_cost(16, start), 1);
+        staging.note_waiting_reader(start);
+        assert_eq!(
+            [16, 1].map(|slots| staging.source_write_cost(slots, start)),
+            [8, 1]
+        );
+        assert_eq!(staging.source_write_cost(16, start + YIELD_FOR), 1);
+    }
 
     #[test]
     fn only_the_first_task_after_a_recent_rescan_relies_on_it() {

@@ -93,7 +93,7 @@ impl Fetch {
         let (artifact, on_disk) = (self.artifact.clone(), self.on_disk.clone());
         self.tasks.spawn(async move {
             let memory = memory.await;
-            let slot = artifact.write_slot().await;
+            let slot = artifact.write_slot(false).await;
             let write = on_disk.spawn_blocking(move || {
                 let _held = (slot, memory);
                 write(&artifact)
