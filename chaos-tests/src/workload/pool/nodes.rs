@@ -241,6 +241,14 @@ impl Pool {
     pub(super) async fn settle_nodes(&self) -> Result<()> {
         self.delete_filler().await?;
         let draining = self.state.lock().draining.clone();
+        // A drain request that timed out can take effect after the operator has moved on.
+        for node in self.members.clone().map(|client| self.node(client)) {
+            if draining.as_ref() != Some(&node) {
+                self.scene
+                    .call(&format!("nodes/{node}/undrain"), Some(&Value::Null))
+                    .await?;
+            }
+        }
         if let Some(node) = draining {
             let unfinished = self.drain(&node).await?;
             ensure!(unfinished.is_none(), "a drain is unfinished: {unfinished:?}");
