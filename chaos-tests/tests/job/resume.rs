@@ -104,13 +104,15 @@ async fn lone_seed_returns_to_its_source_for_a_block_that_its_commit_finds_damag
     .await?;
     bed.source.hold_at(HOLD);
     bed.cluster.create(&bed.request("j", 0, &[0])?).await?;
-    eventually(
-        "the first file is complete, and its checksum verified",
-        async || {
-            let blocks = bed.wait_journaled(0, EARLY).await?;
-            Ok([0, 1].iter().all(|block| blocks.contains(block)).then_some(()))
-        },
-    )
+    bed.wait_journaled(0, EARLY).await?;
+    // The second file is held back, so the marker is the first one's.
+    eventually("the first file's checksum is verified", async || {
+        let data = staging_folders(&bed.cluster.roots[0])
+            .pop()
+            .context("no staging folder")?;
+        let mut entries = data.join("..").read_dir()?.flatten();
+        Ok(entries.find(|entry| entry.file_name().to_string_lossy().starts_with("checked-")))
+    })
     .await?;
     flip_first_data_bit(&bed.cluster.roots[0])?;
     bed.source.release();
