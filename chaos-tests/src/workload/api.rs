@@ -10,6 +10,13 @@ use tokio::time::sleep;
 
 const RETRY: Duration = Duration::from_millis(50);
 
+pub(super) enum Outcome {
+    /// With the response's body, unless the request was refused.
+    Decided(Option<Value>),
+    /// The request may still take effect.
+    Unknown,
+}
+
 impl Scene {
     /// Waits for the job to end.
     pub(super) async fn ended(&self, job: &str) -> Result<JobSnapshot> {
@@ -56,27 +63,35 @@ impl Scene {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Option<Value>> {
-        let url = format!("{}/api/v1/{path}", self.endpoints[0].url);
         loop {
-            let mut request = self.http.request(method.clone(), &url);
-            if let Some(body) = body {
-                request = request.json(body);
+            if let Outcome::Decided(body) = self.attempt(method.clone(), path, body).await? {
+                return Ok(body);
             }
-            if let Ok(response) = request.timeout(ANSWER_TIMEOUT).send().await
-                && let status = response.status()
-                && !matches!(status.as_u16(), 429 | 502..=504)
-                && let Ok(body) = response.json::<Value>().await
-            {
-                ensure!(
-                    !matches!(
-                        status,
-                        StatusCode::BAD_REQUEST | StatusCode::INTERNAL_SERVER_ERROR
-                    ),
-                    "{url}: {body}"
-                );
-                return Ok(status.is_success().then_some(body));
-            }
-            sleep(RETRY).await;
         }
+    }
+
+    /// Sends one request. Pauses if its outcome is unknown.
+    pub(super) async fn attempt(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Outcome> {
+        let url = format!("{}/api/v1/{path}", self.endpoints[0].url);
+        let mut request = self.http.request(method, &url);
+        if let Some(body) = body {
+            request = request.json(body);
+        }
+        if let Ok(response) = request.timeout(ANSWER_TIMEOUT).send().await
+            && let status = response.status()
+            && !matches!(status.as_u16(), 429 | 502..=504)
+            && let Ok(body) = response.json::<Value>().await
+        {
+            ensure!(
+                !matches!(
+                    status,
+                    StatusCode::BAD_REQUEST | StatusCode::INTERNAL_SERVER_ERROR
+                ),
+                "{url}: {body}"
+            );
+            return Ok(Outcome::Decided(status.is_success().then_some(body)));
+        }
+        sleep(RETRY).await;
+        Ok(Outcome::Unknown)
     }
 }

@@ -67,6 +67,8 @@ struct State {
     /// The large model that is filling a store. Pins cannot converge until it is deleted.
     filler: Option<String>,
     draining: Option<String>,
+    /// Nodes with a drain request that got no response, and can take effect after the operator has moved on.
+    drains_in_doubt: BTreeSet<String>,
     replacement: Option<Replacement>,
     /// Ids of replaced nodes that the cluster still knows.
     retired: BTreeSet<String>,

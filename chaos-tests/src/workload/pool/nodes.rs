@@ -4,7 +4,7 @@ use super::{FILE, MODEL_BYTES, POLL, Pool};
 use crate::{
     Cluster,
     history::{Disturbance, PoolOperation},
-    workload::{Template, churn::damage},
+    workload::{Template, api::Outcome, churn::damage},
 };
 use anyhow::{Context, Result, ensure};
 use mooncake_proto::api::{DrainStatus, JobStatus};
@@ -145,10 +145,17 @@ impl Pool {
 
     /// Starts or polls a drain, and returns it while it is unfinished. A finished one is audited.
     async fn drain(&self, node: &str) -> Result<Option<DrainStatus>> {
-        let status = self
-            .scene
-            .call(&format!("nodes/{node}/drain"), Some(&Value::Null))
-            .await?;
+        let path = format!("nodes/{node}/drain");
+        let status = loop {
+            match self
+                .scene
+                .attempt(Method::POST, &path, Some(&Value::Null))
+                .await?
+            {
+                Outcome::Decided(status) => break status,
+                Outcome::Unknown => self.state.lock().drains_in_doubt.insert(node.to_owned()),
+            };
+        };
         let status: DrainStatus =
             serde_json::from_value(status.with_context(|| format!("cannot drain {node}"))?)?;
         if !status.draining || !status.jobs.is_empty() || !status.only_copies.is_empty() {
@@ -241,8 +248,8 @@ impl Pool {
     pub(super) async fn settle_nodes(&self) -> Result<()> {
         self.delete_filler().await?;
         let draining = self.state.lock().draining.clone();
-        // A drain request that timed out can take effect after the operator has moved on.
-        for node in self.members.clone().map(|client| self.node(client)) {
+        let in_doubt = self.state.lock().drains_in_doubt.clone();
+        for node in in_doubt {
             if draining.as_ref() != Some(&node) {
                 self.scene
                     .call(&format!("nodes/{node}/undrain"), Some(&Value::Null))
