@@ -9,7 +9,9 @@ use super::{
     journal::{self, Journal},
     naming,
     records::StagingRecord,
-    recover, tree,
+    recover,
+    space::Unallocated,
+    tree,
 };
 use mooncake_proto::{
     ids::ModelRef,
@@ -201,7 +203,7 @@ impl Store {
         let needed_bytes = self.check_space(artifact)?;
         crash::step("begin::before_tree");
         let (data, files) = artifact.staging_tree();
-        let unallocated = tree::create(data, files).map_err(|(what, path, e)| {
+        let sparse = tree::create(data, files).map_err(|(what, path, e)| {
             if error::io_code(&e) == "disk_full" && e.kind() != std::io::ErrorKind::FileTooLarge {
                 return self.disk_full(artifact, needed_bytes, self.free_bytes().unwrap_or(0));
             }
@@ -209,7 +211,14 @@ impl Store {
         })?;
         crash::step("begin::after_tree");
         let mut state = artifact.state.lock();
-        let unallocated = unallocated.saturating_sub(state.held.bytes());
+        let files = artifact.manifest.files.iter().enumerate();
+        let blocks = files
+            .filter(|(_, file)| sparse.contains(&*file.path))
+            .flat_map(|(index, _)| artifact.blocks.of_file(index));
+        let mut unallocated = Unallocated::new(artifact.blocks.len());
+        for block in blocks.filter(|block| !state.held.has(*block)) {
+            unallocated.insert(block, artifact.block_range(block).len);
+        }
         if let Some(staging) = state.phase.staging() {
             staging.set_prepared(unallocated);
         }

@@ -6,6 +6,7 @@ use super::{
     error::{BelowMinFree, io_error},
     recover, remove, tree,
 };
+use crate::bits::Bits;
 use std::{io, path::Path};
 
 const RAMFS_MAGIC: u32 = 0x8584_58f6;
@@ -46,6 +47,34 @@ impl Space {
                 .saturating_add(self.booked + needed)
                 .saturating_sub(self.free),
         }
+    }
+}
+
+/// The blocks of a copy's sparse files that have not been written yet.
+#[derive(Debug)]
+pub(crate) struct Unallocated {
+    blocks: Bits,
+    bytes: u64,
+}
+
+impl Unallocated {
+    pub(super) fn new(block_count: u32) -> Self {
+        Self {
+            blocks: Bits::new(block_count),
+            bytes: 0,
+        }
+    }
+
+    pub(super) fn insert(&mut self, block: u32, len: u32) {
+        self.bytes += u64::from(self.blocks.set(block)) * u64::from(len);
+    }
+
+    pub(super) fn remove(&mut self, block: u32, len: u32) {
+        self.bytes -= u64::from(self.blocks.clear(block)) * u64::from(len);
+    }
+
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes
     }
 }
 

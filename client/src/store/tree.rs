@@ -105,24 +105,23 @@ pub(crate) fn allocated_bytes(dir: &File, manifest: &Manifest) -> u64 {
         .sum()
 }
 
-/// Creates the missing files at full size, and keeps existing content. Returns the bytes that are not preallocated.
-pub(crate) fn create(dir: &File, manifest: &Manifest) -> Result<u64, TreeError> {
+/// Creates the missing files at full size, and keeps existing content. Returns the paths of those that are not preallocated.
+pub(crate) fn create<'a>(dir: &File, manifest: &'a Manifest) -> Result<BTreeSet<&'a str>, TreeError> {
     create_folders(dir, manifest)?;
     // tmpfs allocates page by page, which takes as long as writing the files and would leave the link idle.
     let sparse = rustix::fs::fstatfs(dir).is_ok_and(|fs| fs.f_type == libc::TMPFS_MAGIC);
-    let mut unallocated = 0;
+    let mut unallocated = BTreeSet::new();
     for file in &manifest.files {
         step("begin::before_allocate");
         let size = file.size_bytes;
-        unallocated += match metadata(dir, &file.path) {
+        let is_sparse = match metadata(dir, &file.path) {
             // Opening a resumed file for writing would look like another program's write, and cost a second read.
-            Ok(meta) if meta.is_file() && meta.len() == size => {
-                size * u64::from(meta.blocks() * STAT_BLOCK_BYTES < size)
-            }
+            Ok(meta) if meta.is_file() && meta.len() == size => meta.blocks() * STAT_BLOCK_BYTES < size,
             _ => open_for_writing(dir, &file.path, OFlags::CREATE, FILE_MODE)
                 .and_then(|file| reserve(&file, size, sparse))
                 .map_err(|e| ("allocate", file.path.clone(), e))?,
         };
+        unallocated.extend(is_sparse.then_some(&*file.path));
         step("begin::after_allocate");
     }
     sync_folders(dir, manifest, || (), || ())?;
@@ -155,18 +154,18 @@ pub(super) fn allocate(dir: &File, path: &str, size: u64) -> io::Result<File> {
     reserve(&file, size, false).map(|_| file)
 }
 
-/// Returns the bytes that could not be allocated.
-fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<u64> {
+/// Returns whether the file stays sparse.
+fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<bool> {
     let meta = file.metadata()?;
-    let resize = |unallocated| match meta.len() == size {
-        true => Ok(unallocated),
-        false => file.set_len(size).map(|()| unallocated),
+    let resize = |is_sparse| match meta.len() == size {
+        true => Ok(is_sparse),
+        false => file.set_len(size).map(|()| is_sparse),
     };
     if size == 0 || meta.blocks() * STAT_BLOCK_BYTES >= size {
-        return resize(0);
+        return resize(false);
     }
     if sparse || super::crash::broken("begin::cannot_allocate") {
-        return resize(size);
+        return resize(true);
     }
     let allocated = match super::crash::broken("begin::allocate_nothing") {
         true => Ok(()),
@@ -174,12 +173,12 @@ fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<u64> {
     };
     match allocated {
         // ZFS reports success and reserves nothing.
-        Ok(()) if file.metadata()?.blocks() * STAT_BLOCK_BYTES < size => resize(size),
+        Ok(()) if file.metadata()?.blocks() * STAT_BLOCK_BYTES < size => resize(true),
         // It extends the file, but does not shorten it.
-        Ok(()) if meta.len() < size => Ok(0),
-        Ok(()) => resize(0),
+        Ok(()) if meta.len() < size => Ok(false),
+        Ok(()) => resize(false),
         // The file stays sparse, and only the store's accounting reserves its space.
-        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => resize(size),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => resize(true),
         Err(e) => Err(e.into()),
     }
 }

@@ -215,9 +215,7 @@ impl Artifact {
         }
         if let Some(staging) = state.phase.staging() {
             staging.confirm(block);
-            if !self.was_adopted(version.index) {
-                staging.count_allocated(self.block_range(block).len);
-            }
+            staging.count_allocated(block, self.block_range(block).len);
         }
     }
 

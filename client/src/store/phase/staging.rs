@@ -1,7 +1,7 @@
 //! What a copy needs until it is first published.
 
 use super::Rescan;
-use crate::bits::Bits;
+use crate::{bits::Bits, store::space::Unallocated};
 use std::time::{Duration, Instant};
 
 /// For how long a rescan's reads spare the next task its own. A running transfer can be idle for as long.
@@ -18,8 +18,8 @@ pub(crate) struct Staging {
     pub(crate) is_direct: bool,
     /// Blocks that are verified but not yet journaled, with their lengths.
     unjournaled: Vec<(u32, u32)>,
-    /// Bytes that the file system could not preallocate, minus those written since. `None` until the space is reserved.
-    unallocated_bytes: Option<u64>,
+    /// `None` until the space is reserved.
+    unallocated: Option<Unallocated>,
     /// Blocks of earlier tasks that the commit must read from the disk.
     inherited: Bits,
     /// When a reader last needed a block that was still on its way from the disk.
@@ -32,7 +32,7 @@ impl Staging {
             rescan,
             is_direct,
             unjournaled: Vec::new(),
-            unallocated_bytes: None,
+            unallocated: None,
             inherited: Bits::new(0),
             reader_waited_at: None,
         }
@@ -67,21 +67,21 @@ impl Staging {
 
     /// Whether the files exist and their space is reserved.
     pub(crate) fn is_prepared(&self) -> bool {
-        self.unallocated_bytes.is_some()
+        self.unallocated.is_some()
     }
 
-    pub(crate) fn set_prepared(&mut self, unallocated_bytes: u64) {
-        self.unallocated_bytes = Some(unallocated_bytes);
+    pub(crate) fn set_prepared(&mut self, unallocated: Unallocated) {
+        self.unallocated = Some(unallocated);
     }
 
     pub(crate) fn unallocated_bytes(&self) -> u64 {
-        self.unallocated_bytes.unwrap_or(0)
+        self.unallocated.as_ref().map_or(0, Unallocated::bytes)
     }
 
-    pub(crate) fn count_allocated(&mut self, len: u32) {
-        self.unallocated_bytes = self
-            .unallocated_bytes
-            .map(|bytes| bytes.saturating_sub(len.into()));
+    pub(crate) fn count_allocated(&mut self, block: u32, len: u32) {
+        if let Some(unallocated) = &mut self.unallocated {
+            unallocated.remove(block, len);
+        }
     }
 
     /// A task takes over the `held` blocks. Each is read from the disk once for it: by the rescan if this is the first task

@@ -509,7 +509,25 @@ fn rescanned_blocks_are_not_booked_twice() {
         digest: Algorithm::Blake3.digest(&data),
         own: true,
     };
-    artifact.if_staging(|staging| staging.set_prepared(3 * len));
+    let mut unallocated = crate::store::space::Unallocated::new(3);
+    (0..3).for_each(|block| unallocated.insert(block, BLOCK));
+    artifact.if_staging(|staging| staging.set_prepared(unallocated));
     artifact.rescan_block(1, recorded, &mut Default::default(), |_| ());
     assert_eq!(artifact.unallocated_bytes(), 2 * len);
+}
+
+#[test]
+fn resumed_sparse_file_is_booked_beside_a_complete_one() {
+    let (dir, len) = (tempfile::tempdir().unwrap(), u64::from(BLOCK));
+    let (store, files) = (open(dir.path()), manifest("org/m", &[("a", len), ("b", len)]));
+    let artifact = store.begin(new(&files)).unwrap();
+    fill_quietly(&artifact);
+    artifact.forget(&[1]).unwrap();
+    artifact.flush().unwrap();
+    let path = artifact.folder().join("b");
+    drop((store, artifact));
+    std::fs::File::create(path).unwrap().set_len(len).unwrap();
+    let store = open(dir.path());
+    let artifact = store.begin(new(&files)).unwrap();
+    assert_eq!((artifact.have_count(), artifact.unallocated_bytes()), (1, len));
 }
