@@ -33,6 +33,8 @@ struct Observations {
     unreachable_peers: Vec<String>,
     fetched_bytes: u64,
     moved_at: Instant,
+    checked_bytes: u64,
+    checked_at: Option<Instant>,
     writers: u32,
     /// The time in this window during which anything was being written, up to `counted_at`.
     busy: Duration,
@@ -46,6 +48,7 @@ struct Observations {
 pub(crate) struct Progress {
     pub(crate) from_source: bool,
     pub(crate) fetched_bytes: u64,
+    pub(crate) checked_bytes: u64,
     /// It has every block, or is taking blocks from before a restart or from other models.
     pub(crate) is_verifying: bool,
     /// `--download-limit` has just delayed a transfer on this node.
@@ -130,6 +133,8 @@ impl Observations {
             unreachable_peers: Vec::new(),
             fetched_bytes: 0,
             moved_at: now,
+            checked_bytes: 0,
+            checked_at: None,
             writers: 0,
             busy: Duration::ZERO,
             counted_at: now,
@@ -150,6 +155,10 @@ impl Observations {
             self.moved_at = now;
             self.obstacle.take_if(|(_, retry_at)| *retry_at <= now);
         }
+        if std::mem::replace(&mut self.checked_bytes, progress.checked_bytes) != progress.checked_bytes {
+            self.checked_at = Some(now);
+        }
+        let is_checking = self.checked_at.is_some_and(|at| now - at < IDLE_AFTER);
         self.count_writers(0, now);
         let window = now.saturating_duration_since(self.window_start);
         if window >= WINDOW {
@@ -171,6 +180,9 @@ impl Observations {
             _ if progress.is_limited && idle < LIMITED_FOR => {
                 (Reason::DownloadLimit, "limited by the node's --download-limit")
             }
+            (_, true) if is_idle && is_checking => {
+                (Reason::Verifying, "checking the bytes that the node already has")
+            }
             (_, true) if is_idle => (Reason::Source, "the source is sending nothing"),
             (_, true) => (Reason::Source, "downloading as fast as the source sends"),
             (_, false) if is_idle => (Reason::Peers, mooncake_proto::api::NO_PEER_SENDS),
@@ -188,6 +200,7 @@ mod tests {
         let progress = Progress {
             from_source: true,
             fetched_bytes,
+            checked_bytes: 0,
             is_verifying: false,
             is_limited: false,
         };
@@ -208,6 +221,17 @@ mod tests {
         ] {
             assert_eq!(reason(&mut seen, bytes, at(second)), expected, "{second}");
         }
+    }
+
+    #[test]
+    fn source_is_not_blamed_while_held_bytes_are_checked() {
+        let start = Instant::now();
+        let (at, mut seen) = (|s| start + Duration::from_secs(s), Observations::new(start));
+        seen.checked_bytes = 1;
+        assert_eq!(
+            [4, 8].map(|s| reason(&mut seen, 0, at(s))),
+            [Reason::Verifying, Reason::Source]
+        );
     }
 
     #[test]

@@ -168,6 +168,7 @@ impl Entry {
         Some(artifact.activity.wait(Progress {
             from_source: self.kind == TaskKind::Acquire,
             fetched_bytes: live.counters.load().0,
+            checked_bytes: live.counters.checked(),
             is_verifying: artifact.have_count() == artifact.blocks().len()
                 || artifact.is_reading_locally()
                 || live.is_copying.load(Ordering::Relaxed),

@@ -77,8 +77,9 @@ async fn matches_source(context: &Context, file: &SourceFile) -> Result<bool, Ta
         context.counters.add_checked(len.into());
         let artifact = context.artifact.clone();
         let compare = move || {
-            let staged = artifact.read_block(block);
-            Ok(sample.len() == len as usize && staged.is_ok_and(|staged| staged.ends_with(&sample)))
+            Ok(artifact
+                .read_block_end(block, len)
+                .is_ok_and(|staged| staged == sample))
         };
         if !context.on_disk(compare).await? {
             return Ok(false);

@@ -141,6 +141,9 @@ enum Kind {
     Untrusted(&'static str),
     NotTls,
     RedirectRefused,
+    ProxyLogin,
+    /// The proxy has responded to CONNECT with another error, of unknown status.
+    TunnelRefused,
     Transient,
 }
 
@@ -164,7 +167,13 @@ impl From<reqwest::Error> for ConnectionError {
             }
             Some(rustls::Error::InvalidCertificate(error)) => Some(Kind::Untrusted(remedy(error))),
             Some(rustls::Error::InvalidMessage(_)) => Some(Kind::NotTls),
-            _ => cause.is::<ScopeRefused>().then_some(Kind::RedirectRefused),
+            _ if cause.is::<ScopeRefused>() => Some(Kind::RedirectRefused),
+            // hyper-util does not export the type of these errors.
+            _ => match &*cause.to_string() {
+                "tunnel error: proxy authorization required" => Some(Kind::ProxyLogin),
+                "tunnel error: unsuccessful" => Some(Kind::TunnelRefused),
+                _ => None,
+            },
         });
         Self {
             why,
@@ -191,6 +200,12 @@ impl ConnectionError {
                 format!("a redirect of {file} is refused: {self}"),
             )
             .into(),
+            Kind::ProxyLogin => Trouble::transient(format!(
+                "{self}. Put the proxy's login in the node's HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT"
+            )),
+            Kind::TunnelRefused => Trouble::transient(format!(
+                "{self}. Check that the proxy allows and reaches this host, or add the host to NO_PROXY"
+            )),
             Kind::NotTls | Kind::Transient => Trouble::transient(&self.why),
         }
     }

@@ -84,8 +84,7 @@ impl<'a> Retry<'a> {
                 return rate_limited(self.file, format!("answered 429 to {} tries", self.failures));
             }
             let message = format!(
-                "{} cannot be read: {why}; given up after {} tries without progress. {} when the server \
-                 and the network have recovered",
+                "{} cannot be read: {why}; given up after {} tries without progress. {} once that is resolved",
                 self.file,
                 self.failures,
                 self.file.retry_advice()

@@ -100,6 +100,21 @@ async fn proxy_gets_its_login_and_errors_name_it_without_that() {
 }
 
 #[tokio::test]
+async fn refused_tunnel_names_its_remedy() {
+    for (status, remedy) in [("407 Login", "USER:PASSWORD"), ("403 Forbidden", "NO_PROXY")] {
+        let proxy = Server::start(move |_| server::Reply::sized(status, b"")).await;
+        let says = text(
+            &run_child(
+                "https://model-source.invalid/f",
+                &[("HTTPS_PROXY", &proxy.url(""))],
+            )
+            .await,
+        );
+        assert!(says.contains(remedy), "{says}");
+    }
+}
+
+#[tokio::test]
 async fn refusal_names_the_proxy() {
     let proxy = Server::start(|_| server::Reply::sized("403 Forbidden", b"")).await;
     let environment = [
