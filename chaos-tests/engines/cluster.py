@@ -44,7 +44,7 @@ class Cluster:
         for name, flags in (("warm", ["--hub-cache"]), ("cold", ["--hub-pull-through", f"--download-limit={COLD_RATE}"])):
             flags += [f"--node-id={name}:1", f"--root={self.directory / name}", f"--masters={rpc}", *self.tls("node")]
             flags += [f"--data-address={address()}", f"--http-address={address()}", f"--hub-address={self.hubs[name]}"]
-            self.start("mooncake_client", name, *(f"--allow-source={at}" for at in ("hf://", "s3://models", self.directory)), *flags)
+            self.start("mooncake_client", name, *(f"--allow-source={at}" for at in ("hf://", "push://", "s3://models", self.directory)), *flags)
         return self
 
     def __exit__(self, failure: object, *_: object) -> None:

@@ -15,6 +15,7 @@ from email.message import Message
 from functools import partial
 from pathlib import Path
 
+import kernels
 import loaders
 import verdicts
 from checks import PROGRAMS, WORDS, check, finish
@@ -196,10 +197,11 @@ def run_all(cluster: Cluster, mode: str) -> None:
         check(f"the hub's responses: {repo}", partial(compare, cluster, repo))
 
 
-for secure in () if {"loaders", "verdicts"} & set(WORDS) else (False, True):
+for secure in () if {"kernels", "loaders", "verdicts"} & set(WORDS) else (False, True):
     with tempfile.TemporaryDirectory() as directory, Cluster(Path(directory), secure) as started:
         started.wait_until_ready()
         run_all(started, "TLS and tokens" if secure else "plain")
+kernels.run_all()
 loaders.run_all()
 verdicts.run_all()
 finish()
