@@ -65,6 +65,8 @@ VALUES = {
         ("master.replicas=5", "replicas"),
         ("master.ids={1,1,2}", "ids"),
         ("client.hostPath=/", "hostPath"),
+        ("client.seLinuxOptions=spc_t", "seLinuxOptions"),
+        ("engine.seLinuxOptions.typ=spc_t", "seLinuxOptions"),
         ("client.config.require-token=false", "is set by the chart"),
         ("engine.enabled=true,engine.container.image=x", "needs engine.model"),
         ("backup.enabled=true", "needs backup.claimName"),
@@ -222,6 +224,22 @@ def test_client_placement() -> None:
     assert pod["affinity"] == affinity
     assert {"operator": "Exists", "effect": "NoExecute"} in pod["tolerations"]
     assert pod["nodeSelector"] == {"pool": "a", "kubernetes.io/os": "linux"}
+
+
+@pytest.mark.parametrize(
+    ("kind", "component"), [("DaemonSet", "client"), ("Deployment", "engine")]
+)
+def test_selinux_options_change_only_their_pod(kind: str, component: str) -> None:
+    engine = "--set=engine.enabled=true,engine.container.image=x,engine.pin=a"
+    value = f"--set-json={component}.seLinuxOptions="
+    expected = render(engine)
+    assert "seLinuxOptions" not in str(expected)
+    assert render(engine, value + "null") == expected
+
+    options = {"type": "spc_t", "level": "s0:c1,c2"}
+    pod = expected[f"{kind}/m-{component}"]["spec"]["template"]["spec"]
+    pod.setdefault("securityContext", {})["seLinuxOptions"] = options
+    assert render(engine, value + json.dumps(options)) == expected
 
 
 def test_monitoring() -> None:

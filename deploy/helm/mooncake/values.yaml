@@ -127,6 +127,8 @@ client:
   hostPath: /var/lib/mooncake-models
   # Gives hostPath to user 10001 in an init container that runs as root. Turn it off if the nodes do that.
   chownHostPath: true
+  # The pods' SELinux context. Where SELinux is enforced, it must allow writing to hostPath, e.g. {type: spc_t}.
+  seLinuxOptions: {}
   hostNetwork: false
   allowSource: ["hf://"]
   # Accept `mooncakectl push`. The caller must reach port 9300 of the client pods, or of the nodes with hostNetwork.
@@ -195,6 +197,8 @@ engine:
   affinity: {}
   # For example nvidia, where that is not the default runtime.
   runtimeClassName: ""
+  # The pods' SELinux context. Where SELinux is enforced, it must allow reading the files in client.hostPath.
+  seLinuxOptions: {}
   tolerations:
     - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
   priorityClassName: ""

@@ -84,7 +84,12 @@ spec:
       annotations: {{ merge (dict "checksum/config" (sha256sum (print $config (values $keys | sortAlpha | join ""))) "kubectl.kubernetes.io/default-container" "client") ($client.podAnnotations | default dict) $stays | toJson }}
     spec:
       {{- include "mooncake.pod" $self | nindent 6 }}
-      securityContext: {fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch}
+      securityContext:
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        {{- with $client.seLinuxOptions }}
+        seLinuxOptions: {{ toJson . }}
+        {{- end }}
       {{- if or $rdma $client.hostNetwork }}
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet

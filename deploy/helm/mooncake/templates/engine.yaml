@@ -34,6 +34,10 @@ spec:
       annotations: {{ merge (dict) ($engine.podAnnotations | default dict) $evictable | toJson }}
     spec:
       {{- include "mooncake.pod" $self | nindent 6 }}
+      {{- with $engine.seLinuxOptions }}
+      securityContext:
+        seLinuxOptions: {{ toJson . }}
+      {{- end }}
       {{- if not $csi }}
       initContainers:
         # Reads the node's store, so it needs no token and no master.
