@@ -420,6 +420,13 @@ impl Client {
         self.get(&["transfers"], &[]).await
     }
 
+    /// Tells a node that an engine waits for a pin or model. That lasts for a few seconds. Older nodes ignore it.
+    pub async fn announce_wait(&self, name: &str) -> Result<()> {
+        self.get(&["transfers"], &[("awaited", name.to_owned())])
+            .await
+            .map(|IgnoredAny| ())
+    }
+
     /// Tells a node which version an engine has loaded.
     pub async fn report_engine(&self, request: &EngineReport) -> Result<()> {
         self.post(&["engines"], Some(request)).await.map(|IgnoredAny| ())

@@ -118,7 +118,7 @@ pub struct Args {
     #[arg(long, value_name = "PREFIX")]
     pub allow_source: Vec<String>,
 
-    /// Node label for selectors, e.g. pool=a; repeatable. Peers with the same rack label are preferred
+    /// Node label for selectors, e.g. pool=a; repeatable. Peers with the same zone and rack labels are preferred
     #[arg(long, value_name = "KEY=VALUE")]
     pub label: Vec<Label>,
 
@@ -135,7 +135,7 @@ pub struct Args {
     #[arg(long, value_name = "RATE")]
     pub download_limit: Option<Limit>,
 
-    /// Maximum concurrent model transfers, 1 to 10000. Others queue by job priority, then age [default:
+    /// Maximum concurrent model transfers, 1 to 10000. Others queue by rank [default:
     /// unlimited, but at most 8 from sources]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MOST_TRANSFERS)))]
     pub max_transfers: Option<u32>,

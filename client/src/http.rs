@@ -92,6 +92,7 @@ pub struct Http {
     pub(crate) allow: Arc<AllowList>,
     pub(crate) access_log: AccessLog,
     pub(crate) engines: Engines,
+    pub(crate) awaited: crate::awaited::Awaited,
     pub(crate) push_secret: Bytes,
     pub(crate) inboxes: crate::source::push::Inboxes,
 }
@@ -122,6 +123,7 @@ impl Http {
             policy: Policy::default(),
             catalog: watch::channel(Arc::default()).1,
             allow: Arc::default(),
+            awaited: Default::default(),
             access_log: AccessLog::default(),
             engines: Engines::default(),
             push_secret: Bytes::new(),
@@ -310,7 +312,11 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
     }
 }
 
-async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller>) -> Response {
+async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller>, uri: Uri) -> Response {
+    let mut query = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+    if let Some((_, name)) = query.find(|(key, _)| key == "awaited") {
+        http.awaited.renew_name(&name, &caller, &http.policy);
+    }
     let mut all = crate::transfers::current(&http.metrics.reports, &http.policy);
     all.transfers
         .retain(|transfer| caller.sees(&transfer.model_ref.model_id));

@@ -2,12 +2,14 @@
 
 mod access_log;
 mod activity;
+mod awaited;
 mod bits;
 pub mod budget;
 mod catalog;
 mod checksum;
 mod compat;
 pub mod config;
+mod downlink;
 mod engines;
 pub mod executor;
 #[doc(hidden)]

@@ -153,6 +153,14 @@ pub(crate) fn render_with(
         }
         registry.register_with_unit(name, help, Unit::Bytes, family);
     }
+    let by_distance = Family::<[(&str, &str); 1], Counter>::default();
+    for (distance, name) in mooncake_proto::labels::Distance::NAMED {
+        by_distance
+            .get_or_create(&[("distance", name)])
+            .inc_by(load(sources.swarm.received_from(distance)));
+    }
+    let help = "Payload received from other nodes, by their distance";
+    registry.register_with_unit("peer", help, Unit::Bytes, by_distance);
     compression(&mut registry, sources.swarm.coding(), names_models);
     if let Some(fabric) = &sources.rdma {
         rdma(&mut registry, fabric);

@@ -220,7 +220,11 @@ impl Node {
         ));
         vital.spawn(until(
             stop.clone(),
-            swarm.clone().follow_rack(leader.policy.clone()),
+            swarm.clone().follow_location(leader.policy.clone()),
+        ));
+        vital.spawn(until(
+            stop.clone(),
+            leader.awaited.clone().run(store.root().to_owned()),
         ));
         let reports = Arc::new(Reports::default());
         if let Some(listener) = hub_listener {
@@ -306,7 +310,7 @@ impl Node {
         (http.access_log, http.inboxes) = (access_log, sources.inboxes.clone());
         (http.policy, http.engines, http.push_secret) = (leader.policy, leader.engines, leader.push_secret);
         http.catalog = publisher.catalog();
-        http.allow = allow;
+        (http.allow, http.awaited) = (allow, leader.awaited);
         let (server, server_stop) = (http.clone(), stop.clone());
         vital.spawn(async move {
             server.serve(http_listener, server_stop).await;

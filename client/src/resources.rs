@@ -1,6 +1,6 @@
 //! What all parts of a node share. It is built once, from the node's [`Limits`], and passed to their constructors.
 
-use crate::{budget::Limits, memory::Pool};
+use crate::{budget::Limits, downlink::Downlink, memory::Pool};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) struct Resources {
     pub(crate) limits: Limits,
     pub(crate) buffers: Pool,
+    pub(crate) downlink: Downlink,
     /// Pays for blocks that are requested from peers and not yet written, and for the store's recent blocks.
     pub(crate) window: ByteBudget,
     /// One permit per block that is being written, from any source or peer.
@@ -18,6 +19,7 @@ impl Resources {
     pub(crate) fn new(limits: Limits) -> Arc<Self> {
         Arc::new(Self {
             buffers: Pool::default(),
+            downlink: Downlink::default(),
             window: ByteBudget::new(limits.window_bytes),
             write_slots: Arc::new(Semaphore::new(limits.writers)),
             limits,

@@ -339,7 +339,7 @@ pub struct DistributeArgs {
     /// Nodes that each download a share of the source, for sources that limit each node's rate [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=16))]
     pub seeds: Option<u32>,
-    /// Job priority, -10 to 10. When transfers are queued, higher values start first [default: 0]
+    /// Job priority, -10 to 10. Higher values get a node's link, slots and space first [default: 0]
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub priority: Option<i64>,
     /// Fail the job if it takes longer than this, e.g. 1h30m

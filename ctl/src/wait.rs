@@ -17,6 +17,7 @@ use mooncake_proto::{
 };
 use std::{
     collections::HashSet,
+    convert::Infallible,
     io::ErrorKind,
     path::{Path, PathBuf},
     time::Duration,
@@ -27,6 +28,7 @@ use url::Url;
 const DEFAULT_NODE: &str = "http://127.0.0.1:9300";
 const DEFAULT_TLS_NODE: &str = "https://127.0.0.1:9300";
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 /// Lets `--max-wait 0` check once.
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(2);
 
@@ -106,6 +108,7 @@ pub async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Fai
     let path = tokio::select! {
         biased;
         never = reason::track(cli, &source, &args.name, &reason) => match never {},
+        never = source.announce_wait(&args.name.model) => match never {},
         path = poll(&source, &args.name, limit.unwrap_or(Duration::MAX), &reason) => path?,
     };
     match cli.json {
@@ -154,6 +157,18 @@ async fn poll(
 type Read = Result<(NodeCatalog, PathBuf), String>;
 
 impl Source {
+    /// Has the node fetch the model before others. A failure only costs time, and the node may not have started yet.
+    async fn announce_wait(&self, name: &str) -> Infallible {
+        let mut _lock = None;
+        loop {
+            match self {
+                Self::Root(root) => _lock = mooncake_files::awaited::announce(root, name).ok(),
+                Self::Node(_, api) => drop(api.announce_wait(name).await),
+            }
+            tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+        }
+    }
+
     /// Fails only where waiting cannot help.
     pub(crate) async fn catalog(&self, limit: Duration) -> Result<Read, Failure> {
         match self {

@@ -4,8 +4,9 @@
 //! [`Filter::select`]. End with [`Filter::check`]. For a local path, [`walk`] does all of that.
 //! [`manifest`] builds the result.
 //!
-//! [`lease`] keeps a published model on its node. [`signature`] verifies who made it.
+//! [`awaited`] says which models engines wait for. [`lease`] keeps a published model on its node. [`signature`] verifies who made it.
 
+pub mod awaited;
 mod filter;
 mod layout;
 pub mod lease;

@@ -187,6 +187,7 @@ async fn cycle(
             let facts = ctx.sessions.facts();
             mooncake_raft_store::sabotage::stall("scheduler");
             let intents = planner.plan(&ctx.consensus.state(), &facts.observed, now_ms);
+            facts.send_levels(std::mem::take(&mut planner.levels));
             (intents, planner.unrecorded(&facts.observed))
         };
         if ctx.sessions.facts_mut().set_unrecorded(unrecorded) {

@@ -5,10 +5,84 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// A node on which this label is `true` gets no new placements.
 pub const CORDONED: &str = "mooncake.distribution/cordoned";
+const RACK_KEY: &str = "rack";
 const ZONE_KEYS: [&str; 2] = ["zone", "topology.kubernetes.io/zone"];
 
 const MAX_KEYS: usize = 8;
 const MAX_VALUES: usize = 6;
+
+/// Where a node is. An empty name means that the node lacks the label.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct Location {
+    /// The label `zone`, or else Kubernetes' own.
+    pub zone: String,
+    /// The label `rack`. Racks of different zones may have the same name.
+    pub rack: String,
+}
+
+/// How far two nodes are apart, nearest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub enum Distance {
+    /// In one zone, and not known to be in different racks.
+    Rack,
+    /// In different racks of one zone.
+    Zone,
+    /// In different zones. The nodes without a zone form one of their own.
+    Elsewhere,
+}
+
+impl Distance {
+    /// Every distance, with its name in metrics.
+    pub const NAMED: [(Self, &str); 3] = [
+        (Self::Rack, "rack"),
+        (Self::Zone, "zone"),
+        (Self::Elsewhere, "elsewhere"),
+    ];
+}
+
+impl Location {
+    /// From its fields.
+    pub fn new(zone: impl Into<String>, rack: impl Into<String>) -> Self {
+        Self {
+            zone: zone.into(),
+            rack: rack.into(),
+        }
+    }
+
+    /// The location of a node with these labels.
+    pub fn of(labels: &Labels) -> Self {
+        let zone = ZONE_KEYS.iter().find_map(|key| labels.get(*key));
+        Self::new(
+            zone.cloned().unwrap_or_default(),
+            labels.get(RACK_KEY).cloned().unwrap_or_default(),
+        )
+    }
+
+    /// The inverse of [`Self::of`].
+    pub fn into_labels(self) -> Labels {
+        let labels = [
+            (ZONE_KEYS[0].to_owned(), self.zone),
+            (RACK_KEY.to_owned(), self.rack),
+        ];
+        labels
+            .into_iter()
+            .filter(|(_, value)| !value.is_empty())
+            .collect()
+    }
+
+    /// The same in both directions.
+    pub fn distance(&self, other: &Self) -> Distance {
+        if self.zone != other.zone {
+            Distance::Elsewhere
+        } else if self.rack == other.rack || self.rack.is_empty() || other.rack.is_empty() {
+            Distance::Rack
+        } else {
+            Distance::Zone
+        }
+    }
+}
 
 /// See [`CORDONED`].
 pub fn is_cordoned(labels: &Labels) -> bool {
@@ -25,20 +99,23 @@ pub fn spread<K: PartialEq, T>(ranked: Vec<(K, &Labels, T)>, count: usize) -> Ve
         let others = others.map(|(at, (_, labels, node))| (at, labels, node));
         let mut queues = BTreeMap::<_, VecDeque<_>>::new();
         for (at, labels, node) in [(at, labels, first)].into_iter().chain(others) {
-            let rack = (
-                ZONE_KEYS.iter().find_map(|key| labels.get(*key)),
-                labels.get("rack"),
-            );
-            queues.entry(rack).or_default().push_back((at, node));
+            queues
+                .entry(Location::of(labels))
+                .or_default()
+                .push_back((at, node));
         }
         while chosen.len() < count {
             let waiting = queues.iter_mut().filter(|(_, queue)| !queue.is_empty());
             let best = waiting.min_by_key(|(rack, queue)| {
-                (zones.get(&rack.0).copied(), racks.get(*rack).copied(), queue[0].0)
+                (
+                    zones.get(&rack.zone).copied(),
+                    racks.get(*rack).copied(),
+                    queue[0].0,
+                )
             });
             let Some((rack, queue)) = best else { break };
-            *zones.entry(rack.0).or_default() += 1;
-            *racks.entry(*rack).or_default() += 1;
+            *zones.entry(rack.zone.clone()).or_default() += 1;
+            *racks.entry(rack.clone()).or_default() += 1;
             chosen.extend(queue.pop_front().map(|(_, node)| node));
         }
     }
@@ -80,6 +157,27 @@ fn first(items: impl ExactSizeIterator<Item = String>, most: usize, separator: &
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn distance_compares_zones_before_racks() {
+        let labels = [("topology.kubernetes.io/zone", "a"), ("rack", "1")];
+        let own = Location::of(&labels.map(|(key, value)| (key.into(), value.into())).into());
+        assert_eq!(Location::of(&own.clone().into_labels()), own);
+        for (zone, rack, distance) in [
+            ("a", "1", Distance::Rack),
+            ("a", "", Distance::Rack),
+            ("a", "2", Distance::Zone),
+            ("b", "1", Distance::Elsewhere),
+            ("", "1", Distance::Elsewhere),
+        ] {
+            let other = Location::new(zone, rack);
+            assert_eq!(
+                [own.distance(&other), other.distance(&own)],
+                [distance; 2],
+                "{other:?}"
+            );
+        }
+    }
 
     #[test]
     fn a_tier_is_spread_over_zones_and_then_racks() {

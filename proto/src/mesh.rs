@@ -1,50 +1,43 @@
-//! Who copies from whom: the graph along which one artifact spreads. Pure; the masters tell each node its
-//! neighbours, the client's simulator runs the swarm on the same one.
+//! The graph along which one model version spreads. Pure. The leader tells each node its neighbors, and the swarm's
+//! simulator runs on the same graph.
 //!
-//! Up to [`EVERYBODY`] members everybody is a neighbour of everybody. Beyond:
-//! - **Within a rack** the members stand on [`NEAR_RINGS`] rings, on each in an order of its own that follows from
-//!   hashes of their ids; neighbours on any ring are neighbours. The union of a few random rings is an expander
-//!   (Law and Siu, *Distributed construction of random expander networks*, INFOCOM 2003): few hops, and no small cut.
-//! - **Between racks** only [`GATEWAYS`] members of each rack have neighbours elsewhere: they stand on
-//!   [`FAR_RINGS`] rings of their own, over all racks, and within their rack they all know each other, so that
-//!   they can share out what is to be brought in. A rack needs its content brought in once, which is the rate of
-//!   one link; eight have room for that with some of them slow.
-//! - **Seeds** are neighbours of all gateways of their own rack. Where a rack has [`SEED_ALONE`] or fewer other
-//!   members, its seeds are gateways themselves; else nobody outside their rack asks them, so that the first copy
-//!   of a block does not cross the spine only to come back.
-//! - Where no racks are known all members are in one, and there are neither gateways nor far rings.
+//! Up to [`EVERYBODY`] members form a full mesh. A larger graph has three levels:
+//! - **A rack's** members are placed on [`NEAR_RINGS`] rings, each ordered by another hash of their ids. Members that are
+//!   adjacent on any ring are neighbors. The union of a few random rings is an expander (Law and Siu, *Distributed
+//!   construction of random expander networks*, INFOCOM 2003), so it has short paths and no small cut.
+//! - **A zone's** racks are joined by rings of their gateways, and **the zones** by rings of theirs.
+//!
+//! The **gateways** of a rack or zone are its [`GATEWAYS`] receivers with the lowest hashes. They know each other, so that
+//! they can divide the imports, and they know its seeds. A seed is a gateway itself only beside at most [`SEED_ALONE`]
+//! receivers, so that the first copy of a block does not leave only to return.
 //!
 //! # Guaranteed
-//! - Symmetric: `a` is a neighbour of `b` exactly if `b` is one of `a`.
-//! - Connected: every ring alone connects a rack, and every far ring the racks.
-//! - At most [`MAX_NEIGHBOURS`] neighbours, whatever the number of members.
-//! - Local: a member that comes or goes changes the lists of its neighbours and of those between whom it stood, and
-//!   where it is (or displaces) a gateway those of the gateways. The others keep theirs.
-//! - The graph follows from the members alone, not from the order in which they came.
+//! - The graph is symmetric and connected, and a member has at most [`MAX_NEIGHBOURS`] neighbors.
+//! - A member that joins or leaves changes only its neighbors' lists and, if it is or displaces a gateway, those of gateways.
+//! - The graph depends on the members alone, not on the order in which they joined.
 //!
 //! # Not guaranteed
-//! - That what is left stays connected when many leave at once and nobody repairs it. With independent failures of
-//!   5 % no member of a large rack is cut off (all of its two dozen neighbours would have to be among them); a rack
-//!   is cut off if all eight gateways are.
+//! - That the graph stays connected until it is repaired. A rack or zone is cut off if all its gateways fail.
 
+use crate::labels::Location;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Most members of which each knows all others. Connections and announcements grow with its square; up to here that
-/// costs less than rings would, on which few members meet each other so often that some have far fewer neighbours than
-/// others, and with them a smaller share of everybody's uplinks.
+/// The size of the largest full mesh. Its connections grow with the square. But on rings of so few members, some would
+/// have far fewer neighbors than others, and so a smaller share of the uplinks.
 pub const EVERYBODY: usize = 64;
-/// Rings within a rack: up to 24 neighbours. BitTorrent's trackers hand out 50 and its clients use some 30 of them;
-/// from about 16 on the simulator sees no difference in speed, the rest is for the dead.
+/// Rings within a rack, for up to 24 neighbors. The simulator gains no speed beyond 16; the rest replace failed ones.
 pub const NEAR_RINGS: usize = 12;
-/// Rings of all gateways: up to 12 neighbours elsewhere.
+/// Rings that join the racks of a zone.
 pub const FAR_RINGS: usize = 6;
-/// Members of each rack that have neighbours elsewhere.
+/// Rings that join the zones.
+const ZONE_RINGS: usize = 5;
+/// Gateways of each rack and zone. The imports need one link's rate, which leaves a margin for slow gateways.
 pub const GATEWAYS: usize = 8;
-/// Other members of its rack with which a seed is still asked from outside.
+/// The most receivers in a rack or zone whose seeds are gateways.
 pub const SEED_ALONE: usize = 3;
-/// Most neighbours of a member.
-pub const MAX_NEIGHBOURS: usize = 2 * NEAR_RINGS + (GATEWAYS - 1) + 2 * FAR_RINGS + SEEDS;
-/// Seeds of one rack that its gateways know. There is one seed at a time; two while one takes over.
+/// The most neighbors of a member.
+pub const MAX_NEIGHBOURS: usize = 2 * (NEAR_RINGS + FAR_RINGS + ZONE_RINGS) + 2 * (GATEWAYS - 1 + SEEDS);
+/// Seeds of one rack or zone that its gateways know. There are two while one takes over from another.
 pub const SEEDS: usize = 2;
 
 /// A node's number in hashes. FNV-1a, mixed: stable over versions and platforms, for all must agree on it.
@@ -64,14 +57,14 @@ pub fn mix(mut x: u64) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Member {
     hash: u64,
-    rack: String,
+    location: Location,
     seed: bool,
 }
 
 /// A few rings with the same members, each in its own order.
 #[derive(Clone, Debug)]
 struct Rings<K> {
-    /// Tells the rings of racks from the far ones.
+    /// Gives each level other orders.
     salt: u64,
     rings: Vec<BTreeSet<(u64, K)>>,
 }
@@ -115,43 +108,85 @@ impl<K: Ord + Clone> Rings<K> {
     }
 }
 
-/// The members of one rack.
+/// A rack or a zone.
 #[derive(Clone, Debug)]
-struct Rack<K> {
+struct Group<K> {
+    /// A rack's members, or the gateways of a zone's racks.
     rings: Rings<K>,
-    /// By hash: the first [`GATEWAYS`] are the gateways.
-    order: BTreeSet<(u64, K)>,
-    /// By hash, too.
+    /// Sorted by hash, like `seeds`.
+    receivers: BTreeSet<(u64, K)>,
     seeds: BTreeSet<(u64, K)>,
 }
 
-impl<K: Ord + Clone> Rack<K> {
-    fn new() -> Self {
+impl<K: Ord + Clone> Group<K> {
+    fn new(rings: Rings<K>) -> Self {
         Self {
-            rings: Rings::new(NEAR_RINGS, 0x6e65_6172),
-            order: BTreeSet::new(),
+            rings,
+            receivers: BTreeSet::new(),
             seeds: BTreeSet::new(),
         }
     }
 
-    /// Who brings in what the rack has not.
+    fn len(&self) -> usize {
+        self.receivers.len() + self.seeds.len()
+    }
+
     fn gateways(&self) -> BTreeSet<(u64, K)> {
-        // Who only sends brings nothing in, but may be the only one to bring anything out.
-        let receivers = self.order.difference(&self.seeds);
-        let mut gateways: BTreeSet<_> = receivers.take(GATEWAYS).cloned().collect();
-        if self.order.len() - self.seeds.len() <= SEED_ALONE {
-            gateways.extend(self.seeds.iter().take(SEEDS).cloned());
+        let seeds = self
+            .seeds
+            .iter()
+            .take(SEEDS)
+            .filter(|_| self.receivers.len() <= SEED_ALONE);
+        self.receivers
+            .iter()
+            .take(GATEWAYS)
+            .chain(seeds)
+            .cloned()
+            .collect()
+    }
+
+    /// Adds or removes a member, and keeps the group's gateways on the `outer` rings.
+    fn update(&mut self, key: &K, member: &Member, is_present: bool, outer: &mut Rings<K>) {
+        let (before, entry) = (self.gateways(), (member.hash, key.clone()));
+        let set = if member.seed {
+            &mut self.seeds
+        } else {
+            &mut self.receivers
+        };
+        match is_present {
+            true => set.insert(entry),
+            false => set.remove(&entry),
+        };
+        let after = self.gateways();
+        before
+            .difference(&after)
+            .for_each(|(hash, key)| outer.remove(key, *hash));
+        after
+            .difference(&before)
+            .for_each(|(hash, key)| outer.insert(key, *hash));
+    }
+
+    /// Adds the neighbors that a member has as a gateway or seed of this group.
+    fn neighbours(&self, key: &K, hash: u64, outer: &Rings<K>, into: &mut BTreeSet<K>) {
+        let (gateways, entry) = (self.gateways(), (hash, key.clone()));
+        let seeds = || self.seeds.iter().take(SEEDS);
+        if gateways.contains(&entry) {
+            into.extend(seeds().map(|(_, key)| key.clone()));
+            outer.neighbours(key, hash, into);
         }
-        gateways
+        if gateways.contains(&entry) || seeds().any(|seed| *seed == entry) {
+            into.extend(gateways.into_iter().map(|(_, key)| key));
+        }
     }
 }
 
-/// The graph of one artifact. See the module.
+/// The graph of one model version. See the module.
 #[derive(Clone, Debug)]
 pub struct Mesh<K> {
     members: BTreeMap<K, Member>,
-    racks: BTreeMap<String, Rack<K>>,
-    gateways: Rings<K>,
+    racks: BTreeMap<Location, Group<K>>,
+    zones: BTreeMap<String, Group<K>>,
+    zone_gateways: Rings<K>,
 }
 
 impl<K: Ord + Clone> Default for Mesh<K> {
@@ -159,13 +194,14 @@ impl<K: Ord + Clone> Default for Mesh<K> {
         Self {
             members: BTreeMap::new(),
             racks: BTreeMap::new(),
-            gateways: Rings::new(FAR_RINGS, 0x0066_6172),
+            zones: BTreeMap::new(),
+            zone_gateways: Rings::new(ZONE_RINGS, 0x7a6f_6e65),
         }
     }
 }
 
 impl<K: Ord + Clone> Mesh<K> {
-    /// Nobody.
+    /// An empty graph.
     pub fn new() -> Self {
         Self::default()
     }
@@ -180,64 +216,58 @@ impl<K: Ord + Clone> Mesh<K> {
         self.members.is_empty()
     }
 
-    /// Whether it is one.
+    /// Whether `key` is a member.
     pub fn contains(&self, key: &K) -> bool {
         self.members.contains_key(key)
     }
 
-    /// A member comes, or is another one now. `hash` is its [`hash_id`], `rack` empty where it is not known; `seed`:
-    /// it gets the content from outside, or is the only one that has all of it.
+    /// [`Self::place`] for a member without a zone.
     pub fn insert(&mut self, key: K, hash: u64, rack: &str, seed: bool) {
-        let member = Member {
-            hash,
-            rack: rack.to_owned(),
-            seed,
-        };
-        if self.members.get(&key) == Some(&member) {
-            return;
-        }
-        self.remove(&key);
-        self.change(rack, |rack| {
-            rack.rings.insert(&key, hash);
-            rack.order.insert((hash, key.clone()));
-            if seed {
-                rack.seeds.insert((hash, key.clone()));
-            }
-        });
-        self.members.insert(key, member);
+        self.place(key, hash, Location::new("", rack), seed);
     }
 
-    /// A member goes.
+    /// Adds or changes a member. `hash` is its [`hash_id`]. A `seed` is a member from which the copies start.
+    pub fn place(&mut self, key: K, hash: u64, location: Location, seed: bool) {
+        let member = Member { hash, location, seed };
+        if self.members.get(&key) != Some(&member) {
+            self.remove(&key);
+            self.update(&key, &member, true);
+            self.members.insert(key, member);
+        }
+    }
+
+    /// Removes a member.
     pub fn remove(&mut self, key: &K) {
-        let Some(member) = self.members.remove(key) else {
-            return;
-        };
-        let at = (member.hash, key.clone());
-        self.change(&member.rack, |rack| {
-            rack.rings.remove(key, member.hash);
-            rack.order.remove(&at);
-            rack.seeds.remove(&at);
-        });
-        if self.racks.get(&member.rack).is_some_and(|r| r.order.is_empty()) {
-            self.racks.remove(&member.rack);
+        if let Some(member) = self.members.remove(key) {
+            self.update(key, &member, false);
         }
     }
 
-    /// Changes a rack, and with it the far rings.
-    fn change(&mut self, rack: &str, change: impl FnOnce(&mut Rack<K>)) {
-        let rack = self.racks.entry(rack.to_owned()).or_insert_with(Rack::new);
-        let before = rack.gateways();
-        change(rack);
-        let after = rack.gateways();
-        for (hash, key) in before.difference(&after) {
-            self.gateways.remove(key, *hash);
+    fn update(&mut self, key: &K, member: &Member, is_present: bool) {
+        let location = &member.location;
+        let rack = self
+            .racks
+            .entry(location.clone())
+            .or_insert_with(|| Group::new(Rings::new(NEAR_RINGS, 0x6e65_6172)));
+        let zone = self
+            .zones
+            .entry(location.zone.clone())
+            .or_insert_with(|| Group::new(Rings::new(FAR_RINGS, 0x0066_6172)));
+        match is_present {
+            true => rack.rings.insert(key, member.hash),
+            false => rack.rings.remove(key, member.hash),
         }
-        for (hash, key) in after.difference(&before) {
-            self.gateways.insert(key, *hash);
+        rack.update(key, member, is_present, &mut zone.rings);
+        zone.update(key, member, is_present, &mut self.zone_gateways);
+        if rack.len() == 0 {
+            self.racks.remove(location);
+        }
+        if zone.len() == 0 {
+            self.zones.remove(&location.zone);
         }
     }
 
-    /// From whom `key` copies, ascending; nobody if it is no member.
+    /// The member's neighbors, in ascending order. Empty for a key that is no member.
     pub fn neighbours(&self, key: &K) -> Vec<K> {
         let Some(member) = self.members.get(key) else {
             return Vec::new();
@@ -246,20 +276,13 @@ impl<K: Ord + Clone> Mesh<K> {
             return self.members.keys().filter(|k| *k != key).cloned().collect();
         }
         let mut all = BTreeSet::new();
-        let rack = &self.racks[&member.rack];
+        let (rack, zone) = (&self.racks[&member.location], &self.zones[&member.location.zone]);
         rack.rings.neighbours(key, member.hash, &mut all);
-        let gateways = rack.gateways();
-        if self.racks.len() > 1 {
-            let at = (member.hash, key.clone());
-            let is_gateway = gateways.contains(&at);
-            let seeds = || rack.seeds.iter().take(SEEDS);
-            if is_gateway || seeds().any(|s| *s == at) {
-                all.extend(gateways.iter().map(|(_, k)| k.clone()));
-            }
-            if is_gateway {
-                all.extend(seeds().map(|(_, k)| k.clone()));
-                self.gateways.neighbours(key, member.hash, &mut all);
-            }
+        if rack.len() < zone.len() {
+            rack.neighbours(key, member.hash, &zone.rings, &mut all);
+        }
+        if self.zones.len() > 1 {
+            zone.neighbours(key, member.hash, &self.zone_gateways, &mut all);
         }
         all.remove(key);
         all.into_iter().collect()

@@ -24,10 +24,10 @@ const MASTER: &[&str] = &[
 ];
 
 const CLIENT: &[&str] = &[
-    "activity bits progress budget checksum etag memory rate",
+    "activity bits progress budget checksum downlink etag memory rate",
     "resources",
     "store",
-    "engines policy scrub task transport",
+    "awaited engines policy scrub task transport",
     "source",
     "swarm",
     "access_log config signatures",

@@ -6,8 +6,8 @@ use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_chaos::{
     arguments::parse_size,
     broadcast::{
-        Benchmark, Machine, Peer, Report, Setup, Slow, Subject, WeightsArgs, Work, available_memory,
-        disk_rate, tools_are_there,
+        Benchmark, Machine, Peer, PoolArgs, Report, Setup, Slow, Subject, WeightsArgs, Work,
+        available_memory, disk_rate, tools_are_there,
     },
     process,
     report::{exit_code, print_if_interrupted},
@@ -44,6 +44,8 @@ struct Arguments {
     files: u64,
     #[command(flatten)]
     weights: WeightsArgs,
+    #[command(flatten)]
+    pool: PoolArgs,
     /// The nodes' --compression.
     #[arg(long, default_value = "auto", value_parser = ["auto", "on", "off"])]
     compression: String,
@@ -186,6 +188,17 @@ async fn main() -> ExitCode {
 }
 
 async fn measure(arguments: &Arguments) -> Result<bool> {
+    if arguments.pool.is_selected() {
+        process::build_product()?;
+        let mut holds = true;
+        for _ in 0..arguments.runs {
+            holds &= arguments
+                .pool
+                .measure(arguments.size, arguments.link, arguments.json)
+                .await?;
+        }
+        return Ok(holds);
+    }
     let folder = tempfile::Builder::new().prefix("mooncake-model-").tempdir()?;
     let [model, base] = ["model", "base"].map(|name| folder.path().join(name));
     let setup = arguments.setup(arguments.weights.prepare(&model, &base)?);

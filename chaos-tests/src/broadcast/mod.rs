@@ -17,12 +17,14 @@ mod compat;
 pub(crate) mod mooncake;
 mod peers;
 mod plan;
+mod pool;
 mod report;
 pub(crate) mod stream;
 mod usage;
 mod weights;
 
 pub use plan::{Peer, Round, Setup, Slow, Subject, tools_are_there};
+pub use pool::PoolArgs;
 pub use report::{Machine, Report};
 pub use stream::{available_memory, disk_rate};
 pub use usage::Usage;

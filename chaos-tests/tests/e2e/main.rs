@@ -26,6 +26,7 @@ mod pins;
 mod promotion;
 mod pushes;
 mod quorum;
+mod ranks;
 mod real_model;
 mod rollouts;
 mod scale;

@@ -124,6 +124,7 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
         Some(nodes) => vec![Named {
             name: "own",
             about: "as given",
+            zones: 1,
             scenario: cli.own(nodes as usize)?,
             limits: Limits::default(),
         }],
@@ -165,13 +166,14 @@ fn run(cli: &Cli) -> anyhow::Result<bool> {
     let mut holds = true;
     for named in runs {
         let begun = Instant::now();
-        let report = simulation::run(&named.scenario);
+        let (report, imported) = simulation::run_in_zones(&named.scenario, named.zones);
+        let zone_copies = imported.iter().sum();
         if cli.json {
-            println!("{}", json(&named, &report, begun.elapsed()));
+            println!("{}", json(&named, &report, zone_copies, begun.elapsed()));
         } else {
             row(&named, &report, begun.elapsed());
         }
-        for what in named.broken(&report) {
+        for what in named.broken(&report, zone_copies) {
             holds = false;
             let line = format!("DOES NOT HOLD: {what}");
             if cli.json {
@@ -205,7 +207,7 @@ fn row(named: &Named, r: &Report, real: Duration) {
     );
 }
 
-fn json(named: &Named, r: &Report, real: Duration) -> serde_json::Value {
+fn json(named: &Named, r: &Report, zone_copies: f64, real: Duration) -> serde_json::Value {
     let s = &named.scenario;
     serde_json::json!({
         "tool": "simulate_broadcast",
@@ -220,6 +222,7 @@ fn json(named: &Named, r: &Report, real: Duration) -> serde_json::Value {
         "ratio": r.makespan_s.map(|_| r.ratio()),
         "seed_copies": r.seed_copies,
         "cross_rack_copies": r.cross_rack_bytes / s.size_bytes(),
+        "cross_zone_copies": zone_copies,
         "received_max": r.received_max,
         "received_mean": r.received_mean,
         "messages_per_node_s": r.messages_mean,

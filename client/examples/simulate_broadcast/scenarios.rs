@@ -10,6 +10,8 @@ pub struct Named {
     pub about: &'static str,
     /// What is run.
     pub scenario: Scenario,
+    /// The zones that its racks are dealt out to.
+    pub zones: u32,
     /// What must hold.
     pub limits: Limits,
 }
@@ -31,7 +33,7 @@ pub struct Limits {
 
 impl Named {
     /// What does not hold. Whatever the limits are, all that live get everything.
-    pub fn broken(&self, report: &Report) -> Vec<String> {
+    pub fn broken(&self, report: &Report, zone_copies: f64) -> Vec<String> {
         let (s, limits) = (&self.scenario, &self.limits);
         let mut broken = Vec::new();
         let living = |i: &usize| s.nodes[*i].dies_us.is_none();
@@ -55,6 +57,11 @@ impl Named {
                 "the number of copies into a node",
                 report.received_max,
                 limits.received_copies,
+            ),
+            (
+                "the number of copies between zones",
+                zone_copies,
+                Some(1.1 * f64::from(self.zones - 1)),
             ),
             ("the number of copies into a rack", cross, limits.cross_copies),
             (
@@ -116,6 +123,7 @@ pub fn named() -> Vec<Named> {
             name,
             about,
             scenario,
+            zones: 1,
             limits,
         })
     };
@@ -223,5 +231,12 @@ pub fn named() -> Vec<Named> {
         Scenario::uniform(4000, 4096, MIB_4, FAST),
         few_blocks,
     );
+    all.push(Named {
+        name: "zones-3",
+        about: "three zones of eight racks",
+        scenario: thousand().in_racks(24),
+        zones: 3,
+        limits: into_racks,
+    });
     all
 }

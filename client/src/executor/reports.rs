@@ -165,6 +165,12 @@ impl Entry {
             );
             return Some(activity::wait(WaitReason::Verifying, &detail));
         }
+        if artifact.resources().downlink.is_yielding(artifact.model()) {
+            return Some(activity::wait(
+                WaitReason::Queued,
+                "yielding the link to a model of higher rank",
+            ));
+        }
         Some(artifact.activity.wait(Progress {
             from_source: self.kind == TaskKind::Acquire,
             fetched_bytes: live.counters.load().0,

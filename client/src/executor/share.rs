@@ -16,7 +16,7 @@ use mooncake_proto::{etag, manifest::Sources, pb::session as pb};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
-    time::{Instant, timeout},
+    time::{Instant, timeout_at},
 };
 use tokio_util::sync::CancellationToken;
 
@@ -79,17 +79,22 @@ impl Task {
         let download = async {
             let (_stop, began) = (stop.drop_guard_ref(), Instant::now());
             self.download_share(artifact, &share, &stop).await;
-            let mut progress = artifact.progress();
+            let (mut progress, patience) = (artifact.progress(), began.elapsed() + STALL);
             let arrival = async {
+                let mut deadline = Instant::now() + patience;
                 for block in files.iter().flat_map(|(index, _)| blocks(*index)) {
                     while !artifact.has(block) {
-                        timeout(STALL, progress.changed()).await.ok()?.ok()?;
+                        let arrived =
+                            timeout_at(deadline.min(Instant::now() + STALL), progress.changed()).await;
+                        if artifact.resources().downlink.is_yielding(&self.model) {
+                            deadline = Instant::now() + patience;
+                        } else if arrived.is_err() {
+                            return;
+                        }
                     }
                 }
-                Some(())
             };
-            stop.run_until_cancelled(timeout(began.elapsed() + STALL, arrival))
-                .await;
+            stop.run_until_cancelled(arrival).await;
         };
         let _ = tokio::join!(self.shared.transfer.fetch(fetch, stop.clone()), download);
         artifact.take_as_own(&awaited);

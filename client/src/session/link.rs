@@ -223,10 +223,18 @@ pub(super) async fn run(
         wire::node_frame::Body::PassedOver,
         data.downgrade(),
     );
+    let awaited = super::pump::list(
+        fixed.leader.awaited.all.subscribe(),
+        wire::node_frame::Body::Awaited,
+        data.downgrade(),
+    );
+    let downlink = &fixed.facts.store.resources().downlink;
+    // An older leader sends no ranks, and would take a transfer that yields for stalled.
+    downlink.set_levels(Vec::new());
     let _lists = AbortOnDrop(
         fixed
             .main
-            .spawn(async { ((), ()) = tokio::join!(engines, passed_over) }),
+            .spawn(async { ((), (), ()) = tokio::join!(engines, passed_over, awaited) }),
     );
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
@@ -295,6 +303,9 @@ pub(super) async fn run(
                 fixed.leader.pulls.attach(requests.out.clone());
             }
             Some(MasterBody::Pulled(response)) => fixed.leader.pulls.deliver(response),
+            Some(MasterBody::Ranks(json)) => {
+                downlink.set_levels(serde_json::from_slice(&json).unwrap_or_default())
+            }
             Some(MasterBody::Welcome(_)) => {}
             // From a newer master, which learns the outcome from the reports.
             None => tracing::debug!("a frame that this version does not know"),

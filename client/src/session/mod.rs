@@ -67,6 +67,7 @@ pub(crate) struct Leader {
     pub(crate) policy: Policy,
     pub(crate) pulls: pulls::Pulls,
     pub(crate) engines: Engines,
+    pub(crate) awaited: crate::awaited::Awaited,
     pub(crate) passed_over: watch::Sender<Vec<mooncake_proto::ids::ModelRef>>,
     /// As in the registration.
     pub(crate) push_url: String,

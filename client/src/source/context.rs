@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     checksum::FileCheck,
+    downlink::Flow,
     store::{Artifact, WriteError},
     task::{TaskFailure, TransferCounters, quiet},
 };
@@ -147,6 +148,7 @@ pub(super) struct Context {
     pub(super) artifact: Arc<Artifact>,
     pub(super) allow: AllowList,
     pub(super) counters: Arc<TransferCounters>,
+    pub(super) flow: Arc<Flow>,
     pub(super) config: SourceConfig,
     pub(super) shared: Arc<Shared>,
     pub(super) buffers: Arc<limits::Buffers>,
@@ -181,6 +183,7 @@ impl Context {
     ) -> Self {
         let buffers = limits::Buffers::new(&artifact, &shared);
         Self {
+            flow: Arc::new(artifact.resources().downlink.open(artifact.model())),
             artifact,
             allow,
             counters,

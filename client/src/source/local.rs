@@ -342,6 +342,7 @@ async fn read_block(
         .blocks()
         .locate(block)
         .expect("a block of this artifact");
+    context.flow.admit(range.len.into()).await;
     context.config.download.wait(range.len.into()).await;
     // Reads that hang, of this source or of others, keep their buffers.
     let mut buffer = context.local_buffer(file).await?;
@@ -358,6 +359,7 @@ async fn read_block(
     let mut buffer = read.await?;
     context.buffers.filled(&mut buffer);
     context.counters.add_fetched(range.len.into());
+    context.flow.received(range.len.into());
     Ok(buffer)
 }
 

@@ -256,6 +256,8 @@ impl Inbox {
             (context.clone(), context.spawn_write(write))
         };
         context.counters.add_fetched(header.len.into());
+        context.flow.received(header.len.into());
+        context.flow.slow_down(header.len.into()).await;
         context.config.download.wait(header.len.into()).await;
         writing
             .done()

@@ -9,6 +9,10 @@
 //! - A block available in this rack is not requested from another. Other blocks are imported by one of the rack's
 //!   gateways (nodes with peers in other racks), again chosen by rendezvous hashing. Any node may import a first copy,
 //!   so if all nodes know the seed, a block may cross to another rack and back.
+//! - Zones work alike, but bytes between them are billed. So only starvation imports a block that the zone already has,
+//!   and other zones leave the first copies to the receivers in the seed's zone. They treat those receivers like a
+//!   seed in turn, so that each block leaves that zone once.
+//! - A relay that has stopped receiving, as when it yields to another transfer, gets no share of the imports.
 //! - Rarest first, with ties broken in a per-node order, so that nodes differ. Urgent blocks count as the rarest.
 //! - A costly peer (one that cannot send deltas) is not asked for blocks that a delta-capable peer has, unless starved.
 //! - Each peer has a window of outstanding requests that follows the bandwidth-delay product. It is one block until a
@@ -17,9 +21,10 @@
 //!   slow relays do not hold the node back for long. Peers in other racks that are well ahead then assist too, so that
 //!   a slow gateway does not hold up its rack.
 //! - Starvation: if for [`choice::STARVED_US`] little is outstanding and these rules allow no request although a peer
-//!   has a missing block, any holder is asked, regardless of role, rack or share.
+//!   has a missing block, any holder is asked, regardless of role, rack or share. Other zones are asked after
+//!   [`choice::ZONE_STARVED_US`].
 //! - Endgame: once every missing block is requested, late ones are also requested from a second, idle peer. At most 1%
-//!   of the blocks, or [`choice::ENDGAME_MIN`] if that is more, are requested twice.
+//!   of the blocks, or [`choice::ENDGAME_MIN`] if that is more, are requested twice, unless that peer is far faster.
 //! - A peer whose outstanding requests make no [progress](crate::progress) is stalled: others are asked instead, and it counts as a
 //!   holder again once it delivers. After a long stall the caller is told to drop it.
 //!
@@ -37,11 +42,12 @@ mod types;
 use super::bits::Bits;
 pub use super::words::PeerIndex;
 use intake::Intake;
+use mooncake_proto::labels::Distance;
 pub use mooncake_proto::mesh::hash_id;
 use pace::{Pace, Sample, WINDOW_MIN};
 use shares::Shares;
 use small_map::SmallMap;
-use stalls::Arrivals;
+use stalls::{Arrivals, Growth};
 use std::collections::{HashMap, VecDeque};
 pub use types::{Decline, Delivery, PeerTraits, Pick, Stall};
 
@@ -73,6 +79,9 @@ struct Asked {
 #[derive(Debug)]
 struct Peer {
     traits: PeerTraits,
+    /// The hash of its zone, unless that is this node's.
+    other_zone: Option<u64>,
+    growth: Growth,
     has: Bits,
     /// One bit per word of `has`: whether it contains a wanted block. A choice visits only these words.
     offers: Bits,
@@ -92,6 +101,22 @@ struct Peer {
 }
 
 impl Peer {
+    /// What each of its blocks adds to the holder counts.
+    fn as_holder(&self) -> Holders {
+        let is_relay = !self.traits.seed;
+        Holders {
+            all: 1,
+            relays: is_relay.into(),
+            near: (is_relay && self.traits.near).into(),
+            in_zone: (is_relay && self.other_zone.is_none()).into(),
+        }
+    }
+
+    /// Whether it can be expected to fetch its share of the blocks, and to forward them.
+    fn is_active_relay(&self) -> bool {
+        !self.traits.seed && !self.growth.has_stopped && self.stalled_since_us.is_none()
+    }
+
     fn index(&mut self, wanted: &Bits, block: u32) {
         let w = block as usize / 64;
         self.offers
@@ -107,7 +132,7 @@ impl Peer {
     }
 }
 
-/// How many non-stalled peers have a block. Packed together, because an announcement updates all three counts.
+/// How many non-stalled peers have a block. Packed together, because an announcement updates all counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(align(8))]
 struct Holders {
@@ -116,17 +141,20 @@ struct Holders {
     relays: u16,
     /// Relays in this node's rack.
     near: u16,
+    /// Relays in this node's zone.
+    in_zone: u16,
 }
 
 impl Holders {
-    fn count(&mut self, traits: &PeerTraits, up: bool) {
-        let add = |n: &mut u16, counts: bool| match up {
-            true => *n += u16::from(counts),
-            false => *n -= u16::from(counts),
+    fn count(&mut self, holder: Self, up: bool) {
+        let add = |n: &mut u16, change: u16| match up {
+            true => *n += change,
+            false => *n -= change,
         };
-        add(&mut self.all, true);
-        add(&mut self.relays, !traits.seed);
-        add(&mut self.near, !traits.seed && traits.near);
+        add(&mut self.all, holder.all);
+        add(&mut self.relays, holder.relays);
+        add(&mut self.near, holder.near);
+        add(&mut self.in_zone, holder.in_zone);
     }
 }
 
@@ -146,9 +174,10 @@ pub struct Chooser {
     peers: SmallMap<Peer>,
     /// Indexed by block. Maintained only for blocks that are not held, as only those are candidates.
     holders: Vec<Holders>,
-    /// Blocks whose `holders` include a relay, and a relay in this rack: to rule out 64 blocks at a time.
+    /// Blocks whose `holders` include a relay, one in this rack, and one in this zone: to rule out 64 blocks at a time.
     relayed: Bits,
     in_rack: Bits,
+    in_zone: Bits,
     /// The peers at which each block is outstanding, excluding canceled requests.
     asked: SmallMap<Vec<PeerIndex>>,
     /// Number of peers that are not seeds.
@@ -160,6 +189,12 @@ pub struct Chooser {
     fresh_since: VecDeque<(u64, u32)>,
     /// This node's share of the blocks that the gateways import into the rack.
     imports: Shares,
+    /// The same for the zone.
+    zone_imports: Shares,
+    /// The seed's zone, if it is another one and has active relays.
+    exporting_zone: Option<u64>,
+    /// See [`Self::defer_imports`].
+    imports_from_us: u64,
     intake: Intake,
     /// Choices so far.
     choices: u64,
@@ -192,11 +227,15 @@ impl Chooser {
             asked: SmallMap::new(),
             relayed: Bits::new(blocks),
             in_rack: Bits::new(blocks),
+            in_zone: Bits::new(blocks),
             receivers: 0,
             shares: Shares::new(node, blocks),
             fresh: Bits::new(blocks),
             fresh_since: VecDeque::new(),
             imports: Shares::new(node, blocks),
+            zone_imports: Shares::new(node, blocks),
+            exporting_zone: None,
+            imports_from_us: 0,
             intake: Intake::default(),
             choices: 0,
             stripes: 1,
@@ -228,6 +267,13 @@ impl Chooser {
     pub(super) fn set_costly(&mut self, peer: PeerIndex, is_costly: bool) {
         if let Some(p) = self.peers.get_mut(&peer) {
             p.is_costly = is_costly;
+        }
+    }
+
+    /// See `Pace::shared_latency_us`.
+    pub(super) fn set_shared_latency(&mut self, peer: PeerIndex, latency: Option<std::time::Duration>) {
+        if let Some(p) = self.peers.get_mut(&peer) {
+            p.pace.shared_latency_us = latency.map(|latency| latency.as_micros() as f64);
         }
     }
 
@@ -276,6 +322,8 @@ impl Chooser {
     pub fn add_peer(&mut self, peer: PeerIndex, traits: PeerTraits) {
         let fresh = Peer {
             traits,
+            other_zone: None,
+            growth: Growth::default(),
             has: Bits::new(self.have.len()),
             offers: Bits::new(self.have.words() as u32),
             asked: SmallMap::new(),
@@ -293,30 +341,62 @@ impl Chooser {
             self.peers.insert(peer, fresh).is_none(),
             "peer {peer} is there already"
         );
-        self.receivers += usize::from(!traits.seed);
-        self.shares.stale();
-        self.imports.stale();
+        self.peers_changed();
     }
 
     /// Changes whether a peer is a seed. Its blocks and outstanding requests are kept.
     pub fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
-        let Some(p) = self.peers.get(&peer).filter(|p| p.traits.seed != seed) else {
-            return;
-        };
+        if self.peers.get(&peer).is_some_and(|p| p.traits.seed != seed) {
+            self.change_peer(peer, |p| p.traits.seed = seed);
+        }
+    }
+
+    /// Records where a peer is. `zone` identifies its zone.
+    pub(super) fn set_distance(&mut self, peer: PeerIndex, distance: Distance, zone: u64) {
+        self.change_peer(peer, |p| {
+            p.traits.near = distance == Distance::Rack;
+            p.other_zone = (distance == Distance::Elsewhere).then_some(zone);
+        });
+    }
+
+    /// Asks no other zone before this time, because a peer in this one has yet to announce its blocks.
+    pub(super) fn defer_imports(&mut self, until_us: u64) {
+        self.imports_from_us = until_us;
+    }
+
+    /// This node is holding back its requests, so the low rate says nothing about its peers.
+    pub(super) fn yielded(&mut self) {
+        (self.intake, self.starved_since_us) = Default::default();
+    }
+
+    fn change_peer(&mut self, peer: PeerIndex, change: impl FnOnce(&mut Peer)) {
+        let Some(p) = self.peers.get(&peer) else { return };
         let counts = p.stalled_since_us.is_none();
         if counts {
             self.count(peer, false);
         }
-        self.peers.get_mut(&peer).expect("just seen").traits.seed = seed;
+        change(self.peers.get_mut(&peer).expect("just seen"));
         if counts {
             self.count(peer, true);
         }
-        match seed {
-            true => self.receivers -= 1,
-            false => self.receivers += 1,
+        self.peers_changed();
+    }
+
+    fn peers_changed(&mut self) {
+        self.receivers = self.peers.values().filter(|p| !p.traits.seed).count();
+        let mut seed_zones = self
+            .peers
+            .values()
+            .filter(|p| p.traits.seed)
+            .filter_map(|p| p.other_zone);
+        self.exporting_zone = seed_zones.find(|zone| {
+            self.peers
+                .values()
+                .any(|p| p.other_zone == Some(*zone) && p.is_active_relay())
+        });
+        for shares in [&mut self.shares, &mut self.imports, &mut self.zone_imports] {
+            shares.stale();
         }
-        self.shares.stale();
-        self.imports.stale();
     }
 
     /// Removes a peer. Blocks requested from it become wanted again.
@@ -331,9 +411,7 @@ impl Chooser {
                 self.release(peer, block);
             }
         }
-        self.receivers -= usize::from(!gone.traits.seed);
-        self.shares.stale();
-        self.imports.stale();
+        self.peers_changed();
     }
 
     /// Records that a peer has a block. Returns `true` if that is new and the block is wanted, in which case there may
@@ -342,12 +420,13 @@ impl Chooser {
         let Some(p) = self.peers.get_mut(&peer) else {
             return false;
         };
-        let (news, traits, counts) = (p.has.set(block), p.traits, p.stalled_since_us.is_none());
+        let (news, is_seed, counts) = (p.has.set(block), p.traits.seed, p.stalled_since_us.is_none());
+        let holder = p.as_holder();
         p.index(&self.wanted, block);
         if news && counts {
-            self.count_one(&traits, block, true);
+            self.count_one(holder, block, true);
         }
-        if news && traits.seed && self.fresh.set(block) {
+        if news && is_seed && self.fresh.set(block) {
             self.fresh_since.push_back((now_us, block));
         }
         news && self.wanted.get(block)
@@ -359,13 +438,13 @@ impl Chooser {
         let Some(p) = self.peers.get_mut(&peer) else {
             return false;
         };
-        let (traits, stalled) = (p.traits, p.stalled_since_us.is_some());
+        let (holder, stalled) = (p.as_holder(), p.stalled_since_us.is_some());
         let standing = p.asked.get_mut(&block).filter(|a| !a.canceled);
         let released = standing.map(|a| a.canceled = true).is_some();
         let had = p.has.clear(block);
         p.index(&self.wanted, block);
         if had && !stalled {
-            self.count_one(&traits, block, false);
+            self.count_one(holder, block, false);
         }
         if released {
             self.release(peer, block);
@@ -444,6 +523,7 @@ impl Chooser {
         let holders = self.holders[block as usize];
         self.relayed.assign(block, holders.relays > 0);
         self.in_rack.assign(block, holders.near > 0);
+        self.in_zone.assign(block, holders.in_zone > 0);
     }
 
     fn want_if_idle(&mut self, block: u32) {
@@ -463,17 +543,17 @@ impl Chooser {
         self.want_if_idle(block);
     }
 
-    fn count_one(&mut self, traits: &PeerTraits, block: u32, up: bool) {
+    fn count_one(&mut self, holder: Holders, block: u32, up: bool) {
         if !self.have.get(block) {
-            self.holders[block as usize].count(traits, up);
+            self.holders[block as usize].count(holder, up);
             self.index_holders(block);
         }
     }
 
     fn count(&mut self, peer: PeerIndex, up: bool) {
         let p = &self.peers[&peer];
-        let (has, traits) = (p.has.clone(), p.traits);
-        has.iter().for_each(|block| self.count_one(&traits, block, up));
+        let (has, holder) = (p.has.clone(), p.as_holder());
+        has.iter().for_each(|block| self.count_one(holder, block, up));
     }
 
     /// Recomputes a block's holder counts, which are not maintained while it is held.
@@ -481,7 +561,7 @@ impl Chooser {
         let mut holders = Holders::default();
         let live = self.peers.values().filter(|p| p.stalled_since_us.is_none());
         live.filter(|p| p.has.get(block))
-            .for_each(|p| holders.count(&p.traits, true));
+            .for_each(|p| holders.count(p.as_holder(), true));
         self.holders[block as usize] = holders;
         self.index_holders(block);
     }
@@ -570,6 +650,7 @@ impl Chooser {
         let woke = p.stalled_since_us.take().is_some();
         if woke {
             self.count(peer, true);
+            self.peers_changed();
         }
         if !asked.canceled {
             self.release(peer, block);

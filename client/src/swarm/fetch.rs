@@ -19,6 +19,7 @@ use super::{
     words::{Change, PeerIndex, Words},
 };
 use crate::{
+    downlink::Flow,
     resources::ByteBudget,
     store::Artifact,
     task::{TaskFailure, TransferCounters, quiet},
@@ -26,11 +27,14 @@ use crate::{
 };
 use contacts::Listed;
 use futures_util::future::BoxFuture;
-use mooncake_proto::{api::WaitReason, digest::Digest, failure::Code, manifest::Seal};
+use mooncake_proto::{api::WaitReason, digest::Digest, failure::Code, labels::Distance, manifest::Seal};
 use std::{
     collections::{BTreeMap, HashMap},
     io,
-    sync::{Arc, Weak, atomic::AtomicU64},
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 use tokio::{
@@ -69,6 +73,7 @@ pub type BadSources = Arc<dyn Fn(BadSource) + Send + Sync>;
 pub(super) struct Session {
     pub(super) node_id: String,
     pub(super) seed: bool,
+    distance: Distance,
     pub(super) link: Arc<Link>,
     pub(super) subscription: u32,
     lanes: lanes::Lanes,
@@ -89,6 +94,7 @@ pub(super) struct Session {
 struct Request {
     link: Weak<Link>,
     id: u64,
+    sent_at: Instant,
     /// The digest that the peer had announced.
     digest: Digest,
     base: Option<Arc<Base>>,
@@ -154,6 +160,11 @@ pub(super) struct Fetch {
     last_report: Instant,
     /// Bytes requested but not yet charged to the download limit. Negative after a charged request is declined.
     owed: i64,
+    flow: Flow,
+    /// What `flow` has been told of the bytes that arrived over TCP.
+    metered_bytes: u64,
+    /// It has canceled its outstanding requests in favor of a higher rank.
+    has_withdrawn: bool,
 }
 
 impl Fetch {
@@ -178,6 +189,9 @@ impl Fetch {
         let resumed = artifact.local_blocks();
         resumed.iter().for_each(|&block| chooser.verifying_locally(block));
         Self {
+            flow: swarm.resources.downlink.open(artifact.model()),
+            metered_bytes: 0,
+            has_withdrawn: false,
             decoding: decoding::Decoding::new(&swarm, &artifact, savings),
             swarm,
             artifact,
@@ -248,14 +262,20 @@ impl Fetch {
         let (mut peers_open, mut seal_open) = (true, true);
         self.list_peers(&peers.borrow_and_update().clone());
         self.take_seal(*seal.borrow_and_update())?;
-        let mut ticked = Instant::now();
+        let (mut ticked, mut position) = (Instant::now(), self.swarm.position.subscribe());
         loop {
             // Checked on every iteration, so that a peer that floods the loop cannot hide the stalls of other peers.
             if !self.chooser.whole() && ticked.elapsed() >= TICK {
+                if position.borrow_and_update().has_changed() {
+                    Vec::from_iter(self.sessions.keys().copied())
+                        .into_iter()
+                        .for_each(|peer| self.locate(peer));
+                }
                 self.tick(ticked.elapsed());
                 ticked = Instant::now();
             }
             self.sync_with_store();
+            self.meter();
             self.write_batch();
             if self.resumed.is_empty() && self.advance_proof()? {
                 return Ok(());
@@ -292,6 +312,29 @@ impl Fetch {
                 _ = tick.tick(), if !self.chooser.whole() || !self.resumed.is_empty() => {}
                 _ = slow_tick.tick() => self.slow_tick()?,
             }
+        }
+    }
+
+    /// Peers decline the canceled requests that they have not begun to serve. The other blocks still count.
+    fn yield_link(&mut self) {
+        self.chooser.yielded();
+        self.last_report = Instant::now();
+        if self.flow.should_withdraw() && !std::mem::replace(&mut self.has_withdrawn, true) {
+            for (&peer, session) in &self.sessions {
+                session
+                    .requests
+                    .keys()
+                    .for_each(|&block| self.cancel(peer, block));
+            }
+        }
+    }
+
+    fn meter(&mut self) {
+        let arrived_bytes = self.widening.arrived_bytes(&self.sessions);
+        self.flow
+            .received(arrived_bytes - std::mem::replace(&mut self.metered_bytes, arrived_bytes));
+        if self.chooser.missing() == 0 {
+            self.flow.completed();
         }
     }
 
@@ -336,6 +379,11 @@ impl Fetch {
                     }
                 }
             }
+            if !self.flow.may_request() {
+                self.yield_link();
+                *permit = None;
+                return;
+            }
             let Some(pick) = self.chooser.next(self.now_us()) else {
                 // Other fetches may need the permit.
                 *permit = None;
@@ -371,11 +419,14 @@ impl Fetch {
                     let request = Request {
                         link: Arc::downgrade(&link),
                         id,
+                        sent_at: Instant::now(),
                         digest: expected,
                         base,
                     };
                     session.requests.insert(pick.block, request);
                     self.owed = self.owed.saturating_add(len.into());
+                    self.flow.requested(len.into());
+                    self.has_withdrawn = false;
                 }
                 Err(_) => {
                     let (is_lane, now_us) = (!Arc::ptr_eq(&link, &session.link), self.now_us());
@@ -425,7 +476,7 @@ impl Fetch {
                     }
                 }
                 if let Some(listed) = self.listed.get_mut(&node_id) {
-                    listed.failures = 0; // it talks to us
+                    (listed.failures, listed.has_responded) = (0, true);
                 }
             }
             Event::Have { peer, blocks } => {
@@ -447,7 +498,11 @@ impl Fetch {
             } => {
                 let len = bytes.len() as u64;
                 self.counters.add_fetched(len);
+                if let Some(session) = self.sessions.get(&peer) {
+                    self.swarm.bytes_by_distance[session.distance as usize].fetch_add(len, Relaxed);
+                }
                 if by == RDMA {
+                    self.flow.received(len);
                     self.counters.add_rdma(len);
                 } else {
                     self.count_arrival(peer, block, &bytes);
@@ -514,11 +569,14 @@ impl Fetch {
         let Some(Request {
             digest: announced,
             base,
+            sent_at,
             ..
         }) = session.requests.remove(&block)
         else {
             return false;
         };
+        self.chooser
+            .set_shared_latency(peer, session.link.shared_latency(sent_at.elapsed()));
         let now_us = self.now_us();
         // The block was requested under the peer's announced digest. Discard it if another digest is now expected.
         if self.announced.expected(block) != Some(announced) {
@@ -633,6 +691,7 @@ impl Fetch {
                 }
             }
         }
+        self.await_own_zone();
         self.avoid_costly_peers();
         self.tune_lanes();
         self.dial_due();

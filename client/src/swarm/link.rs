@@ -121,6 +121,8 @@ struct State {
     dead: Option<String>,
     /// Lanes only: the peer has found the artifact, so it accepts requests.
     ready: bool,
+    /// The shortest time in which any fetch has received a block from the peer.
+    min_latency: Option<Duration>,
 }
 
 impl State {
@@ -277,6 +279,13 @@ impl Link {
 
     pub(super) fn takes_many_lanes(&self) -> bool {
         self.shared.takes_many_lanes
+    }
+
+    /// Records the time that a block took. Returns the shortest so far, if other fetches share the link.
+    pub(super) fn shared_latency(&self, latency: Duration) -> Option<Duration> {
+        let mut state = self.shared.state.lock();
+        state.min_latency = Some(state.min_latency.map_or(latency, |min| min.min(latency)));
+        state.min_latency.filter(|_| state.subscriptions.len() > 1)
     }
 
     /// Requests that have no response yet.

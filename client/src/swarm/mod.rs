@@ -70,10 +70,15 @@ use mooncake_proto::{
     api::WaitReason,
     failure::Code,
     hello::HelloConfig,
+    labels::{Distance, Location},
     manifest::{BLOCK_SIZE_RANGE, Seal},
+    wire::session::Policy,
 };
 use serve::Server;
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 use tokio::{
     net::TcpListener,
     sync::{Semaphore, watch},
@@ -171,8 +176,9 @@ struct Inner {
     hello: Arc<HelloConfig>,
     config: SwarmConfig,
     resources: Arc<Resources>,
-    /// Overrides [`SwarmConfig::rack`].
-    assigned_rack: parking_lot::Mutex<Option<String>>,
+    position: watch::Sender<Position>,
+    /// Bytes of blocks received, by [`Distance`].
+    bytes_by_distance: [AtomicU64; Distance::NAMED.len()],
     links: Arc<Links>,
     server: Arc<Server>,
     coding: Arc<Coding>,
@@ -180,12 +186,34 @@ struct Inner {
     proofs: Arc<Semaphore>,
 }
 
-impl Inner {
-    /// A peer counts as near unless both racks are known and differ.
-    fn is_near(&self, rack: Option<&String>) -> bool {
-        let assigned = self.assigned_rack.lock();
-        let racks = assigned.as_ref().or(self.config.rack.as_ref()).zip(rack);
-        racks.is_none_or(|(own, other)| own == other)
+/// This node's location, as far as the leader has told it.
+#[derive(Debug, PartialEq)]
+struct Position {
+    location: Location,
+    /// An older leader names the zones of some peers, but not this node's.
+    has_zones: bool,
+}
+
+impl Position {
+    fn new(config: &SwarmConfig, policy: Option<&Policy>) -> Self {
+        let rack = policy
+            .map(|policy| &policy.rack)
+            .filter(|rack| !rack.is_empty())
+            .or(config.rack.as_ref());
+        Self {
+            location: Location::new(
+                policy.map_or("", |policy| &policy.zone),
+                rack.map_or("", String::as_str),
+            ),
+            has_zones: policy.is_some_and(|policy| policy.has_zones),
+        }
+    }
+
+    fn distance(&self, mut peer: Location) -> Distance {
+        if !self.has_zones {
+            peer.zone.clear();
+        }
+        self.location.distance(&peer)
     }
 }
 
@@ -237,22 +265,22 @@ impl Swarm {
                 coding,
                 resources,
                 proofs: Arc::new(Semaphore::new(MAX_PROOFS)),
+                position: watch::Sender::new(Position::new(&config, None)),
+                bytes_by_distance: Default::default(),
                 hello,
                 config,
-                assigned_rack: Default::default(),
             }),
         }
     }
 
-    /// Tracks the node's `rack` label, which can change at run time. Never returns.
-    pub(crate) async fn follow_rack(self, policy: crate::policy::Policy) {
+    /// Tracks the node's zone and rack, which can change at run time. Never returns.
+    pub(crate) async fn follow_location(self, policy: crate::policy::Policy) {
         let mut updates = policy.subscribe();
         loop {
-            let rack = updates
-                .borrow_and_update()
-                .as_ref()
-                .map(|policy| policy.rack.clone());
-            *self.inner.assigned_rack.lock() = rack.filter(|rack| !rack.is_empty());
+            let position = Position::new(&self.inner.config, updates.borrow_and_update().as_deref());
+            self.inner
+                .position
+                .send_if_modified(|known| std::mem::replace(known, position) != *known);
             // `policy` keeps the channel open.
             let _ = updates.changed().await;
         }
@@ -290,6 +318,11 @@ impl Swarm {
     /// Bytes received from peers so far, including discarded ones.
     pub fn received(&self) -> &Received {
         self.inner.links.received()
+    }
+
+    /// Bytes of blocks received from peers at this distance.
+    pub(crate) fn received_from(&self, distance: Distance) -> &AtomicU64 {
+        &self.inner.bytes_by_distance[distance as usize]
     }
 
     pub(crate) fn resources(&self) -> &Resources {

@@ -74,8 +74,8 @@ struct Driver {
     mounts: Arc<Mounts>,
     /// Fair, so an unmount cannot overtake a mount whose caller has given up.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// When each waiting volume last called, by lease.
-    waiters: parking_lot::Mutex<HashMap<String, Instant>>,
+    /// When each waiting volume last called, by lease, and the file that tells the client of its model.
+    waiters: parking_lot::Mutex<HashMap<String, (Instant, Option<fs::File>)>>,
     health: Arc<Health>,
     mounted: Gauge,
     timeouts: Counter,
@@ -142,7 +142,7 @@ impl Driver {
             }
             self.waiters
                 .lock()
-                .retain(|_, called| called.elapsed() < WAITER_MEMORY);
+                .retain(|_, (called, _)| called.elapsed() < WAITER_MEMORY);
             self.health.beat();
             sleep(MAINTENANCE_INTERVAL).await;
         }
@@ -340,7 +340,20 @@ impl csi::node_server::Node for Driver {
             let reason = "models are read-only. Set readOnly: true in the volume's csi section";
             return Err(fail(Code::InvalidArgument, reason));
         }
-        let earlier_call = self.waiters.lock().insert(target.lease.clone(), Instant::now());
+        let announcement = match &wanted {
+            Wanted::Model(name) => {
+                let name = name.clone();
+                self.with_mounts(move |mounts| mooncake_files::awaited::announce(&mounts.root, &name))
+                    .await
+                    .ok()
+            }
+            // The controller reports these.
+            Wanted::Pin(_) => None,
+        };
+        let earlier_call = self
+            .waiters
+            .lock()
+            .insert(target.lease.clone(), (Instant::now(), announcement));
         let patience = earlier_call.map_or(FIRST_WAIT, |_| LONG_WAIT);
         let result = self.mount_when_ready(&target, &wanted, patience).await;
         result.map_err(|reason| fail(Code::FailedPrecondition, &reason))?;

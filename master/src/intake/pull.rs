@@ -20,6 +20,7 @@ use crate::{
     proposals::put_blob,
     work::at_most,
 };
+use mooncake_files::awaited::{Key, Waiter};
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     api::{CommitTree, ListSource, PlacementState, ProblemCode, Role},
@@ -355,6 +356,8 @@ impl Pull {
                 plan::Supply::Cluster(model) => ModelRef::clone(model),
                 plan::Supply::Hub(manifest) => listing::model_of(manifest),
             };
+            let waiter = Waiter::new(Key::of_version(&model), self.access.scope().is_some());
+            let _awaited = Awaited::begin(&self.ctx, &self.node, self.request.id, waiter);
             let staged = async {
                 let job = self.job(&model, supply).await?;
                 let purpose = self
@@ -442,6 +445,31 @@ async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), wire
                 private_detail: cause.map_or(String::new(), |cause| cause.private_detail.clone()),
                 ..failure(code, format!("job {id}: {error}"))
             });
+        }
+    }
+}
+
+/// Ranks a pull's version as awaited on its node, until this is dropped.
+struct Awaited<'a> {
+    ctx: &'a MasterContext,
+    node: &'a NodeId,
+    id: u64,
+}
+
+impl<'a> Awaited<'a> {
+    fn begin(ctx: &'a MasterContext, node: &'a NodeId, id: u64, waiter: Waiter) -> Self {
+        if let Some(session) = ctx.sessions.facts_mut().observed.sessions.get_mut(node) {
+            session.pulls.insert(id, waiter);
+        }
+        ctx.wake.notify_one();
+        Self { ctx, node, id }
+    }
+}
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        if let Some(session) = self.ctx.sessions.facts_mut().observed.sessions.get_mut(self.node) {
+            session.pulls.remove(&self.id);
         }
     }
 }

@@ -10,7 +10,8 @@ mod waits;
 pub(crate) use waits::Waits;
 
 use super::{Fallbacks, Inquiry, SpaceRequest, calls::Calls, convert, meter::Meter};
-use crate::plan::{Carried, HeldState, Observed, Order, PlanConfig, Space};
+use crate::plan::{Carried, HeldState, Level, Levels, Observed, Order, PlanConfig, Space};
+use mooncake_files::awaited::{Key, MAX_KEYS, Waiter};
 use mooncake_proto::{
     api::{EngineReport, NodeStatus},
     ids::{ModelRef, NodeId},
@@ -26,7 +27,7 @@ use std::{
     sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// See the module docs.
@@ -78,6 +79,8 @@ struct Connected {
     engines_due: Instant,
     /// See [`mooncake_proto::names::NodeCatalog::passed_over`].
     passed_over: Vec<ModelRef>,
+    /// The levels of its transfers, for its session to send.
+    levels: watch::Sender<Vec<(Key, Level)>>,
     /// Set if it accepts pushes.
     push_address: Option<engines::PushAddress>,
     /// Its open request for space.
@@ -202,6 +205,7 @@ impl Facts {
             engines: Vec::new(),
             engines_due: Instant::now() + engines::ABSENCE_GRACE,
             passed_over: Vec::new(),
+            levels: watch::Sender::default(),
             push_address: None,
             space: None,
             orders,
@@ -383,6 +387,31 @@ impl Facts {
             self.observed.sent(node, order, now_ms);
         }
         sent
+    }
+
+    pub(crate) fn set_waiters(&mut self, node: &NodeId, number: u64, json: &[u8]) -> Result<(), Violation> {
+        let mut waiters: Vec<Waiter> = serde_json::from_slice(json)
+            .map_err(|_| Violation("its list of awaited names is unreadable".into()))?;
+        waiters.truncate(MAX_KEYS);
+        if self.is_current(node, number)
+            && let Some(session) = self.observed.sessions.get_mut(node)
+        {
+            session.waiters = waiters;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn watch_levels(&self, node: &NodeId) -> Option<watch::Receiver<Vec<(Key, Level)>>> {
+        Some(self.connected.get(node)?.levels.subscribe())
+    }
+
+    pub(crate) fn send_levels(&self, mut levels: Levels) {
+        for (node, connected) in &self.connected {
+            let own = levels.remove(node).unwrap_or_default();
+            connected
+                .levels
+                .send_if_modified(|sent| std::mem::replace(sent, own) != *sent);
+        }
     }
 
     /// Takes the reports that wait for the log.

@@ -32,6 +32,7 @@ pub(crate) struct NodeReport {
     pub compresses: bool,
     pub inbound: Inbound,
     pub dials_peers: bool,
+    pub waiters: Vec<mooncake_files::awaited::Waiter>,
     pub free_bytes: u64,
     pub max_transfers: Option<std::num::NonZeroU32>,
     /// The policy revision that its links follow.
@@ -82,6 +83,7 @@ impl NodeReport {
             compresses: session.compresses,
             inbound: session.inbound,
             dials_peers: session.dials_peers,
+            waiters: session.all_waiters(),
             free_bytes: session.space.map_or(0, |space| space.free_bytes),
             max_transfers: session.max_transfers,
             damaged: session.damaged.clone(),

@@ -24,6 +24,8 @@ pub(super) enum Lane {
     /// The search for suppliers for a model's isolated targets.
     Network(ModelRef),
     Pin(String),
+    /// The search for a node that can connect to this one.
+    Reach(NodeId),
     Space(NodeId),
 }
 
@@ -49,6 +51,11 @@ pub(super) enum Action {
     Commit(Vec<Entry>),
     Start(Vec<NewJob>),
     Supply(Supply),
+    /// Asks the receivers to connect to the holder, up to the first that can.
+    Reach {
+        holder: NodeId,
+        receivers: Vec<NodeId>,
+    },
     /// Responds to a request for space.
     Respond {
         node: NodeId,
@@ -66,6 +73,8 @@ pub(super) enum Outcome {
     Done,
     /// An [`Action::Supply`] has started a download on this node.
     Downloads(NodeId),
+    /// The receivers of an [`Action::Reach`], each with whether it can connect.
+    Reached(Vec<(NodeId, bool)>),
     /// The node disconnected, or the state had moved on.
     Interrupted,
     Failed(String),

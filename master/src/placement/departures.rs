@@ -6,6 +6,7 @@ use super::{
     backoff_ms,
     choice::Stage,
     keepers::{Cover, Recency},
+    networks::{MAX_DIALS, proximity},
     upkeep::{Subject, needs_keeper, repairable},
 };
 use crate::{
@@ -16,6 +17,7 @@ use mooncake_proto::{
     api::{JobKind, NodeStatus},
     ids::{ModelRef, NodeId},
 };
+use std::{cmp::Reverse, collections::BTreeMap};
 
 /// Unfinished jobs per draining node, and in the whole cluster. Limits on callers' jobs do not apply to them.
 const MAX_JOBS_PER_NODE: usize = 16;
@@ -24,6 +26,29 @@ pub(super) const MAX_PLANNER_JOBS: usize = 1_000;
 pub(super) const IMMEDIATE_TRIES: u32 = 3;
 const FIRST_RETRY_MS: u64 = 2_000;
 const MAX_RETRY_MS: u64 = 60_000;
+
+/// How long the results of a holder's search count after the latest one.
+const REACH_VALID_MS: u64 = 60_000;
+
+/// By holder: when nodes were last asked to connect to it, and which of them could.
+#[derive(Default)]
+pub(super) struct Reach(BTreeMap<NodeId, (u64, BTreeMap<NodeId, bool>)>);
+
+impl Reach {
+    pub fn record(&mut self, holder: &NodeId, results: &[(NodeId, bool)], now_ms: u64) {
+        let (at_ms, known) = self.0.entry(holder.clone()).or_default();
+        *at_ms = now_ms;
+        known.extend(results.iter().cloned());
+    }
+
+    pub fn expire(&mut self, now_ms: u64) {
+        self.0.retain(|_, (at_ms, _)| now_ms < *at_ms + REACH_VALID_MS);
+    }
+
+    fn get(&self, holder: &NodeId, receiver: &NodeId) -> Option<bool> {
+        self.0.get(holder)?.1.get(receiver).copied()
+    }
+}
 
 pub(super) enum Progress {
     Safe,
@@ -225,7 +250,15 @@ impl<'a> Round<'a> {
             let is_own = matches!(state.job_kind(id), JobKind::Drain | JobKind::Repair);
             (keeper.is_none() || state.rereads(id))
                 && open.any(|(target, _)| {
-                    is_own || keeper.is_some() || !self.would_queue(model, target) || !has_idle_receiver()
+                    let is_isolated = self
+                        .reports
+                        .isolated
+                        .get(model)
+                        .is_some_and(|nodes| nodes.contains(target));
+                    is_own
+                        || keeper.is_some()
+                        || !(is_isolated || self.would_queue(model, target))
+                        || !has_idle_receiver()
                 })
         });
         if under_way {
@@ -248,7 +281,7 @@ impl<'a> Round<'a> {
                 .get(*id)
                 .is_some_and(|report| !report.can_check)
         };
-        let (too_old, receivers): (Vec<_>, Vec<_>) = receivers.partition(is_too_old);
+        let (too_old, mut receivers): (Vec<_>, Vec<_>) = receivers.partition(is_too_old);
         let pins = Vec::from_iter(state.pins_of(model).map(|(_, pin)| pin));
         // Each failure moves a node to the back.
         let rank = |id: &&NodeId| {
@@ -259,15 +292,22 @@ impl<'a> Round<'a> {
             });
             let is_preferred = is_in_pool && self.ranking.fits(id, size_bytes);
             (
+                self.memory.reach.get(node, id) == Some(false),
                 last_tried(id),
                 is_closed(id),
                 self.would_queue(model, id) || !self.ranking.fits(id, size_bytes),
                 !is_selected,
                 !is_preferred,
+                !self.reports.nodes.contains_key(*id),
+                // A second copy is no safer for being near the first.
+                matches!(subject, Subject::Drain(_)).then(|| Reverse(proximity(state, node, id).0)),
                 self.ranking.as_receiver(model, size_bytes, id),
             )
         };
-        let Some(target) = keeper.or_else(|| receivers.into_iter().min_by_key(rank)) else {
+        if keeper.is_none() {
+            receivers.sort_by_cached_key(rank);
+        }
+        let Some(target) = keeper.or(receivers.first().copied()) else {
             // Such a node is a receiver as soon as its damage is committed.
             let is_damaged = |id| {
                 self.reports
@@ -293,6 +333,26 @@ impl<'a> Round<'a> {
         }
         if *jobs >= MAX_JOBS_PER_NODE {
             return Progress::Moving;
+        }
+        let is_untested = |id: &&NodeId| {
+            self.memory.reach.get(node, id).is_none()
+                && self.reports.ready(id).is_some_and(|report| report.dials_peers)
+        };
+        if keeper.is_none() && receivers.len() > 1 && is_untested(&target) {
+            let receivers = receivers
+                .into_iter()
+                .filter(is_untested)
+                .take(MAX_DIALS)
+                .cloned()
+                .collect();
+            self.start(
+                Lane::Reach(node.clone()),
+                Action::Reach {
+                    holder: node.clone(),
+                    receivers,
+                },
+            );
+            return Progress::Checking;
         }
         *jobs += 1;
         if let Some(mut job) = self.derive_job(subject, target) {

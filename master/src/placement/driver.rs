@@ -172,6 +172,7 @@ impl Driver {
             Action::Check(check) => return self.check(state, check).await,
             Action::Purge(purge) => return self.purge(state.recovery_epoch(), purge).await,
             Action::Supply(supply) => return self.supply(&state, supply).await,
+            Action::Reach { holder, receivers } => return self.reach(&state, &holder, receivers).await,
             Action::Adopt { node, model } => {
                 return self.adopt(&node, &model).await.unwrap_or_else(|error| {
                     tracing::warn!(%node, %model, error, "cannot record a copy that the masters do not know");
@@ -356,6 +357,20 @@ impl Driver {
             }
         }
         Ok(None)
+    }
+
+    async fn reach(&self, state: &State, holder: &NodeId, receivers: Vec<NodeId>) -> Outcome {
+        let mut attempts = FuturesOrdered::from_iter(receivers.into_iter().map(|node| async move {
+            let result = timeout(KEEPER_TIMEOUT, self.ctx.sessions.dial(state, &node, holder)).await;
+            (node, matches!(result, Ok(Ok(()))))
+        }));
+        let mut results = Vec::new();
+        while !matches!(results.last(), Some((_, true)))
+            && let Some(result) = attempts.next().await
+        {
+            results.push(result);
+        }
+        Outcome::Reached(results)
     }
 
     async fn adopt(&self, node: &NodeId, model: &ModelRef) -> Result<Outcome, String> {

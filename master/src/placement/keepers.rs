@@ -67,7 +67,7 @@ impl Checks {
         match outcome {
             Outcome::Done => checked.reread_ms = reread.then_some(now_ms).or(earlier.reread_ms),
             Outcome::Failed(error) => checked.error = Some(error.clone()),
-            Outcome::Interrupted | Outcome::Downloads(_) => return,
+            Outcome::Interrupted | Outcome::Downloads(_) | Outcome::Reached(_) => return,
         }
         nodes.insert(node.clone(), checked);
     }

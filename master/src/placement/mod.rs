@@ -95,6 +95,7 @@ struct Planner {
     checks: keepers::Checks,
     retries: upkeep::Retries,
     networks: networks::Networks,
+    reach: departures::Reach,
     evicting: BTreeMap<NodeId, eviction::Evicting>,
     /// Nodes whose latest request for space was refused.
     full: BTreeSet<NodeId>,
@@ -150,6 +151,7 @@ impl Planner {
     /// Every action must be followed by [`Planner::finish`], and `state` must include what finished actions committed.
     fn plan(&mut self, state: &State, reports: &Reports, now_ms: u64) -> Plan {
         self.paused.retain(|_, until_ms| *until_ms > now_ms);
+        self.reach.expire(now_ms);
         let mut calls = BTreeMap::new();
         for lane in self.running.keys() {
             if let Lane::Call(node, call, _) = lane {
@@ -206,6 +208,9 @@ impl Planner {
             self.networks.finish(model, &outcome, now_ms);
         }
         let pause_ms = match (&outcome, &lane) {
+            (Outcome::Reached(results), Lane::Reach(holder)) => {
+                return self.reach.record(holder, results, now_ms);
+            }
             (Outcome::Done | Outcome::Downloads(_), _) => return,
             (Outcome::Failed(_), Lane::Call(_, Call::Purge, _)) => 5_000,
             (Outcome::Failed(_), Lane::Call(_, Call::Inspect, _)) => 60_000,

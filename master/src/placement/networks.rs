@@ -14,6 +14,7 @@ use mooncake_proto::{
     MAX_ACQUISITIONS,
     api::{PUSH_SOURCE, PlacementState},
     ids::{JobId, ModelRef, NodeId},
+    labels::{Distance, Location},
 };
 use mooncake_state::{
     Artifact, Fence, NETWORKS_CLUSTER_VERSION, State, TaskKind,
@@ -25,7 +26,7 @@ use std::{
 };
 
 /// The nodes that a target is asked to connect to concurrently.
-const MAX_DIALS: usize = 32;
+pub(super) const MAX_DIALS: usize = 32;
 /// The downloads that one node may start for one job.
 const MAX_DOWNLOADS: u32 = 3;
 
@@ -123,18 +124,18 @@ fn replication(artifact: &Artifact, node: &NodeId) -> Option<Fence> {
         .then_some(placement.fence)
 }
 
-/// How likely two nodes are to share a network: whether their zones and racks agree, and how far their addresses do.
-pub(super) fn proximity(state: &State, a: &NodeId, b: &NodeId) -> ([bool; 2], usize) {
+/// How likely two nodes are to share a network: their distance, and how far their addresses agree.
+pub(super) fn proximity(state: &State, a: &NodeId, b: &NodeId) -> (Reverse<Distance>, usize) {
     let Some((a, b)) = state
         .node(a)
         .zip(state.node(b))
         .map(|(a, b)| (&a.about, &b.about))
     else {
-        return Default::default();
+        return (Reverse(Distance::Elsewhere), 0);
     };
     let addresses = a.data_address.bytes().zip(b.data_address.bytes());
     (
-        ["zone", "rack"].map(|label| a.labels.get(label) == b.labels.get(label)),
+        Reverse(Location::of(&a.labels).distance(&Location::of(&b.labels))),
         addresses.take_while(|(a, b)| a == b).count(),
     )
 }

@@ -7,6 +7,7 @@ use super::{
     pin_status::{Progress, Quorum, has_failed, selected},
     wants::{Standing, Update, wants},
 };
+use crate::plan::Ranks;
 use mooncake_proto::{
     api::JobKind,
     ids::{JobId, NodeId},
@@ -21,9 +22,9 @@ use std::{
     ptr,
 };
 
-/// Pins wait while this many jobs are unfinished, which leaves half of the cluster's capacity to other callers.
+/// Pins that no engine awaits queue while this many jobs are unfinished, which leaves half of the cluster's capacity to other callers.
 const MAX_LIVE_JOBS: usize = 5_000;
-/// Pins also wait while this many targets of recent jobs are unfinished, so that a large update reaches the leader in
+/// They also queue while this many targets of recent jobs are unfinished, so that a large update reaches the leader in
 /// portions. Older jobs do not count, so a slow download delays other pins by at most the window.
 const MAX_RECENT_TARGETS: usize = 2_000;
 const RECENT_MS: u64 = 30_000;
@@ -63,21 +64,33 @@ impl<'a> Round<'a> {
         self.memory
             .replaced_since_ms
             .retain(|name, _| !state.rollout(name).leaving.is_empty());
-        let mut names = BTreeMap::new();
+        let (mut names, mut due) = (BTreeMap::new(), Vec::new());
         let mut pins = Vec::from_iter(state.pins());
         pins.sort_by_key(|(_, pin)| (Reverse(pin.settings.priority), pin.generation));
         let mut recent_targets = self.recent_targets();
         let reports = self.reports.nodes.values();
         let refused = BTreeSet::from_iter(reports.flat_map(|report| report.refused_pins.values().flatten()));
+        let ranks = Ranks::new(
+            state,
+            self.reports
+                .nodes
+                .iter()
+                .map(|(id, report)| (id, report.waiters.clone())),
+        );
         for (name, pin) in pins {
+            let may_start = has_capacity(state, recent_targets)
+                || pin
+                    .versions()
+                    .any(|version| ranks.waiting_node(&version.content.model).is_some());
             let rest = earlier.names.get(name).copied().filter(|rest| {
-                (*rest == Rest::Complete || !has_capacity(state, recent_targets))
+                (*rest == Rest::Complete || !may_start)
                     && earlier.still_holds(state, name, pin)
                     && !refused.contains(name)
             });
-            let rest = rest.or_else(|| self.pin(name, pin, &mut recent_targets));
+            let rest = rest.or_else(|| self.pin(name, pin, may_start, &mut recent_targets, &mut due));
             names.extend(rest.map(|rest| (name.clone(), rest)));
         }
+        self.start_pin_jobs(&ranks, due);
         let state = if names.is_empty() {
             State::new()
         } else {
@@ -99,7 +112,14 @@ impl<'a> Round<'a> {
         targets
     }
 
-    fn pin(&mut self, name: &str, pin: &'a Pin, recent_targets: &mut usize) -> Option<Rest> {
+    fn pin(
+        &mut self,
+        name: &'a str,
+        pin: &'a Pin,
+        may_start: bool,
+        recent_targets: &mut usize,
+        due: &mut Vec<DueJob<'a>>,
+    ) -> Option<Rest> {
         let (state, lane) = (self.state, Lane::Pin(name.to_owned()));
         let (targets, unavailable) = selected(state, name, pin);
         let placing = self.place(name, pin, targets.iter().chain(&unavailable).copied());
@@ -122,21 +142,63 @@ impl<'a> Round<'a> {
         if needs.due.is_empty() {
             return (needs.is_quiet && pin.pending.is_none()).then_some(Rest::Complete);
         }
-        if !has_capacity(state, *recent_targets) {
+        if !may_start {
             return needs.is_quiet.then_some(Rest::Queued);
         }
         if !self.is_busy(&lane) {
             *recent_targets += needs.due.values().map(|(_, nodes)| nodes.len()).sum::<usize>();
-            let jobs = needs
-                .due
-                .into_iter()
-                .map(|((Reverse(is_urgent), _), (version, targets))| {
-                    self.pin_job(name, pin, version, targets, pin_jobs::priority(pin, is_urgent))
-                });
-            let jobs = jobs.collect();
-            self.start(lane, Action::Start(jobs));
+        }
+        if !self.memory.paused.contains_key(&lane) {
+            due.extend(
+                needs
+                    .due
+                    .into_iter()
+                    .map(|((Reverse(is_urgent), _), (version, targets))| DueJob {
+                        name,
+                        pin,
+                        version,
+                        targets,
+                        priority: pin_jobs::priority(pin, is_urgent),
+                    }),
+            );
         }
         None
+    }
+
+    /// The scheduler gives out space among the jobs that exist. So where not all fit, the highest level gets its job first.
+    fn start_pin_jobs(&mut self, ranks: &Ranks<'_>, due: Vec<DueJob<'a>>) {
+        let level =
+            |job: &DueJob<'_>, node: &NodeId| ranks.level(&job.version.content.model, node, job.priority);
+        let mut claims = BTreeMap::new();
+        for job in &due {
+            for node in &job.targets {
+                let (levels, bytes) = claims.entry(node).or_insert((BTreeSet::new(), 0u64));
+                levels.insert(level(job, node));
+                *bytes = bytes.saturating_add(job.version.content.total_size_bytes);
+            }
+        }
+        for of_pin in due.chunk_by(|a, b| a.name == b.name) {
+            let (lane, mut jobs) = (Lane::Pin(of_pin[0].name.to_owned()), Vec::new());
+            if self.is_busy(&lane) {
+                continue;
+            }
+            for job in of_pin {
+                let may_start = |node: &&NodeId| {
+                    let (levels, bytes) = &claims[node];
+                    // A node names what its engines wait for before its inventory.
+                    let is_first =
+                        levels.last() == Some(&level(job, node)) && self.reports.ready(node).is_some();
+                    is_first || levels.len() == 1 || *bytes <= self.ranking.free_bytes(node)
+                };
+                let targets = Vec::from_iter(job.targets.iter().filter(may_start).cloned());
+                if !targets.is_empty() {
+                    jobs.push(self.pin_job(job.name, job.pin, job.version, targets, job.priority));
+                }
+            }
+            if !jobs.is_empty() {
+                self.start(lane, Action::Start(jobs));
+            }
+        }
     }
 
     /// The change of the pin's versions that is due, if any.
@@ -263,6 +325,15 @@ impl<'a> Round<'a> {
         }
         needs
     }
+}
+
+/// A job that a pin needs, or is already creating.
+struct DueJob<'a> {
+    name: &'a str,
+    pin: &'a Pin,
+    version: &'a PinVersion,
+    targets: Vec<NodeId>,
+    priority: i8,
 }
 
 /// A version, and the nodes that need a job for it.

@@ -1,7 +1,7 @@
 //! The order in which nodes are chosen to receive a model or to download it.
 
 use super::Reports;
-use crate::plan::Inbound;
+use crate::plan::{Inbound, REPORT_LAG_MS};
 use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
@@ -19,8 +19,6 @@ const MAX_TARGET_SEEDS: usize = 24;
 const MAX_PROVEN_SEEDS: usize = 3;
 /// The newest jobs that are searched for them.
 const MAX_REMEMBERED_JOBS: usize = 1_000;
-/// A node's reported free space may not include a transfer that began within this time.
-pub(super) const REPORT_LAG_MS: u64 = 4_000;
 
 pub(crate) struct Ranking<'a> {
     state: &'a State,
@@ -210,7 +208,7 @@ impl<'a> Ranking<'a> {
     }
 
     /// As last reported, less what queued transfers will take.
-    fn free_bytes(&self, node: &NodeId) -> u64 {
+    pub(super) fn free_bytes(&self, node: &NodeId) -> u64 {
         self.reported_free_bytes(node)
             .saturating_sub(self.load(node).bytes)
     }

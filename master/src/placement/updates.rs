@@ -7,8 +7,8 @@
 use super::{
     Round,
     pin_status::{failures, progress, selected},
-    rank::REPORT_LAG_MS,
 };
+use crate::plan::REPORT_LAG_MS;
 use mooncake_proto::{api::PlacementState, ids::NodeId};
 use mooncake_state::{Pin, PinVersion, State};
 use std::{cell::OnceCell, collections::BTreeMap, ptr};

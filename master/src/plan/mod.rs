@@ -14,19 +14,24 @@ mod observed;
 mod order;
 mod peers;
 mod places;
+mod ranks;
 mod routes;
+mod running;
 mod standstill;
 mod tasks;
 mod unsettled;
 
 pub(crate) use nodes::OTHER_CONTENT;
+pub(crate) use observed::REPORT_LAG_MS;
 pub use observed::{
     Carried, Damage, Held, HeldState, Observed, PlanConfig, Sent, Session, Space, StagedReport,
 };
 pub use order::{Intent, Order, OrderBody, Peer};
 pub use peers::MAX_PEERS;
 pub(crate) use peers::{holds_other_content, holds_sealed};
+pub(crate) use ranks::{Level, Ranks};
 pub(crate) use routes::{Inbound, Obstacle};
+pub(crate) use running::Levels;
 pub(crate) use standstill::ReportedWait;
 pub use standstill::{Reported, Standstill};
 
@@ -40,13 +45,27 @@ pub struct Planner {
     /// Of the artifacts that are being copied.
     graphs: BTreeMap<ModelRef, peers::Graph>,
     unsettled: unsettled::Unsettled,
+    /// Of the last plan, for the nodes.
+    pub(crate) levels: Levels,
 }
 
 impl Planner {
     /// What is to be done at `now_ms`.
     pub fn plan(&mut self, state: &State, observed: &Observed, now_ms: u64) -> Vec<Intent> {
         self.unsettled.update(state, observed);
+        let ranks = match state.live_job_count() {
+            0 => Ranks::default(),
+            _ => Ranks::new(
+                state,
+                observed
+                    .sessions
+                    .iter()
+                    .map(|(id, session)| (id, session.all_waiters())),
+            ),
+        };
         let mut plan = Plan {
+            running: running::Running::new(state, observed, &ranks),
+            ranks,
             unsettled: &self.unsettled,
             state,
             observed,
@@ -64,6 +83,7 @@ impl Planner {
         plan.authorise();
         plan.order(&mut self.graphs);
         plan.stop_unwanted();
+        self.levels = plan.running.levels();
         plan.intents
     }
 
@@ -92,6 +112,8 @@ struct Plan<'a> {
     unsettled: &'a unsettled::Unsettled,
     now_ms: u64,
     intents: Vec<Intent>,
+    ranks: Ranks<'a>,
+    running: running::Running<'a>,
     /// Downloads per node, with those that this plan proposes, as far as somebody asked.
     downloads: BTreeMap<&'a NodeId, usize>,
     /// Of nodes with a limit, as far as somebody asked.

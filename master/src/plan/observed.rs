@@ -8,6 +8,7 @@ use super::{
     routes::{Inbound, Route},
     standstill::{Reported, ReportedWait, Standstill},
 };
+use mooncake_files::awaited::Waiter;
 use mooncake_proto::{
     digest::Digest,
     ids::{ModelRef, NodeId},
@@ -109,6 +110,10 @@ pub struct Session {
     pub(crate) inbound: Inbound,
     /// Of the running replications that have trouble connecting.
     pub(crate) routes: BTreeMap<ModelRef, Route>,
+    /// The names that its engines wait for.
+    pub(crate) waiters: Vec<Waiter>,
+    /// The versions that its hub endpoint waits for, by the id of the pull.
+    pub(crate) pulls: BTreeMap<u64, Waiter>,
     /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
     pub revision: u64,
     /// The models of the latest revisions, oldest first. It is complete from `recent_since` on.
@@ -116,6 +121,8 @@ pub struct Session {
     recent_since: u64,
 }
 
+/// A node's reported free space may not include a transfer that began within this time.
+pub(crate) const REPORT_LAG_MS: u64 = 4_000;
 /// Changes that a session remembers, so that the scheduler need not look at its whole inventory again.
 const MAX_RECENT: usize = 32;
 
@@ -261,6 +268,8 @@ impl Observed {
             dials_peers: false,
             inbound: Inbound::default(),
             routes: BTreeMap::new(),
+            waiters: Vec::new(),
+            pulls: BTreeMap::new(),
             revision,
             recent: VecDeque::new(),
             recent_since: revision,
@@ -294,6 +303,16 @@ impl Observed {
         }
     }
 
+    /// The latest time at which the node's transfer of the model was yielding its link.
+    pub(super) fn yielded_ms(&self, model: &ModelRef, node: &NodeId, now_ms: u64) -> Option<u64> {
+        self.sessions
+            .get(node)?
+            .sent
+            .get(model)?
+            .standstill
+            .yielded_ms(now_ms)
+    }
+
     /// Until when a node that has not come back may still be on its way to a new leader.
     pub(super) fn window_end_ms(&self) -> u64 {
         self.leader_since_ms
@@ -307,6 +326,10 @@ fn next_revision() -> u64 {
 }
 
 impl Session {
+    pub(crate) fn all_waiters(&self) -> Vec<Waiter> {
+        self.waiters.iter().chain(self.pulls.values()).copied().collect()
+    }
+
     fn note_change(&mut self, model: &ModelRef) {
         self.revision = next_revision();
         self.recent.retain(|(_, other)| other != model);
@@ -454,9 +477,15 @@ impl Session {
     }
 
     /// The node said what the running attempt waits for.
-    pub(crate) fn set_wait(&mut self, model: &ModelRef, fence: Fence, wait: Option<ReportedWait>) {
+    pub(crate) fn set_wait(
+        &mut self,
+        model: &ModelRef,
+        fence: Fence,
+        wait: Option<ReportedWait>,
+        now_ms: u64,
+    ) {
         if let Some(sent) = self.sent_mut(model, fence) {
-            sent.standstill.wait = wait;
+            sent.standstill.set_wait(wait, now_ms);
         }
     }
 

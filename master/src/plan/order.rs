@@ -3,6 +3,7 @@
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::{ModelRef, NodeId},
+    labels::Location,
     manifest::Seal,
     pb::session as pb,
 };
@@ -92,21 +93,14 @@ pub struct Peer {
     pub seed: bool,
 }
 
-/// The labels that peers are told of each other: those by which the swarm chooses whom to ask. The others are for
-/// people, and 64 peers' worth of them would not fit into a frame.
-const PEER_LABELS: [&str; 2] = ["rack", "zone"];
-
 impl Peer {
     pub(crate) fn new(id: &NodeId, node: &Node, seed: bool) -> Self {
         Self {
             node: id.clone(),
             data_address: node.about.data_address.clone(),
             transports: node.about.transports.clone(),
-            labels: PEER_LABELS
-                .iter()
-                .filter_map(|key| node.about.labels.get_key_value(*key))
-                .map(|(key, value)| (key.clone(), value.clone()))
-                .collect(),
+            // All labels of 64 peers would not fit into a frame.
+            labels: Location::of(&node.about.labels).into_labels(),
             seed,
         }
     }

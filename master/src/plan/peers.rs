@@ -10,10 +10,11 @@ use super::{
 use mooncake_proto::{
     api::{NodeStatus, PlacementState},
     ids::{ModelRef, NodeId},
+    labels::Location,
     mesh::{self, Mesh, hash_id},
 };
 use mooncake_state::{Artifact, Placement, State, TaskKind};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Most peers one node is told of: a swarm needs no more connections per node to use its links, and the leader's
 /// work per node stays constant however many nodes there are.
@@ -25,7 +26,7 @@ pub const MAX_PEERS: usize = if mesh::MAX_NEIGHBOURS > mesh::EVERYBODY {
 
 /// What a candidate is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+enum Role {
     /// It acquires the artifact, or is the only one to have all of it.
     Seed,
     Holder,
@@ -35,20 +36,20 @@ enum Rank {
 /// The mesh of one artifact, as lists.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
-    /// What it follows from: each member's hash, its rack, and whether it stands where a seed does.
-    members: Vec<(u64, String, bool)>,
+    /// What it follows from: each member's hash, its location, and whether it stands where a seed does.
+    members: Vec<(u64, Location, bool)>,
     /// Of each member, as places in `members`.
     neighbours: Vec<Vec<usize>>,
 }
 
 impl Graph {
-    fn update(&mut self, members: Vec<(u64, String, bool)>) {
+    fn update(&mut self, members: Vec<(u64, Location, bool)>) {
         if self.members == members {
             return;
         }
         let mut mesh = Mesh::new();
-        for (at, (hash, rack, seed)) in members.iter().enumerate() {
-            mesh.insert(at, *hash, rack, *seed);
+        for (at, (hash, location, seed)) in members.iter().enumerate() {
+            mesh.place(at, *hash, location.clone(), *seed);
         }
         self.neighbours = (0..members.len()).map(|at| mesh.neighbours(&at)).collect();
         self.members = members;
@@ -60,6 +61,10 @@ pub(super) struct Candidates<'a> {
     /// Ascending by id, as the graph's members are.
     peers: Vec<Peer>,
     graph: &'a Graph,
+    /// The positions of the peers that have or download all of it.
+    suppliers: Vec<usize>,
+    /// See [`Self::bypass_yielding_relays`].
+    bypasses: BTreeMap<usize, usize>,
 }
 
 /// Whether the node says that it holds every byte of what is sealed.
@@ -85,17 +90,32 @@ impl<'a> Candidates<'a> {
         artifact: &Artifact,
         graph: &'a mut Graph,
     ) -> Self {
-        let mut ranks = BTreeMap::new();
+        // A node that has yielded its slot keeps serving its blocks.
+        let is_interrupted = |id: &NodeId, placement: &Placement| {
+            let session = observed
+                .sessions
+                .get(id)
+                .filter(|session| !session.damaged.contains_key(model));
+            let held = session.and_then(|session| session.holdings.get(model));
+            placement.state == PlacementState::Planned
+                && placement.kind == TaskKind::Replicate
+                && placement.last_error.is_none()
+                && held.is_some_and(|held| {
+                    held.generation == artifact.generation && held.manifest == artifact.manifest
+                })
+                && state.live_jobs_on(id).any(|(_, job)| job.model == *model)
+        };
+        let mut roles = BTreeMap::new();
         for (id, placement) in &artifact.placements {
             let runs = placement.state == PlacementState::Acquiring;
             let seed = placement.kind == TaskKind::Acquire && runs;
-            let rank = match (seed, state.is_holder(id, placement)) {
-                (true, _) => Rank::Seed,
-                (false, true) => Rank::Holder,
-                (false, false) if runs => Rank::Receiver,
+            let role = match (seed, state.is_holder(id, placement)) {
+                (true, _) => Role::Seed,
+                (false, true) => Role::Holder,
+                (false, false) if runs || is_interrupted(id, placement) => Role::Receiver,
                 _ => continue,
             };
-            ranks.insert(id, rank);
+            roles.insert(id, role);
         }
         for (id, session) in &observed.sessions {
             if session
@@ -103,23 +123,23 @@ impl<'a> Candidates<'a> {
                 .get(model)
                 .is_some_and(|h| holds_sealed(artifact, h))
             {
-                ranks
+                roles
                     .entry(id)
-                    .and_modify(|r| *r = (*r).min(Rank::Holder))
-                    .or_insert(Rank::Holder);
+                    .and_modify(|r| *r = (*r).min(Role::Holder))
+                    .or_insert(Role::Holder);
             }
         }
-        ranks.retain(|id, _| {
+        roles.retain(|id, _| {
             state.node(id).is_some_and(|n| n.status != NodeStatus::Down) && !state.is_deleting(model, id)
         });
-        let holders = ranks.values().filter(|r| **r == Rank::Holder).count();
-        if holders == 1 && !ranks.values().any(|r| *r == Rank::Seed) {
+        let holders = roles.values().filter(|r| **r == Role::Holder).count();
+        if holders == 1 && !roles.values().any(|r| *r == Role::Seed) {
             // All copies start from it, as from one that acquires: each block is to leave it once before it leaves twice.
-            let only = ranks.values_mut().filter(|r| **r == Rank::Holder);
-            only.for_each(|rank| *rank = Rank::Seed);
+            let only = roles.values_mut().filter(|r| **r == Role::Holder);
+            only.for_each(|role| *role = Role::Seed);
         }
-        let peer = |(id, rank)| {
-            let mut peer = Peer::new(id, state.node(id)?, rank == Rank::Seed);
+        let peer = |(id, role)| {
+            let mut peer = Peer::new(id, state.node(id)?, role == Role::Seed);
             // A changed entry is dialed immediately. This lifts the penalty of a holder that sent a corrupt block and
             // is now repairing its copy from the source.
             let downloads_again = |p: &&Placement| p.kind == TaskKind::Acquire && p.fence.attempt > 1;
@@ -129,16 +149,86 @@ impl<'a> Candidates<'a> {
             }
             Some(peer)
         };
-        let peers: Vec<Peer> = ranks.into_iter().filter_map(peer).collect();
+        let peers: Vec<Peer> = roles
+            .iter()
+            .map(|(id, role)| (*id, *role))
+            .filter_map(peer)
+            .collect();
+        let suppliers =
+            Vec::from_iter((0..peers.len()).filter(|at| roles[&peers[*at].node] != Role::Receiver));
         let members = peers.iter().map(|peer| {
             // Who brought it in stays where it is in the graph when others have all of it too: those who copy from it go on to.
             let brought_in = |p: &Placement| p.kind == TaskKind::Acquire;
             let seed = peer.seed || artifact.placements.get(&peer.node).is_some_and(brought_in);
-            let rack = peer.labels.get("rack").cloned().unwrap_or_default();
-            (hash_id(&peer.node.0), rack, seed)
+            (hash_id(&peer.node.0), Location::of(&peer.labels), seed)
         });
-        graph.update(members.collect());
-        Self { peers, graph }
+        let mut members = Vec::from_iter(members);
+        // A zone's gateways know its seeds. They must know of one holder too, or they would import what the zone has.
+        if members
+            .iter()
+            .any(|(_, location, _)| location.zone != members[0].1.zone)
+        {
+            let mut zones = BTreeSet::from_iter(
+                members
+                    .iter()
+                    .filter(|(.., seed)| *seed)
+                    .map(|(_, location, _)| location.zone.clone()),
+            );
+            for &at in &suppliers {
+                let (_, location, seed) = &mut members[at];
+                *seed |= zones.insert(location.zone.clone());
+            }
+        }
+        graph.update(members);
+        Self {
+            peers,
+            graph,
+            suppliers,
+            bypasses: BTreeMap::new(),
+        }
+    }
+
+    /// Where relays put other models first, the nodes of a zone that need this one urgently get one more peer each. That
+    /// joins them in a tree below the nearest supplier. Parents go by hash, so that most stay when other nodes finish.
+    pub(super) fn bypass_yielding_relays(
+        &mut self,
+        is_urgent: impl Fn(&NodeId) -> bool,
+        has_yielded: impl Fn(&NodeId) -> bool,
+    ) {
+        let (peers, Graph { members, neighbours }) = (&self.peers, self.graph);
+        if peers.len() <= mesh::EVERYBODY || !peers.iter().any(|peer| has_yielded(&peer.node)) {
+            return;
+        }
+        let (mut trees, mut importing_zones) = (BTreeMap::<_, BTreeMap<_, _>>::new(), BTreeSet::new());
+        for (at, (hash, location, _)) in members.iter().enumerate() {
+            if is_urgent(&peers[at].node) && self.suppliers.binary_search(&at).is_err() {
+                trees.entry(&location.zone).or_default().insert(*hash, at);
+            }
+            if neighbours[at]
+                .iter()
+                .any(|other| members[*other].1.zone != location.zone)
+                && !has_yielded(&peers[at].node)
+            {
+                importing_zones.insert(&location.zone);
+            }
+        }
+        for (zone, tree) in trees {
+            let root = *tree.values().next().expect("not empty");
+            for (hash, &at) in tree.iter().skip(1) {
+                self.bypasses.insert(
+                    at,
+                    tree.range(..hash / 2)
+                        .next_back()
+                        .map_or(root, |(_, parent)| *parent),
+                );
+            }
+            let suppliers = self
+                .suppliers
+                .iter()
+                .filter(|at| members[**at].1.zone == *zone || !importing_zones.contains(zone));
+            let nearest = suppliers.min_by_key(|at| members[root].1.distance(&members[**at].1));
+            self.bypasses.extend(nearest.map(|supplier| (root, *supplier)));
+        }
     }
 
     /// The neighbors of `node`, and `extra` if that has or gets the artifact. `None` if the list `before` is still right.
@@ -150,7 +240,10 @@ impl<'a> Candidates<'a> {
     ) -> Option<Vec<Peer>> {
         let position = |node| self.peers.binary_search_by(|peer| peer.node.cmp(node)).ok();
         let neighbours = position(node).map_or(&[][..], |at| &self.graph.neighbours[at]);
-        let extra = extra.and_then(position).filter(|at| !neighbours.contains(at));
+        let extra = extra
+            .and_then(position)
+            .or_else(|| self.bypasses.get(&position(node)?).copied())
+            .filter(|at| !neighbours.contains(at));
         let list = || neighbours.iter().chain(&extra).map(|at| &self.peers[*at]);
         let told = |before: &[Peer]| {
             before.len() == list().count() && before.iter().zip(list()).all(|(b, l)| serves_as(b, l))

@@ -1,24 +1,27 @@
-//! The places of nodes that want to fetch only so many model versions at once (`--max-transfers`).
+//! The transfer slots of nodes with `--max-transfers`.
 //!
-//! Guaranteed: what [`super::plan`] authorises never brings a node whose session is open over its limit, as far as
-//! transfers move (without a session its limit is not known; nor is it asked for anything new until it has one). Who holds
-//! every byte and has only to publish takes no place. A transfer keeps its place from its first attempt to its last, the
-//! pauses between them included; none is stopped for another one. A node whose limit was lowered gets nothing new until
-//! enough has ended.
+//! A transfer keeps its slot from its first attempt to its last, unless it yields it to another level. A copy that only
+//! needs publishing takes none. A node whose limit was lowered starts nothing until enough transfers have ended.
 //!
-//! A copy that has *stalled* (the last node that held the model is gone, and nobody downloads it) keeps its place against
-//! other copies, but not against a download. Otherwise two nodes could wait for each other for ever: each with a copy that
-//! waits for the other's download, which waits for the place. So that a download brings no node over its limit by
-//! setting its copies in motion, it waits until there is room for them; from then on they hold their places against every
-//! download behind it in the line, so that its turn comes. The first one in the line only waits for what moves, and what
-//! moves ends without any other place.
+//! A replication is *stalled* if no node has or downloads its model. It then keeps its slot against other replications,
+//! but not against a download: two nodes could otherwise each wait for the other's download. A download in turn waits
+//! until the replications that it would resume have slots, and reserves those against the downloads behind it.
 //!
-//! Not guaranteed: that a stalled copy gets nothing at all (others like it give it what they have), nor that it stays
-//! stalled beside a download that took its place: the node that was lost may come back.
+//! Guaranteed: no plan takes a connected node's moving transfers beyond its limit. Not guaranteed: that a stalled
+//! replication stays stalled beside the download that took its slot, because the lost holder may return.
 
-use super::{Plan, observed::Observed, peers::holds_sealed};
-use mooncake_proto::ids::{ModelRef, NodeId};
-use mooncake_state::{Artifact, State, TaskKind, Transfers};
+use super::{
+    Plan,
+    observed::{Observed, REPORT_LAG_MS},
+    peers::holds_sealed,
+    ranks::Rank,
+};
+use mooncake_proto::{
+    api::WarningCode,
+    ids::{ModelRef, NodeId},
+};
+use mooncake_state::{Artifact, Command, DEFERRED, Failure, Job, PREEMPTED, State, TaskKind, Transfers};
+use std::cmp::Ordering::{Equal, Greater, Less};
 
 /// What a node with a limit has under way, with what this plan has given it.
 #[derive(Debug)]
@@ -123,6 +126,104 @@ impl<'a> Plan<'a> {
         let free = places.moving + places.stalled < places.limit;
         places.moving += usize::from(free);
         free
+    }
+
+    /// Frees a slot for a queued transfer: that of a lower level, or of a higher one that is blocked. Only an urgent transfer
+    /// takes one without a holder, or interrupts a download. With `needs_download_slot`, only a download's slot helps.
+    pub(super) fn free_slot(
+        &mut self,
+        model: &ModelRef,
+        artifact: &Artifact,
+        node: &'a NodeId,
+        rank: Rank,
+        needs_download_slot: bool,
+    ) {
+        let (state, observed) = (self.state, self.observed);
+        let one_suffices = self
+            .places(node)
+            .is_none_or(|slots| slots.moving + slots.stalled <= slots.limit);
+        let placement = artifact.placements.get(node);
+        let is_due = placement.is_none_or(|p| p.not_before_ms <= self.now_ms);
+        let is_promising = placement.is_none_or(|p| p.last_error.is_none()) && state.is_available(artifact);
+        let session = &observed.sessions[node];
+        // An interrupted transfer keeps its space, which only its completion can make evictable.
+        let fits = || {
+            let running = self
+                .running
+                .on(node)
+                .iter()
+                .filter_map(|(_, other)| state.artifact(other));
+            let unreported =
+                running.filter(|other| other.placements[node].authorised_ms + REPORT_LAG_MS > self.now_ms);
+            let needed_bytes = unreported
+                .map(|other| other.total_size_bytes)
+                .fold(artifact.total_size_bytes, u64::saturating_add);
+            session.holdings.contains_key(model)
+                || session.space.is_none_or(|space| space.free_bytes >= needed_bytes)
+        };
+        if !(state.has_ranks()
+            && one_suffices
+            && is_due
+            && (rank.is_urgent() || is_promising)
+            && fits()
+            && self.running.contest(node))
+        {
+            return;
+        }
+
+        let reason_to_yield = |&(other_rank, other): &(Rank, &'a ModelRef)| {
+            let task = state.artifact(other)?.placements.get(node)?;
+            let is_download = task.kind == TaskKind::Acquire;
+            let is_resumable = |job: &Job| {
+                state.has_readable_sources(job)
+                    && !job.warnings.iter().any(|w| w.is(WarningCode::ChecksumNotChecked))
+            };
+            let is_for_network = is_download && state.is_available(state.artifact(other)?);
+            let can_resume = task
+                .job
+                .as_ref()
+                .and_then(|id| state.job(id))
+                .is_none_or(is_resumable)
+                && !is_for_network
+                && !session.damaged.contains_key(other);
+            if other == model
+                || !can_resume
+                || !observed.takes_place(state, other, node)
+                || (needs_download_slot && !is_download)
+            {
+                return None;
+            }
+            let sent = session.sent.get(other).filter(|sent| sent.fence == task.fence);
+            let obstacle =
+                sent.and_then(|sent| sent.standstill.obstacle(observed.leader_since_ms, self.now_ms));
+            let must_yield = match other_rank.level().cmp(&rank.level()) {
+                Less => rank.is_urgent() || !is_download,
+                Equal => false,
+                Greater => is_promising && obstacle.is_some(),
+            };
+            // A deferred transfer is not promising, so two blocked ones do not alternate.
+            let (code, message) = obstacle
+                .map_or((PREEMPTED, "a model of higher rank needs the slot"), |why| {
+                    (DEFERRED, why)
+                });
+            must_yield.then_some((other_rank, other, code, message))
+        };
+        if let Some((_, other, code, message)) =
+            self.running.on(node).iter().filter_map(reason_to_yield).max()
+            && let Some(report) = state.report_id(other, node)
+        {
+            let failure = Failure {
+                code: code.into(),
+                message: message.into(),
+                retryable: true,
+            };
+            self.propose(Command::ReportFailed {
+                report,
+                failure,
+                verified_bytes: 0,
+                now_ms: self.now_ms,
+            });
+        }
     }
 
     /// Whether a download finds a place on its seed.

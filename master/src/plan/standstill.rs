@@ -10,6 +10,7 @@
 //! | fewer bytes are verified: some proved wrong and are read again, from there on | [`MAX_FALLS`] times |
 //! | it was told of a peer that it did not have | [`MAX_FRESH_PEERS`] times |
 //! | it has no bytes yet, and its node waits for the leader to free space | always: the leader responds |
+//! | it yields its link to a higher rank, or may depend on a relay that does | always: that transfer is receiving bytes |
 //! | it was told the seal | always: there is one |
 //!
 //! The bounds are there so that an attempt which loses and regains the same bytes, or gets new peers and nothing of
@@ -27,7 +28,7 @@ use mooncake_proto::{
     failure::Code,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Command, Failure, Placement, ReportId, TaskKind, YIELDED};
+use mooncake_state::{Artifact, Command, Failure, Placement, ReportId, TaskKind, YIELDED};
 
 /// How often the verified bytes of one attempt may fall: each file can prove wrong once in a download, a few at a
 /// time, and a copy loses what liars gave it at the seal.
@@ -40,6 +41,9 @@ const NAMED_PEERS: usize = 4;
 /// and turns, so a source that is slow to start gets its time, and sources that all stall still fail.
 const SOURCE_PATIENCE_MS: u64 = 5_000;
 
+/// How long a transfer may receive nothing while a lower rank could use its slot.
+const SLOT_PATIENCE_MS: u64 = 5_000;
+
 /// See the module.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standstill {
@@ -50,6 +54,8 @@ pub struct Standstill {
     checked_bytes: u64,
     falls: u32,
     fresh_peers: u32,
+    /// When it last stopped yielding.
+    resumed_ms: Option<u64>,
     /// `None` for an older client.
     pub(crate) wait: Option<ReportedWait>,
 }
@@ -80,6 +86,7 @@ impl Standstill {
             checked_bytes: 0,
             falls: 0,
             fresh_peers: 0,
+            resumed_ms: None,
             wait: None,
         }
     }
@@ -113,6 +120,21 @@ impl Standstill {
         }
     }
 
+    pub(super) fn set_wait(&mut self, wait: Option<ReportedWait>, now_ms: u64) {
+        (self.resumed_ms, self.wait) = (self.yielded_ms(now_ms), wait);
+    }
+
+    pub(crate) fn is_yielding(&self) -> bool {
+        self.wait
+            .as_ref()
+            .is_some_and(|wait| wait.reason == WaitReason::Queued)
+    }
+
+    /// The latest time at which the attempt was yielding its link.
+    pub(super) fn yielded_ms(&self, now_ms: u64) -> Option<u64> {
+        self.is_yielding().then_some(now_ms).or(self.resumed_ms)
+    }
+
     /// The node was told the seal.
     pub(super) fn sealed(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
@@ -137,7 +159,18 @@ impl Standstill {
 
     /// Whether nothing happened for `limit_ms`, by a master that has been watching since `watched_since_ms`.
     fn is_over(&self, limit_ms: u64, watched_since_ms: u64, now_ms: u64) -> bool {
-        now_ms >= self.since_ms.max(watched_since_ms).saturating_add(limit_ms)
+        let since_ms = self.since_ms.max(self.yielded_ms(now_ms).unwrap_or(0));
+        now_ms >= since_ms.max(watched_since_ms).saturating_add(limit_ms)
+    }
+
+    /// Why the attempt has received nothing for [`SLOT_PATIENCE_MS`], if its source or peers are the cause.
+    pub(super) fn obstacle(&self, watched_since_ms: u64, now_ms: u64) -> Option<&str> {
+        let wait = self
+            .wait
+            .as_ref()
+            .filter(|wait| wait.reason.is_blocked() || wait.reason == WaitReason::Peers)?;
+        self.is_over(SLOT_PATIENCE_MS, watched_since_ms.max(self.fetched_ms), now_ms)
+            .then_some(&*wait.detail)
     }
 
     /// Whether the download's source, after this many failures, has sent nothing for [`SOURCE_PATIENCE_MS`].
@@ -177,9 +210,16 @@ impl Plan<'_> {
                     && sent
                         .standstill
                         .is_over(limit_ms, self.observed.leader_since_ms, self.now_ms);
+                let reaches_no_peer = session
+                    .routes
+                    .get(model)
+                    .is_some_and(|route| route.unreachable.len() >= sent.peers.len());
                 let judged = || match placement.kind {
                     TaskKind::Acquire => true,
-                    TaskKind::Replicate => told && self.has_holder(model, artifact),
+                    TaskKind::Replicate => {
+                        told && self.has_holder(model, artifact)
+                            && (reaches_no_peer || !self.may_await_relay(model, artifact, sent))
+                    }
                 };
                 let code = if over && judged() {
                     Code::NoProgress.name()
@@ -216,6 +256,19 @@ impl Plan<'_> {
                 }));
             }
         }
+    }
+
+    /// Whether the replication lacks blocks from its peers, and some node has recently yielded instead of fetching them.
+    fn may_await_relay(&self, model: &ModelRef, artifact: &Artifact, sent: &Sent) -> bool {
+        let reason = sent.standstill.wait.as_ref().map(|wait| wait.reason);
+        let mut yields = artifact
+            .placements
+            .keys()
+            .filter_map(|node| self.observed.yielded_ms(model, node, self.now_ms));
+        matches!(
+            reason,
+            None | Some(WaitReason::Peers | WaitReason::PeerConnection)
+        ) && yields.any(|ms| self.now_ms < ms.saturating_add(self.observed.config.no_progress_ms))
     }
 
     /// Whether the download's source is silent, and another job could read its own.

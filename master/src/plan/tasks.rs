@@ -5,6 +5,7 @@ use super::{
     observed::{HeldState, Session},
     order::{Intent, Order, OrderBody},
     peers::{Candidates, Graph, holds_sealed},
+    ranks::{Level, Rank},
 };
 use mooncake_proto::{
     MAX_ACQUISITIONS,
@@ -15,20 +16,10 @@ use mooncake_state::{
     Artifact, Command, Fence, Job, MAX_AUTHORISE_NODES, Placement, ReplicateTo, TaskKind,
     rules::download_payload,
 };
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The place in the line of what wants to begin: the higher priority first, then the older job.
-type Rank = (Reverse<i8>, u64);
-
-fn rank(job: &Job) -> Rank {
-    (Reverse(job.priority), job.created_ms())
-}
-
-/// What wants to begin: a model, or the copy of one on one node. In the order of their turns, a model before its copies.
-type Line<'a> = BTreeSet<(Rank, &'a ModelRef, Option<&'a NodeId>)>;
+/// What waits to start, by rank: a model, or its replication on one node. A model comes before its replications.
+type Queue<'a> = BTreeSet<(Rank, &'a ModelRef, Option<&'a NodeId>)>;
 
 /// The copies of one model that begin now.
 struct Copies {
@@ -37,15 +28,19 @@ struct Copies {
 }
 
 impl<'a> Plan<'a> {
-    /// Downloads and copies, in one line where there is not room for all. What runs goes on, whoever waits.
+    /// Starts downloads and replications in the order of their ranks, as far as slots and space allow.
     pub(super) fn authorise(&mut self) {
         let mut copies: BTreeMap<&'a ModelRef, Copies> = BTreeMap::new();
-        let mut line: Line<'a> = BTreeSet::new();
+        let mut queue: Queue<'a> = BTreeSet::new();
         for model in self.state.wanted_models() {
-            let first = self.state.live_jobs_of(model).map(|(_, job)| rank(job)).min();
-            line.extend(first.map(|rank| (rank, model, None)));
+            let first = self
+                .state
+                .live_jobs_of(model)
+                .map(|(_, job)| self.ranks.of_download(job))
+                .min();
+            queue.extend(first.map(|rank| (rank, model, None)));
         }
-        while let Some((_, model, node)) = line.pop_first() {
+        while let Some((rank, model, node)) = queue.pop_first() {
             let Some(artifact) = self.state.artifact(model) else {
                 continue;
             };
@@ -56,12 +51,12 @@ impl<'a> Plan<'a> {
                     };
                     let nodes = Vec::new();
                     copies.insert(model, Copies { first_attempt, nodes });
-                    // None of them comes before its model in the line: a job that wants one wants the model.
+                    // None of them ranks before its model.
                     let wanted = self.wanted_copies(model, artifact, acquirer);
-                    line.extend(wanted.map(|(node, rank)| (rank, model, Some(node))));
+                    queue.extend(wanted.map(|(node, rank)| (rank, model, Some(node))));
                 }
                 Some(node) => {
-                    let to = self.copy(model, artifact, node);
+                    let to = self.copy(model, artifact, node, rank);
                     if let Some(copies) = copies.get_mut(model) {
                         copies.nodes.extend(to);
                     }
@@ -87,11 +82,13 @@ impl<'a> Plan<'a> {
         let room = self.set_in_motion(model, artifact);
         let (id, job) = self.next_seed(model, artifact)?;
         self.take_for_download(model, &job.seed);
-        if !room {
-            return None;
-        }
-        let command = self.acquire(model, artifact, attempt, id, job)?;
-        self.propose(command);
+        let command = room
+            .then(|| self.acquire(model, artifact, attempt, id, job))
+            .flatten();
+        // An urgent download keeps the slot while it waits, or the one that it has interrupted would start again.
+        *self.downloads_on(&job.seed) +=
+            usize::from(command.is_some() || self.ranks.of_download(job).is_urgent());
+        self.propose(command?);
         Some((attempt + 1, Some(&job.seed)))
     }
 
@@ -138,14 +135,20 @@ impl<'a> Plan<'a> {
     fn next_seed(&mut self, model: &ModelRef, artifact: &Artifact) -> Option<(&'a JobId, &'a Job)> {
         let state = self.state;
         let jobs = state.live_jobs_of(model);
-        let candidates: Vec<_> = jobs
+        let candidates = jobs
             .filter(|(_, job)| job.may_download() && self.ready(&job.seed).is_some())
-            .filter(|(_, job)| !self.state.is_deleting(model, &job.seed))
-            .collect();
-        let roomy = candidates.into_iter().filter(|(_, job)| {
+            .filter(|(_, job)| !self.state.is_deleting(model, &job.seed));
+        let candidates = Vec::from_iter(candidates.map(|(id, job)| (id, job, self.ranks.of_download(job))));
+        let (roomy, full): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|(_, job, _)| {
             *self.downloads_on(&job.seed) < MAX_ACQUISITIONS && self.has_place_for_download(model, &job.seed)
         });
-        let (id, job) = roomy.min_by_key(|(id, job)| (state.download_order(id), rank(job), *id))?;
+        let order = |&(id, _, rank): &(&'a JobId, &Job, Rank)| (state.download_order(id), rank, id);
+        let Some((id, job, _)) = roomy.into_iter().min_by_key(order) else {
+            let (_, job, rank) = full.into_iter().min_by_key(order)?;
+            let needs_download_slot = *self.downloads_on(&job.seed) >= MAX_ACQUISITIONS;
+            self.free_slot(model, artifact, &job.seed, rank, needs_download_slot);
+            return None;
+        };
         let waits = artifact
             .placements
             .get(&job.seed)
@@ -171,8 +174,14 @@ impl<'a> Plan<'a> {
         job: &'a Job,
     ) -> Option<Command> {
         let (node, session) = self.ready(&job.seed)?;
-        let reserve_bytes = self.reserve(model, artifact, &job.seed, session)?;
-        *self.downloads_on(&job.seed) += 1;
+        let reserve_bytes = self.reserve(
+            model,
+            artifact,
+            &job.seed,
+            session,
+            self.ranks.of_download(job).level(),
+        )?;
+
         Some(Command::AuthoriseAcquire {
             model: model.clone(),
             generation: artifact.generation,
@@ -192,16 +201,7 @@ impl<'a> Plan<'a> {
         artifact: &'a Artifact,
         acquirer: Option<&NodeId>,
     ) -> impl Iterator<Item = (&'a NodeId, Rank)> {
-        let mut wanted: BTreeMap<&'a NodeId, Rank> = BTreeMap::new();
-        for (_, job) in self.state.live_jobs_of(model) {
-            let rank = rank(job);
-            for (node, view) in job.targets.iter().zip(&job.views) {
-                if !view.is_finished() {
-                    let first = wanted.entry(node).or_insert(rank);
-                    *first = rank.min(*first);
-                }
-            }
-        }
+        let mut wanted = self.ranks.of_targets(self.state, model);
         wanted.retain(|id, _| {
             let idle = !self.state.is_deleting(model, id)
                 && artifact.placements.get(*id).is_none_or(|p| {
@@ -225,16 +225,23 @@ impl<'a> Plan<'a> {
     }
 
     /// One copy's turn has come.
-    fn copy(&mut self, model: &ModelRef, artifact: &Artifact, id: &'a NodeId) -> Option<ReplicateTo> {
+    fn copy(
+        &mut self,
+        model: &ModelRef,
+        artifact: &Artifact,
+        id: &'a NodeId,
+        rank: Rank,
+    ) -> Option<ReplicateTo> {
         let (node, session) = self.ready(id)?;
         let all_there = session
             .holdings
             .get(model)
             .is_some_and(|h| holds_sealed(artifact, h));
         if !all_there && !self.take_for_copy(model, id) {
+            self.free_slot(model, artifact, id, rank, false);
             return None;
         }
-        let reserve_bytes = self.reserve(model, artifact, id, session)?;
+        let reserve_bytes = self.reserve(model, artifact, id, session, rank.level())?;
         Some(ReplicateTo {
             node: id.clone(),
             incarnation: node.incarnation,
@@ -259,15 +266,15 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// How much space an attempt on the node may still take. `None`: a newer measurement must be committed first, since
-    /// the recorded one would refuse it; or what went before in the line must, since both together do not fit: who gets
-    /// the space is not for the order of the commands to decide.
+    /// The space that an attempt on the node may still take. `None` if a better rank must take its own first, or a newer
+    /// measurement must be committed.
     fn reserve(
         &mut self,
         model: &ModelRef,
         artifact: &Artifact,
         id: &'a NodeId,
         session: &Session,
+        level: Level,
     ) -> Option<u64> {
         // Staging is preallocated: what was begun has its space.
         let begun = session
@@ -275,6 +282,12 @@ impl<'a> Plan<'a> {
             .get(model)
             .is_some_and(|h| h.generation == artifact.generation && h.manifest == artifact.manifest);
         let reserve_bytes = if begun { 0 } else { artifact.total_size_bytes };
+        if !begun {
+            if self.running.must_leave_space(self.state, id, session, level) {
+                return None;
+            }
+            self.running.claim_space(id, level);
+        }
         let node = self.state.node(id)?;
         let free = self.state.unreserved_bytes(id);
         let given = self.given_bytes.entry(id).or_default();
@@ -320,7 +333,16 @@ impl<'a> Plan<'a> {
             }
             let graph = earlier.remove(model).unwrap_or_default();
             let graph = graphs.entry(model.clone()).or_insert(graph);
-            let candidates = Candidates::new(self.state, self.observed, model, artifact, graph);
+            let mut candidates = Candidates::new(self.state, self.observed, model, artifact, graph);
+            candidates.bypass_yielding_relays(
+                |node| {
+                    self.running
+                        .on(node)
+                        .iter()
+                        .any(|(rank, other)| rank.is_urgent() && *other == model)
+                },
+                |node| self.observed.yielded_ms(model, node, self.now_ms).is_some(),
+            );
             for (id, placement) in &artifact.placements {
                 if !acquiring(placement) {
                     continue;

@@ -18,6 +18,7 @@ mod leaders;
 mod nodes;
 mod peers;
 mod places;
+mod ranks;
 mod standstill;
 
 const MIB: u64 = 1 << 20;

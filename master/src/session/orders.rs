@@ -13,7 +13,7 @@ use mooncake_proto::{
     wire::{self, session::master_frame::Body},
 };
 use mooncake_state::{Failure, log::Mutation};
-use std::{collections::HashSet, sync::Arc};
+use std::{collections::HashSet, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +23,8 @@ const BLOB_PART_BYTES: usize = MAX_SESSION_FRAME_BYTES * 3 / 4;
 const MAX_SENT_BLOBS: usize = 4096;
 /// The versions from which one task may take unchanged objects.
 const MAX_BUCKET_COPIES: usize = 16;
+/// The least time between two lists of levels.
+const LEVELS_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Turns orders into frames, blobs first.
 pub(super) struct OrderSender {
@@ -233,6 +235,21 @@ impl OrderSender {
             }
         }
         true
+    }
+}
+
+/// Sends the levels of the node's transfers whenever they change. Runs for one session, which starts without any.
+pub(super) async fn send_levels(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Sender<Body>) {
+    let Some(mut levels) = ctx.sessions.facts().watch_levels(&node) else {
+        return;
+    };
+    if !levels.borrow_and_update().is_empty() {
+        levels.mark_changed();
+    }
+    while levels.changed().await.is_ok() {
+        let json = serde_json::to_vec(&*levels.borrow_and_update()).expect("plain data");
+        let _ = frames.send(Body::Ranks(json.into())).await;
+        tokio::time::sleep(LEVELS_INTERVAL).await;
     }
 }
 

@@ -6,6 +6,7 @@ use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     digest::{Algorithm, Digest},
     ids::NodeId,
+    labels::Location,
     mesh::hash_id,
     pb::session as pb,
     time::batch_interval,
@@ -185,16 +186,16 @@ fn policy(
     let pins = state
         .pins()
         .filter(|(name, pin)| labels.is_some_and(|labels| state.rollout(name).links(pin, node, labels)));
+    let location = labels.map(Location::of).unwrap_or_default();
     let (pins, mut spare_bytes) = (Vec::from_iter(pins), MAX_LAGGING_BYTES);
     wire::Policy {
         reload_gates: Vec::from_iter(
             pins.iter()
                 .filter_map(|(name, pin)| reload_gate(state, name, pin, node, &mut spare_bytes)),
         ),
-        rack: labels
-            .and_then(|labels| labels.get("rack"))
-            .cloned()
-            .unwrap_or_default(),
+        rack: location.rack,
+        zone: location.zone,
+        has_zones: true,
         has_names: state.has_placement(),
         pins: pins
             .into_iter()

@@ -285,7 +285,13 @@ impl Opening {
             node.clone(),
             self.frames.clone(),
         ));
+        let levels = tokio::spawn(super::orders::send_levels(
+            self.ctx.clone(),
+            node.clone(),
+            self.frames.clone(),
+        ));
         let why = self.listen(&session).await;
+        levels.abort();
         policies.abort();
         beats.abort();
         orders.abort();
@@ -485,6 +491,11 @@ impl Opening {
             }
             Some(node_frame::Body::PassedOver(json)) => {
                 ctx.sessions.facts_mut().set_passed_over(node, number, &json)?
+            }
+            Some(node_frame::Body::Awaited(json)) => {
+                ctx.sessions.facts_mut().set_waiters(node, number, &json)?;
+                ctx.sessions.replan.notify_one();
+                ctx.wake.notify_one();
             }
             Some(node_frame::Body::Pull(request)) => self.pull(node, request),
             Some(node_frame::Body::Register(_)) => return Err(Violation("Register was sent twice".into())),

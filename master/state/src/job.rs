@@ -19,6 +19,12 @@ pub(crate) const NODE_DOWN: &str = "node_down";
 /// The failure code with which the leader ends a stalled download, so that another job's sources get a turn.
 #[doc(hidden)]
 pub const YIELDED: &str = "yielded";
+/// The failure code with which it gives a task's slot to a higher rank.
+#[doc(hidden)]
+pub const PREEMPTED: &str = "preempted";
+/// The failure code with which it gives a blocked task's slot to a lower rank for a while.
+#[doc(hidden)]
+pub const DEFERRED: &str = "deferred";
 
 record! {
     /// All that is stored about a job, until it is pruned.
@@ -102,7 +108,7 @@ pub struct Job {
     pub views: Vec<View>,
     /// The log index of the last change that a caller can see.
     pub version: u64,
-    /// When transfers are queued, jobs with higher values start first. Default: 0. This struct is encoded by position and
+    /// Higher values get a node's link, slots and space first. Default: 0. This struct is encoded by position and
     /// predates the field, so snapshots store it separately.
     #[serde(skip)]
     pub priority: i8,

@@ -73,7 +73,7 @@ pub use format::{
     commands::{AccessChange, Command, MetadataChange, NameChange, Operation, PlacementChange, PolicyChange},
     convert::blob_parts,
 };
-pub use job::{Cause, JobIntent, JobOptions, Purpose, YIELDED};
+pub use job::{Cause, DEFERRED, JobIntent, JobOptions, PREEMPTED, Purpose, YIELDED};
 pub use log::{CreateJob, MAX_AUTHORISE_NODES, MAX_BLOB_PART_BYTES};
 pub use model::{Provenance, SourceFault};
 pub use names::{HubFacts, Naming, RefName};

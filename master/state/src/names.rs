@@ -159,6 +159,20 @@ impl State {
         self.view(&self.data.names.repository(model_id), &self.pinned_versions())
     }
 
+    /// The branches and tags by which the version was requested, also before it is sealed.
+    pub fn requested_names(&self, model: &ModelRef) -> Vec<&str> {
+        let Some(record) = self.data.names.records.get(&self.data.names.key(model)) else {
+            return Vec::new();
+        };
+        let promised = record
+            .promised
+            .get(model)
+            .into_iter()
+            .flatten()
+            .map(|claim| &claim.name);
+        record.names.keys().chain(promised).map(String::as_str).collect()
+    }
+
     /// The ids of the repositories that have names, in lower case and in order.
     pub fn repositories_after(&self, after: &str) -> impl Iterator<Item = &String> {
         let mut last = after.to_owned();

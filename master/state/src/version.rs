@@ -32,10 +32,17 @@ pub const RELOADS_CLUSTER_VERSION: u32 = 14;
 pub const OUTCOMES_CLUSTER_VERSION: u32 = 15;
 /// The cluster version from which an attempt that made progress does not count against the default limit.
 pub(crate) const PROGRESS_CLUSTER_VERSION: u32 = 16;
+/// The cluster version from which a transfer can yield its slot.
+const RANKS_CLUSTER_VERSION: u32 = 17;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = PROGRESS_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = RANKS_CLUSTER_VERSION;
 
 impl State {
+    /// Whether a transfer can yield its slot.
+    pub fn has_ranks(&self) -> bool {
+        self.cluster_version() >= RANKS_CLUSTER_VERSION
+    }
+
     /// Whether the cluster version is at least [`LIFECYCLE_CLUSTER_VERSION`].
     pub fn has_lifecycle(&self) -> bool {
         self.cluster_version() >= LIFECYCLE_CLUSTER_VERSION

@@ -101,7 +101,7 @@ pub struct ManifestJob {
     /// Attempts and deadline.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<JobPolicy>,
-    /// -10 to 10. When transfers are queued, higher values start first. Default: 0.
+    /// -10 to 10. Higher values get a node's link, slots and space first. Default: 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<i64>,
     /// Nodes that each download a share of the source. Default: 1.

@@ -78,7 +78,7 @@ pub struct CreateJobRequest {
     /// Attempts and deadline.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub policy: Option<JobPolicy>,
-    /// -10 to 10. When transfers are queued, higher values start first. Default: 0.
+    /// -10 to 10. Higher values get a node's link, slots and space first. Default: 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<i64>,
 }

@@ -27,7 +27,7 @@ pub enum WaitReason {
     Space,
     /// An attempt failed, and the next one is due.
     Retry,
-    /// The node has no free transfer slot.
+    /// The node has no free transfer slot, or a model of higher rank has its link.
     Queued,
     /// The node is deleting its previous copy.
     Deleting,

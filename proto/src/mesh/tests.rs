@@ -158,3 +158,23 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn only_the_gateways_of_a_zone_have_neighbors_outside_it() {
+    for racks in [1, 4, 150] {
+        let mut mesh = Mesh::new();
+        for i in 0..150 {
+            mesh.place(
+                i,
+                hash_id(&format!("n{i}")),
+                Location::new(rack(i, 3), rack(i, racks)),
+                i == 0,
+            );
+        }
+        assert_sound(&mesh);
+        let crossing = (0..150).filter(|i| mesh.neighbours(i).iter().any(|other| other % 3 != i % 3));
+        assert_eq!(crossing.count(), 3 * GATEWAYS);
+        (0..150).step_by(3).for_each(|i| mesh.remove(&i));
+        assert_sound(&mesh);
+    }
+}

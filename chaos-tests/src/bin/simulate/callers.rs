@@ -234,7 +234,8 @@ async fn update_pin(api: Api, library: Arc<Library>) {
     // The last model is the ghost's.
     for model in library.models[1..MODELS - 1].iter().cycle() {
         sleep(PAUSE).await;
-        let settings = json!({"selector": {node::LABEL.0: node::LABEL.1}});
+        let settings =
+            json!({"selector": {node::LABEL.0: node::LABEL.1}, "priority": rand::random_range(-10..=10)});
         let request = json!({"name": "chat", "settings": settings, "manifest": model.manifest(), "if_generation": latest.0});
         if let Some(pin) = api.write(Method::POST, "pins", Some(request)).await {
             let written = state(pin.get("pin").unwrap_or(&pin));
@@ -248,6 +249,13 @@ async fn update_pin(api: Api, library: Arc<Library>) {
                 );
             }
             latest = written;
+            let version = json!({"model_ref": pin.get("pin").unwrap_or(&pin)["current"]["model_ref"], "nodes": [node::id(rand::random_range(NODES))]});
+            api.write(
+                Method::POST,
+                "pins/chat/use",
+                Some(json!({"versions": [version]})),
+            )
+            .await;
         }
         let before = latest.clone();
         for (host, status, pin) in api.read_all("pins/chat", SECRET).await {

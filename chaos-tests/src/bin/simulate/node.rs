@@ -96,7 +96,12 @@ struct Client<'a> {
 
 pub async fn run(host: Host, stored: Arc<Mutex<Stored>>) -> Result<()> {
     let register = pb::Register {
-        labels: [(LABEL.0.into(), LABEL.1.into())].into(),
+        labels: [
+            (LABEL.0.into(), LABEL.1.into()),
+            ("zone".into(), rand::random_range(0..3).to_string()),
+        ]
+        .into(),
+        max_transfers: [0, 0, 2, 3][rand::random_range(..4usize)],
         process_id: rand::random::<u64>().to_string(),
         store_id: format!("disk-{}", stored.lock().disk),
         serves_requests: true,

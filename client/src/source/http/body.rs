@@ -65,6 +65,7 @@ pub(super) struct Body {
     pub(super) is_replaceable: bool,
     counters: Arc<TransferCounters>,
     download: Arc<Rate>,
+    flow: Arc<crate::downlink::Flow>,
     connections: Arc<Connections>,
 }
 
@@ -87,6 +88,7 @@ impl Body {
             is_replaceable: false,
             counters: context.counters.clone(),
             download: context.config.download.clone(),
+            flow: context.flow.clone(),
             connections: context.connections.clone(),
         }
     }
@@ -156,6 +158,7 @@ impl Body {
                 // It is here already; the next piece comes later for it.
                 self.download.wait(len).await;
                 self.connections.received(len);
+                self.flow.received(len);
                 self.rest = chunk;
                 return Ok(true);
             }

@@ -167,6 +167,17 @@ enum Ranged {
     Refused(Option<Response>),
 }
 
+/// What a response contains, which decides how it yields to a higher rank.
+#[derive(Clone, Copy, PartialEq)]
+enum Extent {
+    /// It cannot be resumed, so it only slows down.
+    WholeFile,
+    /// It ends after the current block.
+    Range,
+    /// It was requested within the allowance.
+    AdmittedRange,
+}
+
 /// The response to one range request.
 enum Opened {
     Range(Box<Body>),
@@ -299,6 +310,7 @@ impl Transfer<'_> {
                 retry.progress();
             }
             match result {
+                Ok(Some(Ranged::Done)) if next < part.end => {}
                 Ok(Some(ranged)) => return Ok(ranged),
                 Ok(None) => replacements += 1,
                 Err(trouble) => self.back_off(&mut retry, trouble).await?,
@@ -307,15 +319,25 @@ impl Transfer<'_> {
     }
 
     /// One request for blocks `next..end`; `next` moves with what was written. `None` if it was abandoned for lagging.
+    /// While it yields to a higher rank, it requests short ranges, so that it holds no connection while it waits.
     async fn part_once(
         &self,
         next: &mut u32,
-        end: u32,
+        mut end: u32,
         known: Option<&watch::Sender<bool>>,
         is_replaceable: bool,
     ) -> Result<Option<Ranged>, Trouble> {
+        let mut slot = self.slot().await;
+        let limit = self.context.flow.max_request_bytes();
+        if let Some(bytes) = limit {
+            drop(slot);
+            let blocks = bytes / u64::from(self.context.artifact.blocks().block_size());
+            end = *next + blocks.clamp(1, (end - *next).into()) as u32;
+            let (first, last) = self.bytes(*next..end);
+            self.context.flow.admit(last + 1 - first).await;
+            slot = self.slot().await;
+        }
         let (first, last) = self.bytes(*next..end);
-        let slot = self.slot().await;
         let honoured = known.is_none_or(|k| *k.borrow());
         let mut body = match self.open(first, last, honoured).await? {
             Opened::Range(body) => body,
@@ -325,7 +347,12 @@ impl Transfer<'_> {
             known.send_replace(true);
         }
         body.is_replaceable = is_replaceable;
-        match self.read(&mut body, *next..end, next, false, &slot).await {
+        let extent = if limit.is_some() {
+            Extent::AdmittedRange
+        } else {
+            Extent::Range
+        };
+        match self.read(&mut body, *next..end, next, extent, &slot).await {
             Err(Trouble::Transient { .. }) if body.is_abandoned() => Ok(None),
             read => read.map(|()| Some(Ranged::Done)),
         }
@@ -507,7 +534,8 @@ impl Transfer<'_> {
                 .find(held)
                 .unwrap_or(self.file.blocks.end);
             let mut written = missing;
-            self.read(body, missing..end, &mut written, true, slot).await?;
+            self.read(body, missing..end, &mut written, Extent::WholeFile, slot)
+                .await?;
             next = end;
         }
         Ok(())
@@ -521,12 +549,22 @@ impl Transfer<'_> {
         body: &mut Body,
         blocks: Range<u32>,
         next: &mut u32,
-        whole: bool,
+        extent: Extent,
         slot: &Slot,
     ) -> Result<(), Trouble> {
         let mut writing: Option<Writing> = None;
-        let mut trouble = None;
+        let (mut trouble, mut end, whole) = (None, blocks.end, extent == Extent::WholeFile);
         for block in blocks.clone() {
+            if whole {
+                let (first, last) = self.bytes(block..block + 1);
+                self.context.flow.slow_down(last + 1 - first).await;
+            } else if extent == Extent::Range
+                && block > blocks.start
+                && self.context.flow.max_request_bytes().is_some()
+            {
+                end = block;
+                break;
+            }
             let limit = self.context.config.no_progress_timeout;
             let buffer = match slot.buffer_permit() {
                 Some(permit) => {
@@ -571,7 +609,7 @@ impl Transfer<'_> {
         }
         if let Some(last) = writing {
             last.done().await?;
-            *next = blocks.end;
+            *next = end;
         }
         trouble.map_or(Ok(()), Err)
     }

@@ -70,11 +70,9 @@ pub(in crate::source) async fn copy(
     context: Arc<Context>,
     files: Vec<SourceFile>,
 ) -> Result<(), TaskFailure> {
-    context
-        .config
-        .download
-        .wait(files.iter().map(|file| file.size_bytes).sum())
-        .await;
+    let bytes = files.iter().map(|file| file.size_bytes).sum();
+    context.flow.admit(bytes).await;
+    context.config.download.wait(bytes).await;
     let state = (context.local_buffer(&files[0]).await?, Vec::new());
     let (mut buffer, blocks) = for_each(&context, files, state, |context, file, (buffer, blocks)| {
         let (source, version) = open(&context.allow, &file)?;
@@ -89,6 +87,7 @@ pub(in crate::source) async fn copy(
             buffer.bytes.grow_to(start + file.size_bytes as usize),
         )?;
         context.counters.add_fetched(file.size_bytes);
+        context.flow.received(file.size_bytes);
         check_unchanged(&source, &file, version)?;
         hash::check_bytes(context, &file, &buffer.bytes[start..])?;
         blocks.push((file.blocks.start, start..buffer.bytes.len()));

@@ -136,7 +136,7 @@ mod tests {
             let mut staging = Staging::new(Rescan::default(), false);
             staging.rescan.end(start);
             if !is_first {
-                staging.set_prepared(0);
+                staging.set_prepared(Unallocated::new(2));
             }
             staging.resume(&held, start + idle);
             assert_eq!([0, 1].map(|block| staging.is_inherited(block)), [expected, false]);

@@ -4,24 +4,29 @@ use super::{Asked, Chooser, Peer, PeerIndex, Pick, pace::WINDOW_MIN, shares::wei
 use crate::swarm::bits::ones;
 use mooncake_proto::mesh::GATEWAYS;
 
-/// How long the receiver whose share a block is has to ask the seed for it, before others do: a few announcements and
-/// requests. While a source is slower than the links, whoever hears first would otherwise get every first copy.
+/// The head start of the receiver whose share a block is. With a slow source, the first node to hear of each block would
+/// otherwise get every first copy.
 pub(super) const SHARE_US: u64 = 100_000;
-/// How long a node does nearly nothing before it may ask a seed for second copies.
+/// How long a node must be nearly idle before it asks any holder in its zone, and any holder at all.
 pub(super) const STARVED_US: u64 = 250_000;
-/// How long a block must have been asked for, at least, before endgame asks a second peer; and so many times what a
-/// request usually takes at this node's peers. Where many share a narrow link, a block takes as long as that.
+pub(super) const ZONE_STARVED_US: u64 = 2_000_000;
+/// A zone that supplies less than this, in bytes per microsecond, starves the node if another is far faster.
+const TRICKLE: f64 = 0.5;
+/// The ratio of two rates from which one counts as far faster.
+const FAR_FASTER: f64 = 4.0;
+/// A request is late after this time, and after this multiple of the peers' usual latency.
 pub(super) const ENDGAME_AGE_US: u64 = 300_000;
 const ENDGAME_TIMES_USUAL: f64 = 3.0;
-/// Missing blocks at which endgame begins, at most.
+/// The most missing blocks at which the endgame begins.
 const ENDGAME_BLOCKS: u32 = 64;
-/// Duplicates that are allowed whatever the number of blocks.
+/// Duplicate requests that even the smallest model may make.
 pub(super) const ENDGAME_MIN: u32 = 4;
-/// How many blocks a node lacks that a relay has, at least, to be far behind: a part of all of them, and never few.
+/// A node is far behind a relay that has this fraction of the model more, and at least this many blocks.
 const BEHIND_PART: u32 = 16;
 pub(super) const BEHIND_LEAST: u32 = 64;
-/// Candidates looked at for one choice: exact rarest-first for artifacts of the usual 2,000 blocks.
-/// Beyond, the rarest of so many is among the rarest hundredth, which is as good.
+/// Measuring a seed's rate costs it about four blocks per receiver. A model needs this many for that to be negligible.
+const BLOCKS_PER_PROBE: usize = 128;
+/// Candidates that one choice compares. The rarest of these is among the rarest hundredth of all.
 const SAMPLE: u32 = 512;
 /// Bitmap words searched for the next block in file order, before sampling takes over.
 const IN_ORDER_WORDS: usize = 64;
@@ -29,20 +34,19 @@ const IN_ORDER_WORDS: usize = 64;
 /// What makes a block the better choice at a peer, lowest first: own share, rarity, own order.
 type Score = (bool, u16, u64);
 
-/// How strictly the rules are taken.
+/// Which rules a choice relaxes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Strict,
-    /// Seeds that have no first copies to give are asked for what relays have, to learn their rate; far ones, as always, for
-    /// what nobody in this rack has.
+    /// A seed that has no first copies for this node is asked for other blocks, to measure its rate.
     Probing,
-    /// Such seeds, and far relays that are well ahead, are asked whatever this rack has and whosever import it is.
+    /// Such seeds, and distant relays that are well ahead, are asked regardless of racks and shares.
     Relieved,
     Starved,
 }
 
 impl Chooser {
-    /// The next request to send, noted as sent; `None`: nothing to ask for at the moment.
+    /// Chooses the next request, if there is one to make, and records it as sent.
     pub fn next(&mut self, now_us: u64) -> Option<Pick> {
         if self.missing() == 0 {
             return None;
@@ -83,12 +87,9 @@ impl Chooser {
         pick
     }
 
-    /// All that relays can be asked for they are asked for. If that is less than this node can take in, and a seed has
-    /// nothing left that only it has, then the seed may as well send what slow relays would be long about; and
-    /// another rack what a slow gateway would.
+    /// If the relays deliver less than this node can receive, an idle seed or another rack makes up for it.
     fn relieved(&mut self, now_us: u64) -> Option<Pick> {
-        // What this node can take in may be more than its relays ever showed: a seed that had no first copies for it is
-        // tried, until its rate is known.
+        // The node's capacity may exceed what its relays ever delivered. A seed's rate shows that.
         let untried = |p: &Peer| p.traits.seed && p.pace.rate().is_none();
         if self.intake.needs_relief() {
             self.choose(now_us, Mode::Relieved)
@@ -99,18 +100,45 @@ impl Chooser {
         }
     }
 
-    /// By the rules there is nothing to ask for.
+    /// The other rules allow no request.
     fn starved(&mut self, now_us: u64) -> Option<Pick> {
+        if self.is_zone_trickling() {
+            return self.choose(now_us, Mode::Starved);
+        }
         if self.asked.len() >= WINDOW_MIN as usize {
             return None;
         }
-        // Who waits for what nobody has is not helped by a second copy.
+        // Waiting for blocks that no peer has is not starvation.
         let Some(pick) = self.choose(now_us, Mode::Starved) else {
             self.starved_since_us = None;
             return None;
         };
         let since = *self.starved_since_us.get_or_insert(now_us);
-        (now_us >= since + STARVED_US).then_some(pick)
+        let patience_us = match self.peers[&pick.peer].other_zone {
+            Some(_) => ZONE_STARVED_US.max(self.late_after_us()),
+            None => STARVED_US,
+        };
+        (now_us >= since + patience_us).then_some(pick)
+    }
+
+    /// Until a distant peer's rate is known, allows one request at a time to measure it.
+    fn is_zone_trickling(&self) -> bool {
+        let peers = |is_elsewhere| {
+            self.peers
+                .values()
+                .filter(move |p| p.other_zone.is_some() == is_elsewhere && p.offers.ones() > 0)
+        };
+        let Some(own) = peers(false)
+            .map(|p| p.pace.rate())
+            .sum::<Option<f64>>()
+            .filter(|rate| *rate > 0.0 && *rate < TRICKLE)
+        else {
+            return false;
+        };
+        match peers(true).filter_map(|p| p.pace.rate()).reduce(f64::max) {
+            Some(rate) => rate > FAR_FASTER * own,
+            None => peers(true).map(|p| p.asked.len()).max() == Some(0),
+        }
     }
 
     fn choose(&mut self, now_us: u64, mode: Mode) -> Option<Pick> {
@@ -122,18 +150,23 @@ impl Chooser {
             self.fresh_since.pop_front();
             self.fresh.clear(block);
         }
+        let exporter = self.exporting_zone;
         let leaves_seeds = mode == Mode::Strict && self.is_behind();
-        let well_ahead = (self.have.ones() + BEHIND_LEAST).min(self.have.len());
+
         let is_open = |p: &Peer| match mode {
-            Mode::Strict => !(leaves_seeds && p.traits.seed),
-            Mode::Probing => p.traits.seed,
-            // Where all wait for a source that has slowed down nobody is ahead, and nothing needs to cross twice.
-            Mode::Relieved => {
-                (p.traits.seed && p.traits.near) || (!p.traits.near && p.has.ones() >= well_ahead)
-            }
             Mode::Starved => true,
+            _ if p.other_zone.is_some() && now_us < self.imports_from_us => false,
+            Mode::Strict => {
+                !(p.traits.seed && (leaves_seeds || (exporter.is_some() && p.other_zone == exporter)))
+            }
+            _ if p.traits.seed && exporter.is_some() && p.other_zone == exporter && !self.may_be_idle(p) => {
+                false
+            }
+            Mode::Probing => p.traits.seed,
+            // While all wait for a slow source, no peer is ahead, and no block crosses twice.
+            Mode::Relieved => (p.traits.seed && p.traits.near) || (!p.traits.near && self.is_well_ahead(p)),
         };
-        // The best peer mostly has something: the order of the others is not worth a list.
+        // The best peer usually has a block, so sorting the others would be wasted.
         let mut tried = None;
         loop {
             let open = self
@@ -149,10 +182,21 @@ impl Chooser {
         }
     }
 
-    /// Whether first copies are for others to bring in: some relay has far more than this node, and relays give it all that
-    /// it can take. What it brought in would wait behind that on its way here, and all the others for it.
+    /// Whether a seed may have capacity beyond the needs of its own zone, which every block that it sends here delays otherwise.
+    fn may_be_idle(&self, seed: &Peer) -> bool {
+        match seed.pace.rate() {
+            Some(rate) => rate > self.intake.relayed_rate(),
+            None => self.have.len() as usize >= BLOCKS_PER_PROBE * self.receivers,
+        }
+    }
+
+    fn is_well_ahead(&self, p: &Peer) -> bool {
+        p.has.ones() >= (self.have.ones() + BEHIND_LEAST).min(self.have.len())
+    }
+
+    /// Whether a relay is far ahead, and the relays fill this node's link. A first copy would queue behind their blocks,
+    /// and all other nodes would wait for it.
     fn is_behind(&self) -> bool {
-        // First, for it needs no look at the peers, and this is asked for each choice.
         if !self.intake.relays_suffice() {
             return false;
         }
@@ -162,41 +206,52 @@ impl Chooser {
         most >= self.have.ones() + far
     }
 
-    /// Whom to ask before whom, lowest first.
+    /// The order in which peers are asked, lowest first.
     fn preference(&self, peer: PeerIndex, p: &Peer, mode: Mode) -> (u8, u32, u64) {
-        // What this node brings in, from a seed or from another rack, is what others wait for. In need, those come
-        // last.
-        let class = match (mode, p.traits.seed, p.traits.near) {
-            (Mode::Starved, false, true) => 3,
-            (Mode::Starved, false, false) => 4,
-            (Mode::Starved, true, _) => 5,
-            (_, true, _) => 0,
-            (_, false, false) => 1,
-            (_, false, true) => 2,
+        let (is_seed, is_far, is_elsewhere) = (
+            u8::from(p.traits.seed),
+            u8::from(!p.traits.near),
+            u8::from(p.other_zone.is_some()),
+        );
+        // Other nodes wait for what this one imports, so that comes first. A starving node tries the cheapest peer first.
+        let class = match mode {
+            Mode::Starved => 3 * is_elsewhere + is_far.max(2 * is_seed),
+            _ if p.traits.seed => 0,
+            _ => 3 - is_far - is_elsewhere,
         };
         let load = p.asked.len() as u32 * 1024 / p.pace.window();
         (class, load, weight(self.node, peer))
     }
 
-    /// Whose is what, among those that are there now.
     fn refresh_shares(&mut self) {
         let (peers, node) = (&self.peers, self.node);
-        let receivers = || peers.values().map(|p| p.traits).filter(|t| !t.seed);
-        let and_this_one = |mut hashes: Vec<u64>| {
-            hashes.push(node);
-            hashes
+        let hashes = |select: &dyn Fn(&Peer) -> bool| {
+            Vec::from_iter(
+                peers
+                    .values()
+                    .filter(|p| select(p))
+                    .map(|p| p.traits.hash)
+                    .chain([node]),
+            )
         };
-        self.shares
-            .refresh(|| and_this_one(receivers().map(|t| t.hash).collect()));
-        self.imports.refresh(|| {
-            // The gateways of a rack are those of its members with the lowest hashes (`mooncake_proto::mesh`), and
-            // they know each other.
-            let near = receivers().filter(|t| t.near).map(|t| t.hash);
-            let mut rack = and_this_one(near.collect());
-            rack.sort_unstable();
-            rack.truncate(GATEWAYS);
-            rack
+        self.shares.refresh(|| match self.exporting_zone {
+            Some(zone) => hashes(&|p| p.is_active_relay() && p.other_zone != Some(zone)),
+            None if peers.values().any(|p| p.traits.seed && p.other_zone.is_none()) => {
+                hashes(&|p| !p.traits.seed && p.other_zone.is_none())
+            }
+            None => hashes(&|p| !p.traits.seed),
         });
+        // As in `mooncake_proto::mesh`. Only gateways are sure to have distant peers, so none is replaced while any is active.
+        let gateways = |is_member: fn(&Peer) -> bool| {
+            let mut gateways = hashes(&|p| !p.traits.seed && is_member(p));
+            gateways.sort_unstable();
+            gateways.truncate(GATEWAYS);
+            let active = hashes(&|p| p.is_active_relay() && is_member(p));
+            gateways.retain(|hash| active.contains(hash));
+            if gateways.is_empty() { active } else { gateways }
+        };
+        self.imports.refresh(|| gateways(|p| p.traits.near));
+        self.zone_imports.refresh(|| gateways(|p| p.other_zone.is_none()));
     }
 
     /// The next block of this node's share that only seeds have, in a random stripe. Shares already keep receivers
@@ -207,7 +262,7 @@ impl Chooser {
         let words = seed.offers.iter_from(start).take(IN_ORDER_WORDS);
         let mut blocks = words.flat_map(|word| {
             let w = word as usize;
-            let own = self.wanted.word(w) & seed.has.word(w) & !self.relayed.word(w) & self.shares.word(w);
+            let own = self.wanted.word(w) & seed.has.word(w) & !self.in_zone.word(w) & self.shares.word(w);
             ones(own).map(move |bit| word * 64 + bit)
         });
         blocks.find(|block| {
@@ -218,8 +273,22 @@ impl Chooser {
     fn best_of(&self, peer: PeerIndex, now_us: u64, mode: Mode) -> Option<Pick> {
         let p = &self.peers[&peer];
         let strict = mode == Mode::Strict;
-        let only_here = |block: u32| self.holders[block as usize].relays == 0;
-        let seed_helps = p.traits.seed && matches!(mode, Mode::Probing | Mode::Relieved);
+        let is_elsewhere = p.other_zone.is_some();
+        // A block must not return to the seed's zone, so relays outside it do not count there.
+        let relayed = if is_elsewhere {
+            &self.relayed
+        } else {
+            &self.in_zone
+        };
+        let only_here = |block: u32| !relayed.get(block);
+        let is_exporter = is_elsewhere && p.other_zone == self.exporting_zone;
+        let gives_first_copies = p.traits.seed && !is_exporter;
+        let seed_helps = gives_first_copies && matches!(mode, Mode::Probing | Mode::Relieved);
+        let imports = if is_elsewhere {
+            &self.zone_imports
+        } else {
+            &self.imports
+        };
         let spares_spine = !p.traits.near && mode != Mode::Relieved;
         if seed_helps && p.asked.keys().any(|block| only_here(*block)) {
             return None;
@@ -241,11 +310,14 @@ impl Chooser {
             });
         }
         let is_cheaper = |other: &&Peer| {
-            !other.is_costly
-                && other.stalled_since_us.is_none()
-                && (p.traits.seed || (!other.traits.seed && (other.traits.near || !p.traits.near)))
+            let sends_deltas = p.is_costly
+                && !other.is_costly
+                && (is_elsewhere || other.other_zone.is_none())
+                && (p.traits.seed || (!other.traits.seed && (other.traits.near || !p.traits.near)));
+            let is_local_seed = is_elsewhere && other.traits.seed && other.other_zone.is_none();
+            other.stalled_since_us.is_none() && (sends_deltas || is_local_seed)
         };
-        let cheaper = match p.is_costly && mode != Mode::Starved {
+        let cheaper = match (p.is_costly || is_elsewhere) && mode != Mode::Starved {
             true => Vec::from_iter(self.peers.values().filter(is_cheaper)),
             false => Vec::new(),
         };
@@ -256,7 +328,7 @@ impl Chooser {
         for w in p.offers.iter_from(start).map(|w| w as usize) {
             let mut candidates = self.wanted.word(w) & p.has.word(w);
             cheaper.iter().for_each(|other| candidates &= !other.has.word(w));
-            let first_copies = !self.relayed.word(w);
+            let first_copies = if gives_first_copies { !relayed.word(w) } else { 0 };
             if seed_helps && candidates & first_copies != 0 {
                 return None;
             }
@@ -264,8 +336,15 @@ impl Chooser {
                 if strict && p.traits.seed {
                     candidates &= first_copies;
                 }
-                if spares_spine {
-                    candidates &= !self.in_rack.word(w) & (first_copies | self.imports.word(w));
+                if is_elsewhere {
+                    candidates &= !self.in_zone.word(w);
+                }
+                if strict && is_exporter {
+                    // Another zone that is slow to import its share must not hold this one back.
+                    candidates &=
+                        self.shares.word(w) | if self.is_well_ahead(p) { imports.word(w) } else { 0 };
+                } else if spares_spine {
+                    candidates &= !self.in_rack.word(w) & (first_copies | imports.word(w));
                 }
                 if p.traits.seed {
                     candidates &= !self.fresh.word(w) | self.shares.word(w);
@@ -278,14 +357,17 @@ impl Chooser {
                     continue;
                 }
                 looked_at += 1;
-                let not_mine = p.traits.seed && !self.shares.owns(block);
+                let not_mine = match gives_first_copies || (strict && is_exporter) {
+                    true => !self.shares.owns(block),
+                    false => is_elsewhere && !imports.owns(block),
+                };
                 let copies = if self.urgent.get(block) { 0 } else { holders.all };
                 let rough = (not_mine, copies);
                 if best.is_some_and(|((not_mine, all, _), _)| rough > (not_mine, all)) {
                     continue;
                 }
                 let score = (not_mine, copies, weight(self.node, block));
-                // Canceled there and not answered yet: a second request would make two of one answer.
+                // A canceled request must get its response before the peer is asked again.
                 if best.is_none_or(|(s, _)| score < s) && !p.asked.contains_key(&block) {
                     best = Some((score, block));
                 }
@@ -295,8 +377,8 @@ impl Chooser {
             }
         }
         let (_, block) = best?;
-        // Of a relay no such thing is asked: it is one of many, and those who ask it do not all know each other.
-        let first_copy = p.traits.seed && self.holders[block as usize].relays == 0;
+        // A relay must not decline, because the nodes that ask it do not all know each other.
+        let first_copy = p.traits.seed && only_here(block);
         let unless_sent = strict && first_copy && self.receivers > 0;
         Some(Pick {
             peer,
@@ -305,9 +387,8 @@ impl Chooser {
         })
     }
 
-    /// From when on a block is late. By the median of the peers, of two in the middle by the quicker one: one that is
-    /// slow does not make lateness usual.
-    fn late_after_us(&self) -> u64 {
+    /// The age at which a request is late. It goes by the lower median, so that one slow peer does not raise it.
+    pub(super) fn late_after_us(&self) -> u64 {
         let peers = self.peers.values();
         let mut usual: Vec<f64> = peers.filter_map(|p| p.pace.usual_latency_us()).collect();
         usual.sort_by(f64::total_cmp);
@@ -318,10 +399,10 @@ impl Chooser {
         ENDGAME_AGE_US.max((ENDGAME_TIMES_USUAL * median) as u64)
     }
 
-    /// Everything missing is asked for: ask a second, idle peer for what is late.
+    /// Every missing block is requested. Asks a second, idle peer in this zone for a late one.
     fn endgame(&mut self, now_us: u64) -> Option<Pick> {
         let allowed = (self.have.len() / 100).max(ENDGAME_MIN);
-        if self.missing() > ENDGAME_BLOCKS || self.duplicates >= allowed {
+        if self.missing() > ENDGAME_BLOCKS {
             return None;
         }
         let late_after_us = self.late_after_us();
@@ -330,12 +411,25 @@ impl Chooser {
             .iter()
             .filter(|(_, at)| at.len() == 1)
             .filter_map(|(block, at)| Some((self.peers.get(&at[0])?.asked.get(block)?.at_us, *block, at[0])))
-            .filter(|(at_us, ..)| now_us >= at_us + late_after_us)
+            .filter(|(at_us, ..)| now_us >= at_us + ENDGAME_AGE_US)
             .collect();
         late.sort_unstable();
-        for (_, block, slow) in late {
+        for (at_us, block, slow) in late {
+            let is_late = now_us >= at_us + late_after_us && self.duplicates < allowed;
+            // On a full link, TCP can starve most connections, so that their latency is the usual one.
+            let is_overtaken_by = |p: &Peer| {
+                p.arrivals.recent_bytes > FAR_FASTER * self.peers[&slow].arrivals.recent_bytes
+                    && p.pace
+                        .usual_latency_us()
+                        .is_some_and(|usual| (now_us - at_us) as f64 > ENDGAME_TIMES_USUAL * usual)
+            };
             let idle = |(i, p): &(&PeerIndex, &Peer)| {
-                **i != slow && p.asked.is_empty() && p.has_capacity(now_us) && p.has.get(block)
+                **i != slow
+                    && (is_late || is_overtaken_by(p))
+                    && p.other_zone.is_none()
+                    && p.asked.is_empty()
+                    && p.has_capacity(now_us)
+                    && p.has.get(block)
             };
             let peer = self
                 .peers

@@ -95,6 +95,11 @@ impl Intake {
         }
     }
 
+    /// In bytes per microsecond, during the last span.
+    pub(super) fn relayed_rate(&self) -> f64 {
+        self.relayed
+    }
+
     /// Whether relays alone bring about as much as this node was ever seen to take in.
     pub(super) fn relays_suffice(&self) -> bool {
         self.most > 0.0 && self.relayed >= ENOUGH * self.most

@@ -45,6 +45,9 @@ pub(super) struct Pace {
     /// Near the end, parallel connections get one request each. A block that is queued behind another would keep the
     /// whole transfer waiting while other connections are idle.
     pub(super) is_ending: bool,
+    /// Caps the latency while other fetches share the connection. Each would otherwise take the others' queues for the
+    /// path's latency, and grow its own in response.
+    pub(super) shared_latency_us: Option<f64>,
     /// Bytes per microsecond.
     rate: f64,
     /// Minimum time from request to block, in the current and the previous period (see [`PROBE_US`]).
@@ -68,6 +71,7 @@ impl Pace {
             window_max,
             connections: 1,
             is_ending: false,
+            shared_latency_us: None,
             rate: 0.0,
             min_latency_us: [f64::INFINITY; 2],
             span_from_us: 0,
@@ -166,6 +170,7 @@ impl Pace {
         } else if self.rate > 0.0
             && let Some(base) = self.base_latency_us()
         {
+            let base = self.shared_latency_us.map_or(base, |shared| shared.min(base));
             let wanted = ((2.0 * base + HOPS_US) * self.rate / self.block_size).ceil() as u32 + 1;
             self.window = wanted.clamp(WINDOW_MIN, self.window_max);
         }

@@ -1,4 +1,4 @@
-//! Finds the peers whose requests make no progress.
+//! Finds the peers whose requests make no progress, and those that have stopped receiving.
 
 use super::{Chooser, PeerIndex, Stall};
 use crate::progress;
@@ -10,12 +10,37 @@ pub(super) const STALL_DROP_US: u64 = 15_000_000;
 /// A peer that sends no byte for this long is dropped, even if no other has the requested blocks.
 pub(super) const SILENT_DROP_US: u64 = 30_000_000;
 
+/// The least time after which a relay that lags and announces nothing has stopped receiving.
+pub(super) const STOPPED_US: u64 = 1_000_000;
+
+/// Whether a peer is still receiving blocks.
+#[derive(Debug, Default)]
+pub(super) struct Growth {
+    blocks: u32,
+    /// Since when another peer has had more blocks, and this one has gained none.
+    lags_since_us: Option<u64>,
+    pub(super) has_stopped: bool,
+}
+
+impl Growth {
+    /// Returns whether `has_stopped` has changed.
+    fn update(&mut self, blocks: u32, most_blocks: u32, patience_us: u64, now_us: u64) -> bool {
+        let has_grown = std::mem::replace(&mut self.blocks, blocks) != blocks;
+        self.lags_since_us =
+            (!has_grown && blocks < most_blocks).then(|| self.lags_since_us.unwrap_or(now_us));
+        let has_stopped = self
+            .lags_since_us
+            .is_some_and(|since| self.has_stopped || now_us >= since + patience_us);
+        std::mem::replace(&mut self.has_stopped, has_stopped) != has_stopped
+    }
+}
+
 /// The bytes of blocks that have arrived from one peer, including those of unfinished blocks.
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
     total_bytes: u64,
     /// Decays with the time constant [`STALL_US`].
-    recent_bytes: f64,
+    pub(super) recent_bytes: f64,
     updated_us: u64,
     last_byte_us: u64,
 }
@@ -40,8 +65,20 @@ impl Chooser {
         }
     }
 
+    fn find_stopped_relays(&mut self, now_us: u64) {
+        let most_blocks = self.peers.values().map(|p| p.has.ones()).max().unwrap_or(0);
+        let (patience_us, mut has_changed) = (STOPPED_US.max(self.late_after_us()), false);
+        for p in self.peers.values_mut() {
+            has_changed |= p.growth.update(p.has.ones(), most_blocks, patience_us, now_us);
+        }
+        if has_changed {
+            self.peers_changed();
+        }
+    }
+
     /// Returns the peers that have stalled, or are to be dropped. Call it a few times per second.
     pub fn tick(&mut self, now_us: u64) -> Vec<Stall> {
+        self.find_stopped_relays(now_us);
         let fastest = self
             .peers
             .values()
@@ -100,6 +137,7 @@ impl Chooser {
             for block in &cancel {
                 self.release(peer, *block);
             }
+            self.peers_changed();
             stalls.push(Stall {
                 peer,
                 cancel,

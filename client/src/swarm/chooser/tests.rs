@@ -1,8 +1,8 @@
 //! The rules, one at a time.
 
 use super::{
-    choice::{BEHIND_LEAST, ENDGAME_AGE_US, ENDGAME_MIN, SHARE_US, STARVED_US},
-    stalls::{SILENT_DROP_US, STALL_DROP_US, STALL_US},
+    choice::{BEHIND_LEAST, ENDGAME_AGE_US, ENDGAME_MIN, SHARE_US, STARVED_US, ZONE_STARVED_US},
+    stalls::{SILENT_DROP_US, STALL_DROP_US, STALL_US, STOPPED_US},
     *,
 };
 use std::collections::{BTreeSet, HashSet};
@@ -629,4 +629,55 @@ fn urgent_blocks_are_requested_first() {
         c.announce(1, block, 0);
     }
     assert_eq!(c.next(0).unwrap().block, 57);
+}
+
+#[test]
+fn another_zone_is_asked_for_what_this_one_has_only_after_starving() {
+    let mut c = chooser(1);
+    for peer in 0..2 {
+        add(&mut c, peer, traits(peer, false));
+        c.announce(peer, 0, 0);
+    }
+    c.set_distance(1, Distance::Elsewhere, 7);
+    c.peers.get_mut(&0).unwrap().busy_until_us = u64::MAX;
+    assert_eq!(
+        [0, STARVED_US, ZONE_STARVED_US].map(|now_us| c.next(now_us).map(|pick| pick.peer)),
+        [None, None, Some(1)]
+    );
+}
+
+#[test]
+fn relays_that_stop_receiving_are_bypassed() {
+    let mut c = chooser(64);
+    for (peer, distance) in [
+        (0, Distance::Elsewhere),
+        (1, Distance::Elsewhere),
+        (2, Distance::Rack),
+    ] {
+        add(&mut c, peer, traits(peer, peer == 0));
+        c.set_distance(peer, distance, 7);
+    }
+    (0..64).for_each(|block| _ = c.announce(0, block, 0));
+    c.tick(0);
+    assert_eq!(c.next(0), None, "first copies are for the seed's zone");
+    c.tick(STOPPED_US);
+    assert_eq!(c.next(STOPPED_US).map(|pick| pick.peer), Some(0));
+    assert!((0..64).all(|block| c.zone_imports.owns(block)));
+}
+
+#[test]
+fn far_faster_peer_takes_over_every_last_block() {
+    let mut c = chooser(12);
+    for peer in 0..3 {
+        add(&mut c, peer, traits(peer, false));
+        (0..12).for_each(|block| _ = c.announce(peer, block, 0));
+    }
+    for now_us in (0..2 * ENDGAME_AGE_US).step_by(10_000) {
+        for pick in drain(&mut c, now_us).into_iter().filter(|pick| pick.peer == 0) {
+            c.delivered(0, pick.block, BS.into(), now_us + 1_000);
+            c.obtained(pick.block);
+        }
+        c.arrived(0, u64::from(c.have().ones() * BS), now_us + 1_000);
+    }
+    assert!(c.whole() && c.duplicates() > ENDGAME_MIN);
 }

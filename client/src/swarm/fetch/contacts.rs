@@ -11,7 +11,10 @@ use crate::{
     transport::{ConnectError, PeerAddress},
 };
 use mooncake_program::backoff;
-use mooncake_proto::api::WaitReason;
+use mooncake_proto::{
+    api::WaitReason,
+    labels::{Distance, Location},
+};
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, atomic::AtomicU64},
@@ -33,6 +36,10 @@ const PENALTY_MAX: Duration = Duration::from_secs(3600);
 const RESUBSCRIBE_MIN: Duration = Duration::from_secs(1);
 const RESUBSCRIBE_MAX: Duration = Duration::from_secs(30);
 
+/// How long a new fetch waits for the peers in its zone to respond, and then for their announcements.
+const OWN_ZONE_TIMEOUT: Duration = Duration::from_secs(2);
+const ANNOUNCEMENTS_US: u64 = 150_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Contact {
     Connected(PeerIndex),
@@ -47,6 +54,7 @@ pub(super) struct Listed {
     contact: Contact,
     /// Consecutive failed dials and lost connections.
     pub(super) failures: u32,
+    pub(super) has_responded: bool,
     /// Times it sent a corrupt block, minus those forgiven (see [`FORGIVEN_AFTER`]).
     strikes: u32,
     /// At least one of its blocks was verified.
@@ -111,6 +119,7 @@ impl Fetch {
                         address,
                         contact,
                         failures: 0,
+                        has_responded: false,
                         strikes,
                         proved,
                         excused: false,
@@ -127,14 +136,49 @@ impl Fetch {
                 self.leave(peer, false);
             }
         }
+        self.await_own_zone();
         self.dial_due();
     }
 
-    fn near(&self, address: &PeerAddress) -> bool {
-        self.swarm.is_near(address.labels.get("rack"))
+    fn distance(&self, address: &PeerAddress) -> Distance {
+        self.swarm
+            .position
+            .borrow()
+            .distance(Location::of(&address.labels))
     }
 
-    /// Dials the peers whose back-off has expired, seeds and this rack first, up to [`MAX_PEERS`].
+    /// Updates the distance of a connected peer.
+    pub(super) fn locate(&mut self, peer: PeerIndex) {
+        let Some(listed) = self
+            .sessions
+            .get(&peer)
+            .and_then(|session| self.listed.get(&session.node_id))
+        else {
+            return;
+        };
+        let (distance, zone) = (
+            self.distance(&listed.address),
+            Location::of(&listed.address.labels).zone,
+        );
+        self.chooser.set_distance(peer, distance, hash_id(&zone));
+        self.sessions
+            .entry(peer)
+            .and_modify(|session| session.distance = distance);
+    }
+
+    /// At the start, a peer in another zone may respond before one in this zone that has the same blocks.
+    pub(super) fn await_own_zone(&mut self) {
+        let is_pending = |listed: &Listed| {
+            !listed.has_responded
+                && listed.failures == 0
+                && self.distance(&listed.address) != Distance::Elsewhere
+        };
+        if self.started.elapsed() < OWN_ZONE_TIMEOUT && self.listed.values().any(is_pending) {
+            self.chooser.defer_imports(self.now_us() + ANNOUNCEMENTS_US);
+        }
+    }
+
+    /// Dials the peers whose back-off has expired, seeds and the nearest first, up to [`MAX_PEERS`].
     pub(super) fn dial_due(&mut self) {
         let now = Instant::now();
         let needs_anyone = self.chooser.needs_anyone(self.now_us());
@@ -151,7 +195,7 @@ impl Fetch {
             .map(|l| {
                 let a = &l.address;
                 // Hashing both ids makes nodes choose different peers when there are too many.
-                ((!a.seed, !self.near(a), hash_id(&a.node_id) ^ own), a.clone())
+                ((!a.seed, self.distance(a), hash_id(&a.node_id) ^ own), a.clone())
             })
             .collect();
         due.sort_unstable_by_key(|(order, _)| *order);
@@ -170,7 +214,7 @@ impl Fetch {
 
     pub(super) fn dialled(&mut self, address: PeerAddress, link: Result<Arc<Link>, ConnectError>) {
         let peer = self.next_peer;
-        let near = self.near(&address);
+
         let Some(listed) = self.listed.get_mut(&address.node_id) else {
             return;
         };
@@ -217,7 +261,7 @@ impl Fetch {
         let traits = PeerTraits {
             hash: hash_id(&address.node_id),
             seed,
-            near,
+            near: true,
         };
         self.chooser.add_peer(peer, traits);
         let session = Session {
@@ -232,8 +276,10 @@ impl Fetch {
             own_root: None,
             declined_at: None,
             is_closing: false,
+            distance: Distance::Rack,
         };
         self.sessions.insert(peer, session);
+        self.locate(peer);
     }
 
     /// Ends a session. The peer stays listed and is redialled after a back-off. `broken` means that it sent corrupt
@@ -455,6 +501,7 @@ mod tests {
             },
             contact: Contact::Waiting(now),
             failures: 0,
+            has_responded: false,
             strikes,
             proved,
             excused: false,

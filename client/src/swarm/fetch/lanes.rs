@@ -139,6 +139,11 @@ pub(super) struct Widening {
 }
 
 impl Widening {
+    /// All that the transfer has received over TCP.
+    pub(super) fn arrived_bytes(&self, sessions: &BTreeMap<PeerIndex, Session>) -> u64 {
+        self.departed_bytes + sessions.values().map(Session::arrived_bytes).sum::<u64>()
+    }
+
     pub(super) fn left(&mut self, session: &Session) {
         self.departed_bytes += session.arrived_bytes();
     }
@@ -167,8 +172,7 @@ impl Fetch {
             self.sessions.len(),
             f64::from(self.artifact.blocks().block_size()),
         );
-        let total_bytes =
-            self.widening.departed_bytes + self.sessions.values().map(Session::arrived_bytes).sum::<u64>();
+        let total_bytes = self.widening.arrived_bytes(&self.sessions);
         // A peer's window is half of the node's, and a connection needs two requests to stay busy.
         let max_in_window = (limits.window_bytes as f64 / 4.0 / block_bytes) as usize;
         let served_lanes = limits.accepted_lanes - self.swarm.server.lanes.available_permits();

@@ -144,6 +144,9 @@ struct Batch {
 
 pub(super) struct World<'a> {
     s: &'a Scenario,
+    zones: u32,
+    /// By node: the copies that it has received from other zones.
+    imported: Vec<f64>,
     now_ns: u64,
     agenda: Agenda<Event>,
     events: u64,
@@ -162,7 +165,7 @@ pub(super) struct World<'a> {
 }
 
 impl<'a> World<'a> {
-    pub(super) fn new(s: &'a Scenario) -> Self {
+    pub(super) fn new(s: &'a Scenario, zones: u32) -> Self {
         assert!(s.block_bytes.is_multiple_of(s.segments) && s.nodes.len() > 1);
         let budget = (s.buffer_bytes / u64::from(s.block_bytes)).max(2) as u32;
         let nodes = (0..s.nodes.len() as u32).map(|i| Node {
@@ -198,7 +201,9 @@ impl<'a> World<'a> {
             batches: Vec::new(),
             free_batches: Vec::new(),
             to: Default::default(),
-            mesh: s.mesh(|i| s.nodes[i].joins_us == 0),
+            zones,
+            imported: vec![0.0; s.nodes.len()],
+            mesh: s.mesh(zones, |i| s.nodes[i].joins_us == 0),
             corrupt_pairs: BTreeSet::new(),
             report: Report {
                 bound_s: s.bound_s(),
@@ -236,7 +241,7 @@ impl<'a> World<'a> {
         self.repair();
     }
 
-    pub(super) fn run(mut self) -> Report {
+    pub(super) fn run(mut self) -> (Report, Vec<f64>) {
         let limit_ns = self.s.limit_us * 1000;
         while self.fetching > 0
             && let Some((at_ns, event)) = self.agenda.take()
@@ -251,7 +256,7 @@ impl<'a> World<'a> {
         self.finish()
     }
 
-    fn finish(mut self) -> Report {
+    fn finish(mut self) -> (Report, Vec<f64>) {
         let s = self.s;
         let size = s.size_bytes();
         let mut r = std::mem::take(&mut self.report);
@@ -280,7 +285,7 @@ impl<'a> World<'a> {
         r.message_bytes = bytes as f64 / size / self.nodes.len() as f64;
         r.corrupt_pairs = self.corrupt_pairs.len() as u64;
         r.events = self.events;
-        r
+        (r, self.imported)
     }
 
     fn at(&mut self, at_ns: u64, event: Event) {

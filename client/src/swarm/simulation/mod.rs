@@ -33,7 +33,10 @@ mod tests;
 
 pub use network::CREDIT_SEGMENTS;
 
-use mooncake_proto::mesh::{Mesh, hash_id};
+use mooncake_proto::{
+    labels::Location,
+    mesh::{Mesh, hash_id},
+};
 
 /// One node.
 #[derive(Clone, Debug, PartialEq)]
@@ -57,6 +60,14 @@ pub struct NodeSpec {
 }
 
 impl NodeSpec {
+    fn zone(&self, zones: u32) -> u32 {
+        self.rack.unwrap_or(0) % zones
+    }
+
+    fn location(&self, zones: u32) -> Location {
+        Location::new(self.zone(zones).to_string(), self.rack.unwrap_or(0).to_string())
+    }
+
     /// One with the same rate in both directions.
     pub fn with_link(bytes_per_s: f64) -> Self {
         Self {
@@ -166,11 +177,10 @@ impl Scenario {
     }
 
     /// The graph of those that are there.
-    fn mesh(&self, there: impl Fn(usize) -> bool) -> Mesh<u32> {
+    fn mesh(&self, zones: u32, there: impl Fn(usize) -> bool) -> Mesh<u32> {
         let mut mesh = Mesh::new();
         for (i, node) in self.nodes.iter().enumerate().filter(|(i, _)| there(*i)) {
-            let rack = node.rack.map(|r| r.to_string()).unwrap_or_default();
-            mesh.insert(i as u32, node_hash(i as u32), &rack, i == 0);
+            mesh.place(i as u32, node_hash(i as u32), node.location(zones), i == 0);
         }
         mesh
     }
@@ -229,5 +239,10 @@ impl Report {
 
 /// Runs a scenario.
 pub fn run(scenario: &Scenario) -> Report {
-    engine::World::new(scenario).run()
+    run_in_zones(scenario, 1).0
+}
+
+/// Runs a scenario whose racks are dealt out to `zones` zones. Also returns the copies that each node received from other zones.
+pub fn run_in_zones(scenario: &Scenario, zones: u32) -> (Report, Vec<f64>) {
+    engine::World::new(scenario, zones).run()
 }

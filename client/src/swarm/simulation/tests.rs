@@ -176,3 +176,55 @@ fn the_same_twice() {
     let s = many(80).in_racks(2);
     assert_eq!(run(&s), run(&s));
 }
+
+#[test]
+fn block_enters_each_zone_once_and_does_not_return() {
+    for (s, max_ratio) in [
+        (shaped(8).in_racks(3), 1.1),
+        (shaped(8).in_racks(9), 1.1),
+        (shaped(2).in_racks(3), 1.1),
+        (many(89).in_racks(6), 1.35),
+    ] {
+        let (r, imported) = run_in_zones(&s, 3);
+        let [back, b, c] = [0, 1, 2].map(|zone| imported.iter().skip(zone).step_by(3).sum::<f64>());
+        assert!(
+            back == 0.0 && b.max(c) <= 1.05 && r.ratio() <= max_ratio,
+            "{back} {b} {c} {r:?}"
+        );
+    }
+}
+
+#[test]
+fn late_node_stays_in_its_zone() {
+    let mut s = shaped(7).in_racks(6);
+    s.nodes[7].joins_us = 30_000_000;
+    let (r, imported) = run_in_zones(&s, 3);
+    assert!(imported[7] == 0.0 && r.ratio() <= 1.1, "{imported:?} {r:?}");
+}
+
+#[test]
+fn rollout_survives_the_loss_of_a_zone_or_of_the_seeds_relays() {
+    for lost in [&[1, 4, 7][..], &[3, 6]] {
+        let mut s = shaped(8).in_racks(3);
+        lost.iter()
+            .for_each(|&node| s.nodes[node].dies_us = Some(5_000_000));
+        let (r, imported) = run_in_zones(&s, 3);
+        assert!(
+            r.ratio() <= 1.2 && imported.iter().sum::<f64>() <= 2.1,
+            "{imported:?} {r:?}"
+        );
+    }
+}
+
+#[test]
+fn late_node_leaves_its_zone_only_for_a_trickling_holder() {
+    for (up_bytes_per_s, leaves) in [(2e6, false), (1e5, true)] {
+        let mut s = Scenario::uniform(4, 256, BLOCK, LINK).in_racks(2);
+        (s.nodes[1].up_bytes_per_s, s.nodes[3].joins_us) = (up_bytes_per_s, 10_000_000);
+        let imported = run_in_zones(&s, 2).1[3];
+        assert!(
+            if leaves { imported > 0.9 } else { imported == 0.0 },
+            "{imported}"
+        );
+    }
+}

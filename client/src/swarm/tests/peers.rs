@@ -431,7 +431,7 @@ async fn the_rack_follows_the_leaders_policy() {
     options.config.rack = Some("own".into());
     let node = Node::start_with("a", &manifest(&[("f", 1)]), options).await;
     let policy = crate::policy::Policy::default();
-    let mut follow = Box::pin(node.swarm.clone().follow_rack(policy.clone()));
+    let mut follow = Box::pin(node.swarm.clone().follow_location(policy.clone()));
     for (rack, near) in [("assigned", [true, false]), ("", [false, true])] {
         let update = mooncake_proto::wire::session::Policy {
             rack: rack.into(),
@@ -440,7 +440,13 @@ async fn the_rack_follows_the_leaders_policy() {
         policy.replace(update, &node.store);
         futures_util::FutureExt::now_or_never(&mut follow);
         assert_eq!(
-            ["assigned", "own"].map(|rack| node.swarm.inner.is_near(Some(&rack.into()))),
+            ["assigned", "own"].map(|rack| node
+                .swarm
+                .inner
+                .position
+                .borrow()
+                .distance(Location::new("ignored", rack))
+                == Distance::Rack),
             near
         );
     }

@@ -174,7 +174,7 @@ impl Facts {
             checked_bytes: report.checked_bytes,
         };
         session.moved(&model, fence, reported, now_ms);
-        session.set_wait(&model, fence, report.wait.map(convert::wait));
+        session.set_wait(&model, fence, report.wait.map(convert::wait), now_ms);
         self.has_new_routes |= session.set_unreachable(&model, fence, &report.unreachable_peers);
 
         if kind == pb::TaskKind::Acquire {

@@ -5,7 +5,7 @@ use super::Facts;
 use crate::plan::{Inbound, Obstacle, Sent, Session};
 use mooncake_proto::{
     MAX_ACQUISITIONS,
-    api::{PlacementState, Wait, WaitReason as Reason},
+    api::{NO_PEER_SENDS, PlacementState, Wait, WaitReason as Reason},
     ids::{JobId, NodeId},
 };
 use mooncake_state::{Artifact, Job, Live, State, TaskKind, View};
@@ -198,6 +198,13 @@ impl<'a> Waits<'a> {
             "queued: the node has reached its --max-transfers"
         } else if !slots.has_download_slot && seed == Some(node) {
             "queued: the node is running as many downloads as it can"
+        } else if let Some(request) = facts
+            .connected
+            .get(node)
+            .and_then(|connected| connected.space.as_ref())
+            .filter(|request| !request.best_effort)
+        {
+            return Cause::new(Reason::Space, request.explanation());
         } else {
             return Cause::new(Reason::Starting, "starting");
         };
@@ -293,6 +300,21 @@ fn running<'a>(
         }
     }
     let sent = sent.filter(|_| cause.reason == Reason::Peers);
+    let is_yielding = |peer: &&NodeId| {
+        let task = facts
+            .observed
+            .sessions
+            .get(*peer)
+            .and_then(|session| session.sent.get(&job.model));
+        task.is_some_and(|task| task.standstill.is_yielding())
+    };
+    let idle_peers = sent
+        .filter(|_| cause.text == NO_PEER_SENDS)
+        .into_iter()
+        .flat_map(|sent| &sent.peers);
+    if let Some(relay) = idle_peers.map(|peer| &peer.node).find(is_yielding) {
+        return Cause::new(Reason::Queued, "a model of higher rank comes first on relay ").about(relay);
+    }
     let limiter = sent.and_then(|sent| limiter(&facts.observed.sessions, job, sent, own.bytes_per_second));
     limiter.map_or(cause, |peer| {
         Cause::new(Reason::UploadLimit, "limited by --upload-limit on node ").about(peer)

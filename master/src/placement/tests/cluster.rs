@@ -11,6 +11,7 @@ use crate::{
     },
     plan::{self, Inbound, Intent, Observed, Obstacle, PlanConfig},
 };
+use mooncake_files::awaited::{Key, Waiter};
 use mooncake_proto::{
     catalog::{MAIN, Version},
     digest::{Algorithm, Digest},
@@ -240,7 +241,11 @@ impl Sim {
             data_address: id.0.clone(),
             capacity_bytes: node.capacity as u64 * MODEL_BYTES,
             free_bytes: (node.capacity - node.disk.len()) as u64 * MODEL_BYTES,
-            labels: [("pool".into(), node.pool.clone())].into(),
+            labels: [
+                ("pool".into(), node.pool.clone()),
+                ("zone".into(), node.zone.to_string()),
+            ]
+            .into(),
             ..NodeAbout::default()
         };
         let mut models = Vec::from_iter(node.disk.keys().cloned());
@@ -254,6 +259,12 @@ impl Sim {
         let incarnation = self.state.node(id).unwrap().incarnation;
         let session = self.observed.open(id.clone(), incarnation, self.now_ms);
         (session.reclaims_space, session.dials_peers) = (true, !self.nodes[id].is_old);
+        session.waiters.extend(
+            self.nodes[id]
+                .awaited_pin
+                .iter()
+                .map(|pin| Waiter::new(Key::of_pin(pin), false)),
+        );
         // An empty disk still reports its space.
         models.push(model("absent", 0));
         models.iter().for_each(|model| self.announce(id, model));
@@ -618,6 +629,14 @@ impl Sim {
             Action::Purge(purge) => {
                 self.purge(&purge.node, &purge.model, purge.tombstone.eviction);
                 conclude(purge.conclude(&self.state, Ok(())))
+            }
+            Action::Reach { holder, receivers } => {
+                return Outcome::Reached(
+                    receivers
+                        .iter()
+                        .map(|id| (id.clone(), self.reaches(id, &holder)))
+                        .collect(),
+                );
             }
             Action::Supply(supply) => return self.supply(&supply),
             Action::Adopt { .. } if self.fault == Some(Fault::UnknownCopiesAreIgnored) => {

@@ -29,6 +29,9 @@ pub enum Access {
 pub struct Node {
     pub store_id: String,
     pub pool: String,
+    /// These two apply from its next session on.
+    pub zone: u64,
+    pub awaited_pin: Option<String>,
     pub capacity: usize,
     pub access: Access,
     /// It downloads for its network only from below this directory.

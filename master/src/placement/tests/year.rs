@@ -127,6 +127,7 @@ impl Year {
         for pin in 0..self.size.pins {
             let settings = PinSettings {
                 count: (pin % 5 == 4).then_some(2),
+                priority: self.sim.rng.random_range(-1..=1),
                 ..on_pool(POOLS[pin % POOLS.len()])
             };
             self.sim
@@ -382,6 +383,9 @@ impl Year {
         };
         self.sim
             .join(&id, POOLS[slot % POOLS.len()], self.capacity(), access);
+        self.sim.node(&id).zone = self.sim.rng.random_range(0..3);
+        self.sim.node(&id).awaited_pin = Some(pin_name(self.sim.rng.random_range(0..self.size.pins)));
+        self.sim.connect(&id);
         self.slots[slot] = Some(id);
     }
 

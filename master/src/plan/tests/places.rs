@@ -15,7 +15,7 @@ impl Live for Leader<'_> {
 
 impl Sim {
     /// The node registers again, with this limit.
-    fn limit(&mut self, i: usize, most: u32) {
+    pub(super) fn limit(&mut self, i: usize, most: u32) {
         self.fake(i).max_transfers = NonZeroU32::new(most);
         self.connect(i);
     }
@@ -29,7 +29,7 @@ impl Sim {
     }
 
     /// A millisecond after the last one.
-    fn create_with(&mut self, job: usize, m: usize, seed: usize, targets: &[usize], priority: i8) {
+    pub(super) fn create_with(&mut self, job: usize, m: usize, seed: usize, targets: &[usize], priority: i8) {
         self.now += 1;
         let create = Box::new(self.create_command(job, m, seed, targets));
         let reply = self.apply(Command::CreateJobWithPriority { create, priority });
@@ -37,7 +37,7 @@ impl Sim {
     }
 
     /// Models whose tasks run on the node.
-    fn running(&self, i: usize) -> Vec<ModelRef> {
+    pub(super) fn running(&self, i: usize) -> Vec<ModelRef> {
         self.fakes[&node(i)].tasks.keys().cloned().collect()
     }
 

@@ -2,8 +2,8 @@
 
 use super::{Apply, stale};
 use crate::{
-    Artifact, Cause, Failure, Fence, MAX_AUTHORISE_NODES, NETWORKS_CLUSTER_VERSION, Placement, ReplicateTo,
-    Reply, ReportId, TaskKind, YIELDED,
+    Artifact, Cause, DEFERRED, Failure, Fence, MAX_AUTHORISE_NODES, NETWORKS_CLUSTER_VERSION, PREEMPTED,
+    Placement, ReplicateTo, Reply, ReportId, TaskKind, YIELDED,
     log::ExtraDigests,
     rules::{self, Outcome},
     version::PROGRESS_CLUSTER_VERSION,
@@ -14,6 +14,9 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Seal},
 };
+
+/// How long a blocked task leaves its slot to others.
+const DEFERRAL_MS: u64 = 15_000;
 
 impl Apply<'_> {
     pub(super) fn placement_mut(&mut self, model: &ModelRef, node: &NodeId) -> &mut Placement {
@@ -418,10 +421,25 @@ impl Apply<'_> {
         }
         if failure.code == YIELDED && self.state.has_outcomes() {
             self.yield_download(&report.model, &report.node);
+        } else if [PREEMPTED, DEFERRED].contains(&&*failure.code) && self.state.has_ranks() {
+            self.yield_slot(&report.model, &report.node, failure);
         } else {
             self.end_attempt(&report.model, &report.node, failure, verified_bytes);
         }
         Reply::Done
+    }
+
+    /// Ends a task without spending an attempt.
+    fn yield_slot(&mut self, model: &ModelRef, node: &NodeId, failure: &Failure) {
+        let (now, placement) = (self.now, self.placement_mut(model, node));
+        // A placement between two attempts would keep its slot.
+        placement.failures = 0;
+        if failure.code == DEFERRED {
+            (placement.not_before_ms, placement.last_error) =
+                (now + DEFERRAL_MS, Some(failure.message.clone()));
+        }
+        self.abandon_task(model, node);
+        self.mark(model);
     }
 
     /// Ends a download and puts its sources behind the other jobs'. No job spends an attempt.

@@ -127,6 +127,7 @@ proptest! {
                 let counted = Holders {
                     all: live(&|_| true),
                     relays: live(&|t| !t.seed),
+                    in_zone: live(&|t| !t.seed),
                     near: live(&|t| t.near && !t.seed),
                 };
                 if !c.have.get(b) {

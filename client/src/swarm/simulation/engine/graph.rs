@@ -2,7 +2,7 @@
 
 use super::{Conn, ConnId, Event, Life, Node, NodeId, REDIAL_NS, World};
 use crate::swarm::{
-    chooser::PeerTraits,
+    chooser::{PeerTraits, hash_id},
     simulation::{network::CREDIT_SEGMENTS, node_hash},
 };
 use std::collections::VecDeque;
@@ -12,7 +12,7 @@ impl World<'_> {
     pub(super) fn repair(&mut self) {
         let alive = |n: &Node| matches!(n.life, Life::Alive | Life::Frozen);
         let there: Vec<bool> = self.nodes.iter().map(alive).collect();
-        self.mesh = self.s.mesh(|i| there[i]);
+        self.mesh = self.s.mesh(self.zones, |i| there[i]);
         for node in (1..self.nodes.len() as u32).filter(|n| there[*n as usize]) {
             let neighbours = self.mesh.neighbours(&node);
             self.report.neighbours_max = self.report.neighbours_max.max(neighbours.len());
@@ -81,7 +81,10 @@ impl World<'_> {
         };
         let node = &mut self.nodes[puller as usize];
         node.pulls.insert(server, conn);
-        node.chooser.as_mut().expect("pulls").add_peer(conn, traits);
+        let chooser = node.chooser.as_mut().expect("pulls");
+        let [own, other] = [puller, server].map(|node| self.s.nodes[node as usize].location(self.zones));
+        chooser.add_peer(conn, traits);
+        chooser.set_distance(conn, own.distance(&other), hash_id(&other.zone));
         let held: Vec<u32> = self.nodes[server as usize].held.iter().collect();
         if !held.is_empty() {
             // The connection, the hello, the subscription.

@@ -70,6 +70,10 @@ impl World<'_> {
         let (now_us, bytes) = (self.now_us(), self.s.block_bytes.into());
         let node = &mut self.nodes[puller as usize];
         node.received += 1;
+        let [from, to] = [c.server, puller].map(|node| self.s.nodes[node as usize].zone(self.zones));
+        if from != to {
+            self.imported[puller as usize] += 1.0 / f64::from(self.s.blocks);
+        }
         if !c.open {
             return;
         }

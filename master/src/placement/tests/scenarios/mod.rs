@@ -4,6 +4,7 @@ mod drains;
 mod eviction;
 mod networks;
 mod pins;
+mod ranks;
 mod rollouts;
 mod seeds;
 mod unknown_copies;

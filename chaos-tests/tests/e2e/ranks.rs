@@ -1,0 +1,112 @@
+//! A node fetches the model that is needed first, and from its own zone.
+
+use crate::fleet::{Fleet, Version};
+use anyhow::Result;
+use mooncake_testing::eventually;
+
+const SIZE: u64 = 16 << 20;
+const THIN_LINK: &str = "--download-limit=4MiB/s";
+const FETCHED: &str = "mooncake_client_fetched_bytes_total";
+const FROM_ELSEWHERE: &str = "mooncake_client_peer_bytes_total{distance=\"elsewhere\"}";
+
+fn version(fleet: &Fleet, name: &str) -> Result<Version> {
+    Version::create(&fleet.sources, &format!("{name}@r1"), &[("w.dat", SIZE)])
+}
+
+async fn fetched_beyond(fleet: &Fleet, node: usize, bytes: u64) -> Result<u64> {
+    eventually("bytes arrive", async || {
+        Ok(Some(fleet.cluster.client_metric(node, FETCHED).await?).filter(|now| *now > bytes))
+    })
+    .await
+}
+
+#[tokio::test]
+async fn awaited_model_overtakes_running_transfers_of_higher_priority() -> Result<()> {
+    let mut fleet = Fleet::start(&[""]).await?;
+    let mut versions = Vec::new();
+    for (name, priority) in [("a", 5), ("b", 5), ("c", 5), ("chat", 0)] {
+        let version = version(&fleet, name)?;
+        fleet
+            .ok(&format!(
+                "pin create {name} {version} --all --priority={priority} --watch"
+            ))
+            .await?;
+        versions.push(version);
+    }
+    let by_root = format!("wait chat --root={}", fleet.cluster.roots[1].display());
+    let by_url = format!("wait chat@r1 --node-url={}", fleet.cluster.client_endpoints[2]);
+    for (node, flags, wait) in [(1, "", by_root), (2, "--max-transfers=1", by_url)] {
+        fleet.join(node, &format!("{THIN_LINK} {flags}")).await?;
+        let before = fetched_beyond(&fleet, node, SIZE / 4).await?;
+        fleet.ok(&wait).await?;
+        let meanwhile = fleet.cluster.client_metric(node, FETCHED).await? - before;
+        assert!(meanwhile < 3 * SIZE, "{wait}: {meanwhile}");
+    }
+    for node in [1, 2] {
+        fetched_beyond(&fleet, node, 4 * SIZE - 1).await?;
+        for version in &versions {
+            fleet.wait_copy(node, version).await?;
+        }
+        assert!(fleet.cluster.client_metric(node, FETCHED).await? < 4 * SIZE + SIZE / 4);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn download_yields_with_a_reason_and_spends_no_attempt() -> Result<()> {
+    let mut fleet = Fleet::start(&["--download-limit=2MiB/s"]).await?;
+    let (low, high) = (version(&fleet, "low")?, version(&fleet, "high")?);
+    fleet
+        .ok(&format!(
+            "distribute {} --all --job-id=low --max-attempts=1",
+            fleet.over_http(&low)
+        ))
+        .await?;
+    fleet.ok(&format!("distribute {high} --all --priority=1")).await?;
+    fleet
+        .until("model-distribution/jobs/low", "/waiting/0/reason", "queued")
+        .await?;
+    fleet
+        .until("model-distribution/jobs/low", "/status", "completed")
+        .await?;
+    assert!(fleet.has(0, &low));
+    Ok(())
+}
+
+#[tokio::test]
+async fn stalled_source_of_a_higher_rank_blocks_nothing() -> Result<()> {
+    let fleet = Fleet::start(&[""]).await?;
+    fleet.source.hold_at(1 << 20);
+    let (low, high) = (version(&fleet, "low")?, version(&fleet, "high")?);
+    fleet
+        .ok(&format!(
+            "distribute {} --all --priority=10",
+            fleet.over_http(&high)
+        ))
+        .await?;
+    fetched_beyond(&fleet, 0, 0).await?;
+    fleet.ok(&format!("distribute {low} --all --watch")).await?;
+    assert!(!fleet.has(0, &high));
+    Ok(())
+}
+
+#[tokio::test]
+async fn new_node_stays_in_its_zone_and_follows_a_later_label() -> Result<()> {
+    let mut fleet = Fleet::start(&["--label=zone=a", "--label=topology.kubernetes.io/zone=b"]).await?;
+    let version = version(&fleet, "chat")?;
+    fleet
+        .ok(&format!("pin create chat {version} --all --watch"))
+        .await?;
+    fleet.join(2, "--label=zone=b").await?;
+    fleet.wait_copy(2, &version).await?;
+    assert!(fleet.cluster.client_metric(2, FROM_ELSEWHERE).await? < SIZE / 8);
+
+    fleet.join(3, "--download-limit=2MiB/s").await?;
+    fetched_beyond(&fleet, 3, 0).await?;
+    fleet.ok("nodes label n3:1 zone=a").await?;
+    let before = fleet.cluster.client_metric(3, FROM_ELSEWHERE).await?;
+    fleet.wait_copy(3, &version).await?;
+    let after = fleet.cluster.client_metric(3, FROM_ELSEWHERE).await?;
+    assert!(before > 0 && after - before < 3 * SIZE / 8, "{before} {after}");
+    Ok(())
+}

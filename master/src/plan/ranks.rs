@@ -1,0 +1,196 @@
+//! The rank of a model version on a node: first a drain's only copy, then what an engine there waits for, then priority,
+//! then age. It gives out the node's link, its transfer slots and its free space.
+
+use mooncake_files::awaited::{Key, Waiter};
+use mooncake_proto::{
+    catalog::MAIN,
+    ids::{ModelRef, NodeId},
+    manifest::PRIORITY_RANGE,
+};
+use mooncake_state::{Job, Pin, State};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// A rank without its age. Higher goes first, and a transfer yields only to a higher level.
+pub(crate) type Level = i8;
+/// Added to the priority. Each exceeds the span of all that comes after it.
+const AWAITED: Level = 32;
+const ONLY_COPY: Level = 64;
+
+/// Sorts the first rank first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Rank {
+    level: Reverse<Level>,
+    created_ms: u64,
+}
+
+impl Rank {
+    pub fn level(self) -> Level {
+        self.level.0
+    }
+
+    /// Whether a drain or an engine waits for it.
+    pub fn is_urgent(self) -> bool {
+        self.level() > *PRIORITY_RANGE.end()
+    }
+}
+
+/// What raises ranks above their priority, at one instant.
+#[derive(Default)]
+pub(crate) struct Ranks<'a> {
+    /// The versions that only draining nodes have.
+    only_copies: BTreeSet<&'a ModelRef>,
+    /// By version and node: whether only scoped tokens wait.
+    awaited: BTreeMap<&'a ModelRef, BTreeMap<&'a NodeId, bool>>,
+}
+
+impl<'a> Ranks<'a> {
+    pub fn new(state: &'a State, waiters: impl Iterator<Item = (&'a NodeId, Vec<Waiter>)>) -> Self {
+        let mut ranks = Self::default();
+        ranks.only_copies.extend(
+            state
+                .wanted_models()
+                .filter(|model| is_only_on_draining_nodes(state, model)),
+        );
+        let mut pins = BTreeMap::new();
+        for (name, pin) in state.pins() {
+            pins.insert(Key::of_pin(name), pin);
+            for (model, nodes) in &state.rollout(name).in_use {
+                nodes.iter().for_each(|node| ranks.add(state, model, node, false));
+            }
+        }
+        let mut keys = BTreeMap::new();
+        for (node, waiters) in waiters.filter(|(_, waiters)| !waiters.is_empty()) {
+            for waiter in &waiters {
+                if let Some(pin) = pins.get(&waiter.key) {
+                    ranks.add(state, next_link(state, pin, node), node, waiter.is_scoped);
+                }
+            }
+            let (mut named, mut stand_ins) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+            for (_, Job { model, .. }) in state.live_jobs_on(node) {
+                let (own, main) = keys
+                    .entry(model)
+                    .or_insert_with(|| (keys_of(state, model), Key::of_revision(&model.model_id, MAIN)));
+                for waiter in &waiters {
+                    if own.contains(&waiter.key) {
+                        named.entry(waiter).or_default().push(model);
+                    } else if waiter.key == *main {
+                        stand_ins.entry(waiter).or_default().push(model);
+                    }
+                }
+            }
+            // Any version stands in for `main`, unless one has that name.
+            stand_ins.extend(named);
+            for (waiter, models) in stand_ins {
+                models
+                    .into_iter()
+                    .for_each(|model| ranks.add(state, model, node, waiter.is_scoped));
+            }
+        }
+        ranks
+    }
+
+    fn add(&mut self, state: &State, model: &'a ModelRef, node: &'a NodeId, is_scoped: bool) {
+        if !state.is_staged(model, node) {
+            *self.awaited.entry(model).or_default().entry(node).or_insert(true) &= is_scoped;
+        }
+    }
+
+    /// A node on which an engine waits for the version, preferably without a scoped token.
+    pub fn waiting_node(&self, model: &ModelRef) -> Option<&'a NodeId> {
+        let nodes = self.awaited.get(model)?;
+        let (node, _) = nodes
+            .iter()
+            .find(|(_, is_scoped)| !**is_scoped)
+            .or(nodes.first_key_value())?;
+        Some(node)
+    }
+
+    pub fn level(&self, model: &ModelRef, node: &NodeId, priority: i8) -> Level {
+        let level = match self.awaited.get(model).and_then(|nodes| nodes.get(node)) {
+            None => priority,
+            // A scoped token gains only what it could ask for in a job.
+            Some(true) => *PRIORITY_RANGE.end(),
+            Some(false) => AWAITED + priority,
+        };
+        level
+            + if self.only_copies.contains(model) {
+                ONLY_COPY
+            } else {
+                0
+            }
+    }
+
+    fn of_target(&self, job: &Job, node: &NodeId) -> Rank {
+        Rank {
+            level: Reverse(self.level(&job.model, node, job.priority)),
+            created_ms: job.created_ms(),
+        }
+    }
+
+    /// A download has the best rank of the nodes that depend on it.
+    pub(super) fn of_download(&self, job: &Job) -> Rank {
+        self.of_target(job, self.waiting_node(&job.model).unwrap_or(&job.seed))
+    }
+
+    /// The version's rank on each node on which a job still needs it.
+    pub(super) fn of_targets<'s>(&self, state: &'s State, model: &ModelRef) -> BTreeMap<&'s NodeId, Rank> {
+        let mut ranks = BTreeMap::new();
+        for (_, job) in state.live_jobs_of(model) {
+            for (node, _) in job
+                .targets
+                .iter()
+                .zip(&job.views)
+                .filter(|(_, view)| !view.is_finished())
+            {
+                let rank = self.of_target(job, node);
+                ranks
+                    .entry(node)
+                    .and_modify(|best| *best = rank.min(*best))
+                    .or_insert(rank);
+            }
+        }
+        ranks
+    }
+}
+
+fn is_only_on_draining_nodes(state: &State, model: &ModelRef) -> bool {
+    let placements = state
+        .artifact(model)
+        .into_iter()
+        .flat_map(|artifact| &artifact.placements);
+    let mut holders = placements
+        .filter(|(node, placement)| state.is_holder(node, placement))
+        .peekable();
+    holders.peek().is_some()
+        && holders.all(|(node, _)| state.is_draining(node))
+        && !state.is_expendable(model)
+}
+
+/// The version that will give the node a link for the pin. That is an update or a fallback, if it gets one instead.
+fn next_link<'a>(state: &State, pin: &'a Pin, node: &NodeId) -> &'a ModelRef {
+    let current = &pin.current.content.model;
+    let others = pin
+        .pending
+        .iter()
+        .chain(&pin.previous)
+        .map(|version| &version.content.model);
+    let is_coming = |model: &&ModelRef| {
+        state.is_staged(model, node) || state.live_jobs_on(node).any(|(_, job)| job.model == **model)
+    };
+    [current]
+        .into_iter()
+        .chain(others)
+        .find(is_coming)
+        .unwrap_or(current)
+}
+
+fn keys_of(state: &State, model: &ModelRef) -> Vec<Key> {
+    let revisions = state.requested_names(model).into_iter().chain([&*model.revision]);
+    revisions
+        .map(|revision| Key::of_revision(&model.model_id, revision))
+        .chain([Key::of_version(model)])
+        .collect()
+}
