@@ -99,8 +99,12 @@ impl NodeSession {
 
     /// What the master says next. Loses nothing when it is dropped.
     pub async fn next(&mut self) -> Result<Down> {
-        let frame = self.inbound.next().await.context("the session ended")??;
-        frame.body.context("a frame without a body")
+        loop {
+            // Like a released node, it ignores the frames that were added since.
+            if let Some(body) = self.inbound.next().await.context("the session ended")??.body {
+                return Ok(body);
+            }
+        }
     }
 
     /// Reports that the attempt of this order failed, for now.

@@ -125,7 +125,8 @@ async fn a_refused_removal_names_the_other_stopped_holder() -> Result<()> {
 
 #[tokio::test]
 async fn a_drain_goes_to_an_idle_node_instead_of_waiting_for_a_queued_job() -> Result<()> {
-    let fleet = Fleet::start(&["", "--max-transfers=1", ""]).await?;
+    // The drain's copy would take the slot if it fitted beside the running transfer.
+    let fleet = Fleet::start(&["", "--max-transfers=1 --max-store-size=768KiB", ""]).await?;
     let (model, slow) = (fleet.stage("m@r1", &[0]).await?, fleet.version("slow@r1")?);
     fleet.source.hold_at(0);
     for source in [fleet.over_http(&slow), model.to_string()] {
