@@ -337,7 +337,14 @@ impl<'a> Round<'a> {
             .iter()
             .filter_map(|id| Some((id, state.node(id)?)));
         let mut staying = Vec::from_iter(nodes.filter(|(_, node)| !self.is_gone(node)));
-        staying.sort_by_key(|(id, node)| (node.status != NodeStatus::Up, state.is_draining(id)));
+        let lacks_current = |id| !state.is_staged(&pin.current.content.model, id);
+        staying.sort_by_key(|&(id, node)| {
+            (
+                node.status != NodeStatus::Up,
+                lacks_current(id),
+                state.is_draining(id),
+            )
+        });
         staying.truncate(if has_fault!(self, LinksGoFirst) { 0 } else { needed });
         let blocked = errors
             .into_iter()
