@@ -234,9 +234,9 @@ pub fn named() -> Vec<Named> {
     all.push(Named {
         name: "zones-3",
         about: "three zones of eight racks",
-        scenario: thousand().in_racks(24),
+        scenario: Scenario::uniform(999, 2048, MIB_4, FAST).in_racks(24),
         zones: 3,
-        limits: into_racks,
+        limits: Limits { ratio: None, ..once },
     });
     all
 }
