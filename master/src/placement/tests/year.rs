@@ -433,7 +433,8 @@ fn a_fleet_runs_for_a_year() {
 fn the_year_catches_faults() {
     let faults = [
         (Fault::KeepersAreNotReread, "removed the last intact copy"),
-        (Fault::OldVersionsStayProtected, "did not"),
+        // Full disks make some pin fall behind or lose a link.
+        (Fault::OldVersionsStayProtected, ": pin pin"),
         (Fault::DrainsStartNoJobs, "finished draining"),
         (Fault::DeadNodesNeverExpire, "the state grows"),
         (Fault::UnknownCopiesAreIgnored, "is not listed"),
