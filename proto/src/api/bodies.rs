@@ -223,6 +223,9 @@ pub struct PinRequest {
     /// Let engines reload again after a failure has stopped them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resume_reloads: bool,
+    /// Drop the good version if it is beyond `keep`. Lowering `keep` does that too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub release_good_version: bool,
     /// How many engines may reload at a time. Default: unchanged, or `100%` for a new pin.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_reloading: Option<super::MaxReloading>,

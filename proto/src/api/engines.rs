@@ -1,4 +1,4 @@
-//! Which version of a pin each engine has loaded. This is reported state, and never enters the log.
+//! Which version of a pin each engine has loaded, as the engines report it.
 
 use super::MinReady;
 use crate::{
@@ -116,9 +116,12 @@ pub struct EngineReport {
     /// Its consecutive failed reloads, of any version. Engines with fewer get a slot first.
     #[serde(default)]
     pub failed_loads: u32,
-    /// This is the last report of a `follow` that was stopped while idle. It frees the engine's slot, and is not shown.
+    /// This is the last report of a `follow` that was stopped cleanly. It frees the engine's slot, and is not shown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_stopped: bool,
+    /// It takes no requests, because it is asleep or its weights may be a mixture.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_paused: bool,
     /// The name of the token that it reports with. The node sets it.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub caller: String,
@@ -138,9 +141,47 @@ impl EngineReport {
             has_failed: false,
             failed_loads: 0,
             has_stopped: false,
+            is_paused: false,
             caller: String::new(),
         }
     }
+
+    /// Whether the engine takes requests, with any version.
+    pub fn is_serving(&self) -> bool {
+        let has_weights = match self.status {
+            EngineStatus::Loaded | EngineStatus::NeedsRestart => true,
+            // Only a serving engine asks for a slot.
+            EngineStatus::Waiting | EngineStatus::Failed => self.model_ref.is_some() || self.ticket.is_some(),
+            _ => false,
+        };
+        has_weights && !self.is_paused && !self.has_stopped
+    }
+}
+
+/// How many of a pin's engines work. Those of other teams are not counted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct EngineHealth {
+    /// The engines that follow the pin.
+    pub following: u64,
+    /// Those that take requests, with any version.
+    pub serving: u64,
+    /// Those that do not respond, or have no usable weights after a failed load. The rest are loading or asleep.
+    pub down: u64,
+    /// The rollout has stopped, or all engines are down.
+    pub degraded: bool,
+}
+
+/// Opaque ids of a pin's engines.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct EngineIds {
+    /// The engines that follow the pin.
+    pub following: Vec<u64>,
+    /// The engines that have loaded the current version, including recently stopped ones.
+    pub loaded: Vec<u64>,
 }
 
 /// The engines of a pin that have the same version and status.

@@ -72,7 +72,7 @@ pub struct PinDetails {
     /// The pin and its progress.
     #[serde(flatten)]
     pub pin: PinView,
-    /// Its status for people, which unlike `status` shows a hold. Older masters omit it.
+    /// Its status for people, which unlike `status` shows a hold and says `degraded`. Older masters omit it.
     #[serde(default)]
     pub summary: String,
     /// How far the pending version is, or else the current one, while its jobs run. Advisory, and absent in `fleet`.
@@ -105,6 +105,12 @@ pub struct PinDetails {
     /// How many of them failed to load their node's version, or need a restart for it. Also in lists.
     #[serde(default)]
     pub failed_engines: u64,
+    /// Counts of its engines. Absent if none follows it and its rollout has not stopped. Also in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine_health: Option<super::EngineHealth>,
+    /// Tells its engines apart across requests. Absent in lists.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub engine_ids: Option<super::EngineIds>,
     /// Nodes in service whose engines may be missing from `engines`, as for some seconds after a restart or a failover.
     /// Always 0 in lists.
     #[serde(default)]
@@ -204,6 +210,8 @@ impl PinDetails {
             team_name: None,
             engines: Vec::new(),
             failed_engines: 0,
+            engine_health: None,
+            engine_ids: None,
             unreported_nodes: 0,
             rollout: PinRollout::default(),
         }

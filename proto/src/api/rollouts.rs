@@ -123,6 +123,12 @@ pub struct PinRollout {
     /// The failure that keeps further engines from reloading.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reloads_stopped: Option<String>,
+    /// The last version whose rollout finished with the engines up. It is kept even beyond `keep`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub good_version: Option<ModelRef>,
+    /// Nodes link the good version, because the rollout has stopped and no engine serves the current one.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub links_good_version: bool,
     /// The pending version waits to be promoted. The pin is `ready` once that would switch immediately.
     pub held: bool,
     /// Since when the pin has had an update pending without switching, in RFC 3339.
