@@ -61,6 +61,8 @@ const MAX_FORWARDED_FOR: usize = 4;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// After a transfer, the old leader's response may arrive later than the new leader's first heartbeat.
 const TRANSFER_GRACE: Duration = Duration::from_millis(250);
+/// After the leader was unreachable for this long, TCP's backoff may delay a request well beyond the outage.
+const BRIEF_OUTAGE: Duration = Duration::from_secs(1);
 /// Maximum sends per request, so that successive leader failures cannot hold it for ever.
 const MAX_SENDS: u32 = 8;
 /// The retry delay, unless a new leader appears first.
@@ -280,17 +282,24 @@ async fn dispatch(
                         tokio::time::sleep(TRANSFER_GRACE).await;
                     }
                 };
+                let is_stalled = async {
+                    leaderless(ctx, BRIEF_OUTAGE).await;
+                    tokio::time::sleep(LEADER_WITHIN).await;
+                };
                 let send = forwarder.send(ctx, kind, &address, &parts, uri, &prepared);
                 let sent = tokio::select! {
                     sent = tokio::time::timeout(timeout, send) => sent.unwrap_or_else(|_| {
                         Sent::Lost(format!("the leader at {address} did not respond within {} s", timeout.as_secs()))
                     }),
-                    () = leaderless(ctx) => {
+                    () = leaderless(ctx, LEADER_WITHIN) => {
                         ctx.metrics.forward_failures.inc();
                         let why = format!("the leader at {address} is unreachable or has no quorum");
                         return Err(given_up(&ctx.slots, kind, true, &why, &prepared, &parts).await);
                     }
                     () = is_lost => Sent::Lost(format!("the leader changed while {address} served it")),
+                    () = is_stalled, if own_wait.is_none() => {
+                        Sent::Lost(format!("the connection to the leader at {address} has stalled since an outage"))
+                    }
                     () = ctx.stopping.cancelled(), if wait.is_some() => {
                         return Err(ApiError::new(ProblemCode::Draining, "this master is stopping; poll another one"));
                     }
@@ -370,12 +379,12 @@ pub(super) fn unavailable(problem: MasterProblem) -> ApiError {
     )
 }
 
-/// Returns once this follower has had no usable leader for [`LEADER_WITHIN`], counted from this call at the earliest.
-async fn leaderless(ctx: &MasterContext) {
-    let mut left = LEADER_WITHIN;
+/// Returns once this follower has had no usable leader for `time`, counted from this call at the earliest.
+async fn leaderless(ctx: &MasterContext, time: Duration) {
+    let mut left = time;
     while !left.is_zero() {
         tokio::time::sleep(left).await;
-        left = LEADER_WITHIN.saturating_sub(ctx.consensus.leaderless_for());
+        left = time.saturating_sub(ctx.consensus.leaderless_for());
     }
 }
 
