@@ -139,8 +139,7 @@ pub(crate) enum Action {
     #[command(alias = "model")]
     Models(Group<ModelsCommand>),
     /// Manage the masters: status, membership, backups and failover drills
-    #[command(subcommand)]
-    Cluster(ClusterAction),
+    Cluster(Group<ClusterAction>),
     /// Create and renew TLS certificates
     #[command(subcommand)]
     Certs(crate::certs::Command),

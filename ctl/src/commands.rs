@@ -63,12 +63,15 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
         Action::Dev(command) => crate::dev::run(&cli, command).await,
         Action::Man(command) => crate::man::run(&cli, command).await,
         Action::Certs(command) => crate::certs::run(command, cli.json),
-        Action::Cluster(ClusterAction::Released(command)) => cluster::run(command, api, cli.json).await,
-        Action::Cluster(ClusterAction::Gate {
-            min_tolerance,
-            check,
-            output,
-        }) => cluster::print_status(&api()?, format(output), *check, Some(*min_tolerance)).await,
-        Action::Cluster(ClusterAction::Drill(args)) => crate::drill::run(&cli, args).await,
+        Action::Cluster(group) => match &group.command {
+            None => cluster::print_status(&api()?, format(&group.output), false, None).await,
+            Some(ClusterAction::Released(command)) => cluster::run(command, api, cli.json).await,
+            Some(ClusterAction::Gate {
+                min_tolerance,
+                check,
+                output,
+            }) => cluster::print_status(&api()?, format(output), *check, Some(*min_tolerance)).await,
+            Some(ClusterAction::Drill(args)) => crate::drill::run(&cli, args).await,
+        },
     }
 }

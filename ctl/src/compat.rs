@@ -93,7 +93,12 @@ impl From<Cli> for Arguments {
                 command: None,
                 output,
             }),
-            Cluster(command) => Action::Cluster(ClusterAction::Released(command)),
+            Cluster(command) => Action::Cluster(Group {
+                command: Some(ClusterAction::Released(command)),
+                output: OutputArgs {
+                    output: Format::Table,
+                },
+            }),
             Completion { shell } => Action::Completion { shell },
             Certs(it) | Pins(it) | Wait(it) | Signature(it) | Tokens(it) | Doctor(it) | Dev(it) | Man(it) => {
                 *it.0
@@ -115,7 +120,10 @@ impl FromArgMatches for Command {
             Action::Jobs { command } => return Ok(Self::Jobs(command.unwrap_or_default())),
             Action::Nodes(group) => return Ok(Self::NodesGroup(group)),
             Action::Models(group) => return Ok(Self::ModelsGroup(group)),
-            Action::Cluster(ClusterAction::Released(command)) => return Ok(Self::Cluster(command)),
+            Action::Cluster(Group {
+                command: Some(ClusterAction::Released(command)),
+                ..
+            }) => return Ok(Self::Cluster(command)),
             Action::Completion { shell } => return Ok(Self::Completion { shell }),
             Action::Certs(_) => Self::Certs,
             Action::Pins(_) => Self::Pins,

@@ -97,7 +97,10 @@ pub async fn run(
         dry_run: args.dry_run,
     };
     match input.url(api).await? {
-        Some(url) => from_source(api, args, &url, (&input, base), format).await,
+        Some(url) => {
+            models::note_pending_source(api, &url).await;
+            from_source(api, args, &url, (&input, base), format).await
+        }
         None => from_path(api, args, &input, base, format).await,
     }
 }

@@ -32,9 +32,9 @@ pub async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
             let mut page = api.jobs(&filter, *limit).await?;
             // It may be a name as other commands print it.
             if let Some(text) = model_id.as_ref().filter(|_| page.jobs.is_empty())
-                && let Some(found) = api.find_models(text).await?.0.first()
+                && let Some(id) = crate::models::find_id(api, text).await?
             {
-                filter.model_id = Some(found.model_ref.model_id.clone());
+                filter.model_id = Some(id);
                 page = api.jobs(&filter, *limit).await?;
             }
             output::print(cli.format(output), &page, output::job_page);

@@ -100,6 +100,11 @@ async fn cordon(api: &Api, node: &NodeId, cordoned: bool, format: Format) -> Res
             "{node} stays cordoned, because {origin} sets {CORDONED}. Lift the cordon there"
         )));
     }
+    if !cordoned && api.node(node).await.is_ok_and(|view| view.draining) {
+        note(format!(
+            "warning: {node} is still draining. Run `mooncakectl nodes undrain {node}`"
+        ));
+    }
     let state = if cordoned { "cordoned" } else { "not cordoned" };
     output::print(format, &labels, |_| {
         format!("{} is {state}", output::names([node]))

@@ -4,7 +4,7 @@ mod name;
 
 pub use name::find_base;
 
-pub(crate) use name::{source_of, staged_source};
+pub(crate) use name::{find_id, note_pending_source, pin_name, plain_name, source_of, staged_source};
 
 use crate::{
     api::Api,
@@ -16,9 +16,8 @@ use crate::{
 use mooncake_proto::{
     api::{DeleteModel, ModelDeleted, ModelDetails, NodeStatus, ProblemCode, VerifyModel},
     ids::{JobId, ModelRef, NodeId},
-    names::Reading,
 };
-use name::resolve;
+use name::{Purpose, resolve};
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -36,7 +35,7 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
             output::print(format, &list, output::model_list)
         }
         Some(ModelsCommand::Get(name)) => {
-            let view = resolve(api, name).await?;
+            let view = resolve(api, name, Purpose::Read).await?;
             let details = api.model_details(&view.model_ref).await?;
             let details = details.unwrap_or_else(|| ModelDetails::new(view, Vec::new()));
             output::print(format, &details, output::model_details)
@@ -44,7 +43,7 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
         Some(ModelsCommand::Verify { name, on, job }) => {
             let id = job.job_id.clone().unwrap_or_else(JobId::generate);
             let request = VerifyModel {
-                model: resolve(api, name).await?.model_ref,
+                model: resolve(api, name, Purpose::Read).await?.model_ref,
                 nodes: on.clone(),
                 job_id: Some(id.to_string()),
             };
@@ -85,8 +84,22 @@ async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
     }
 }
 
+/// A sentence for each pin that keeps the version only for rollback.
+async fn release_advice(api: &Api, model: &ModelRef) -> String {
+    let pins = api.pins().await.map(|list| list.pins).unwrap_or_default();
+    let pins = pins.iter().filter(|pin| pin.wanted().model_ref != *model);
+    String::from_iter(pins.filter_map(|pin| {
+        let newer = 1 + pin.previous.iter().position(|old| old.model_ref == *model)?;
+        let keep = pin.settings.keep.map_or(newer, |keep| newer.min(keep as usize));
+        Some(format!(
+            ". `mooncakectl pin update {} --keep {keep}` releases this version and older ones",
+            pin.name
+        ))
+    }))
+}
+
 async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Failure> {
-    let view = resolve(api, &args.name).await?;
+    let view = resolve(api, &args.name, Purpose::Delete).await?;
     let model = &view.model_ref;
     let mut request = DeleteModel {
         model: model.clone(),
@@ -95,7 +108,13 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
         generation: Some(view.generation),
         dry_run: true,
     };
-    let plan = api.delete_model(&request).await?;
+    let plan = match api.delete_model(&request).await {
+        Err(mooncake_api::Error::Refused(mut problem)) if problem.code == ProblemCode::ModelInUse => {
+            problem.detail += &release_advice(api, model).await;
+            return Err(Failure::Refused(problem));
+        }
+        other => other?,
+    };
     let without_copy = Vec::from_iter(args.from.iter().filter(|node| !plan.nodes.contains(node)));
     if !without_copy.is_empty() {
         note(format!(
@@ -110,10 +129,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
     }
     if !args.yes {
         confirm(&plan)?;
-    } else if !Reading::all(&args.name.model)
-        .iter()
-        .any(|reading| reading.revision == Some(&model.revision))
-    {
+    } else if !name::has_revision(&args.name.model, model) {
         // Otherwise a script that runs twice could delete a second version.
         return Err(Failure::usage(format!(
             "--yes requires the full revision: {}@{}",

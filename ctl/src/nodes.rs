@@ -13,6 +13,7 @@ use mooncake_proto::{
         STILL_CHECKING,
     },
     ids::NodeId,
+    labels::is_cordoned,
     text::escape,
 };
 use std::time::{Duration, Instant};
@@ -70,7 +71,12 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
             }
         }
         Some(NodesCommand::Undrain { node }) => {
-            output::print(format, &api.undrain(node).await?.status, output::drain)
+            output::print(format, &api.undrain(node).await?.status, output::drain);
+            if api.node(node).await.is_ok_and(|view| is_cordoned(&view.labels)) {
+                note(format!(
+                    "warning: {node} is still cordoned. Run `mooncakectl nodes uncordon {node}`"
+                ));
+            }
         }
         Some(NodesCommand::Label(command)) => crate::labels::run(api, command, format).await?,
         Some(NodesCommand::Remove { node, force }) => {

@@ -26,8 +26,9 @@ use engines::Engines;
 use mooncake_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
-        ManifestSpec, PinApplied, PinDetails, PinList, PinOutcome, PinRequest, PinSpec, PinStatus, PinView,
-        ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin, Wait, Warning,
+        ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinList, PinOutcome, PinRequest, PinSpec,
+        PinStatus, PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin,
+        Wait, Warning,
     },
     ids::ModelRef,
     names::typed_name,
@@ -74,7 +75,10 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 false => print(format, &page, output::list),
             }
         }
-        PinCommand::Get { name } => {
+        PinCommand::Get { name, watch } => {
+            if *watch {
+                finish(api, api.pin(name).await?.pin, Change::None, true, None).await?;
+            }
             let details = api.pin(name).await?;
             let waiting = reasons(api, &details.pin).await;
             print(format, &output::Status { details, waiting }, output::get);
@@ -102,14 +106,23 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             resume_reloads,
             until_loaded,
         } => {
+            args.check_hold(name, *until_loaded)?;
             // Hashing can take hours: check the name first, and read the settings again afterwards.
             let earlier = api.pin(name).await?;
             args.settings(earlier.pin.settings.clone())?;
-            let began = match source.is_some() && !change.dry_run {
+            let sets_version = source
+                .as_deref()
+                .is_some_and(|source| !names_itself(name, source));
+            let began = match sets_version && !change.dry_run {
                 true => api.begin_update(name).await?,
                 false => None,
             };
             let (mut request, pin) = request(api, name, source.as_deref(), args, change.dry_run).await?;
+            // Older masters refuse the field, and report no good version.
+            request.pin.release_good_version = source.is_none()
+                && args
+                    .keep
+                    .is_some_and(|keep| has_good_version_beyond(&earlier, keep));
             let pin = pin.unwrap_or(earlier.pin);
             request.pin.retry = pin.status == PinStatus::Failing;
             request.pin.resume_reloads = *resume_reloads;
@@ -133,15 +146,21 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             name,
             to_revision,
             to_step,
+            dry_run,
             watch,
             until_loaded,
         } => {
             let engines = Engines::if_awaited(api, name, *until_loaded).await?;
-            let PinDetails { pin, versions, .. } = api.pin(name).await?;
+            let PinDetails {
+                pin, versions, owner, ..
+            } = api.pin(name).await?;
             let to = match to_step {
                 Some(step) => version_of_step(&pin, &versions, *step)?,
                 None => rollback_target(api, &pin, &versions, to_revision.as_deref()).await?,
             };
+            if *dry_run {
+                return preview_rollback(&pin, owner.as_deref(), &versions, &to, format);
+            }
             let if_generation = Some(pin.generation);
             let abandoned = pin.pending;
             let pin = api.rollback_pin(name, &RollbackPin { to, if_generation }).await?;
@@ -181,6 +200,49 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             });
         }
     }
+    Ok(())
+}
+
+/// Such a source changes only the pin's settings.
+fn names_itself(pin: &str, source: &Path) -> bool {
+    source.to_string_lossy().trim().strip_prefix(PIN_SCHEME) == Some(pin)
+}
+
+fn has_good_version_beyond(PinDetails { pin, rollout, .. }: &PinDetails, keep: u32) -> bool {
+    let mut beyond = pin.previous.iter().skip(keep.saturating_sub(1) as usize);
+    beyond.any(|old| Some(&old.model_ref) == rollout.good_version.as_ref())
+}
+
+/// The masters have no dry run of a rollback, so this does not check the caller's rights.
+fn preview_rollback(
+    pin: &PinView,
+    owner: Option<&str>,
+    origins: &[VersionOrigin],
+    to: &ModelRef,
+    format: Format,
+) -> Result<(), Failure> {
+    let name = &pin.name;
+    if let Some(owner) = owner {
+        return Err(Failure::usage(format!(
+            "pin {name} is managed by {owner}. Change it there"
+        )));
+    }
+    let abandons = pin.pending.as_ref().map(|update| &update.model_ref);
+    let preview = serde_json::json!({"dry_run": true, "name": name, "to": to, "abandons": abandons});
+    print(format, &preview, |_| {
+        let label = |model| names([output::label(origins, model)]);
+        let verb = if *to == pin.current.model_ref {
+            "stay at"
+        } else {
+            "roll back to"
+        };
+        let update = abandons.map(|update| format!(", and abandon the update to {}", label(update)));
+        format!(
+            "pin {name} would {verb} {}{} (dry run)",
+            label(to),
+            update.unwrap_or_default()
+        )
+    });
     Ok(())
 }
 
@@ -398,6 +460,9 @@ async fn content(
     };
     listed.source = input.url(api).await?;
     if let Some(url) = &listed.source {
+        if !names_itself(name, what) {
+            models::note_pending_source(api, url).await;
+        }
         listed.typed_source = Some(what.to_string_lossy().into()).filter(|typed| typed != url);
         return Ok((listed, Vec::new()));
     }
@@ -569,6 +634,7 @@ async fn matching<'a>(
     origins: &[VersionOrigin],
     revision: &str,
 ) -> Result<Vec<&'a ModelRef>, Failure> {
+    let revision = &*models::plain_name(revision);
     let mut matching = versions.to_vec();
     matching.retain(|model| {
         model.revision == revision

@@ -75,7 +75,7 @@ pub struct PushArgs {
     #[arg(long, short, conflicts_with = "dry_run")]
     watch: bool,
     /// Also wait until every engine that follows the pin has loaded the version; exits with code 1 if one cannot
-    #[arg(long, requires = "pin", conflicts_with_all = ["dry_run", "hold"])]
+    #[arg(long, requires = "pin", conflicts_with = "dry_run")]
     until_loaded: bool,
     /// Use the targets only to create the pin
     #[arg(long, requires = "pin")]
@@ -244,8 +244,8 @@ fn check_options(args: &PushArgs) -> Result<(), Failure> {
     if options.model.url_prefix.is_some() || options.seeds.is_some() {
         return Err(Failure::usage("--url-prefix and --seeds do not apply to a push"));
     }
-    if args.pin.is_some() {
-        return Ok(());
+    if let Some(pin) = &args.pin {
+        return options.check_hold(pin, args.until_loaded);
     }
     if options.hold
         || options.keep.is_some()

@@ -6,13 +6,14 @@ use crate::{
     api::Api,
     cli::{Globals, ModelName},
     error::Failure,
+    models,
     output::{meter::Meter, waiting::without_digits},
 };
 use mooncake_program::{input, units};
 use mooncake_proto::{
+    api::PIN_SCHEME,
     catalog,
-    ids::ModelRef,
-    names::{NodeCatalog, Reading},
+    names::{Entry, NodeCatalog, Reading},
     text::escape,
 };
 use std::{
@@ -104,12 +105,18 @@ pub async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Fai
             "warning: --timeout limits each request. To limit the wait, use --max-wait (or --deadline)"
         );
     }
-    let reason = reason::Reason::default();
+    let (text, reason) = (&args.name.model, reason::Reason::default());
+    let is_pin = text.starts_with(PIN_SCHEME);
+    let name = ModelName {
+        model: models::pin_name(text).unwrap_or_else(|_| models::plain_name(text)),
+        format: args.name.format.clone(),
+        provider: args.name.provider.clone(),
+    };
     let path = tokio::select! {
         biased;
-        never = reason::track(cli, &source, &args.name, &reason) => match never {},
-        never = source.announce_wait(&args.name.model) => match never {},
-        path = poll(&source, &args.name, limit.unwrap_or(Duration::MAX), &reason) => path?,
+        never = reason::track(cli, &source, &name, &reason) => match never {},
+        never = source.announce_wait(&name.model) => match never {},
+        path = poll(&source, &name, is_pin, limit.unwrap_or(Duration::MAX), &reason) => path?,
     };
     match cli.json {
         true => println!("{}", serde_json::json!({ "path": path.to_string_lossy() })),
@@ -121,6 +128,7 @@ pub async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Fai
 async fn poll(
     source: &Source,
     name: &ModelName,
+    is_pin: bool,
     deadline: Duration,
     transfer: &reason::Reason,
 ) -> Result<PathBuf, Failure> {
@@ -128,8 +136,9 @@ async fn poll(
     let (mut printed, mut meter) = (HashSet::new(), Meter::new(subject.clone()));
     loop {
         let catalog = source.catalog(deadline.saturating_sub(start.elapsed())).await?;
-        let reason = match catalog.map_or_else(Lookup::Failed, |(catalog, root)| locate(catalog, &root, name))
-        {
+        let reason = match catalog.map_or_else(Lookup::Failed, |(catalog, root)| {
+            locate(catalog, &root, name, is_pin)
+        }) {
             Lookup::Found(path, _) if matches!(source, Source::Root(_)) && !path.is_dir() => {
                 transfer.get().unwrap_or_else(|| format!("{path:?} was removed"))
             }
@@ -224,15 +233,33 @@ async fn ask(url: &Url, api: &Api, limit: Duration) -> Result<Read, Failure> {
     )))
 }
 
-fn fits(name: &ModelName, model: &ModelRef) -> bool {
-    let fits = |wanted: &Option<String>, value: &str| wanted.as_deref().is_none_or(|wanted| value == wanted);
-    fits(&name.format, &model.format) && fits(&name.provider, &model.provider)
+/// The only version whose revision is a digest that `text` abbreviates, as `models get` allows.
+fn abbreviated<'a>(catalog: &'a NodeCatalog, text: &str) -> Option<Vec<&'a Entry>> {
+    Reading::all(text).into_iter().find_map(|reading| {
+        let (prefix, names) = (reading.revision?, catalog.names(reading.id).loadable());
+        let is_meant =
+            |entry: &&Entry| reading.fits(&entry.model) && starts_digest(prefix, &entry.model.revision);
+        Some(Vec::from_iter(names.versions().filter(is_meant))).filter(|found| found.len() == 1)
+    })
 }
 
-fn locate(all: NodeCatalog, root: &Path, name: &ModelName) -> Lookup {
+/// A number may be a step or date that has yet to arrive: a wait for `1000` must not end at `10000`.
+fn starts_digest(prefix: &str, revision: &str) -> bool {
+    let is_number = |text: &str| text.bytes().all(|b| b.is_ascii_digit());
+    let is_digest =
+        revision.len() >= 12 && revision.bytes().all(|b| b.is_ascii_hexdigit()) && !is_number(revision);
+    let min_digits = if is_number(prefix) { 7 } else { 4 };
+    is_digest && prefix.len() >= min_digits && revision.starts_with(prefix)
+}
+
+/// With `is_pin`, a model whose id is the pin's name does not match.
+fn locate(all: NodeCatalog, root: &Path, name: &ModelName, is_pin: bool) -> Lookup {
     let mut catalog = all.clone();
-    catalog.versions.retain(|version| fits(name, &version.model));
-    let Some(mut versions) = catalog.locate_all(&name.model) else {
+    catalog
+        .versions
+        .retain(|version| name.fits(&version.model) && (!is_pin || version.pins.contains(&name.model)));
+    let found = catalog.locate_all(&name.model);
+    let Some(mut versions) = found.or_else(|| abbreviated(&catalog, &name.model)) else {
         let pulled = Reading::all(&name.model).into_iter().find_map(|reading| {
             let commit = catalog
                 .names(reading.id)

@@ -11,6 +11,7 @@ mod eviction;
 mod failures;
 mod fleet;
 mod follow;
+mod guesses;
 mod http;
 mod hub;
 mod integrity;

@@ -27,7 +27,10 @@ impl Subcommand for ClusterAction {
             .value_name("N")
             .value_parser(clap::value_parser!(u32))
             .help("Exit with code 1 unless N more masters can stop without costing the quorum. Use 1 before each restart");
+        let snapshot = SnapshotCommand::augment_subcommands(Command::new("snapshot"));
+        let save = snapshot.find_subcommand("save").cloned();
         ClusterCommand::augment_subcommands(command)
+            .subcommands(save.map(|save| save.name("backup").hide(true)))
             .mut_subcommand("status", |status| status.arg(min_tolerance))
             .subcommand(DrillArgs::augment_args(Command::new("drill")))
     }
@@ -37,7 +40,7 @@ impl Subcommand for ClusterAction {
     }
 
     fn has_subcommand(name: &str) -> bool {
-        name == "drill" || ClusterCommand::has_subcommand(name)
+        matches!(name, "drill" | "backup") || ClusterCommand::has_subcommand(name)
     }
 }
 
@@ -46,6 +49,13 @@ impl FromArgMatches for ClusterAction {
         let min_tolerance = match matches.subcommand() {
             Some(("drill", matches)) => {
                 return Ok(Self::Drill(Box::new(DrillArgs::from_arg_matches(matches)?)));
+            }
+            Some(("backup", matches)) => {
+                return Ok(Self::Released(ClusterCommand::Snapshot(SnapshotCommand::Save {
+                    file: matches.get_one("file").cloned().unwrap_or_default(),
+                    stale: matches.get_flag("stale"),
+                    output: OutputArgs::from_arg_matches(matches)?,
+                })));
             }
             Some(("status", matches)) => matches.get_one(MIN_TOLERANCE).copied(),
             _ => None,
@@ -74,8 +84,8 @@ pub enum ClusterCommand {
     /// [`Self::Health`] without `check`, for library callers.
     #[command(skip)]
     Status(OutputArgs),
-    /// Show the masters, their roles, their replication lag and whether they have a quorum
-    #[command(name = "status")]
+    /// Show the masters' roles, replication lag and quorum (the default)
+    #[command(name = "status", alias = "health")]
     Health {
         /// Exit with code 1 if there is no quorum, or a master is sick
         #[arg(long)]

@@ -3,7 +3,7 @@
 use super::OutputArgs;
 use clap::{Args, Subcommand};
 use mooncake_program::units::{duration, positive_duration};
-use mooncake_proto::ids::{JobId, NodeId};
+use mooncake_proto::ids::{JobId, ModelRef, NodeId};
 use std::time::Duration;
 
 /// A command group that lists its objects when it has no subcommand.
@@ -36,6 +36,7 @@ pub enum ModelsCommand {
         job: NewJobArgs,
     },
     /// Delete a model version from some or all nodes
+    #[command(mut_arg("model", |arg| arg.value_name("ID@REV").help("Model id with a branch, tag, commit or revision")))]
     Delete(DeleteArgs),
     /// List deletions that nodes have not confirmed yet
     Deletions,
@@ -55,8 +56,8 @@ pub struct ModelFilter {
 
 #[derive(Debug, Args)]
 pub struct ModelName {
-    /// Model id with a revision, branch, tag or commit. A hexadecimal one can be shortened to 4 or more digits
-    #[arg(value_name = "ID@REV")]
+    /// A pin, or a model id with a branch, tag, commit or revision (4 hex digits suffice)
+    #[arg(value_name = "PIN|ID@REV")]
     pub model: String,
     /// Model format, if several versions match
     #[arg(long)]
@@ -64,6 +65,17 @@ pub struct ModelName {
     /// Provider, if several versions match
     #[arg(long)]
     pub provider: Option<String>,
+}
+
+impl ModelName {
+    /// Whether `--format` and `--provider` allow this version.
+    pub(crate) fn fits(&self, model: &ModelRef) -> bool {
+        self.format.as_ref().is_none_or(|format| *format == model.format)
+            && self
+                .provider
+                .as_ref()
+                .is_none_or(|provider| *provider == model.provider)
+    }
 }
 
 #[derive(Debug, Args)]
@@ -87,7 +99,7 @@ pub struct DeleteArgs {
     /// Delete the copies on these nodes
     #[arg(long, group = "scope", value_name = "NODE,...", value_delimiter = ',', value_parser = super::parse_node)]
     pub from: Vec<NodeId>,
-    /// Do not ask for confirmation. Requires the full revision
+    /// Do not ask for confirmation. Requires the revision or commit
     #[arg(long, short)]
     pub yes: bool,
     /// Show what would be deleted, and change nothing

@@ -4,6 +4,7 @@ use crate::{
     cli::{FilterArgs, ModelArgs, OutputArgs, parse_label, parse_node},
     distribute::{policy, targets},
     error::Failure,
+    models::pin_name,
 };
 use clap::{Args, Subcommand};
 use mooncake_files::Weights;
@@ -61,15 +62,19 @@ pub enum PinCommand {
     /// List pins (the default)
     List,
     /// Show a pin's versions, jobs and failures, and what its nodes are waiting for
+    #[command(alias = "status")]
     Get {
         /// Pin name
-        #[arg(value_parser = parse_pin_name)]
+        #[arg(value_parser = pin_name)]
         name: String,
+        /// Wait until it is ready
+        #[arg(long, short)]
+        watch: bool,
     },
     /// Show who deployed which version of a pin, and when
     History {
         /// Pin name
-        #[arg(value_parser = parse_pin_name)]
+        #[arg(value_parser = pin_name)]
         name: String,
     },
     /// Create a pin
@@ -98,11 +103,11 @@ Target and job options that you omit keep their values. Options that select file
         args: Box<PinArgs>,
         #[command(flatten)]
         change: ChangeArgs,
-        /// Let engines reload again after a failure has stopped them under --max-reloading
+        /// Retry a stopped rollout's new version
         #[arg(long, conflicts_with = "source")]
         resume_reloads: bool,
         /// Wait until every engine that follows the pin has loaded the version; exits with code 1 if one cannot
-        #[arg(long, conflicts_with_all = ["dry_run", "hold"])]
+        #[arg(long, conflicts_with = "dry_run")]
         until_loaded: bool,
     },
     /// Switch to an update that was staged with --hold
@@ -131,6 +136,9 @@ Target and job options that you omit keep their values. Options that select file
         /// Switch to the kept version of this training step
         #[arg(long, value_name = "N", conflicts_with = "to_revision")]
         to_step: Option<u64>,
+        /// Only show the version
+        #[arg(long, conflicts_with_all = ["watch", "until_loaded"])]
+        dry_run: bool,
         /// Wait until every selected node has that version
         #[arg(long, short)]
         watch: bool,
@@ -192,7 +200,7 @@ pub struct PinArgs {
     /// Keep the model on this many of the matching nodes
     #[arg(long, value_name = "N")]
     pub count: Option<u32>,
-    /// Versions to keep staged for rollback, including the current one, 1 to 10 [default: 2]
+    /// Versions to keep staged, including the current one, 1 to 10. Without a source, releases an older good version [default: 2]
     #[arg(long, value_name = "N")]
     pub keep: Option<u32>,
     /// Never evict the last copy of a version that fell out of --keep [default: false]
@@ -202,7 +210,7 @@ pub struct PinArgs {
     /// Switch once this many of the nodes that had the pin have an update, such as 3 or 90% [default: 100%]
     #[arg(long, value_name = "N|N%")]
     pub min_ready: Option<MinReady>,
-    /// Most engines that reload at a time, such as 2 or 10%. A failed load then stops the rest [default: 100%]
+    /// Most engines reloading at a time, e.g. 2 or 10%. A failed reload or crash then stops the rollout [default: 100%]
     #[arg(long, value_name = "N|N%")]
     pub(crate) max_reloading: Option<MaxReloading>,
     /// The version's training step [default: that of a Trainer's checkpoint]
@@ -245,6 +253,17 @@ pub struct PinArgs {
 }
 
 impl PinArgs {
+    /// Refuses `--hold` with `--until-loaded`. Unlike a conflict in clap, it can name the remedy.
+    pub(crate) fn check_hold(&self, pin: &str, until_loaded: bool) -> Result<(), Failure> {
+        if self.hold && until_loaded {
+            return Err(Failure::usage(format!(
+                "--hold cannot be used with --until-loaded, because no engine loads a held update. Use --hold --watch, \
+                 and later `mooncakectl pin promote {pin} --until-loaded`"
+            )));
+        }
+        Ok(())
+    }
+
     /// `base` with the given options applied. Conflicts are checked here because files bypass clap.
     pub fn settings(&self, base: PinSpec) -> Result<PinSpec, Failure> {
         let labels = Some(targets::labels(&self.selector)?).filter(|labels| self.all || !labels.is_empty());

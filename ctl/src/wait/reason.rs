@@ -105,7 +105,7 @@ pub(super) async fn track(cli: &Globals, source: &Source, name: &ModelName, reas
 fn is_meant(name: &ModelName, model: &ModelRef, pins: &[String]) -> bool {
     let has_id =
         |reading: &Reading<'_>| reading.id.eq_ignore_ascii_case(&model.model_id) && reading.fits(model);
-    super::fits(name, model) && (pins.contains(&name.model) || Reading::all(&name.model).iter().any(has_id))
+    name.fits(model) && (pins.contains(&name.model) || Reading::all(&name.model).iter().any(has_id))
 }
 
 async fn from_node(source: &Source, name: &ModelName) -> Option<NodeTransfer> {

@@ -114,6 +114,7 @@ async fn drain_waits_until_it_is_done_or_cannot_proceed() {
     let fake = Fake::start(|r| match r.number {
         1 => draining(&[], &[]),
         2 => draining(&[], &[model()]),
+        _ if r.path == "/api/v1/nodes/n:1" => ok(node_view("n:1", NodeStatus::Up)),
         _ if r.method == "GET" => ok(snapshot("j", JobStatus::Failed, 0, 1)),
         n => draining(&[&format!("j{n}")], &[model()]),
     })
