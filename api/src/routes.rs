@@ -427,6 +427,19 @@ impl Client {
             .map(|IgnoredAny| ())
     }
 
+    /// The version that this engine last reported to a node, within the last minutes. Older nodes refuse the request.
+    pub async fn engine_version(
+        &self,
+        pin: &str,
+        name: &str,
+    ) -> Result<Option<mooncake_proto::ids::ModelRef>> {
+        self.get(
+            &["engines"],
+            &[("pin", pin.to_owned()), ("name", name.to_owned())],
+        )
+        .await
+    }
+
     /// Tells a node which version an engine has loaded.
     pub async fn report_engine(&self, request: &EngineReport) -> Result<()> {
         self.post(&["engines"], Some(request)).await.map(|IgnoredAny| ())

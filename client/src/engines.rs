@@ -41,15 +41,28 @@ pub(crate) struct Engines {
     pub(crate) shown: watch::Sender<Vec<EngineReport>>,
 }
 
+/// It includes the caller, so that no team replaces another's report.
+fn lease_id(caller: &str, pin: &str, name: &str) -> String {
+    let key = serde_json::json!([caller, pin, name]).to_string();
+    format!(
+        "{ENGINE_PREFIX}{:.16}",
+        Digest::sha256(key.as_bytes()).to_string()
+    )
+}
+
 impl Engines {
+    /// The directory of the version that the engine last reported, while its lease lasts. Blocking.
+    pub(crate) fn leased(&self, caller: &str, pin: &str, name: &str) -> Option<PathBuf> {
+        self.records
+            .lock()
+            .get(&lease_id(caller, pin, name))?
+            .leased
+            .clone()
+    }
+
     /// Blocking. The error is for the caller.
     pub(crate) fn report(&self, root: &Path, heard: Heard, now: Instant) -> Result<(), String> {
-        // With the caller, so that no team replaces another's report.
-        let key = serde_json::json!([heard.report.caller, heard.report.pin, heard.report.name]).to_string();
-        let id = format!(
-            "{ENGINE_PREFIX}{:.16}",
-            Digest::sha256(key.as_bytes()).to_string()
-        );
+        let id = lease_id(&heard.report.caller, &heard.report.pin, &heard.report.name);
         let mut records = self.records.lock();
         if records.len() >= MAX_NODE_ENGINES && !records.contains_key(&id) {
             return Err(format!(
@@ -103,9 +116,11 @@ impl Engines {
     }
 
     fn show(&self, records: &BTreeMap<String, Record>, now: Instant) {
-        let recent = records
-            .values()
-            .filter(|record| now - record.heard < MISSED_REPORTS * ENGINE_REPORT_INTERVAL);
+        // A leader that misses a clean stop would take the engine for lost.
+        let has_stopped = |record: &Record| record.report.as_ref().is_some_and(|report| report.has_stopped);
+        let recent = records.values().filter(|record| {
+            has_stopped(record) || now - record.heard < MISSED_REPORTS * ENGINE_REPORT_INTERVAL
+        });
         let reports = Vec::from_iter(recent.filter_map(|record| record.report.clone()));
         self.shown
             .send_if_modified(|shown| std::mem::replace(shown, reports) != *shown);

@@ -160,7 +160,7 @@ impl Http {
         // Each of these applies the caller's scope.
         let guarded: [(_, MethodRouter<Self>); _] = [
             ("/api/v1/catalog", get(catalog)),
-            ("/api/v1/engines", post(engine)),
+            ("/api/v1/engines", get(engine_version).post(engine)),
             ("/api/v1/holdings", get(holdings)),
             ("/api/v1/object", get(object)),
             ("/api/v1/transfers", get(transfers)),
@@ -256,6 +256,45 @@ async fn catalog(State(mut http): State<Http>, Extension(caller): Extension<Call
         }
     }
     Json(&*catalog).into_response()
+}
+
+/// The version that the caller's engine with this `pin` and `name` last reported, or null.
+async fn engine_version(
+    State(http): State<Http>,
+    Extension(caller): Extension<Caller>,
+    uri: Uri,
+) -> Response {
+    let [pin, name] = ["pin", "name"].map(|wanted| {
+        let mut query = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+        query
+            .find(|(key, _)| key == wanted)
+            .unwrap_or_default()
+            .1
+            .into_owned()
+    });
+    let (engines, token) = (
+        http.engines.clone(),
+        caller.token.clone().map_or(String::new(), |(name, _)| name),
+    );
+    let leased = match look(&http.limits.looks, move || {
+        engines.leased(&token, &pin, &cut(&name))
+    })
+    .await
+    {
+        Ok(leased) => leased,
+        Err(response) => return response,
+    };
+    let catalog = http.catalog.borrow().clone();
+    let version = catalog
+        .versions
+        .iter()
+        .find(|version| Some(&version.path) == leased.as_ref());
+    Json(
+        version
+            .map(|version| &version.model)
+            .filter(|model| caller.sees(&model.model_id)),
+    )
+    .into_response()
 }
 
 async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, body: Body) -> Response {

@@ -138,7 +138,7 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
     // A wrong token or path is an error now, and later only something to wait out.
     let _ = source.catalog(Duration::ZERO).await?;
     let mut signals = Signals::new().map_err(Failure::usage)?;
-    let (engine, mut node, mut reader) = (Engine::new(args)?, node()?.1, Reader::new(cli, source));
+    let (engine, mut api, mut reader) = (Engine::new(args)?, node()?.1, Reader::new(cli, source));
     let Some(engine) = engine else {
         tokio::select! {
             never = print_versions(reader, &args.pin, cli.json) => match never {},
@@ -152,7 +152,7 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
         .clone()
         .unwrap_or_else(|| format!("{} {}", host.trim(), engine.name()));
     let is_server = engine.server().is_some();
-    let mut follower = Follower::new(args, engine, name, cli.json);
+    let mut follower = Follower::new(args, engine, name, node()?.1, cli.json);
     let (reports, mut latest) = (follower.reports(), follower.reports());
     let follow = async {
         loop {
@@ -178,15 +178,15 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
     tokio::select! {
         biased;
         () = stop => {}
-        never = report(cli, &mut node, reports) => match never {},
+        never = report(cli, &mut api, reports) => match never {},
         () = follow => {}
     }
     let last = latest.borrow().clone();
     if let Some(mut report) = last {
-        if report.status != EngineStatus::Loading {
+        if !is_server || report.status != EngineStatus::Loading {
             (report.has_stopped, report.ticket) = (true, None);
         }
-        let _ = timeout(FAREWELL_TIMEOUT, node.report_engine(&report)).await;
+        let _ = timeout(FAREWELL_TIMEOUT, api.report_engine(&report)).await;
     }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! The metrics of pins. Only the leader has them, because they take time in proportion to pins and nodes.
 
-use crate::{caller::Access, metrics::PinCounts, placement::availability};
-use mooncake_proto::api::EngineGroup;
+use crate::{caller::Access, metrics::PinCounts, placement::availability, reloads::PinEngines};
 use mooncake_state::State;
 use prometheus_client::{
     encoding::text,
@@ -17,7 +16,7 @@ const REUSE_FACTOR: u32 = 20;
 pub(crate) fn encode(
     cache: &PinCounts,
     state: &State,
-    engines: &BTreeMap<String, Vec<EngineGroup>>,
+    engines: &BTreeMap<String, PinEngines>,
     access: Option<&Access>,
     now_ms: u64,
 ) -> String {
@@ -29,7 +28,8 @@ pub(crate) fn encode(
             .collect();
         *expiry = Some(started + started.elapsed() * REUSE_FACTOR);
     }
-    let [ready, wanted, age] = std::array::from_fn(|_| Family::<[(&str, String); 1], Gauge>::default());
+    let [ready, wanted, age, following, serving, down, degraded] =
+        std::array::from_fn(|_| Family::<[(&str, String); 1], Gauge>::default());
     let loaded = Family::<[(&str, String); 3], Gauge>::default();
     for (name, pin) in state
         .pins()
@@ -37,7 +37,13 @@ pub(crate) fn encode(
     {
         let (rollout, (has, wants)) = (state.rollout(name), counts.get(name).copied().unwrap_or_default());
         let labels = [("pin", access.map_or(String::new(), |_| name.clone()))];
-        for group in engines.get(name).into_iter().flatten() {
+        if let Some(health) = engines.get(name).and_then(|engines| engines.health) {
+            following.get_or_create(&labels).inc_by(health.following as i64);
+            serving.get_or_create(&labels).inc_by(health.serving as i64);
+            down.get_or_create(&labels).inc_by(health.down as i64);
+            degraded.get_or_create(&labels).inc_by(health.degraded.into());
+        }
+        for group in engines.get(name).into_iter().flat_map(|engines| &engines.groups) {
             let model = group
                 .model_ref
                 .as_ref()
@@ -85,6 +91,26 @@ pub(crate) fn encode(
         "mooncake_pin_engines",
         "Engines that follow the pin, by the revision that they have loaded",
         loaded,
+    );
+    registry.register(
+        "mooncake_pin_following_engines",
+        "The pin's own engines",
+        following,
+    );
+    registry.register(
+        "mooncake_pin_serving_engines",
+        "Engines that take requests",
+        serving,
+    );
+    registry.register(
+        "mooncake_pin_down_engines",
+        "Engines that do not respond or have no usable weights",
+        down,
+    );
+    registry.register(
+        "mooncake_pin_degraded",
+        "The rollout has stopped, or all engines are down",
+        degraded,
     );
     let _ = text::encode_registry(&mut encoded, &registry);
     encoded

@@ -2,6 +2,7 @@
 
 mod engine;
 mod order;
+mod rollouts;
 
 use crate::{JOB, fleet::Fleet, pushes::ACCEPTS};
 use anyhow::Result;

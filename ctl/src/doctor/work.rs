@@ -107,17 +107,42 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
         .fleet
         .as_ref()
         .and_then(|fleet| check.require("the fleet summary", fleet));
+    let healths = fleet
+        .into_iter()
+        .flat_map(|fleet| &fleet.pins)
+        .filter_map(|pin| pin.engine_health);
+    let counts = healths.map(|health| (health.serving, health.following));
+    if let Some((serving, following)) = counts.reduce(|sum, pin| (sum.0 + pin.0, sum.1 + pin.1)) {
+        check.summary += &format!(", {serving} of {following} engines serving");
+    }
     for PinDetails {
         pin,
         rollout,
         engines,
+        engine_health,
         ..
     } in fleet.into_iter().flat_map(|fleet| &fleet.pins)
     {
+        let serving = engine_health.map_or(String::new(), |health| {
+            format!(" ({} of {} engines serving)", health.serving, health.following)
+        });
+        if engine_health.is_some_and(|health| health.down > 0) {
+            check.warn(
+                "engines_down",
+                format!(
+                    "pin {} has engines that are down or still starting{serving}",
+                    pin.name
+                ),
+                "`mooncakectl pin get` names them. Read their logs, and roll back if the version is at fault",
+            );
+        }
         if let Some(failure) = &rollout.reloads_stopped {
             check.warn(
                 "reloads_stopped",
-                format!("no more engines of pin {} reload, because of {failure}", pin.name),
+                format!(
+                    "pin {} is degraded{serving}: its rollout has stopped because of {failure}",
+                    pin.name
+                ),
                 "Roll back, push another version, or run `mooncakectl pin update NAME --resume-reloads`",
             );
         }

@@ -10,11 +10,11 @@ use super::{
     settings::Settings,
     version::{Store, Version},
 };
-use crate::output::note;
+use crate::{api::Api, output::note};
 use mooncake_program::backoff;
 use mooncake_proto::{
     api::{EngineReport, EngineStatus, ReloadGate},
-    ids::JobId,
+    ids::{JobId, ModelRef},
     mesh::hash_id,
     text::cut,
 };
@@ -70,6 +70,20 @@ pub(super) struct Follower<'a> {
     starting: Option<Version>,
     attempts: Attempts,
     pause: Pause,
+    node: Api,
+    predecessor: Predecessor,
+}
+
+/// What an earlier `follow` of the same name gave the engine. A command cannot be asked, but the node remembers.
+#[derive(PartialEq)]
+enum Predecessor {
+    /// The node has not responded yet.
+    Unasked,
+    /// The node is too old to say.
+    Unknown,
+    Loaded(ModelRef),
+    /// There was none, or it no longer matters.
+    None,
 }
 
 /// Whether the engine is paused although its weights are whole.
@@ -85,10 +99,14 @@ enum Pause {
 }
 
 impl<'a> Follower<'a> {
-    pub(super) fn new(args: &'a FollowArgs, engine: Engine, name: String, as_json: bool) -> Self {
+    pub(super) fn new(args: &'a FollowArgs, engine: Engine, name: String, node: Api, as_json: bool) -> Self {
         Self {
             args,
             as_json,
+            node,
+            predecessor: engine
+                .server()
+                .map_or(Predecessor::Unasked, |_| Predecessor::None),
             engine,
             report: EngineReport::new(args.pin.clone(), name),
             reports: watch::Sender::default(),
@@ -120,6 +138,12 @@ impl<'a> Follower<'a> {
             return;
         }
         self.gate = gate;
+        if self.predecessor == Predecessor::Unasked && self.report.wanted.is_some() && !self.ask_node().await
+        {
+            // Any report would replace what the node remembers.
+            self.next_look = Instant::now() + LOOK_INTERVAL;
+            return;
+        }
         let wanted = match linked {
             Ok(entry) => Ok(store.hold(entry).await),
             Err(why) => Err(why),
@@ -154,6 +178,25 @@ impl<'a> Follower<'a> {
         }
         self.publish(status);
         self.next_look = Instant::now() + LOOK_INTERVAL;
+    }
+
+    /// Finds out about the predecessor, if the pin has a limit. Returns whether the node responded.
+    async fn ask_node(&mut self) -> bool {
+        let version = match self.gate.is_limited {
+            true => self.node.engine_version(&self.args.pin, &self.report.name).await,
+            false => Ok(None),
+        };
+        self.predecessor = match version {
+            Ok(version) => version.map_or(Predecessor::None, Predecessor::Loaded),
+            Err(mooncake_api::Error::Unreachable(_)) => {
+                self.explain(
+                    "waiting for the node's HTTP port, which --max-reloading needs. Check --node-url".into(),
+                );
+                return false;
+            }
+            Err(_) => Predecessor::Unknown,
+        };
+        true
     }
 
     /// Asks the engine what it has, and resumes it if it was left paused.
@@ -198,9 +241,14 @@ impl<'a> Follower<'a> {
         self.loaded.is_unknown && self.engine.protocol().reloads_in_place()
     }
 
-    /// An engine that is out of service has nothing to lose.
+    /// Only an engine that serves another version has something to lose.
     fn needs_slot(&self) -> bool {
-        self.gate.is_limited && !self.is_out_of_service()
+        let may_serve = match &self.predecessor {
+            Predecessor::None => !self.loaded.is_empty() && !self.is_out_of_service(),
+            Predecessor::Loaded(model) => Some(model) != self.report.wanted.as_ref(),
+            Predecessor::Unasked | Predecessor::Unknown => true,
+        };
+        self.gate.is_limited && may_serve
     }
 
     fn has_given_up(&self) -> bool {
@@ -227,6 +275,18 @@ impl<'a> Follower<'a> {
     }
 
     async fn converge(&mut self, store: &Store, wanted: &Version) -> Status {
+        // The engine may have restarted too, and no turn is coming.
+        if let Predecessor::Loaded(model) = &self.predecessor
+            && self.gate.is_stopped
+            && self.needs_slot()
+            && let Some(entry) = store.intact(model)
+        {
+            let version = store.hold(entry).await;
+            if self.reload(&version, None, false).await.weights() != Weights::Changed {
+                self.predecessor = Predecessor::Unknown;
+            }
+            self.attempts.plan = None;
+        }
         if !self.loaded.has(&wanted.model) {
             if let Some(status) = self.standing_setback() {
                 return status.clone();
@@ -323,7 +383,7 @@ impl<'a> Follower<'a> {
         let previous = self.loaded.version.clone();
         let can_restore = previous
             .as_ref()
-            .is_some_and(|it| it.model != wanted.model && store.is_intact(&it.model));
+            .is_some_and(|it| it.model != wanted.model && store.intact(&it.model).is_some());
         let reload = self.reload(wanted, plan.difference.as_deref(), can_restore).await;
         self.loaded.may_be_paged_out =
             self.engine.protocol() == Protocol::SglangAdapter && plan.settings.pages_adapters != Some(false);
@@ -366,7 +426,7 @@ impl<'a> Follower<'a> {
             .loaded
             .version
             .clone()
-            .filter(|it| store.is_intact(&it.model))
+            .filter(|it| store.intact(&it.model).is_some())
         {
             self.reload(&previous, None, false).await;
         }
@@ -397,6 +457,9 @@ impl<'a> Follower<'a> {
         } else {
             Pause::No
         };
+        if reload.weights() == Weights::Changed {
+            self.predecessor = Predecessor::None;
+        }
         match reload.weights() {
             Weights::Unknown if !reload.is_disabled() && self.engine.server().is_some() => {
                 self.loaded = Loaded::default()
@@ -406,13 +469,22 @@ impl<'a> Follower<'a> {
         reload
     }
 
-    fn publish(&mut self, (status, detail): Status) {
+    fn explain(&mut self, detail: String) {
         if !detail.is_empty() && detail != self.report.detail {
             note(&detail);
         }
-        // While the weights are unknown, this is the version to return to, which the node must keep.
-        self.report.model_ref = self.loaded.version.as_ref().map(|version| version.model.clone());
-        (self.report.status, self.report.detail) = (status, detail);
+        self.report.detail = detail;
+    }
+
+    fn publish(&mut self, (status, detail): Status) {
+        self.explain(detail);
+        self.report.model_ref = match &self.predecessor {
+            Predecessor::Loaded(model) => Some(model.clone()),
+            // While the weights are unknown, this is the version to return to, which the node must keep.
+            _ => self.loaded.version.as_ref().map(|version| version.model.clone()),
+        };
+        self.report.status = status;
+        self.report.is_paused = self.loaded.is_unknown || matches!(self.pause, Pause::Asleep | Pause::Stuck);
         let report = Some(self.report.clone());
         self.reports
             .send_if_modified(|old| std::mem::replace(old, report) != *old);

@@ -26,7 +26,7 @@ pub(super) fn missing_nodes(gate: &ReloadGate, spans: &[NodeId], is_on_one_node:
 /// Why the reload with this ticket has no slot.
 pub(super) fn missing_slot(gate: &ReloadGate, ticket: u64) -> Option<String> {
     (!gate.tickets.contains(&ticket)).then(|| match gate.is_stopped {
-        true => "waiting, because a failed load has stopped the pin's reloads".into(),
+        true => "waiting, because a failed engine has stopped the rollout".into(),
         false => "waiting for its turn under the pin's --max-reloading".into(),
     })
 }

@@ -64,6 +64,11 @@ impl Loaded {
         }
     }
 
+    /// Whether it has no weights of the pin, so that a load interrupts nothing.
+    pub(super) fn is_empty(&self) -> bool {
+        self.candidates.is_none()
+    }
+
     pub(super) fn has(&self, model: &ModelRef) -> bool {
         !self.is_unknown
             && self

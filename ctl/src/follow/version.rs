@@ -67,11 +67,11 @@ impl Store {
         }
     }
 
-    pub(super) fn is_intact(&self, model: &ModelRef) -> bool {
+    pub(super) fn intact(&self, model: &ModelRef) -> Option<&Entry> {
         self.catalog
             .versions
             .iter()
-            .any(|entry| entry.model == *model && entry.intact)
+            .find(|entry| entry.model == *model && entry.intact)
     }
 
     /// Takes a shared lock on the directory, which also works on a read-only mount.

@@ -8,7 +8,8 @@ use crate::{
 };
 use mooncake_proto::{
     api::{
-        ENGINE_REPORT_INTERVAL, EngineGroup, EngineStatus, PinDetails, PinFailure, PinRollout, PinVersionView,
+        ENGINE_REPORT_INTERVAL, EngineGroup, EngineIds, EngineStatus, PinDetails, PinFailure, PinRollout,
+        PinVersionView,
     },
     ids::{ModelRef, NodeId},
     text::escape,
@@ -37,6 +38,9 @@ pub struct Engines {
     count: u64,
     /// As far as the masters name them.
     nodes: BTreeSet<NodeId>,
+    /// The ids of those that have not been seen with the version, and of those that have. Older masters give no ids.
+    unfinished: BTreeSet<u64>,
+    finished: BTreeSet<u64>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -56,6 +60,9 @@ impl Engines {
         let mut engines = Self::default();
         if is_awaited && let Some(details) = api.find_pin(pin).await? {
             engines.add(&details.engines);
+            engines
+                .unfinished
+                .extend(details.engine_ids.unwrap_or_default().following);
         }
         Ok(is_awaited.then_some(engines))
     }
@@ -75,6 +82,22 @@ impl Engines {
         count
     }
 
+    /// Returns how many have disappeared before they had the version.
+    fn track(&mut self, ids: &EngineIds) -> u64 {
+        let (following, loaded) = (
+            BTreeSet::from_iter(&ids.following),
+            BTreeSet::from_iter(&ids.loaded),
+        );
+        self.unfinished
+            .extend(ids.following.iter().filter(|id| !self.finished.contains(id)));
+        self.finished
+            .extend(self.unfinished.extract_if(.., |id| loaded.contains(id)));
+        self.unfinished
+            .iter()
+            .filter(|id| !following.contains(id))
+            .count() as u64
+    }
+
     fn judge(
         &mut self,
         pin: &str,
@@ -82,9 +105,11 @@ impl Engines {
         nodes: u64,
         rollout: &PinRollout,
         groups: &[EngineGroup],
+        ids: Option<&EngineIds>,
     ) -> Verdict {
         let model = &current.model_ref;
         let present = self.add(groups);
+        let missing = ids.map_or(self.count - present, |ids| self.track(ids));
         let has_it = |group: &&EngineGroup| {
             group.status == EngineStatus::Loaded && group.model_ref.as_ref() == Some(model)
         };
@@ -122,7 +147,7 @@ impl Engines {
                     || (group.status == EngineStatus::Waiting && !is_loading)
             })
         };
-        if loaded > 0 && loaded == self.count && groups.iter().all(|group| has_it(&group)) {
+        if self.count > 0 && missing == 0 && groups.iter().all(|group| has_it(&group)) {
             Verdict::Loaded
         } else if let Some(group) = groups.iter().filter(has_failed).find(is_final) {
             Verdict::Failed(describe(group))
@@ -142,7 +167,7 @@ impl Engines {
             Verdict::Doubtful(
                 "no engine follows the pin. Run `mooncakectl follow` beside each, or read its log".into(),
             )
-        } else if present < self.count {
+        } else if missing > 0 {
             let is_named = groups.iter().all(|group| group.count == group.nodes.len() as u64);
             let is_gone = |node: &&NodeId| is_named && groups.iter().all(|group| !group.nodes.contains(node));
             let gone = Vec::from_iter(self.nodes.iter().filter(is_gone));
@@ -152,8 +177,7 @@ impl Engines {
                 format!(" from {}", names(gone))
             };
             Verdict::Doubtful(format!(
-                "{} of {} engines have disappeared{place}",
-                self.count - present,
+                "{missing} of {} engines have disappeared{place}",
                 self.count
             ))
         } else if let Some(group) = groups
@@ -182,13 +206,21 @@ impl Engines {
                 pin,
                 rollout,
                 engines,
+                engine_ids,
                 versions,
                 unreported_nodes,
                 ..
             } = api.pin(name).await?;
             let mut coming = pin.pending.iter().chain(&rollout.ahead);
             let mut verdict = if pin.current.model_ref == *model {
-                self.judge(&pin.name, &pin.current, pin.nodes, &rollout, &engines)
+                self.judge(
+                    &pin.name,
+                    &pin.current,
+                    pin.nodes,
+                    &rollout,
+                    &engines,
+                    engine_ids.as_ref(),
+                )
             } else if !coming.any(|version| version.model_ref == *model) {
                 Verdict::Failed(format!(
                     "it was superseded by {}",
@@ -275,7 +307,7 @@ mod tests {
         ] {
             let verdict = format!(
                 "{:?}",
-                engines.judge("chat", &current, 2, &PinRollout::default(), &groups)
+                engines.judge("chat", &current, 2, &PinRollout::default(), &groups, None)
             );
             assert!(verdict.starts_with(expected), "{verdict}");
         }

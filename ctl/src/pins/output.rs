@@ -99,20 +99,18 @@ pub fn list(list: &PinPage) -> String {
         "WAITING",
     ])
     .optional(&["STEP", "ENGINES"]);
-    for PinDetails {
-        pin,
-        versions: origins,
-        progress,
-        wait,
-        failed_engines,
-        rollout,
-        ..
-    } in &list.pins
-    {
+    for details in &list.pins {
+        let PinDetails {
+            pin,
+            versions: origins,
+            progress,
+            wait,
+            ..
+        } = details;
         let failure = versions(pin).find_map(|(_, version)| version.failures.first());
         rows.add_row(vec![
             cell(&pin.name),
-            cell(pin.summary()),
+            cell(summary(details)),
             cell(format!("{}/{}", wanted(pin).staged_nodes, pin.nodes)),
             cell(targets(&pin.settings)),
             cell(label(origins, &pin.current.model_ref)),
@@ -123,17 +121,39 @@ pub fn list(list: &PinPage) -> String {
             progress
                 .as_ref()
                 .map_or(cell("-"), |progress| cell(meter::describe(progress))),
-            cell(match (failed_engines, &rollout.reloads_stopped) {
-                (0, None) => "-".into(),
-                (_, None) => format!("{failed_engines} failed"),
-                (_, Some(_)) => format!("{failed_engines} failed, reloads stopped"),
-            }),
+            cell(optional(engine_counts(details))),
             failure.map_or(cell("-"), |f| cell(format!("{}: {}", f.node_id, f.error))),
             wait.as_ref()
                 .map_or(cell("-"), |wait| cell(waiting::describe(wait))),
         ]);
     }
     render(rows)
+}
+
+/// Older masters give no summary.
+fn summary(details: &PinDetails) -> &str {
+    match details.summary.is_empty() {
+        true => details.pin.summary(),
+        false => &details.summary,
+    }
+}
+
+fn engine_counts(details: &PinDetails) -> Option<String> {
+    let parts = [
+        details
+            .engine_health
+            .map(|health| format!("{}/{} serving", health.serving, health.following)),
+        (details.failed_engines > 0).then(|| format!("{} failed", details.failed_engines)),
+        details
+            .rollout
+            .reloads_stopped
+            .as_ref()
+            .map(|_| "reloads stopped".into()),
+    ];
+    parts
+        .into_iter()
+        .flatten()
+        .reduce(|text, part| format!("{text}, {part}"))
 }
 
 pub fn get(
@@ -197,6 +217,24 @@ pub fn get(
     }
     if rollout.max_reloading.is_limited() {
         text += &line("reloads", format!("at --max-reloading {}", rollout.max_reloading));
+    }
+    if let Some((health, counts)) = pin.engine_health.zip(engine_counts(pin)) {
+        text += &line(
+            "health",
+            if health.degraded {
+                format!("degraded, {counts}")
+            } else {
+                counts
+            },
+        );
+    }
+    if let Some(good) = &rollout.good_version {
+        let linked = if rollout.links_good_version {
+            ", which starting engines get"
+        } else {
+            ""
+        };
+        text += &line("good", label(&pin.versions, good) + linked);
     }
     if let Some(failure) = &rollout.reloads_stopped {
         let advice = stop_advice(&pin.pin.name);

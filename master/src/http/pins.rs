@@ -18,14 +18,15 @@ use crate::{
     context::MasterContext,
     intake::SlowListings,
     placement::{evictable_bytes, pin_preview, pin_rollout, pin_view as view, ready_pins},
+    reloads::PinEngines,
     work::at_most,
 };
 use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use mooncake_proto::{
     api::{
         Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
-        PinOutcome, PinPage, PinRequest, PinUse, PinView, ProblemCode, Progress, Role, RollbackPin,
-        UpdateBegun, Warning, WarningCode, parse_pin_name,
+        PinOutcome, PinPage, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
+        RollbackPin, UpdateBegun, Warning, WarningCode, parse_pin_name,
     },
     catalog::MAIN,
     ids::ModelRef,
@@ -62,7 +63,7 @@ pub(super) fn register(api: &mut Routes) {
 async fn list(State(ctx): Context, Extension(access): Extension<Access>) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     at_most(ctx.slots.pin_lists.clone(), "pin list", move || {
-        let (mut page, mut engines) = (PinPage::default(), ctx.sessions.facts().engines(|_| true));
+        let (mut page, mut engines) = (PinPage::default(), PinEngines::collect(&ctx, &state, |_| true));
         for (name, pin) in state.pins().filter(|(name, _)| access.sees_pin(&state, name)) {
             let mut details =
                 with_engines(details(&state, &access, name, pin), &access, engines.remove(name));
@@ -90,7 +91,7 @@ async fn fleet(
         let evictable = with_evictable.then(|| evictable_bytes(&state));
         let mut fleet = Fleet::default();
         fleet.requires_signatures = ctx.sessions.requires_signatures(state.nodes().map(|(id, _)| id));
-        let mut engines = ctx.sessions.facts().engines(|_| true);
+        let mut engines = PinEngines::collect(&ctx, &state, |_| true);
         fleet.pins.extend(
             state
                 .pins()
@@ -187,7 +188,7 @@ async fn begin(
     access.check_pin_name(&ctx.consensus.state(), &name)?;
     let reply = ctx
         .consensus
-        .commit(&Mutation::BeginUpdate {}.at(ctx.now_ms()))
+        .commit(&Mutation::BeginUpdate { pin: Some(name) }.at(ctx.now_ms()))
         .await?;
     let (index, mut begun) = (ctx.consensus.state().applied_index, UpdateBegun::default());
     begun.began = (reply == Reply::Done).then_some(index);
@@ -258,11 +259,12 @@ async fn put(
         request.check_access(&state, access)?;
         let mut change = Box::new(request.change(&state));
         if let Err(conflict) = check_owner(&state, name, request.body.owner.as_deref()) {
-            // Resuming changes nothing that an owner declares, and a Pin object cannot ask for it.
+            // These change nothing that an owner declares, and a Pin object cannot ask for them.
+            let is_upkeep = std::mem::take(&mut change.release_good_version) || change.resume_reloads;
             change.retry = false;
-            let only_resumes =
-                change.resume_reloads && content.is_none() && state.is_pin_unchanged_by(&change);
-            if !only_resumes || request.body.owner.is_some() {
+            let is_allowed = is_upkeep && content.is_none() && state.is_pin_unchanged_by(&change);
+            change.release_good_version = request.body.release_good_version;
+            if !is_allowed || request.body.owner.is_some() {
                 return Err(conflict);
             }
         }
@@ -469,8 +471,10 @@ fn show(
         !facts.knows_engines_of(id) && state.takes_new_work(id) && state.is_selected(pin, id)
     });
     details.unreported_nodes = unreported.count() as u64;
-    let details = with_engines(details, access, facts.engines(|pin| pin == name).remove(name));
     drop(facts);
+    let mut engines = PinEngines::collect(ctx, &state, |pin| pin == name).remove(name);
+    details.engine_ids = engines.as_mut().map(|engines| std::mem::take(&mut engines.ids));
+    let details = with_engines(details, access, engines);
     let body = with_progress(ctx, access, details);
     Ok(json_at(state.applied_index, &Warned { body, warnings }))
 }
@@ -523,12 +527,15 @@ fn requested_name<'a>(state: &'a Replicated, pin: &str, model: &ModelRef) -> Opt
     }
 }
 
-fn with_engines(
-    mut details: PinDetails,
-    access: &Access,
-    engines: Option<Vec<mooncake_proto::api::EngineGroup>>,
-) -> PinDetails {
-    details.engines = engines.unwrap_or_default();
+fn with_engines(mut details: PinDetails, access: &Access, engines: Option<PinEngines>) -> PinDetails {
+    let engines = engines.unwrap_or_default();
+    (details.engines, details.engine_health) = (engines.groups, engines.health);
+    if engines.health.is_some_and(|health| health.degraded) {
+        details.summary = match details.pin.status == PinStatus::Ready && details.pin.pending.is_none() {
+            true => "degraded".into(),
+            false => format!("{}, degraded", details.summary),
+        };
+    }
     for group in &mut details.engines {
         // As after a hand-over.
         for version in [&mut group.model_ref, &mut group.wanted] {

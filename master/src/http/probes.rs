@@ -224,7 +224,7 @@ async fn metrics(State(ctx): State<Arc<MasterContext>>, headers: HeaderMap) -> R
         };
         let (slots, ctx) = (ctx.slots.pin_metrics.clone(), ctx.clone());
         let encode = move || {
-            let engines = ctx.sessions.facts().engines(|_| true);
+            let engines = crate::reloads::PinEngines::collect(&ctx, &state, |_| true);
             crate::pin_metrics::encode(&ctx.pin_counts, &state, &engines, access.as_ref(), now_ms)
         };
         text = at_most(slots, "pin metrics", encode).await.unwrap_or_default();

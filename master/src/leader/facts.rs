@@ -51,8 +51,6 @@ pub(crate) struct Facts {
     pub(crate) fallbacks: Fallbacks,
     /// A task's unreachable peers have changed, and the planner has not been woken for it yet.
     pub(crate) has_new_routes: bool,
-    /// The engines that disappeared while they were using a slot to reload.
-    pub(crate) lost_engines: Vec<(NodeId, EngineReport)>,
 }
 
 /// A client under a node id: from its claim on, even if its registration is not committed yet.
@@ -131,7 +129,6 @@ impl Default for Facts {
             departures: BTreeMap::new(),
             fallbacks: Fallbacks::new(),
             has_new_routes: false,
-            lost_engines: Vec::new(),
         }
     }
 }

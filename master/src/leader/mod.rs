@@ -10,7 +10,7 @@ mod meter;
 mod reports;
 
 pub(crate) use calls::{CallError, Calls};
-pub(crate) use facts::{Claim, Violation, Waits, engines::ABSENCE_GRACE};
+pub(crate) use facts::{Claim, Violation, Waits};
 pub(crate) use inquiry::{Departure, Inquiry};
 pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
 

@@ -241,14 +241,17 @@ pub(crate) fn availability(state: &State, name: &str, pin: &Pin) -> (usize, usiz
     (ready.count(), wanted)
 }
 
-/// The pins whose current version an engine would find on the node.
+/// The pins that an engine would find on the node.
 pub(crate) fn ready_pins(state: &State, id: &NodeId, node: &Node) -> Vec<String> {
     if node.status == NodeStatus::Down || state.is_draining(id) {
         return Vec::new();
     }
     let pins = state.pins().filter(|(name, pin)| {
         state.rollout(name).links(pin, id, &node.about.labels)
-            && matches!(progress(state, pin, &pin.current, id), Progress::Staged)
+            && matches!(
+                progress(state, pin, state.linked_version(name, pin), id),
+                Progress::Staged
+            )
     });
     pins.map(|(name, _)| name.clone()).collect()
 }
@@ -303,6 +306,8 @@ pub(crate) fn rollout(state: &State, access: &Access, pin: &Pin, view: &PinView)
         .failure
         .clone()
         .map(|text| if sees_all { text } else { "an engine".into() });
+    shown.good_version = reloads.good.clone().filter(|good| access.sees(good));
+    shown.links_good_version = state.linked_good_version(&view.name, pin).is_some();
     let since_ms = rollout.pending_since_ms.unwrap_or(pin.updated_ms);
     shown.pending_since = pin.pending.as_ref().map(|_| rfc3339(since_ms));
     let ahead = pin.pending.as_ref().filter(|_| pin.queued().is_some());

@@ -222,7 +222,10 @@ impl<'a> Round<'a> {
         };
         let Some(pending) = &pin.pending else {
             // A version was kept beyond `--keep 1` as a fallback. A switch drops it.
-            let is_unused = |old: &PinVersion| !rollout.in_use.contains_key(&old.content.model);
+            let is_unused = |old: &PinVersion| {
+                let model = &old.content.model;
+                !rollout.in_use.contains_key(model) && state.reloads(&name).good.as_ref() != Some(model)
+            };
             let keeps_extra = pin.settings.keep <= 1 && pin.previous.iter().any(is_unused);
             return (keeps_extra && is_available(state, &pin.current.content.model))
                 .then(|| switch_to(&pin.current));
@@ -259,6 +262,9 @@ impl<'a> Round<'a> {
             .chain(&pin.pending)
             .chain(pin.rollback_versions());
         let versions = Vec::from_iter(versions.map(|v| (v, is_available(state, &v.content.model))));
+        let good = state
+            .linked_good_version(name, pin)
+            .map(|good| &good.content.model);
         let mut needs = Needs {
             is_quiet: true,
             ..Needs::default()
@@ -270,7 +276,7 @@ impl<'a> Round<'a> {
                     &version.content.model,
                     Standing::of(state, pin, version, node, available),
                 );
-                standing.is_used = rollout.is_used(model, node);
+                standing.is_used = rollout.is_used(model, node) || good == Some(model);
                 // The copy passed its check under other keys. Another check records the refusal.
                 let refused = report.and_then(|report| report.refused_pins.get(model));
                 if matches!(standing.progress, Progress::Staged)

@@ -15,7 +15,7 @@ pub(super) struct Standing<'a> {
     pub on_disk: bool,
     /// Peers can supply it.
     available: bool,
-    /// An engine on the node uses it.
+    /// An engine on the node uses it, or would start with it.
     pub is_used: bool,
 }
 

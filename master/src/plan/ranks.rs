@@ -56,7 +56,7 @@ impl<'a> Ranks<'a> {
         );
         let mut pins = BTreeMap::new();
         for (name, pin) in state.pins() {
-            pins.insert(Key::of_pin(name), pin);
+            pins.insert(Key::of_pin(name), (name, pin));
             for (model, nodes) in &state.rollout(name).in_use {
                 nodes.iter().for_each(|node| ranks.add(state, model, node, false));
             }
@@ -64,8 +64,8 @@ impl<'a> Ranks<'a> {
         let mut keys = BTreeMap::new();
         for (node, waiters) in waiters.filter(|(_, waiters)| !waiters.is_empty()) {
             for waiter in &waiters {
-                if let Some(pin) = pins.get(&waiter.key) {
-                    ranks.add(state, next_link(state, pin, node), node, waiter.is_scoped);
+                if let Some((name, pin)) = pins.get(&waiter.key) {
+                    ranks.add(state, next_link(state, name, pin, node), node, waiter.is_scoped);
                 }
             }
             let (mut named, mut stand_ins) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
@@ -170,8 +170,8 @@ fn is_only_on_draining_nodes(state: &State, model: &ModelRef) -> bool {
 }
 
 /// The version that will give the node a link for the pin. That is an update or a fallback, if it gets one instead.
-fn next_link<'a>(state: &State, pin: &'a Pin, node: &NodeId) -> &'a ModelRef {
-    let current = &pin.current.content.model;
+fn next_link<'a>(state: &State, name: &str, pin: &'a Pin, node: &NodeId) -> &'a ModelRef {
+    let current = &state.linked_version(name, pin).content.model;
     let others = pin
         .pending
         .iter()

@@ -1,8 +1,11 @@
 //! The order in which waiting engines get a slot.
 
-use super::Engine;
-use mooncake_proto::ids::{ModelRef, NodeId};
-use mooncake_state::{Reloads, log::Slot};
+use super::rules::Engines;
+use mooncake_proto::{api::EngineReport, ids::ModelRef};
+use mooncake_state::{
+    Reloads,
+    log::{EngineId, Slot},
+};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -18,23 +21,22 @@ pub(super) struct Queue {
     /// The pin's version in the last round, and whether a failure had stopped its reloads.
     offered: Option<ModelRef>,
     was_stopped: bool,
-    /// By node and name, the versions that an engine has missed since its last slot.
-    missed: BTreeMap<(NodeId, String), u32>,
+    /// The versions that an engine has missed since its last slot.
+    missed: BTreeMap<EngineId, u32>,
 }
 
 impl Queue {
     /// Updates the counts at the start of a round.
-    pub(super) fn observe(&mut self, reloads: &Reloads, current: &ModelRef, engines: &[Engine]) {
+    pub(super) fn observe(&mut self, reloads: &Reloads, current: &ModelRef, engines: &Engines<'_>) {
         if let Some(replaced) = self.offered.as_ref().filter(|offered| *offered != current) {
             self.missed = engines
                 .iter()
                 .filter(|(_, report)| report.model_ref.as_ref() != Some(replaced))
-                .map(|(node, report)| {
-                    let id = (node.clone(), report.name.clone());
+                .map(|(id, report)| {
                     // Otherwise broken engines that stop each other would overtake the healthy ones.
                     let counts = !self.was_stopped || report.failed_loads == 0;
-                    let missed = self.missed_by(&id).saturating_add(counts.into());
-                    (id, missed)
+                    let missed = self.missed_by(id).saturating_add(counts.into());
+                    (id.clone(), missed)
                 })
                 .collect();
         }
@@ -44,20 +46,20 @@ impl Queue {
         }
     }
 
-    fn missed_by(&self, id: &(NodeId, String)) -> u32 {
+    fn missed_by(&self, id: &EngineId) -> u32 {
         self.missed.get(id).copied().unwrap_or(0)
     }
 
     /// An interrupted reload goes first, so that a version which kills `follow` does not spread. Then come the engines that
     /// have missed the most versions, so that frequent switches starve none.
-    pub(super) fn sort(&self, queued: &mut [&Engine], granted: &[Slot]) {
+    pub(super) fn sort(&self, queued: &mut [(&EngineId, &EngineReport)], granted: &[Slot]) {
         let started = granted.iter().filter(|slot| slot.is_started);
         let started = BTreeSet::from_iter(started.map(|slot| (&slot.node, &slot.engine)));
-        queued.sort_by_cached_key(|(node, report)| {
-            let (id, failures) = ((node.clone(), report.name.clone()), report.failed_loads);
-            let is_interrupted = failures == 0 && started.contains(&(node, &report.name));
+        queued.sort_by_cached_key(|&(id, report)| {
+            let failures = report.failed_loads;
+            let is_interrupted = failures == 0 && started.contains(&(&id.0, &id.1));
             let penalty = failures.saturating_mul(FAILURE_PENALTY).min(MAX_PENALTY);
-            let priority = self.missed_by(&id).saturating_sub(penalty);
+            let priority = self.missed_by(id).saturating_sub(penalty);
             (!is_interrupted, Reverse(priority), failures, id)
         });
     }

@@ -200,7 +200,8 @@ fn policy(
         pins: pins
             .into_iter()
             .map(|(name, pin)| {
-                let content = fallbacks.get(name).unwrap_or(&pin.current.content);
+                let good = state.linked_good_version(name, pin).map(|good| &good.content);
+                let content = good.or(fallbacks.get(name)).unwrap_or(&pin.current.content);
                 pb::PinLink {
                     name: name.clone(),
                     model: Some(content.model.clone().into()),

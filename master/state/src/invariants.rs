@@ -387,7 +387,11 @@ fn pins_are_consistent(state: &State) -> Check {
     for (name, record) in &state.data.pins {
         let (pin, rollout) = (&record.pin, &record.rollout);
         let mut nodes = rollout.leaving.iter().chain(rollout.in_use.values().flatten());
-        let mut models = rollout.in_use.keys().chain(record.versions.keys());
+        let mut models = rollout
+            .in_use
+            .keys()
+            .chain(record.versions.keys())
+            .chain(&record.reloads.good);
         let mut others = pin.previous.iter().chain([&pin.current]).chain(pin.queued());
         let holds = nodes.all(|node| state.node(node).is_some())
             && models.all(|model| pin.version(model).is_some())

@@ -247,8 +247,13 @@ variants! {
             6 => job: JobId,
         }
 
-        /// Changes nothing. Its index is the [`PinChange::began`] of a later entry.
-        45 => BeginUpdate("begin_update") {}
+        /// Its index is the [`PinChange::began`] of a later entry.
+        45 => BeginUpdate("begin_update") {
+            default {
+                /// If this pin's rollout has finished, it drops a version that it keeps only as the good one, to make space.
+                1 => pin: Option<String>,
+            }
+        }
         /// Replaces the slots and the failure of a pin's [`Reloads`], which must have this revision.
         46 => SetReloads("set_reloads") {
             1 => name: String,
@@ -258,9 +263,43 @@ variants! {
             default {
                 /// The current version, if it belongs in [`Reloads::rejected`].
                 5 => rejected: Option<ModelRef>,
+                6 => progress: RolloutProgress,
             }
         }
     }
+}
+
+record! {
+    /// What the leader has learned about the rollout of a pin's current version.
+    #[derive(Default)]
+    pub struct RolloutProgress {
+        default {
+            /// Changes of [`Reloads::engines`]. `None` removes an engine.
+            1 => engines: Vec<(EngineId, Option<EngineOutcome>)>,
+            /// See [`Reloads::is_finished`].
+            2 => is_finished: bool,
+            /// The version becomes the good one, which ends its rollout.
+            3 => is_good: bool,
+            /// See [`Reloads::load_ms`].
+            4 => load_ms: u64,
+        }
+    }
+}
+
+/// An engine's node and name.
+pub type EngineId = (NodeId, String);
+
+/// How an engine has fared with a pin's current version.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EngineOutcome {
+    /// It has loaded the version.
+    Serving,
+    /// It went down with the version. That is a failure unless its `follow` now stops cleanly.
+    Down,
+    /// It has been silent for too long. That is a failure until it responds again.
+    Lost,
+    /// It failed for this reason. A restart does not change that.
+    Failed(String),
 }
 
 record! {
@@ -339,6 +378,8 @@ record! {
             15 => unless_superseded: bool,
             /// Forgets the failure that has stopped the pin's reloads.
             16 => resume_reloads: bool,
+            /// Drops the good version if it is beyond `keep`.
+            17 => release_good_version: bool,
         }
     }
 }

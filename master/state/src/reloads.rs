@@ -1,11 +1,17 @@
-//! The order in which a pin's engines reload. The leader decides it (`master/src/reloads/`); this is what must outlive it.
+//! The rollout of a pin's current version to its engines. The leader decides it (`master/src/reloads/`); this is what must outlive it.
 
-use crate::{Pin, State};
+use crate::{
+    Pin, PinVersion, State,
+    log::{EngineId, EngineOutcome},
+};
 use mooncake_proto::{
     api::MaxReloading,
     ids::{ModelRef, NodeId},
 };
-use std::{collections::BTreeSet, sync::LazyLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+};
 
 record! {
     /// The reloads of one pin.
@@ -15,27 +21,44 @@ record! {
         default {
             /// The pin's `max_reloading`.
             1 => limit: MaxReloading,
-            /// Grows with every change of `slots` or `failure`.
+            /// Grows with every change that outdates a decision of the leader.
             2 => revision: u64,
             /// The reloads that may run.
             3 => slots: Vec<crate::log::Slot>,
-            /// The failed load that stops the others.
+            /// The failure that has stopped the rollout.
             4 => failure: Option<String>,
             /// The nodes that lacked the current version at the switch, and had an earlier one.
             5 => lagging: BTreeSet<NodeId>,
-            /// The versions that an engine could not load, and that none loaded while they were current.
+            /// The versions that an engine failed with, and that none served while they were current.
             6 => rejected: BTreeSet<ModelRef>,
+            /// The last version whose rollout finished with the engines up. The pin keeps it even beyond `keep`.
+            7 => good: Option<ModelRef>,
+            /// The engines that the rollout has reached.
+            8 => engines: BTreeMap<EngineId, EngineOutcome>,
+            /// All engines serve the current version. It becomes the good one if that lasts, or when the pin moves on.
+            9 => is_finished: bool,
+            /// How long recent reloads took at most.
+            10 => load_ms: u64,
         }
     }
 }
 
 impl Reloads {
+    /// The good version once the pin's current one has changed from `old` to `new`.
+    pub(crate) fn good_after<'a>(&'a self, old: &'a ModelRef, new: &ModelRef) -> Option<&'a ModelRef> {
+        match self.is_finished && old != new && self.good.as_ref() != Some(new) {
+            true => Some(old),
+            false => self.good.as_ref(),
+        }
+    }
+
     /// Forgets the failures, including the engines that disappeared while they were loading.
-    pub(crate) fn resume(&mut self) {
-        if self.failure.take().is_some() || !self.slots.is_empty() {
+    pub fn resume(&mut self) {
+        if self.failure.take().is_some() || !self.slots.is_empty() || !self.engines.is_empty() {
             self.revision += 1;
         }
         self.slots.iter_mut().for_each(|slot| slot.is_started = false);
+        self.engines.clear();
     }
 }
 
@@ -44,6 +67,41 @@ impl State {
     pub fn reloads(&self, pin: &str) -> &Reloads {
         static DEFAULT: LazyLock<Reloads> = LazyLock::new(Reloads::default);
         self.data.pins.get(pin).map_or(&DEFAULT, |record| &record.reloads)
+    }
+
+    /// The good version, while nodes link it because the rollout has stopped on a version that no engine serves.
+    pub fn linked_good_version<'a>(&self, name: &str, pin: &'a Pin) -> Option<&'a PinVersion> {
+        let reloads = self.reloads(name);
+        let is_rejected = reloads.failure.is_some() && reloads.rejected.contains(&pin.current.content.model);
+        pin.version(reloads.good.as_ref().filter(|_| is_rejected)?)
+    }
+
+    /// The version that the pin's nodes should link.
+    pub fn linked_version<'a>(&self, name: &str, pin: &'a Pin) -> &'a PinVersion {
+        self.linked_good_version(name, pin).unwrap_or(&pin.current)
+    }
+
+    /// The good version, given `pin` as the pin's present or next generation.
+    pub(crate) fn good_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
+        self.reloads(name)
+            .good_after(&self.pin(name)?.current.content.model, &pin.current.content.model)
+    }
+
+    /// The good version, if `pin` keeps it for no other reason.
+    pub(crate) fn spare_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
+        let good = self.good_version(name, pin)?;
+        let mut beyond_keep = pin.previous.iter().skip(self.kept_previous(pin));
+        let is_spare = beyond_keep.any(|old| old.content.model == *good)
+            && pin.latest().content.model != *good
+            && !self.rollout(name).in_use.contains_key(good);
+        is_spare.then_some(good)
+    }
+
+    /// How many previous versions the pin's settings keep. A current version that was never downloaded may never arrive,
+    /// so nodes then need one to fall back to.
+    pub(crate) fn kept_previous(&self, pin: &Pin) -> usize {
+        let is_unproven = self.has_placement() && !self.is_sealed(&pin.current.content.model);
+        pin.settings.keep.saturating_sub(1).max(is_unproven.into()) as usize
     }
 
     /// Whether a lagging node is expected to get the version. One that is out of service gets none.

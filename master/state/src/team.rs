@@ -239,7 +239,7 @@ impl State {
         let replaced = &pin.latest().content.model;
         let stays = |other: &ModelRef| other != replaced || other == model || pin.has_had(other);
         let mut kept = self.kept_by(team, Some(name));
-        kept.extend(sizes(pin).filter(|(other, _)| stays(other)));
+        kept.extend(self.charged_versions(name, pin).filter(|(other, _)| stays(other)));
         total(kept)
     }
 
@@ -268,18 +268,28 @@ impl State {
         })
     }
 
+    /// A version that the pin keeps only as the good one is free.
+    fn charged_versions<'a>(
+        &'a self,
+        name: &str,
+        pin: &'a Pin,
+    ) -> impl Iterator<Item = (&'a ModelRef, u64)> + use<'a> {
+        let spare = self.spare_version(name, pin);
+        sizes(pin).filter(move |(model, _)| Some(*model) != spare)
+    }
+
     fn kept_by<'a>(&'a self, team: &'a str, except_pin: Option<&str>) -> BTreeMap<&'a ModelRef, u64> {
         let pins = self.data.pins.iter().filter(|(name, record)| {
             record.team.as_deref() == Some(team) && except_pin != Some(name.as_str())
         });
-        let kept = pins.flat_map(|(_, record)| sizes(&record.pin));
+        let kept = pins.flat_map(|(name, record)| self.charged_versions(name, &record.pin));
         self.charged_models(team).chain(kept).collect()
     }
 
     /// Why the team's pin `name` cannot become `pin`, if that would exceed its quota.
     pub fn check_pin_quota(&self, team: &str, name: &str, pin: &Pin) -> Result<(), String> {
         let mut kept = self.kept_by(team, Some(name));
-        kept.extend(sizes(pin));
+        kept.extend(self.charged_versions(name, pin));
         self.check_quota(team, total(kept))
     }
 

@@ -34,10 +34,17 @@ pub const OUTCOMES_CLUSTER_VERSION: u32 = 15;
 pub(crate) const PROGRESS_CLUSTER_VERSION: u32 = 16;
 /// The cluster version from which a transfer can yield its slot.
 const RANKS_CLUSTER_VERSION: u32 = 17;
+/// The cluster version from which a pin has a good version, and records how each engine fares with a new one.
+pub(crate) const GOOD_VERSIONS_CLUSTER_VERSION: u32 = 18;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = RANKS_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = GOOD_VERSIONS_CLUSTER_VERSION;
 
 impl State {
+    /// Whether pins have a [good version](crate::Reloads::good).
+    pub fn has_good_versions(&self) -> bool {
+        self.cluster_version() >= GOOD_VERSIONS_CLUSTER_VERSION
+    }
+
     /// Whether a transfer can yield its slot.
     pub fn has_ranks(&self) -> bool {
         self.cluster_version() >= RANKS_CLUSTER_VERSION

@@ -413,12 +413,13 @@ fn entries_of_cluster_version_14_are_frozen() {
         slots: vec![slot.clone()],
         failure: Some("why".into()),
         rejected,
+        progress: Default::default(),
     };
     let mut change = Box::new(log::PinChange::new("chat".into(), 1, PinSettings::default()));
     (change.max_reloading, change.step, change.began) = ("10%".parse().ok(), Some(200), Some(9));
     (change.retry, change.unless_superseded, change.resume_reloads) = (true, true, true);
     for (name, mutation) in [
-        ("27_begin_update", log::Mutation::BeginUpdate {}),
+        ("27_begin_update", log::Mutation::BeginUpdate { pin: None }),
         ("27_set_reloads", reloads(None)),
         ("27_set_reloads_rejected", reloads(Some(model()))),
         ("27_put_pushed_pin", log::Mutation::PutPin { change }),
@@ -427,6 +428,55 @@ fn entries_of_cluster_version_14_are_frozen() {
         let bytes = entry.encode(RELOADS_CLUSTER_VERSION).unwrap();
         check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
         assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+    }
+}
+
+#[test]
+fn entries_of_cluster_version_18_are_frozen_and_lose_their_new_fields_before_it() {
+    use log::EngineOutcome::{Down, Failed, Lost, Serving};
+    let outcomes = [
+        None,
+        Some(Serving),
+        Some(Down),
+        Some(Lost),
+        Some(Failed("why".into())),
+    ];
+    let progress = log::RolloutProgress {
+        engines: outcomes
+            .map(|outcome| ((node(), "engine".into()), outcome))
+            .into(),
+        is_finished: true,
+        is_good: true,
+        load_ms: 900,
+    };
+    let entries = |is_new: bool| {
+        let mut change = Box::new(log::PinChange::new("chat".into(), 1, PinSettings::default()));
+        (change.max_reloading, change.release_good_version) = ("1".parse().ok(), is_new);
+        let reloads = log::Mutation::SetReloads {
+            name: "chat".into(),
+            revision: 2,
+            slots: Vec::new(),
+            failure: None,
+            rejected: None,
+            progress: if is_new {
+                progress.clone()
+            } else {
+                Default::default()
+            },
+        };
+        let pin = is_new.then(|| "chat".into());
+        [
+            reloads,
+            log::Mutation::BeginUpdate { pin },
+            log::Mutation::PutPin { change },
+        ]
+        .map(|it| it.at(1_000))
+    };
+    for (new, old) in entries(true).into_iter().zip(entries(false)) {
+        assert_eq!(new.encode(17).unwrap(), old.encode(17).unwrap());
+        let bytes = new.encode(18).unwrap();
+        check_file(&format!("{NUMBERED}/29_{}.hex", new.mutation.name()), &bytes);
+        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(new));
     }
 }
 

@@ -157,6 +157,10 @@ pub async fn run(api: Api, seed: u64, history: Arc<History>) -> Result<()> {
         tokio::spawn(api.probes.clone().run(api.http.clone(), host));
     }
     tokio::spawn(share_downloads(api.clone(), scene.library.clone()));
+    tokio::spawn(crate::engines::operate(
+        api.clone(),
+        json!(scene.library.models[1].manifest()),
+    ));
     tokio::spawn(update_pin(api.clone(), scene.library));
     tokio::spawn(rotate_tokens(api.clone()));
     balance(api).await

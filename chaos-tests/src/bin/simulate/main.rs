@@ -3,6 +3,7 @@
 mod callers;
 mod cluster;
 mod disk;
+mod engines;
 mod faults;
 mod interpose;
 mod liveness;

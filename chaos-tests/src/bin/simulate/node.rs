@@ -2,6 +2,7 @@
 
 use crate::{
     cluster::{SECRET, STRANGER_ID},
+    engines::{FLEET, TICK},
     network::{Host, ip},
     timeline,
 };
@@ -19,13 +20,17 @@ use mooncake_proto::{
     wire::{
         convert,
         session::{
-            MasterFrame, NodeFrame, Policy, master_frame::Body, node_session_client::NodeSessionClient,
+            MasterFrame, NodeFrame, Policy, master_frame::Body, node_frame,
+            node_session_client::NodeSessionClient,
         },
     },
 };
 use parking_lot::Mutex;
 use std::{convert::Infallible, sync::Arc, time::Duration};
-use tokio::{sync::mpsc, time::timeout};
+use tokio::{
+    sync::{mpsc, watch},
+    time::timeout,
+};
 use tokio_stream::{StreamExt, wrappers::ReceiverStream};
 use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
@@ -92,6 +97,8 @@ struct Client<'a> {
     stored: Arc<Mutex<Stored>>,
     node: Option<Node<'a>>,
     counts: &'a Counts,
+    /// The engines' reports as JSON.
+    engines: watch::Receiver<Vec<u8>>,
 }
 
 pub async fn run(host: Host, stored: Arc<Mutex<Stored>>) -> Result<()> {
@@ -117,7 +124,10 @@ pub async fn run(host: Host, stored: Arc<Mutex<Stored>>) -> Result<()> {
     });
     let configured = stored.lock().configured.clone();
     let masters = Masters::new(configured, hello, &stored.lock().policy);
+    let (reports, engines) = watch::channel(b"[]".to_vec());
+    tokio::spawn(run_engines(host, stored.clone(), reports));
     let mut client = Client {
+        engines,
         register,
         masters,
         stored,
@@ -141,6 +151,16 @@ pub async fn run(host: Host, stored: Arc<Mutex<Stored>>) -> Result<()> {
     }
 }
 
+async fn run_engines(host: Host, stored: Arc<Mutex<Stored>>, reports: watch::Sender<Vec<u8>>) {
+    loop {
+        tokio::time::sleep(TICK).await;
+        let stored = stored.lock();
+        let json =
+            serde_json::to_vec(&FLEET.lock().tick(host, &stored.policy, stored.heard)).expect("plain data");
+        reports.send_if_modified(|sent| std::mem::replace(sent, json) != *sent);
+    }
+}
+
 impl Client<'_> {
     async fn session(&mut self, address: &str) -> Result<Infallible, Ended> {
         let channel = self
@@ -152,7 +172,10 @@ impl Client<'_> {
         let _ = up.try_send(pb::NodeFrame {
             body: Some(pb::node_frame::Body::Register(self.register.clone())),
         });
-        let outbound = ReceiverStream::new(outbound).map(|frame| convert::<NodeFrame>(&frame));
+        let (engines_up, engine_frames) = mpsc::channel(1);
+        let outbound = ReceiverStream::new(outbound)
+            .map(|frame| convert::<NodeFrame>(&frame))
+            .merge(ReceiverStream::new(engine_frames));
         let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, NodeSessionClient::new(channel).open(outbound)).await
         else {
             return Err(Ended::Unreachable);
@@ -208,8 +231,18 @@ impl Client<'_> {
             node.report_inventory().await?;
             node.run(CancellationToken::new()).await
         };
+        let report_engines = async {
+            loop {
+                let body = Some(node_frame::Body::Engines(
+                    self.engines.borrow_and_update().clone().into(),
+                ));
+                let _ = engines_up.send(NodeFrame { body }).await;
+                let _ = self.engines.changed().await;
+            }
+        };
         tokio::select! {
             biased;
+            never = report_engines => never,
             ended = relay => ended,
             leader = takeover => Err(Ended::Redirected(leader)),
             _ = work => Err(Ended::Lost),

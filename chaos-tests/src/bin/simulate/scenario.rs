@@ -3,6 +3,7 @@
 use crate::{
     callers::{self, Api},
     cluster::{CALLERS, Cluster, NODES, OPERATOR, RPC_PORT, Setup},
+    engines::FLEET,
     faults::{self, Fault, GENERATORS},
     interpose::{self, now},
     liveness::{self, Probes, SETTLE, WINDOW},
@@ -26,6 +27,8 @@ const WARM_UP: Duration = Duration::from_secs(3);
 const LAST_FAULT: Duration = Duration::from_secs(45);
 /// The time for jobs to end after the callers have stopped. It exceeds a node's grace period and an attempt's backoff.
 const JOB_LIMIT_S: u32 = 90;
+/// The time for the last rollout, which may have to wait out two hung loads.
+const ROLLOUT_LIMIT: Duration = Duration::from_secs(180);
 /// The soak's checkers that do not apply: these nodes have no files, and `leadership_settles` judges the elections.
 const SKIPPED: [&str; 5] = ["staged", "one_version", "last_copy", "drained", "elections"];
 
@@ -68,6 +71,7 @@ pub fn run(seed: u64, log_filter: Option<&str>) -> Result<Outcome> {
         scenario.inject_faults()?;
         if timeline::failure().is_none() {
             scenario.check_recovery();
+            scenario.check_rollout();
             scenario.check_history()?;
         }
         Ok(Outcome {
@@ -347,6 +351,7 @@ impl Scenario {
     fn check_recovery(&mut self) {
         timeline::note("heal everything");
         self.active.clear();
+        FLEET.lock().is_ending = true;
         self.check_liveness();
         let is_leaving = |host| self.replacement == Replacement::Running(host);
         if let Some(host) = self
@@ -365,6 +370,16 @@ impl Scenario {
             .find(|(_, node)| node.lock().heard + WINDOW < now())
         {
             timeline::fail("convergence", format!("the node on host {host} has no session"));
+        }
+    }
+
+    fn check_rollout(&mut self) {
+        let (deadline, straggler) = (now() + ROLLOUT_LIMIT, || FLEET.lock().straggler());
+        while let Some(why) = straggler() {
+            if now() > deadline {
+                return timeline::fail("rollout_converges", why);
+            }
+            self.run_for(Duration::from_secs(1));
         }
     }
 

@@ -12,6 +12,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use tokio_util::sync::CancellationToken;
 
 pub(super) const KEY: &str = "admin-key";
 
@@ -41,6 +42,8 @@ pub(super) struct Engine {
     pub(super) is_busy: bool,
     /// The paths of the POST requests.
     pub(super) calls: Vec<String>,
+    /// Cancel it to close the port, as a crash does.
+    pub(super) crash: CancellationToken,
 }
 
 pub(super) type Shared = Arc<Mutex<Engine>>;
@@ -56,6 +59,7 @@ pub(super) async fn start(path: &str) -> Result<(Shared, String)> {
             listener,
             Router::new().fallback(respond).with_state(engine.clone()),
         )
+        .with_graceful_shutdown(engine.lock().crash.clone().cancelled_owned())
         .into_future(),
     );
     Ok((engine, url))

@@ -2,14 +2,14 @@
 
 use super::*;
 
-struct Engines {
-    fleet: Fleet,
-    mocks: Vec<Shared>,
-    followers: Vec<Process>,
+pub(super) struct Engines {
+    pub(super) fleet: Fleet,
+    pub(super) mocks: Vec<Shared>,
+    pub(super) followers: Vec<Process>,
 }
 
 impl Engines {
-    async fn start(masters: usize, count: usize, limit: &str) -> Result<Self> {
+    pub(super) async fn start(masters: usize, count: usize, limit: &str) -> Result<Self> {
         let fleet = Fleet::launch(masters, "", &[ACCEPTS]).await?;
         let first = fleet
             .next_version(BYTES, &format!("--keep=4 --max-reloading={limit}"))
@@ -33,18 +33,18 @@ impl Engines {
         Ok(engines)
     }
 
-    fn count(&self, test: impl Fn(&Engine) -> bool) -> usize {
+    pub(super) fn count(&self, test: impl Fn(&Engine) -> bool) -> usize {
         self.mocks.iter().filter(|mock| test(&mock.lock())).count()
     }
 
-    fn block_loads(&self, is_blocked: bool) {
+    pub(super) fn block_loads(&self, is_blocked: bool) {
         for mock in &self.mocks {
             mock.lock().blocks_loads = is_blocked;
         }
     }
 
     /// Pushes a version that no engine can load, without promoting it. Returns its directory.
-    async fn hold_bad_version(&self) -> Result<String> {
+    pub(super) async fn hold_bad_version(&self) -> Result<String> {
         let bad = self.fleet.next_version(BYTES, "--hold").await?;
         for mock in &self.mocks {
             mock.lock().breaks_on = Some(bad.clone());
@@ -58,7 +58,7 @@ impl Engines {
     }
 
     /// Waits until an engine is loading and `count` others have asked for a slot.
-    async fn until_queued(&self, count: u64) -> Result<()> {
+    pub(super) async fn until_queued(&self, count: u64) -> Result<()> {
         eventually("the engines are queued", async || {
             let pin = self.fleet.json("pin get chat").await?;
             let groups = pin["engines"].as_array().into_iter().flatten();
@@ -88,7 +88,7 @@ impl Engines {
             .unwrap_or(0)
     }
 
-    fn push(&self, flags: &str) -> Result<String> {
+    pub(super) fn push(&self, flags: &str) -> Result<String> {
         Ok(format!(
             "push {} --pin=chat {flags}",
             self.fleet.checkpoint("next", &Weights::synthetic(BYTES))?
@@ -329,13 +329,10 @@ async fn a_stop_is_explained_and_can_be_lifted_after_an_engine_was_out_of_servic
         .fails("pin promote chat --until-loaded", 1, "out of service")
         .await?;
     mocks.iter().for_each(|mock| mock.lock().always_breaks = false);
-    eventually(
-        "one engine serves again, and the other says why it waits",
-        async || {
-            let shown = fleet.ok("pin get chat").await?;
-            Ok((shown.contains("is back on") && shown.contains("because a failed load")).then_some(()))
-        },
-    )
+    eventually("both engines serve, and the stop is explained", async || {
+        let shown = fleet.ok("pin get chat").await?;
+        Ok((shown.contains("2/2 serving") && shown.contains("no more engines reload")).then_some(()))
+    })
     .await?;
     assert_eq!(engines.count(|it| it.loads.is_empty()), 1);
     mocks.iter().for_each(|mock| mock.lock().breaks_on = None);

@@ -103,6 +103,16 @@ impl ResolvedPin {
             body.signature.take(),
             body.dry_run,
         )?;
+        // A pin that names itself changes only its settings, unless that gives a step to its latest version.
+        let names_itself = list.request.source.trim().strip_prefix(PIN_SCHEME) == Some(&body.name);
+        let has_only_settings = |pin: &Pin| body.step.is_none() || pin.pending.is_some();
+        if names_itself
+            && body.manifest.is_none()
+            && !intake::has_options(&list)
+            && state.pin(&body.name).is_some_and(has_only_settings)
+        {
+            return Ok(None);
+        }
         let invalid = |detail: &str| Err(ApiError::invalid("/source", detail));
         match (
             &body.source,
@@ -341,6 +351,7 @@ impl ResolvedPin {
             source: recorded.or(self.source.as_deref()).map(Into::into),
             retry: self.body.retry,
             resume_reloads: self.body.resume_reloads,
+            release_good_version: self.body.release_good_version,
             max_reloading: self.body.max_reloading,
             step: self.body.step,
             began: self.content.as_ref().map(|_| self.began),

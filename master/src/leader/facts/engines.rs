@@ -2,7 +2,7 @@
 
 use super::{Facts, Violation};
 use mooncake_proto::{
-    api::{ENGINE_REPORT_INTERVAL, EngineGroup, EngineReport, MAX_NODE_ENGINES, UPLOAD_PATH, upload_key},
+    api::{ENGINE_REPORT_INTERVAL, EngineReport, MAX_NODE_ENGINES, UPLOAD_PATH, upload_key},
     digest::Digest,
     ids::{ModelRef, NodeId},
 };
@@ -11,11 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Groups per pin, and nodes that each names.
-const MAX_GROUPS: usize = 64;
-const MAX_NAMED_NODES: usize = 16;
 /// An engine is missing for less than this when the leader changes or its node restarts.
-pub(crate) const ABSENCE_GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(1));
+pub(super) const ABSENCE_GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(1));
 
 /// A node's `push_url` and `push_secret`.
 pub(crate) type PushAddress = (String, bytes::Bytes);
@@ -49,32 +46,6 @@ impl Facts {
     pub(crate) fn engine_reports(&self) -> impl Iterator<Item = (&NodeId, &EngineReport)> {
         let connected = self.connected.iter().filter(|(_, c)| c.lost.is_none());
         connected.flat_map(|(node, connected)| connected.engines.iter().map(move |report| (node, report)))
-    }
-
-    /// The reported and the lost engines, by pin.
-    pub(crate) fn engines(&self, is_wanted: impl Fn(&str) -> bool) -> BTreeMap<String, Vec<EngineGroup>> {
-        let mut pins = BTreeMap::<_, Vec<EngineGroup>>::new();
-        let lost = self.lost_engines.iter().map(|(node, report)| (node, report));
-        for (node, report) in lost
-            .chain(self.engine_reports())
-            .filter(|(_, report)| is_wanted(&report.pin) && !report.has_stopped)
-        {
-            let groups = pins.entry(report.pin.clone()).or_default();
-            let is_alike = |group: &EngineGroup| {
-                (group.status, &group.model_ref, &group.wanted)
-                    == (report.status, &report.model_ref, &report.wanted)
-            };
-            if groups.len() < MAX_GROUPS && !groups.iter().any(is_alike) {
-                groups.push(EngineGroup::like(report));
-            }
-            if let Some(group) = groups.iter_mut().find(|group| is_alike(group)) {
-                group.count += 1;
-                if group.nodes.len() < MAX_NAMED_NODES && group.nodes.last() != Some(node) {
-                    group.nodes.push(node.clone());
-                }
-            }
-        }
-        pins
     }
 
     pub(crate) fn set_passed_over(

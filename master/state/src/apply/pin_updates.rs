@@ -28,7 +28,10 @@ impl State {
     /// Whether the pin exists, and already has the version and settings that the change asks for.
     pub fn is_pin_unchanged_by(&self, change: &PinChange) -> bool {
         self.data.pins.get(&change.name).is_some_and(|old| {
+            let releases =
+                change.release_good_version && self.spare_version(&change.name, &old.pin).is_some();
             !change.retry
+                && !releases
                 && old.pin.is_unchanged_by(&change.settings, change.content.as_ref())
                 && change
                     .keep_last_copy
@@ -125,7 +128,7 @@ impl State {
         Ok(pin)
     }
 
-    /// Keeps the previous versions that the settings allow or that engines use, and not the current one among them.
+    /// Keeps the previous versions that the settings allow or that engines use, and the good one.
     pub(super) fn trim(&self, name: &str, pin: &mut Pin) {
         let current = &pin.current.content.model;
         pin.previous.retain(|old| old.content.model != *current);
@@ -135,15 +138,15 @@ impl State {
             pin.previous
                 .sort_by_key(|old| rejected.contains(&old.content.model));
         }
-        // A version that became current without a download may never arrive, so nodes need one to fall back to.
-        let is_unproven = self.has_placement() && !self.is_sealed(current);
-        let kept = pin.settings.keep.saturating_sub(1).max(is_unproven.into());
-        let (mut position, in_use) = (0, &self.rollout(name).in_use);
+        let (kept, good) = (self.kept_previous(pin), self.good_version(name, pin));
+        let (mut count, in_use) = (0, &self.rollout(name).in_use);
         pin.previous.retain(|old| {
-            position += 1;
-            position <= kept || in_use.contains_key(&old.content.model)
+            let model = &old.content.model;
+            let stays =
+                count < kept || (count < MAX_PREVIOUS && in_use.contains_key(model)) || good == Some(model);
+            count += usize::from(stays);
+            stays
         });
-        pin.previous.truncate(MAX_PREVIOUS.max(kept as usize));
     }
 
     fn pin_version(&self, name: &str, content: &PinContent) -> Result<PinVersion, Reply> {

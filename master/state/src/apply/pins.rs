@@ -14,7 +14,7 @@ use mooncake_proto::{
 
 /// Why a pin gets a new generation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reason {
+pub(super) enum Reason {
     /// A caller asked for a version or for settings, with these terms.
     Request(PinTerms),
     /// The pin moves among the versions that it already has.
@@ -39,12 +39,21 @@ impl Apply<'_> {
         let keep_last_copy = change.keep_last_copy.unwrap_or(state.keeps_last_copy(name));
         let old = state.data.pins.get(name).cloned();
         let unchanged = old.as_ref().filter(|_| state.is_pin_unchanged_by(change));
-        let pin = match unchanged {
+        let mut pin = match unchanged {
             Some(old) => old.pin.clone(),
             None => state.updated_pin(name, change.generation, &change.settings, content, terms.hold)?,
         };
         if let Some(digest) = pin.blobs().find(|digest| state.blob(digest).is_none()) {
             return Err(Reply::BlobMissing { digest });
+        }
+        let lowers_keep = old
+            .as_ref()
+            .is_some_and(|old| pin.settings.keep < old.pin.settings.keep);
+        if let Some(spare) = state
+            .spare_version(name, &pin)
+            .filter(|_| lowers_keep || change.release_good_version)
+        {
+            pin.previous.retain(|old| old.content.model != *spare);
         }
         let mut record = match &old {
             Some(old) => PinRecord {
@@ -62,10 +71,12 @@ impl Apply<'_> {
             record.order = record.order.max(began.min(self.index));
         }
         record.reloads.limit = change.max_reloading.unwrap_or(record.reloads.limit);
-        if change.resume_reloads || !record.reloads.limit.is_limited() {
+        let forgets = !record.reloads.limit.is_limited()
+            && (state.reloads(name).limit.is_limited() || !state.has_good_versions());
+        if change.resume_reloads || forgets {
             record.reloads.resume();
         }
-        if !record.reloads.limit.is_limited() {
+        if forgets {
             record.reloads.rejected.clear();
         }
         if let Some((step, content)) = change.step.zip(content) {
@@ -97,7 +108,7 @@ impl Apply<'_> {
             }
         }
         if unchanged.is_some() {
-            *self.pin_record(name) = record;
+            self.replace_record(name, record);
             return Ok(());
         }
         if let Some(content) = content
@@ -190,10 +201,12 @@ impl Apply<'_> {
     }
 
     /// Stores the next generation of a pin.
-    fn store_pin(&mut self, name: &str, mut record: PinRecord, reason: Reason) {
+    pub(super) fn store_pin(&mut self, name: &str, mut record: PinRecord, reason: Reason) {
         self.version_added(name, &record.pin.latest().content.model);
         let old = self.state.data.pins.get(name).cloned();
         let old = old.as_ref().map(|old| &old.pin);
+        let good = self.state.good_version(name, &record.pin);
+        record.reloads.good = good.filter(|good| record.pin.has_had(good)).cloned();
         self.state.data.policy_revision += 1;
         (record.pin.generation, record.pin.updated_ms) = (self.state.policy_revision(), self.now);
         record
@@ -211,7 +224,7 @@ impl Apply<'_> {
             Reason::Request(terms) => terms,
             Reason::Switch => record.rollout.terms,
         };
-        self.state.data.pins.insert(name.to_owned(), Shared::new(record));
+        self.replace_record(name, record);
         self.update_rollout(name, old, terms);
         if old.is_none_or(|old| old.current.content.model != current) {
             self.pin_switched(name, &current);
@@ -221,6 +234,23 @@ impl Apply<'_> {
                 self.restart_reloads(name, old);
             }
             self.release_versions(name, old, keep_last_copy, true);
+        }
+    }
+
+    /// Stores the record. If that makes nodes link the good version, or the current one again, its branch or tag follows.
+    pub(super) fn replace_record(&mut self, name: &str, record: PinRecord) {
+        let versions = |state: &State| {
+            let pin = state.pin(name)?;
+            Some([&pin.current, state.linked_version(name, pin)].map(|version| version.content.model.clone()))
+        };
+        let before = versions(self.state);
+        self.state.data.pins.insert(name.to_owned(), Shared::new(record));
+        if let Some(([was_current, was_linked], [current, linked])) = before.zip(versions(self.state))
+            && was_current == current
+            && was_linked != linked
+        {
+            self.state.data.policy_revision += 1;
+            self.pin_switched(name, &linked);
         }
     }
 

@@ -1,7 +1,12 @@
 //! Keeps each pin's [`Rollout`] in step with its versions and nodes.
 
-use super::{Apply, stale};
-use crate::{Pin, PinTerms, Reply, Rollout, State, log::Slot, pin::PinRecord, rollout::MAX_LEAVING};
+use super::{Apply, pins::Reason, stale};
+use crate::{
+    Pin, PinTerms, Reply, Rollout, State,
+    log::{RolloutProgress, Slot},
+    pin::PinRecord,
+    rollout::MAX_LEAVING,
+};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -154,19 +159,57 @@ impl Apply<'_> {
         slots: &[Slot],
         failure: Option<&String>,
         rejected: Option<&ModelRef>,
+        progress: &RolloutProgress,
     ) -> Result<(), Reply> {
         self.state.pin(name).ok_or(Reply::NotFound)?;
         if self.state.reloads(name).revision != revision {
             return Err(stale("the reloads were changed in the meantime"));
         }
-        let PinRecord { pin, reloads, .. } = self.pin_record(name);
+        let mut record = PinRecord::clone(&self.state.data.pins[name]);
+        let PinRecord { pin, reloads, .. } = &mut record;
         (reloads.revision, reloads.slots, reloads.failure) = (revision + 1, slots.to_vec(), failure.cloned());
         reloads.rejected.remove(&pin.current.content.model);
         reloads.rejected.extend(rejected.cloned());
-        reloads
-            .rejected
-            .retain(|model| reloads.limit.is_limited() && pin.has_had(model));
+        let can_reject = reloads.limit.is_limited() || self.state.has_good_versions();
+        reloads.rejected.retain(|model| can_reject && pin.has_had(model));
+        (reloads.is_finished, reloads.load_ms) = (progress.is_finished, progress.load_ms);
+        for (engine, outcome) in progress.engines.iter().cloned() {
+            match outcome {
+                Some(outcome) => reloads.engines.insert(engine, outcome),
+                None => reloads.engines.remove(&engine),
+            };
+        }
+        self.replace_record(name, record);
+        if progress.is_good {
+            self.end_rollout(name);
+        }
         Ok(())
+    }
+
+    /// A store that fits `keep` versions and an update has no space for the good version too.
+    pub(super) fn begin_update(&mut self, name: Option<&str>) -> Reply {
+        if let Some((name, pin)) = name.and_then(|name| Some((name, self.state.pin(name)?)))
+            && self.state.reloads(name).is_finished
+            && self.state.spare_version(name, pin).is_some()
+        {
+            self.end_rollout(name);
+        }
+        Reply::Done
+    }
+
+    /// Makes the current version the good one, and drops its predecessor if that is beyond `keep`.
+    fn end_rollout(&mut self, name: &str) {
+        let mut record = PinRecord::clone(&self.state.data.pins[name]);
+        let spare = self.state.spare_version(name, &record.pin).cloned();
+        let PinRecord { pin, reloads, .. } = &mut record;
+        (reloads.good, reloads.is_finished) = (Some(pin.current.content.model.clone()), false);
+        reloads.revision += 1;
+        reloads.resume();
+        self.replace_record(name, record.clone());
+        if let Some(spare) = spare {
+            record.pin.previous.retain(|old| old.content.model != spare);
+            self.store_pin(name, record, Reason::Switch);
+        }
     }
 
     /// Lets the engines reload again after the pin has switched from the current version of `old`.
@@ -181,9 +224,10 @@ impl Apply<'_> {
                     || state.reloads(name).lagging.contains(*id))
                 && state.is_selected(pin, id)
         });
-        let lagging = lagging.cloned().collect();
+        let (lagging, has_good_versions) = (lagging.cloned().collect(), state.has_good_versions());
         let reloads = &mut self.pin_record(name).reloads;
-        reloads.lagging = lagging;
+        (reloads.lagging, reloads.is_finished) = (lagging, false);
+        reloads.revision += u64::from(has_good_versions);
         reloads.resume();
     }
 

@@ -7,7 +7,13 @@ use mooncake_proto::api::PinAction;
 impl Apply<'_> {
     /// Applies the mutation, unless it takes its author's team beyond its quota.
     pub(super) fn within_quota(&mut self, mutation: &Mutation) -> Reply {
-        let Some(team) = self.team.clone().filter(|team| self.state.quota(team).is_some()) else {
+        // A rollback to the good version stores nothing new, although that version begins to count.
+        let is_exempt = matches!(mutation, Mutation::SwitchPin { .. }) && self.state.has_good_versions();
+        let Some(team) = self
+            .team
+            .clone()
+            .filter(|team| !is_exempt && self.state.quota(team).is_some())
+        else {
             return self.mutate(mutation);
         };
         let before = self.state.clone();

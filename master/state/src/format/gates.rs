@@ -15,12 +15,20 @@ impl Entry {
         }
         self.author.take_if(|_| version < ACCESS_CLUSTER_VERSION);
         self.cause.take_if(|_| version < CAUSES_CLUSTER_VERSION);
+        if version < GOOD_VERSIONS_CLUSTER_VERSION {
+            match &mut self.mutation {
+                Mutation::BeginUpdate { pin } => *pin = None,
+                Mutation::PutPin { change } => change.release_good_version = false,
+                Mutation::SetReloads { progress, .. } => *progress = Default::default(),
+                _ => {}
+            }
+        }
         match &mut self.mutation {
             Mutation::CreateJob { request } => request.reduce_to(version),
             Mutation::PutPin { change } if !change.max_reloading.is_some_and(MaxReloading::is_limited) => {
                 change.reduce_to(version)
             }
-            Mutation::PutPin { .. } | Mutation::BeginUpdate {} | Mutation::SetReloads { .. }
+            Mutation::PutPin { .. } | Mutation::BeginUpdate { .. } | Mutation::SetReloads { .. }
                 if version < RELOADS_CLUSTER_VERSION =>
             {
                 let required = RELOADS_CLUSTER_VERSION;
@@ -167,7 +175,7 @@ mod tests {
                 RELOADS_CLUSTER_VERSION,
                 pin(|pin| pin.max_reloading = "1".parse().ok()),
             ),
-            (RELOADS_CLUSTER_VERSION, Mutation::BeginUpdate {}.at(0)),
+            (RELOADS_CLUSTER_VERSION, Mutation::BeginUpdate { pin: None }.at(0)),
             (METADATA_CLUSTER_VERSION, pin(|pin| pin.owner = Some("o".into()))),
             (
                 ROLLOUT_CLUSTER_VERSION,

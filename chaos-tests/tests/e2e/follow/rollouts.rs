@@ -1,0 +1,201 @@
+//! Rollouts that go wrong: crashes, hung loads, starting engines, and the good version.
+
+use super::{order::Engines, *};
+
+impl Fleet {
+    /// Waits until an engine that starts on the node gets the version in this directory of node 0, by pin and by name.
+    async fn gives(&self, node: usize, directory: &str) -> Result<()> {
+        let (root, version) = (
+            self.cluster.roots[node].display(),
+            Path::new(directory).strip_prefix(&self.cluster.roots[0])?,
+        );
+        for name in ["chat", "local/chat"] {
+            eventually(&format!("{name} is {directory}"), async || {
+                let given = self.ok(&format!("wait {name} --root={root}")).await?;
+                Ok(Path::new(given.trim()).ends_with(version).then_some(()))
+            })
+            .await?;
+        }
+        Ok(())
+    }
+
+    async fn prints(&self, command: &str, text: &str) -> Result<()> {
+        eventually(&format!("`{command}` prints {text:?}"), async || {
+            Ok(self.ctl(command).await?.1.contains(text).then_some(()))
+        })
+        .await
+    }
+}
+
+#[tokio::test]
+async fn an_engine_that_crashes_after_its_reload_stops_the_rollout_across_a_failover() -> Result<()> {
+    let mut engines = Engines::start(3, 4, "1").await?;
+    engines.fleet.prints("pin list", "4/4 serving").await?;
+    engines.block_loads(true);
+    let next = engines.fleet.next_version(BYTES, "").await?;
+    let has_begun = |mock: &&Shared| !mock.lock().loads.is_empty();
+    let first = eventually("one loads", async || {
+        Ok(engines.mocks.iter().find(has_begun).cloned())
+    })
+    .await?;
+    first.lock().blocks_loads = false;
+    eventually("the next loads", async || {
+        Ok(engines.mocks.iter().filter(has_begun).nth(1).map(drop))
+    })
+    .await?;
+    let leader = engines.fleet.cluster.leader().await?;
+    engines.fleet.cluster.masters[leader].kill();
+    first.lock().crash.cancel();
+    engines.fleet.prints("pin list", "degraded").await?;
+    engines.block_loads(false);
+    engines
+        .fleet
+        .prints("doctor", "degraded (3 of 4 engines serving)")
+        .await?;
+    engines
+        .fleet
+        .prints("pin get chat", "a failed engine has stopped")
+        .await?;
+    assert_eq!(engines.count(|it| it.weights == next), 2);
+    assert_eq!(engines.fleet.json("pin get chat").await?["status"], "ready");
+    Ok(())
+}
+
+#[tokio::test]
+async fn starting_engines_get_the_good_version_until_the_rollout_resumes() -> Result<()> {
+    let mut engines = Engines::start(1, 2, "1").await?;
+    let good = engines.fleet.next_version(BYTES, "--until-loaded").await?;
+    engines.fleet.ok("pin update chat --keep=1").await?;
+    let bad = engines.hold_bad_version().await?;
+    let Engines { fleet, mocks, .. } = &mut engines;
+    fleet
+        .fails("pin promote chat --until-loaded", 1, "out of memory")
+        .await?;
+    fleet.join(1, ACCEPTS).await?;
+    for node in [0, 1] {
+        fleet.gives(node, &good).await?;
+    }
+    fleet.prints("pin list", "2/2 serving, 1 failed").await?;
+    mocks.iter().for_each(|mock| mock.lock().breaks_on = None);
+    fleet
+        .ok("pin update chat --resume-reloads --until-loaded")
+        .await?;
+    fleet.gives(1, &bad).await
+}
+
+#[tokio::test]
+async fn the_good_version_outlasts_keep_and_the_engines_until_it_is_released() -> Result<()> {
+    let Engines {
+        fleet,
+        followers,
+        mocks,
+    } = &mut Engines::start(1, 1, "100%").await?;
+    let good = mocks[0].lock().weights.clone();
+    fleet.prints("pin get chat", "\ngood ").await?;
+    followers[0].terminate(JOB).await?;
+    for command in ["pin rollback chat", "pin update chat --keep=1"] {
+        for _ in 0..2 {
+            fleet.next_version(BYTES, "--keep=1").await?;
+        }
+        let pin = fleet.json("pin get chat").await?;
+        assert!(good.contains(pin["good_version"]["revision"].as_str().unwrap()));
+        assert_eq!(pin["previous"][0]["model_ref"], pin["good_version"]);
+        fleet.ok(command).await?;
+        assert_eq!(fleet.json("pin get chat").await?["previous"], json!([]));
+    }
+    assert!(fleet.json("pin get chat").await?["good_version"].is_null());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_rollback_passes_a_hung_and_a_broken_engine() -> Result<()> {
+    let engines = Engines::start(1, 3, "1").await?;
+    let Engines { fleet, mocks, .. } = &engines;
+    let (good, mut order) = (mocks[0].lock().weights.clone(), Vec::<usize>::new());
+    engines.block_loads(true);
+    fleet.next_version(BYTES, "").await?;
+    while order.len() < 3 {
+        order.iter().for_each(|at| mocks[*at].lock().blocks_loads = false);
+        let is_next = |at: &usize| !order.contains(at) && !mocks[*at].lock().loads.is_empty();
+        order.push(eventually("the next loads", async || Ok((0..3).find(is_next))).await?);
+    }
+    mocks[order[0]].lock().cannot_reload = true;
+    fleet.ok("pin rollback chat").await?;
+    until(&mocks[order[1]], "it is back", |it| it.weights == good).await?;
+    fleet.prints("pin list", "1 failed").await?;
+    assert!(fleet.json("pin get chat").await?["reloads_stopped"].is_null());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_first_load_needs_no_turn_and_no_master_but_a_restarted_follow_does() -> Result<()> {
+    let mut engines = Engines::start(1, 1, "1").await?;
+    let _broken = engines.fleet.follow("broken", &["--exec=false"])?;
+    let mut restarted = engines.fleet.follow("restarted", &["--exec=true"])?;
+    engines.fleet.prints("pin list", "2/3 serving, 1 failed").await?;
+    restarted.terminate(JOB).await?;
+    engines.block_loads(true);
+    let next = engines.fleet.next_version(BYTES, "").await?;
+    until(&engines.mocks[0], "it loads", |it| !it.loads.is_empty()).await?;
+    restarted.start()?;
+    engines.until_queued(1).await?;
+
+    engines.fleet.cluster.masters[0].kill();
+    let new = engines.fleet.follow("new", &["--exec=:"])?;
+    eventually("it has loaded", async || {
+        Ok(new.log().contains(&next).then_some(()))
+    })
+    .await?;
+    assert!(!restarted.log().contains(&next));
+    Ok(())
+}
+
+#[tokio::test]
+async fn until_loaded_remembers_an_engine_that_finished_and_left() -> Result<()> {
+    let mut engines = Engines::start(1, 2, "100%").await?;
+    engines.mocks[0].lock().blocks_loads = true;
+    let mut push = engines.fleet.background(
+        "push",
+        &Vec::from_iter(engines.push("--until-loaded")?.split(' ')),
+    )?;
+    until(&engines.mocks[1], "it has loaded", |it| it.weights != it.path).await?;
+    engines.followers[1].terminate(JOB).await?;
+    engines.block_loads(false);
+    anyhow::ensure!(push.wait_exit(JOB).await?.success(), "{}", push.log());
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_engine_reloads_if_its_node_caught_up_before_its_follow_returned() -> Result<()> {
+    let mut fleet = Fleet::start(&[ACCEPTS, ACCEPTS, ACCEPTS]).await?;
+    let (_mock, url) = engine::start(&fleet.next_version(BYTES, "").await?).await?;
+    fleet.stop(0).await?;
+    let next = fleet.next_version(BYTES, "").await?;
+    fleet.join(0, ACCEPTS).await?;
+    fleet.until("pins/chat", "/current/staged_nodes", 3).await?;
+    let _follow = fleet.follow_server("vllm", &url, &["--spans=n0:1"])?;
+    fleet.shows("loaded", &next).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_pin_that_names_itself_keeps_its_held_update() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    fleet.next_version(BYTES, "").await?;
+    let held = fleet.next_version(BYTES, "--hold").await?;
+    let file = fleet.cluster.dir().join("pins.yaml");
+    fs::write(
+        &file,
+        "pins: [{name: chat, source: 'pin://chat', all: true, keep: 3}]",
+    )?;
+    for outcome in ["updated", "unchanged"] {
+        assert!(
+            fleet
+                .ok(&format!("apply -f {}", file.display()))
+                .await?
+                .contains(outcome)
+        );
+    }
+    assert_eq!(fleet.json("pin get chat").await?["held"], true);
+    fleet.ok("pin promote chat").await?;
+    fleet.gives(0, &held).await
+}

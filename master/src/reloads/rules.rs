@@ -1,0 +1,405 @@
+//! The rules of a rollout to engines (`docs/rollouts.md`), as a function without a clock or I/O.
+
+use super::queue::Queue;
+use mooncake_proto::{
+    api::{EngineReport, EngineStatus},
+    ids::{ModelRef, NodeId},
+};
+use mooncake_state::{
+    Reloads,
+    log::{EngineId, EngineOutcome, Slot},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+/// The slots of a pin must fit into one log entry.
+const MAX_SLOTS: usize = 512;
+const MAX_FOREIGN_SLOTS: usize = 64;
+/// Further engines of a pin are judged only by their reload.
+const MAX_WATCHED_ENGINES: usize = 8192;
+/// An engine that is down or silent pauses the rollout for this long, and then stops it. That allows for a failover, a
+/// node's restart, and a `follow` that is stopped just after its engine.
+const GRACE: Duration = Duration::from_secs(10);
+/// A version becomes the good one once all engines have served it for this long. A killed `follow` shows within that time.
+const PROBATION: Duration = Duration::from_secs(30);
+/// The same if an engine has failed with it.
+const LONG_PROBATION: Duration = Duration::from_secs(600);
+/// A load is hung after twice the usual time, and this at least.
+const MIN_HUNG: Duration = Duration::from_secs(15);
+
+pub(super) type Engines<'a> = BTreeMap<EngineId, &'a EngineReport>;
+
+/// What the leader knows about a pin in one round.
+pub(super) struct Observed<'a> {
+    pub reloads: &'a Reloads,
+    pub current: &'a ModelRef,
+    pub own: Vec<(&'a NodeId, &'a EngineReport)>,
+    /// The engines of other teams.
+    pub foreign: Vec<(&'a NodeId, &'a EngineReport)>,
+    /// Every node in service has had the time to report its engines.
+    pub is_complete: bool,
+    pub node: &'a dyn Fn(&NodeId) -> NodeRole,
+    pub now: Instant,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NodeRole {
+    Target,
+    /// It is cordoned, draining or no longer selected, so its engines may lag or disappear.
+    Leaving,
+    Removed,
+}
+
+/// What one round leaves for the next. A new leader starts without it, and so only waits longer.
+#[derive(Default)]
+pub(super) struct Memory {
+    queue: Queue,
+    timers: BTreeMap<Timer, Instant>,
+}
+
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Silent(EngineId),
+    /// With the ticket of its slot.
+    Reloading(EngineId, Option<u64>),
+    AllServe(ModelRef),
+}
+
+/// How long conditions have held. One that a round does not ask about has ended.
+struct Timers<'a> {
+    earlier: BTreeMap<Timer, Instant>,
+    running: &'a mut BTreeMap<Timer, Instant>,
+    now: Instant,
+}
+
+impl Timers<'_> {
+    fn elapsed(&mut self, timer: Timer) -> Duration {
+        let since = self.earlier.get(&timer).copied().unwrap_or(self.now);
+        self.running.insert(timer, since);
+        self.now - since
+    }
+}
+
+/// The pin's next reloads.
+pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
+    let (reloads, current) = (observed.reloads, observed.current);
+    let mut round = Round {
+        observed,
+        engines: by_id(observed),
+        is_good: reloads.good.as_ref() == Some(current),
+        timers: Timers {
+            earlier: std::mem::take(&mut memory.timers),
+            running: &mut memory.timers,
+            now: observed.now,
+        },
+        next: reloads.clone(),
+        is_paused: false,
+    };
+    memory.queue.observe(reloads, current, &round.engines);
+    round.judge_engines();
+    round.judge_version();
+    if reloads.limit.is_limited() {
+        round.grant_slots(&memory.queue);
+    }
+    round.next
+}
+
+/// Why the engine counts as failed, if it does.
+pub(super) fn failure(outcome: &EngineOutcome) -> Option<&str> {
+    match outcome {
+        EngineOutcome::Serving | EngineOutcome::Down => None,
+        EngineOutcome::Lost => Some("it stopped reporting or responding after it was given the version"),
+        EngineOutcome::Failed(why) => Some(why),
+    }
+}
+
+/// An engine has two reports for a while after its token was replaced. This takes the more relevant one.
+fn by_id<'a>(observed: &Observed<'a>) -> Engines<'a> {
+    let tickets = BTreeSet::from_iter(observed.reloads.slots.iter().map(|slot| Some(slot.ticket)));
+    let mut reports = observed.own.clone();
+    reports.sort_by_cached_key(|(_, report)| {
+        let is_current = [&report.wanted, &report.model_ref].map(|it| it.as_ref() == Some(observed.current));
+        (
+            !report.has_stopped,
+            tickets.contains(&report.ticket),
+            is_current[0],
+            report.ticket.is_some(),
+            is_current[1],
+        )
+    });
+    reports
+        .into_iter()
+        .map(|(node, report)| ((node.clone(), report.name.clone()), report))
+        .collect()
+}
+
+fn holder(slot: &Slot) -> EngineId {
+    (slot.node.clone(), slot.engine.clone())
+}
+
+struct Round<'a> {
+    observed: &'a Observed<'a>,
+    engines: Engines<'a>,
+    /// The current version is the good one, so a failure is the engine's fault.
+    is_good: bool,
+    timers: Timers<'a>,
+    next: Reloads,
+    /// An engine that was given the version is down or silent.
+    is_paused: bool,
+}
+
+impl Round<'_> {
+    fn wants(&self, report: &EngineReport) -> bool {
+        report.wanted.as_ref() == Some(self.observed.current)
+    }
+
+    fn has(&self, report: &EngineReport) -> bool {
+        report.model_ref.as_ref() == Some(self.observed.current)
+    }
+
+    fn running(&self) -> impl Iterator<Item = (&EngineId, &&EngineReport)> {
+        self.engines.iter().filter(|(_, report)| !report.has_stopped)
+    }
+
+    /// Ends the slots of finished reloads, and updates each engine's outcome and the failure.
+    fn judge_engines(&mut self) {
+        let (reloads, is_limited) = (self.observed.reloads, self.next.limit.is_limited());
+        let slots = reloads.slots.iter().filter(|slot| is_limited && !slot.is_foreign);
+        let slots = BTreeMap::from_iter(slots.map(|slot| (holder(slot), slot)));
+        let ids = self
+            .engines
+            .keys()
+            .chain(slots.keys())
+            .chain(reloads.engines.keys());
+        let ids = BTreeSet::from_iter(ids.cloned());
+        (self.next.slots, self.next.engines) = Default::default();
+        for id in ids {
+            if let Some(outcome) = self.judge_engine(&id, slots.get(&id).copied()) {
+                self.next.engines.insert(id, outcome);
+            }
+        }
+        let first_failure = |reloads: &Reloads| {
+            let mut outcomes = reloads.engines.iter();
+            outcomes.find_map(|((node, name), outcome)| {
+                Some(format!("engine {name} on {node}: {}", failure(outcome)?))
+            })
+        };
+        // Before cluster version 18, only the text was stored.
+        let inherited = reloads
+            .failure
+            .clone()
+            .filter(|_| first_failure(reloads).is_none());
+        self.next.failure = first_failure(&self.next)
+            .or(inherited)
+            .filter(|_| is_limited && !self.is_good);
+    }
+
+    /// Returns the engine's outcome, and keeps its slot if it may still be reloading.
+    fn judge_engine(&mut self, id: &EngineId, slot: Option<&Slot>) -> Option<EngineOutcome> {
+        use EngineOutcome::{Down, Failed, Lost, Serving};
+        let (report, role) = (self.engines.get(id).copied(), (self.observed.node)(&id.0));
+        let (reloads, is) = (self.observed.reloads, |status| {
+            report.is_some_and(|report| report.status == status)
+        });
+        let before = reloads.engines.get(id);
+        let has_failed = report.is_some_and(|report| report.has_failed && self.wants(report));
+        if role == NodeRole::Removed {
+            return None;
+        } else if let Some(Failed(_)) = before {
+            // With the good version, the record only keeps the engine from trying again and again.
+            return before
+                .filter(|_| !self.is_good || has_failed || report.is_none())
+                .cloned();
+        } else if report.is_some_and(|report| report.has_stopped) {
+            return None;
+        }
+        let is_started = slot.is_some_and(|slot| slot.is_started);
+        if let Some((slot, report)) = slot.zip(report).filter(|_| before != Some(&Down)) {
+            // A `follow` that has restarted finishes the reload without the ticket.
+            if report.ticket == Some(slot.ticket) || (is_started && is(EngineStatus::Loading)) {
+                let is_started = is_started || (is(EngineStatus::Loading) && self.wants(report));
+                self.next.slots.push(Slot {
+                    is_started,
+                    ..slot.clone()
+                });
+                return None;
+            } else if has_failed {
+                return Some(Failed(report.detail.clone()));
+            } else if report.is_serving() && !report.has_failed {
+                let took = self
+                    .timers
+                    .elapsed(Timer::Reloading(id.clone(), Some(slot.ticket)));
+                self.next.load_ms = (self.next.load_ms / 8 * 7).max(took.as_millis() as u64);
+            }
+        }
+        let was_given = !self.is_good && (is_started || before.is_some());
+        let went_down = || Some(Failed("it went down with the new version".into()));
+        let Some(report) = report.filter(|_| !is(EngineStatus::Unreachable)) else {
+            let is_overdue = before == Some(&Lost) || self.timers.elapsed(Timer::Silent(id.clone())) >= GRACE;
+            // An engine that is only slow to respond keeps its version in its report.
+            let is_down = before == Some(&Down) || report.is_some_and(|report| report.model_ref.is_none());
+            if !was_given || (is_overdue && role == NodeRole::Leaving) {
+                self.next
+                    .slots
+                    .extend(slot.filter(|_| report.is_none() && !is_overdue).cloned());
+                return None;
+            } else if is_down && is_overdue {
+                return went_down();
+            }
+            self.is_paused = true;
+            self.next.slots.extend(slot.cloned());
+            return is_down
+                .then_some(Down)
+                .or(is_overdue.then_some(Lost))
+                .or(before.cloned());
+        };
+        match before {
+            _ if self.is_good => None,
+            Some(Down) => went_down(),
+            // It has restarted with the version on its command line.
+            Some(Serving) if self.wants(report) && report.model_ref.is_some() && !self.has(report) => {
+                went_down()
+            }
+            Some(Serving) => Some(Serving),
+            _ => {
+                (self.has(report) && is(EngineStatus::Loaded) && reloads.engines.len() < MAX_WATCHED_ENGINES)
+                    .then_some(Serving)
+            }
+        }
+    }
+
+    /// Decides whether the current version is rejected, finished or good.
+    fn judge_version(&mut self) {
+        let (current, outcomes) = (self.observed.current, &self.next.engines);
+        let has_failure = self.next.failure.is_some() || outcomes.values().any(|it| failure(it).is_some());
+        let serves = |report: &EngineReport| self.has(report) && report.is_serving();
+        let is_served = outcomes
+            .values()
+            .any(|outcome| *outcome == EngineOutcome::Serving)
+            || self
+                .running()
+                .any(|(id, report)| serves(report) && !outcomes.contains_key(id));
+        let is_refused = self.running().any(|(_, report)| {
+            self.wants(report) && (report.has_failed || report.status == EngineStatus::Failed)
+        });
+        // Engines that are starting, or were down before the rollout, have no version.
+        let is_behind = self.running().any(|((node, _), report)| {
+            let has_died_loading = report.has_failed && report.status == EngineStatus::Unreachable;
+            (report.model_ref.is_some() || report.is_serving() || has_died_loading)
+                && !self.has(report)
+                && (self.observed.node)(node) == NodeRole::Target
+        });
+        let all_serve =
+            !is_behind && self.observed.is_complete && self.running().any(|(_, report)| serves(report));
+        let is_down = outcomes.values().any(|outcome| *outcome == EngineOutcome::Down);
+
+        let next = &mut self.next;
+        if is_served || self.is_good {
+            next.rejected.remove(current);
+        } else if has_failure || is_refused {
+            next.rejected.insert(current.clone());
+        }
+        // It stays finished if all engines are stopped, or have yet to report to a new leader.
+        next.is_finished |= all_serve && !self.is_paused;
+        next.is_finished &= !(self.is_good || is_behind || is_down || has_failure);
+        let probation = match next.good {
+            _ if has_failure || self.is_paused => LONG_PROBATION,
+            Some(_) => PROBATION,
+            None => Duration::ZERO,
+        };
+        if (all_serve || next.is_finished)
+            && self.timers.elapsed(Timer::AllServe(current.clone())) >= probation
+        {
+            next.good = Some(current.clone());
+        }
+    }
+
+    fn grant_slots(&mut self, queue: &Queue) {
+        let limit = self.next.limit.of(self.running().count()).max(1);
+        let holders = BTreeMap::from_iter(
+            self.next
+                .slots
+                .iter()
+                .map(|slot| (holder(slot), Some(slot.ticket))),
+        );
+        let free = limit
+            .saturating_sub(self.reloading(holders.clone(), limit))
+            .min(MAX_SLOTS.saturating_sub(holders.len()));
+        let mut queued = Vec::from_iter(
+            self.running()
+                .filter(|(id, report)| {
+                    // On a cordoned node, an engine with unknown weights still needs the version that the node links.
+                    (self.wants(report) || (report.model_ref.is_none() && !report.has_failed))
+                        && report.status != EngineStatus::Loading
+                        && !holders.contains_key(id)
+                        && self.next.engines.get(id).and_then(failure).is_none()
+                })
+                .map(|(id, report)| (id, *report)),
+        );
+        queued.retain(|_| self.next.failure.is_none() && !self.is_paused);
+        queue.sort(&mut queued, &self.observed.reloads.slots);
+        let slot = |node: &NodeId, report: &EngineReport| {
+            Some(Slot::new(node.clone(), report.name.clone(), report.ticket?))
+        };
+        let granted = Vec::from_iter(
+            queued
+                .into_iter()
+                .filter_map(|((node, _), report)| slot(node, report))
+                .take(free),
+        );
+        self.next.slots.extend(granted);
+        self.next.slots.sort_by_cached_key(holder);
+        // Another team's engines must not hold up the pin's own, so each gets one attempt as soon as it asks.
+        let foreign = self
+            .observed
+            .foreign
+            .iter()
+            .filter(|(_, report)| !report.has_failed);
+        let foreign = foreign.filter_map(|(node, report)| {
+            Some(Slot {
+                is_foreign: true,
+                ..slot(node, report)?
+            })
+        });
+        self.next.slots.extend(foreign.take(MAX_FOREIGN_SLOTS));
+    }
+
+    /// How many reloads count against the limit, given the tickets of those that have a slot.
+    fn reloading(&mut self, mut reloads: BTreeMap<EngineId, Option<u64>>, limit: usize) -> usize {
+        for (id, report) in self.running() {
+            // It began before the limit was set, or its `follow` predates limits.
+            let was_serving = report.model_ref.is_some() && !report.is_paused;
+            if report.status == EngineStatus::Loading && was_serving && report.model_ref != report.wanted {
+                reloads.entry(id.clone()).or_default();
+            }
+        }
+        let (mut count, mut ages) = (0, Vec::new());
+        for (id, ticket) in reloads {
+            let is_abandoned = self
+                .engines
+                .get(&id)
+                .is_some_and(|report| report.wanted.is_some() && !self.wants(report));
+            let age = self.timers.elapsed(Timer::Reloading(id, ticket));
+            match (is_abandoned, self.is_good) {
+                (false, false) => count += 1,
+                (true, true) => {}
+                _ => ages.push(age),
+            }
+        }
+        // If loads are only slower than expected, passing over them must not take one engine after another out of service.
+        let usual = MIN_HUNG.max(Duration::from_millis(self.next.load_ms).saturating_mul(2));
+        let patience = |passed: usize| usual.saturating_mul(2u32.saturating_pow((passed / limit) as u32));
+        ages.sort();
+        let hung = ages
+            .iter()
+            .rev()
+            .enumerate()
+            .take_while(|(passed, age)| **age >= patience(*passed));
+        count + ages.len() - hung.count()
+    }
+}
+
+#[cfg(test)]
+mod tests;

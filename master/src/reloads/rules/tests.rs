@@ -1,0 +1,340 @@
+use super::*;
+use EngineStatus::{Failed, Loaded, Loading, NeedsRestart, Unreachable, Waiting};
+
+const NONE: [u64; 0] = [];
+
+fn version(revision: &str) -> ModelRef {
+    ModelRef {
+        model_id: "m".into(),
+        revision: revision.into(),
+        format: "f".into(),
+        provider: "p".into(),
+    }
+}
+
+/// Engine `i` serves the good version, and asks for the current one with ticket `i`.
+struct Fleet {
+    reloads: Reloads,
+    engines: Vec<(NodeId, EngineReport)>,
+    current: ModelRef,
+    memory: Memory,
+    now: Instant,
+    /// Of the node of engine 0.
+    role: NodeRole,
+    /// This many engines, from the first, do not report.
+    silent: usize,
+}
+
+impl Fleet {
+    fn new(limit: &str, count: u64) -> Self {
+        let mut report = EngineReport::new("chat".into(), "e".into());
+        let mut reloads = Reloads::default();
+        (reloads.limit, reloads.good, report.model_ref) = (
+            limit.parse().unwrap(),
+            Some(version("good")),
+            Some(version("good")),
+        );
+        let mut fleet = Self {
+            reloads,
+            engines: (0..count)
+                .map(|at| (NodeId(format!("n{at}")), report.clone()))
+                .collect(),
+            current: version("good"),
+            memory: Memory::default(),
+            now: Instant::now(),
+            role: NodeRole::Target,
+            silent: 0,
+        };
+        fleet.switch("new");
+        fleet
+    }
+
+    /// Runs a round now and another after this time. Returns the tickets that then have a slot.
+    fn after(&mut self, seconds: u64) -> Vec<u64> {
+        for seconds in [0, seconds] {
+            self.now += Duration::from_secs(seconds);
+            let observed = Observed {
+                reloads: &self.reloads,
+                current: &self.current,
+                own: self.engines[self.silent..]
+                    .iter()
+                    .map(|(node, report)| (node, report))
+                    .collect(),
+                foreign: Vec::new(),
+                is_complete: true,
+                node: &|node| {
+                    if node.0 == "n0" {
+                        self.role
+                    } else {
+                        NodeRole::Target
+                    }
+                },
+                now: self.now,
+            };
+            self.reloads = decide(&observed, &mut self.memory);
+        }
+        self.reloads.slots.iter().map(|slot| slot.ticket).collect()
+    }
+
+    fn switch(&mut self, revision: &str) {
+        self.current = version(revision);
+        self.reloads.resume();
+        for (ticket, (_, report)) in (0..)
+            .zip(&mut self.engines)
+            .filter(|(_, (_, it))| it.status != Loading)
+        {
+            (report.wanted, report.has_failed) = (Some(self.current.clone()), false);
+            (report.status, report.ticket) = if report.model_ref == report.wanted {
+                (Loaded, None)
+            } else {
+                (Waiting, Some(ticket))
+            };
+        }
+    }
+
+    /// The engine reports this status, with what `follow` would send along.
+    fn report(&mut self, engine: usize, status: EngineStatus) -> Vec<u64> {
+        self.after(0);
+        let report = &mut self.engines[engine].1;
+        (report.status, report.has_failed) = (status, status == Failed);
+        report.ticket.take_if(|_| status != Loading);
+        match status {
+            Loaded => (report.model_ref, report.failed_loads) = (report.wanted.clone(), 0),
+            Failed => {
+                (report.ticket, report.failed_loads) = (Some(100), report.failed_loads.saturating_add(1))
+            }
+            Unreachable => report.model_ref = None,
+            _ => {}
+        }
+        self.after(0)
+    }
+
+    fn is_stopped(&self) -> bool {
+        self.reloads.failure.is_some()
+    }
+
+    fn is_rejected(&self) -> bool {
+        self.reloads.rejected.contains(&self.current)
+    }
+
+    fn is_good_after(&mut self, seconds: u64) -> bool {
+        self.after(seconds);
+        self.reloads.good.as_ref() == Some(&self.current)
+    }
+
+    /// Switches to a new version, which lasts for at most `loads` loads. Returns the engines that tried it.
+    fn switch_and_load(&mut self, loads: usize, fails: impl Fn(usize) -> bool) -> Vec<usize> {
+        self.reloads.slots.clear();
+        self.switch(&format!("{}+", self.current.revision));
+        let mut order = Vec::new();
+        while let [ticket] = self.after(0)[..]
+            && order.len() < loads
+        {
+            let engine = ticket as usize;
+            order.push(engine);
+            if order.len() == loads {
+                for (_, report) in &mut self.engines {
+                    report.ticket.take_if(|other| *other != ticket);
+                }
+            }
+            self.report(engine, if fails(engine) { Failed } else { Loaded });
+        }
+        order
+    }
+}
+
+#[test]
+fn a_failed_reload_stops_the_rollout_until_its_node_is_removed() {
+    let mut fleet = Fleet::new("2", 5);
+    assert_eq!((fleet.report(0, Failed), fleet.is_rejected()), (vec![1], true));
+    assert_eq!((fleet.report(1, Loaded), fleet.is_rejected()), (vec![], false));
+    fleet.engines[0].1.has_stopped = true;
+    assert_eq!(fleet.after(3600), NONE);
+    fleet.role = NodeRole::Removed;
+    assert_eq!(fleet.after(0), [2, 3]);
+}
+
+#[test]
+fn a_crash_during_or_after_the_load_stops_the_rollout_across_a_failover_and_a_restart() {
+    for (status, restarts) in [(Loaded, false), (Loaded, true), (Loading, false), (Loading, true)] {
+        let mut fleet = Fleet::new("2", 5);
+        fleet.report(0, status);
+        fleet.memory = Memory::default();
+        let granted = fleet.report(0, Unreachable);
+        assert!(
+            fleet
+                .report(1, Loaded)
+                .iter()
+                .all(|ticket| granted.contains(ticket))
+        );
+        fleet.memory = Memory::default();
+        let slots = if restarts {
+            fleet.report(0, Loaded)
+        } else {
+            fleet.after(10)
+        };
+        assert!(fleet.is_stopped() && !slots.contains(&3));
+        fleet.reloads.resume();
+        assert_eq!(fleet.after(60), [2, 3]);
+    }
+}
+
+#[test]
+fn a_clean_stop_a_drain_and_a_removal_stop_nothing() {
+    for role in [NodeRole::Target, NodeRole::Leaving, NodeRole::Removed] {
+        let mut fleet = Fleet::new("1", 3);
+        fleet.report(0, Loaded);
+        fleet.report(0, Unreachable);
+        assert_eq!(fleet.report(1, Loaded), NONE);
+        (fleet.role, fleet.engines[0].1.has_stopped) = (role, role == NodeRole::Target);
+        assert_eq!(fleet.after(60), [2]);
+    }
+}
+
+#[test]
+fn a_silent_engine_stops_the_rollout_only_if_it_was_given_the_version_and_until_it_returns() {
+    let mut fleet = Fleet::new("1", 3);
+    fleet.after(0);
+    fleet.silent = 1;
+    assert_eq!((fleet.after(9), fleet.after(1)), (vec![0], vec![1]));
+    fleet.report(1, Loading);
+    fleet.silent = 2;
+    assert_eq!((fleet.after(10), fleet.is_stopped()), (vec![1], true));
+    fleet.silent = 1;
+    assert_eq!(fleet.report(1, Loaded), [2]);
+}
+
+#[test]
+fn first_loads_and_engines_that_need_a_restart_or_were_down_hold_up_nobody() {
+    for status in [Loading, Failed, NeedsRestart, Unreachable] {
+        let mut fleet = Fleet::new("1", 2);
+        let report = &mut fleet.engines[0].1;
+        (report.status, report.has_failed, report.model_ref, report.ticket) =
+            (status, status == Failed, None, None);
+        assert_eq!((fleet.after(60), fleet.is_stopped()), (vec![1], false));
+        fleet.report(1, Loaded);
+        assert_eq!(fleet.is_good_after(30), status != NeedsRestart);
+    }
+}
+
+#[test]
+fn a_rollback_passes_hung_and_broken_engines_without_retrying_them() {
+    let mut fleet = Fleet::new("1", 4);
+    (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
+    fleet.report(3, Loading);
+    fleet.switch("good");
+    assert_eq!(fleet.after(0), [0, 3]);
+    assert_eq!(fleet.report(0, Failed), [1, 3]);
+    fleet.report(1, Loading);
+    assert_eq!(fleet.after(15), [1, 2, 3]);
+    assert_eq!((fleet.report(2, Loaded), fleet.is_stopped()), (vec![1, 3], false));
+}
+
+#[test]
+fn a_switch_passes_a_hung_load_but_not_one_that_takes_its_usual_time() {
+    let mut fleet = Fleet::new("1", 4);
+    fleet.after(100);
+    fleet.report(0, Loaded);
+    fleet.report(1, Loading);
+    fleet.switch("next");
+    assert_eq!((fleet.after(199), fleet.after(1)), (vec![1], vec![1, 2]));
+    fleet.report(2, Loading);
+    fleet.switch("last");
+    assert_eq!(
+        (
+            fleet.after(399).len(),
+            fleet.after(1).len(),
+            fleet.after(9999).len()
+        ),
+        (2, 3, 3)
+    );
+}
+
+#[test]
+fn a_version_is_good_once_all_engines_have_stayed_up_with_it_with_or_without_a_limit() {
+    for (limit, crashes) in [("1", false), ("1", true), ("100%", false), ("100%", true)] {
+        let mut fleet = Fleet::new(limit, 2);
+        fleet.report(0, Loaded);
+        assert!(!fleet.is_good_after(3600));
+        fleet.report(1, Loaded);
+        assert!(!fleet.is_good_after(29) && fleet.reloads.is_finished);
+        fleet.report(1, if crashes { Unreachable } else { Loaded });
+        assert_eq!(fleet.is_good_after(60), !crashes);
+        assert_eq!(fleet.is_stopped(), crashes && limit == "1");
+    }
+}
+
+#[test]
+fn a_stop_that_an_earlier_release_recorded_stays() {
+    let mut fleet = Fleet::new("1", 2);
+    (fleet.reloads.failure, fleet.reloads.good) = (Some("why".into()), None);
+    fleet.report(0, Loaded);
+    assert_eq!(fleet.after(3600), NONE);
+}
+
+#[test]
+fn a_share_is_rounded_down_but_is_at_least_one() {
+    for (limit, engines, slots) in [
+        ("10%", 29, 2),
+        ("10%", 3, 1),
+        ("3", 2, 2),
+        ("100%", 5, 0),
+        ("9999", 600, MAX_SLOTS),
+    ] {
+        assert_eq!(
+            Fleet::new(limit, engines).after(0).len(),
+            slots,
+            "{limit} of {engines}"
+        );
+    }
+}
+
+#[test]
+fn engines_take_turns_when_switches_outpace_them() {
+    let mut fleet = Fleet::new("1", 3);
+    let order = Vec::from_iter((0..7).flat_map(|_| fleet.switch_and_load(1, |_| false)));
+    assert_eq!(order, [0, 1, 2, 0, 1, 2, 0]);
+}
+
+#[test]
+fn neither_bad_versions_nor_broken_engines_starve_an_engine() {
+    for (bad_every, broken) in [(1000, 0..0), (2, 0..0), (7, 0..0), (1000, 4..5), (5, 0..2)] {
+        let (mut fleet, mut successes) = (Fleet::new("1", 10), [0; 10]);
+        for step in 0..200 {
+            let fails = |engine| step % bad_every == 0 || broken.contains(&engine);
+            for engine in fleet.switch_and_load(3, fails) {
+                successes[engine] += u32::from(!fails(engine));
+            }
+        }
+        assert!(
+            (0..10).all(|engine| broken.contains(&engine) || successes[engine] >= 10),
+            "{bad_every}, {broken:?}: {successes:?}"
+        );
+    }
+}
+
+#[test]
+fn a_broken_engine_whose_restarts_erase_its_failures_starves_no_other() {
+    let mut fleet = Fleet::new("1", 4);
+    for expected in [&[0, 1][..], &[1], &[2, 3, 0, 1]] {
+        assert_eq!(fleet.switch_and_load(4, |engine| engine == 1), expected);
+        fleet.engines[1].1.failed_loads = 0;
+    }
+}
+
+#[test]
+fn a_repaired_engine_gets_a_turn_however_often_it_has_failed() {
+    let mut fleet = Fleet::new("1", 4);
+    fleet.engines[0].1.failed_loads = u32::MAX;
+    let turn = (0..110).find(|_| fleet.switch_and_load(1, |_| false) == [0]);
+    assert!(matches!(turn, Some(100..)), "{turn:?}");
+}
+
+#[test]
+fn broken_engines_stay_last_while_the_fleet_keeps_up() {
+    let mut fleet = Fleet::new("1", 8);
+    for step in 0..30 {
+        let order = fleet.switch_and_load(8, |engine| engine < 6);
+        assert!(step < 6 || order.starts_with(&[6, 7]), "{step}: {order:?}");
+    }
+}
