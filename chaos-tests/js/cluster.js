@@ -138,6 +138,16 @@ export class Cluster {
     await eventually(async () => (await this.ctl("nodes", "--json")).includes(node.id));
   }
 
+  /** Starts `mooncakectl follow`, which reports to `node` as an engine. */
+  follow(pin, node, ...args) {
+    const options = {
+      endpoint: this.masters.map(({ url }) => url),
+      "node-url": `${this.#secure ? "https" : "http"}://${node.http}`,
+      ...(this.#secure && { "ca-file": `${this.dir}/tls/ca.crt`, "token-file": `${this.dir}/token` }),
+    };
+    return this.spawn(binary("mooncakectl"), ["follow", pin, ...flags(options), ...args]);
+  }
+
   /** Creates a source directory and returns its path. */
   source(name, mebibytes) {
     const dir = `${this.dir}/sources/${name}`;

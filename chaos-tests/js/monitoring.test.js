@@ -38,6 +38,7 @@ test("monitoring", async (t) => {
   await cluster.addNode();
   const prometheus = await startPrometheus(cluster);
   await cluster.ctl("pin", "create", "chat", cluster.source("pinned", 1), "--all", "--watch");
+  cluster.follow("chat", cluster.nodes[1], "--exec=true");
   await cluster.ctl("cluster", "snapshot", "save", `${cluster.dir}/backup.mcb`);
   const samples = (query) =>
     eventually(async () => {

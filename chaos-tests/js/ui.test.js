@@ -111,6 +111,7 @@ test("a cluster with TLS and tokens", async (t) => {
     home.process.kill("SIGKILL");
     assert.ok((await percent()) < 100);
     await see(page, `${home.id} down`);
+    await see(page.locator("#summary > .notice"), "Degraded");
     await inspect(page, "job");
     await jobIs("completed");
     await page.keyboard.press("Escape");
@@ -444,6 +445,40 @@ test("a pin's details show what its engines have loaded", async (t) => {
   await see(dialog, "1 engine could not load the version");
   await see(dialog, "step 73");
   await inspect(page, "engines");
+  assert.deepEqual(faults, []);
+});
+
+test("a stopped rollout is degraded, shows the good version, and can be resumed", async (t) => {
+  const cluster = await new Cluster().start(t, { masters: 1 });
+  for (let i = 0; i < 2; i++) await cluster.addNode();
+  const deploy = (command, step, ...flags) =>
+    cluster.ctl("pin", command, "chat", cluster.source(`v${step}`, 1), `--step=${step}`, ...flags);
+  await deploy("create", 1, "--all", "--max-reloading=1", "--watch");
+  await cluster.ctl("distribute", cluster.source("other", 1), "--all", "--watch");
+  const repaired = `${cluster.dir}/repaired`;
+  const load = `--exec=test "$MOONCAKE_MODEL_ID" = v1 -o -e ${repaired}`;
+  for (const node of cluster.nodes) cluster.follow("chat", node, load, `--name=${MARKUP}`);
+  const { page, faults, region, dialog } = await open(t, cluster, await cluster.leader());
+  const [pin, grid] = [rowOf(region("Pins"), "chat"), region("Models")];
+  await see(pin, "2 of 2 engines serving");
+  await see(rowOf(grid, "step 1"), "good");
+  assert.equal(await button(pin, "Resume").count(), 0);
+
+  await deploy("update", 2);
+  await see(pin, /Reloads have stopped.*<img/);
+  await see(pin.locator(".badge.bad"), "degraded");
+  await see(region("Pin health"), "0 of 1");
+  assert.equal(await page.locator("main img, #pins .good").count(), 0);
+  const rows = await grid.locator("tbody tr > :first-child").allTextContents();
+  assert.match(rows.join("|"), /^Pin chat\|.*step 2.*current\|.*step 1.*previous.*good\|Other models\|other/);
+  await inspect(page, "degraded");
+
+  writeFileSync(repaired, "");
+  await button(pin, "Resume").click();
+  await button(dialog, "Resume").click();
+  await see(rowOf(region("Versions"), "step 2"), "good");
+  await see(dialog.getByRole("status"), "ready");
+  await see(dialog, "2 of 2 engines serving");
   assert.deepEqual(faults, []);
 });
 

@@ -383,3 +383,20 @@ tests:
       - expr: sum by (job, instance) (ALERTS{alertname="MooncakeBackupOld",alertstate="firing"})
         eval_time: 1570m
         exp_samples: [{ labels: '{job="m"}', value: 1 }]
+
+  # The leader changes at minute 20. The pin "brief" recovers in time.
+  - interval: 1m
+    input_series:
+      - { series: 'mooncake_pin_degraded{job="m",instance="a",pin="chat"}', values: 0x5 1x13 stale }
+      - { series: 'mooncake_pin_degraded{job="m",instance="a",pin="brief"}', values: 0x8 1 1 0x8 stale }
+      - { series: 'mooncake_pin_down_engines{job="m",instance="a",pin="chat"}', values: 0x5 1x13 stale }
+      - { series: 'mooncake_pin_down_engines{job="m",instance="b",pin="chat"}', values: _x21 1x20 }
+      - { series: 'mooncake_pin_down_engines{job="m",instance="b",pin="brief"}', values: _x21 1x18 0 }
+    promql_expr_test:
+      - { expr: 'ALERTS{pin!=""}', eval_time: 5m, exp_samples: [] }
+      - expr: sum by (pin) (ALERTS{alertname="MooncakePinDegraded",alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{ labels: '{pin="chat"}', value: 1 }]
+      - expr: sum by (pin) (ALERTS{alertname="MooncakeEnginesDown",alertstate="firing"})
+        eval_time: 40m
+        exp_samples: [{ labels: '{pin="chat"}', value: 1 }]

@@ -75,6 +75,9 @@ pub struct Status {
     pub node_label: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub current_model: Option<String>,
+    /// The good version, while nodes link it instead of the current one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fallback_model: Option<String>,
     pub nodes: u64,
     pub staged_nodes: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -142,11 +145,13 @@ impl Status {
         all
     }
 
-    /// The version that a volume with this source gets. Of several, as after a `refresh`: the current one, or else the latest.
+    /// The version that a volume with this source gets. Of several, as after a `refresh`: the fallback, the current one,
+    /// or else the latest.
     pub fn model_of(&self, source: &str) -> Option<String> {
         let named = self.kept().into_iter().filter(|kept| kept.source == source);
         let models = named.map(|kept| kept.model);
-        models.min_by_key(|model| Some(model) != self.current_model.as_ref())
+        let preferred = [&self.fallback_model, &self.current_model];
+        models.min_by_key(|model| preferred.map(|other| other.as_ref() != Some(model)))
     }
 
     pub fn condition(&self, kind: &str) -> Option<&Condition> {

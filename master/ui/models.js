@@ -3,6 +3,7 @@
 import { deleteModel, verifyModel } from "./actions.js";
 import { h } from "./dom.js";
 import { matchesFilter } from "./nodes.js";
+import { newestFirst, roleBadges, versionLink } from "./pins.js";
 import { MODELS_PER_PAGE, refresh, state } from "./state.js";
 import {
   action,
@@ -13,6 +14,7 @@ import {
   count,
   empty,
   fullName,
+  isSame,
   link,
   modelLink,
   number,
@@ -102,14 +104,18 @@ function gridColumns(nodes) {
   return { columns, heading: h("div.cells", {}, ...names) };
 }
 
+/** @type {(key: string, title: Node | string) => Node} */
+const groupRow = (key, title) => h("tr", { "data-key": key }, h("th", { colspan: 5 }, title));
+
 /** @param {Data} data */
-export function modelGrid({ models, matching_models, nodes }) {
+export function modelGrid({ models, matching_models, nodes, pins }) {
   if (matching_models === 0) return empty(state.filters.models ? "No model matches the filter." : "No models yet.");
   const { columns, heading } = gridColumns(nodes);
-  const rows = models.map((model) =>
+  /** @type {(model: GridRow, group: string, name: Node) => Node} */
+  const modelRow = (model, group, name) =>
     row(
-      fullName(model.model_ref),
-      modelLink(model.model_ref),
+      `${group} ${fullName(model.model_ref)}`,
+      name,
       bytes(model.total_size_bytes),
       number(model.states.match(/s/g)?.length ?? 0),
       h(
@@ -123,8 +129,20 @@ export function modelGrid({ models, matching_models, nodes }) {
         action("Verify", () => verifyModel(model)),
         action("Delete", () => deleteModel(model)),
       ),
-    ),
-  );
+    );
+  const unpinned = new Set(models);
+  const rows = pins.flatMap((pin) => {
+    const own = newestFirst(pin).flatMap((version) => {
+      const model = models.find(({ model_ref }) => isSame(model_ref, version.model_ref));
+      if (!model) return [];
+      unpinned.delete(model);
+      const name = h("span.push", {}, versionLink(pin, model.model_ref));
+      return modelRow(model, pin.name, h("div.row", {}, name, roleBadges(pin, version)));
+    });
+    return own.length > 0 ? [groupRow(pin.name, link({ pin: pin.name }, `Pin ${pin.name}`)), ...own] : [];
+  });
+  if (rows.length > 0 && unpinned.size > 0) rows.push(groupRow("", "Other models"));
+  for (const model of unpinned) rows.push(modelRow(model, "", modelLink(model.model_ref)));
   return h(
     "div",
     {},

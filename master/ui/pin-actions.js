@@ -161,3 +161,19 @@ export function promotePin(pin) {
     return { show: { pin: pin.name } };
   });
 }
+
+/** @param {PinDetails} pin Its rollout has stopped. */
+export function resumePin(pin) {
+  const content = [
+    h(
+      "p",
+      {},
+      `Engines will try ${fullName(pin.current.model_ref)} again. If that version is at fault, roll back instead.`,
+    ),
+    h("p.notice.warn", {}, `Reloads have stopped after a failure of ${pin.reloads_stopped}`),
+  ];
+  openForm({ title: `Resume the rollout of pin ${pin.name}?`, button: "Resume", content }, async () => {
+    await change(pin, "pins", { name: pin.name, settings: pin.settings, resume_reloads: true });
+    return { show: { pin: pin.name } };
+  });
+}

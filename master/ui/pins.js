@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { progress } from "./jobs.js";
-import { promotePin, rollBackPin, updatePin } from "./pin-actions.js";
+import { promotePin, resumePin, rollBackPin, updatePin } from "./pin-actions.js";
 import { waitLine } from "./waiting.js";
 import {
   action,
@@ -13,6 +13,7 @@ import {
   count,
   empty,
   facts,
+  isSame,
   labelText,
   link,
   modelLink,
@@ -34,14 +35,28 @@ function targets(settings) {
 }
 
 /** @param {PinDetails} pin */
-export const statusBadge = ({ status, summary }) => badge(summary ?? words(status), TONES[status]);
+export const isDegraded = (pin) => Boolean(pin.engine_health?.degraded || pin.reloads_stopped);
+
+/** @param {PinDetails} pin */
+export const statusBadge = (pin) =>
+  badge(pin.summary ?? words(pin.status), isDegraded(pin) ? "bad" : TONES[pin.status]);
+
+/** @param {PinDetails} pin */
+const serving = ({ engine_health: health }) =>
+  health &&
+  h(
+    "p.muted",
+    {},
+    `${number(health.serving)} of ${count(health.following, "engine")} serving`,
+    health.down > 0 && h("span.down", {}, `, ${number(health.down)} down`),
+  );
 
 /**
  * A link to one of the pin's versions, which is named as it was requested.
  * @param {PinDetails} pin
  * @param {ModelRef} model
  */
-function versionLink(pin, model) {
+export function versionLink(pin, model) {
   const origin = originOf(pin, model);
   return withStep(modelLink(model, origin?.label), origin?.step);
 }
@@ -57,8 +72,35 @@ const withStep = (version, step) =>
  * @param {PinDetails} pin
  * @param {ModelRef} model
  */
-const originOf = (pin, model) =>
-  pin.versions?.find(({ model_ref }) => JSON.stringify(model_ref) === JSON.stringify(model));
+const originOf = (pin, model) => pin.versions?.find(({ model_ref }) => isSame(model_ref, model));
+
+/** @param {PinDetails} pin */
+export function newestFirst(pin) {
+  /** @param {PinVersion} version */
+  const added = (version) => Date.parse(originOf(pin, version.model_ref)?.created_at ?? "") || 0;
+  const versions = [pin.pending ?? [], pin.ahead ?? [], pin.current, pin.previous].flat();
+  return versions.sort((a, b) => added(b) - added(a));
+}
+
+/**
+ * @param {PinDetails} pin
+ * @param {PinVersion} version
+ */
+export const roleBadges = (pin, version) =>
+  h(
+    "span.row",
+    {},
+    version === pin.current
+      ? badge("current", isDegraded(pin) ? "bad" : "good")
+      : pin.previous.includes(version)
+        ? badge("previous")
+        : badge("pending", "busy"),
+    isSame(version.model_ref, pin.good_version) &&
+      h("span.badge", { title: "The last version whose rollout finished with the engines up" }, "good"),
+  );
+
+/** @param {PinDetails} pin It may have an owner, because resuming changes nothing that the owner declares. */
+const resumeButton = (pin) => pin.reloads_stopped && pin.team !== "other" && action("Resume", () => resumePin(pin));
 
 /** @param {PinDetails} pin */
 const promoteButton = (pin) =>
@@ -71,9 +113,12 @@ const transfer = (pin) => [
 ];
 
 /** @param {PinDetails} pin */
-const engineTrouble = ({ failed_engines, reloads_stopped }) => [
-  !!failed_engines && h("p.error", {}, `${count(failed_engines, "engine")} could not load the version`),
-  reloads_stopped && h("p.error", {}, `Reloads have stopped after a failure of ${reloads_stopped}`),
+const engineTrouble = (pin) => [
+  !!pin.failed_engines && h("p.error", {}, `${count(pin.failed_engines, "engine")} could not load the version`),
+  pin.reloads_stopped && h("p.error", {}, `Reloads have stopped after a failure of ${pin.reloads_stopped}`),
+  pin.links_good_version &&
+    pin.good_version &&
+    h("p.muted.wrap", {}, "Starting engines get the good version, ", versionLink(pin, pin.good_version)),
 ];
 
 /** @param {Data} data */
@@ -82,7 +127,8 @@ export function pinList({ pins }) {
   const order = ["failing", "waiting_for_nodes", "staging", "ready"];
   /** @param {PinDetails} pin */
   const rank = (pin) =>
-    (pin.failed_engines || pin.reloads_stopped ? 0 : order.indexOf(pin.status)) - (pin.pending ? 0.5 : 0);
+    (pin.failed_engines || pin.engine_health?.down || isDegraded(pin) ? 0 : order.indexOf(pin.status)) -
+    (pin.pending ? 0.5 : 0);
   const sorted = pins.toSorted((a, b) => rank(a) - rank(b));
   return pagedTable("pins", 10, ["Pin", "Status", "Model", "Targets", "Staged", actionsHeading()], sorted, (pin) => {
     const { current, pending } = pin;
@@ -90,7 +136,7 @@ export function pinList({ pins }) {
     return row(
       pin.name,
       link({ pin: pin.name }, pin.name),
-      statusBadge(pin),
+      h("div", {}, statusBadge(pin), serving(pin)),
       h(
         "div",
         {},
@@ -104,7 +150,7 @@ export function pinList({ pins }) {
       h("span.wrap", {}, targets(pin.settings)),
       `${number((pending ?? current).staged_nodes)} / ${number(pin.nodes)}` +
         (pin.unavailable_nodes ? `, ${number(pin.unavailable_nodes)} unavailable` : ""),
-      promoteButton(pin),
+      h("div.row", {}, resumeButton(pin), promoteButton(pin)),
     );
   });
 }
@@ -124,9 +170,7 @@ function versionTable(pin) {
   const rows = [...(pending ? [pending] : []), current, ...previous].map((version) => {
     const key = JSON.stringify(version.model_ref);
     const origin = originOf(pin, version.model_ref);
-    const [role, tone] =
-      version === pending ? ["pending", "busy"] : version === current ? ["current", "good"] : ["previous", ""];
-    const canRollBack = !readOnlyReason(pin) && (role === "previous" || (role === "current" && pending));
+    const canRollBack = !readOnlyReason(pin) && (previous.includes(version) || (version === current && pending));
     return row(
       key,
       h(
@@ -139,7 +183,7 @@ function versionTable(pin) {
           .slice(0, 3)
           .map(({ node_id, job_id, error }) => h("p.error", {}, link({ job: job_id }, node_id), `: ${error}`)),
       ),
-      badge(role, tone),
+      roleBadges(pin, version),
       bytes(version.total_size_bytes),
       `${number(version.staged_nodes)} / ${number(pin.nodes)}`,
       h(
@@ -203,7 +247,8 @@ export function pinDetails(pin, history = []) {
     h(
       "div.row",
       {},
-      h("span.push", { role: "status" }, statusBadge(pin)),
+      h("div.row.push", {}, h("span", { role: "status" }, statusBadge(pin)), serving(pin)),
+      resumeButton(pin),
       promoteButton(pin),
       readOnly ? h("small", {}, readOnly) : action("Update", () => updatePin(pin)),
     ),

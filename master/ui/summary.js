@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { STATUSES, nodeStatus, spaceBar } from "./nodes.js";
-import { statusBadge } from "./pins.js";
+import { isDegraded, statusBadge } from "./pins.js";
 import { state } from "./state.js";
 import { badge, bytes, count, number } from "./widgets.js";
 
@@ -38,8 +38,7 @@ function masters({ members, term, has_quorum, problems = [] }) {
     // Only a leader knows which masters are alive.
     return h("span", { title }, state.problem ? badge(`#${member.id} unknown`) : badge(`#${member.id} ${role}`, tone));
   });
-  const notices = problems.map(({ cause, remedy }) => h("p.notice.warn", {}, `Degraded: ${cause}. ${remedy}.`));
-  const detail = h("div", {}, h("div.row", {}, ...badges), ...notices);
+  const detail = h("div.row", {}, ...badges);
   if (state.problem) return card("Masters", has_quorum ? "Unknown" : "No quorum", `term ${term}`, detail);
   return card("Masters", `${alive.length} of ${members.length}`, `in quorum · term ${term}`, detail);
 }
@@ -51,7 +50,7 @@ function pinHealth(pins) {
     element.prepend(`${number(group.length)} `);
     return element;
   });
-  const ready = pins.filter(({ status }) => status === "ready").length;
+  const ready = pins.filter((pin) => pin.status === "ready" && !isDegraded(pin)).length;
   const value = pins.length > 0 ? `${number(ready)} of ${number(pins.length)}` : "None";
   return card("Pin health", value, pins.length > 0 ? "ready" : "", h("div.row", {}, ...badges));
 }
@@ -80,5 +79,6 @@ export function summary({ cluster, nodes, pins, active_jobs }) {
       history,
     ),
     card("Storage", bytes(staged), `staged · ${bytes(free)} free`, spaceBar(free, staged)),
+    ...(cluster.problems ?? []).map(({ cause, remedy }) => h("p.notice.warn", {}, `Degraded: ${cause}. ${remedy}.`)),
   ];
 }

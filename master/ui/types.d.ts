@@ -222,6 +222,9 @@ interface PinDetails extends Pin {
   min_ready?: string;
   max_reloading?: string;
   reloads_stopped?: string;
+  good_version?: ModelRef;
+  links_good_version?: boolean;
+  engine_health?: { following: number; serving: number; down: number; degraded: boolean };
   failed_engines?: number;
   ahead?: PinVersion | null;
   leaving_nodes?: string[];

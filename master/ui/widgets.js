@@ -93,6 +93,10 @@ export const labelText = (labels) =>
 /** @param {ModelRef} model */
 export const fullName = (model) => `${model.model_id}@${model.revision} (${model.provider}, ${model.format})`;
 
+/** @type {(a: ModelRef, b: ModelRef | undefined) => boolean} */
+export const isSame = (a, b) =>
+  a.revision === b?.revision && a.model_id === b.model_id && a.format === b.format && a.provider === b.provider;
+
 /**
  * Abbreviates a commit hash and the digest of a file selection that may follow it.
  * @param {ModelRef} model

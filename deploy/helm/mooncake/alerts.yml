@@ -231,6 +231,23 @@ groups:
           summary: An update of pin {{ $labels.pin }} has been pending for over two hours
           description: Run mooncakectl pin list. Fix or cordon the nodes that it waits for, lower --min-ready, or roll back.
 
+      - alert: MooncakePinDegraded
+        expr: max by (job, pin) (mooncake_pin_degraded) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: The rollout of pin {{ $labels.pin }} has stopped, or all of its engines are down
+          description: Run mooncakectl doctor. Roll back, or fix the engines and run mooncakectl pin update NAME --resume-reloads.
+
+      # The range bridges elections, and the restarts of an engine that keeps crashing.
+      - alert: MooncakeEnginesDown
+        expr: max by (job, pin) (max_over_time(mooncake_pin_down_engines[2m])) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: Pin {{ $labels.pin }} has had engines down for 30 minutes
+          description: Run mooncakectl pin list, then mooncakectl pin get NAME, which shows their nodes and errors.
+
       # A token that lasts under 4 hours expires before this fires.
       - alert: MooncakeTokensExpiring
         expr: min by (job) (mooncake_expiring_tokens) > 0

@@ -10,6 +10,8 @@ use mooncake_proto::api::{Labels, PinDetails, PinStatus, PinVersionView};
 use serde_json::json;
 
 const FAILING: &str = "Failing";
+const SERVING: &str = "Serving";
+const DEGRADED: &str = "Degraded";
 
 /// The status of a Pin whose spec is either in effect or refused. `has_node` says whether any Node matches a selector.
 pub fn status(
@@ -122,7 +124,7 @@ fn progress(actual: &PinDetails, earlier_failure: Option<&str>) -> (&'static str
     }
 }
 
-/// The Pin's status with new conditions. Helm and Flux wait until only `Ready` is true.
+/// The Pin's status with new conditions about staging. Helm and Flux wait until, of those, only `Ready` is true.
 pub fn with_conditions(pin: &Pin, is_ready: bool, reason: &str, text: &str, now: &Time) -> Status {
     let old = pin.status.clone().unwrap_or_default();
     let is_stalled = [INVALID, NOT_ALLOWED].contains(&reason);
@@ -133,26 +135,72 @@ pub fn with_conditions(pin: &Pin, is_ready: bool, reason: &str, text: &str, now:
         ("Stalled", is_stalled),
     ]
     .map(|(kind, holds)| {
-        let status = if holds { "True" } else { "False" };
-        let unchanged = old.condition(kind).filter(|old| old.status == status);
-        Condition {
-            type_: kind.into(),
-            status: status.into(),
-            reason: reason.into(),
-            message: if holds || kind == READY {
-                message(text)
-            } else {
-                String::new()
-            },
-            observed_generation: pin.metadata.generation,
-            last_transition_time: unchanged.map_or(now, |old| &old.last_transition_time).clone(),
-        }
+        let text = if holds || kind == READY { text } else { "" };
+        condition(pin, kind, holds, reason, text, now)
     });
+    let of_engines = old.conditions.into_iter().filter(is_about_engines);
     Status {
         observed_generation: generation(pin),
-        conditions: conditions.into(),
+        conditions: conditions.into_iter().chain(of_engines).collect(),
         node_label: pin::node_label(pin),
         pin: pin::cluster_name(pin),
         ..old
+    }
+}
+
+/// Updates what `status` says about engines. Separate from [`status`], because the response to an apply omits them.
+pub fn with_engines(pin: &Pin, mut status: Status, actual: Option<&PinDetails>, now: &Time) -> Status {
+    status.conditions.retain(|condition| !is_about_engines(condition));
+    status.fallback_model = None;
+    let Some(actual) = actual.filter(|actual| actual.owner == Some(owner(pin))) else {
+        return status;
+    };
+    let rollout = &actual.rollout;
+    let linked = rollout
+        .good_version
+        .as_ref()
+        .filter(|_| rollout.links_good_version);
+    // A version whose source is no longer allowed is not listed, and must not be mounted.
+    status.fallback_model = linked
+        .map(ToString::to_string)
+        .filter(|model| status.versions.iter().any(|kept| kept.model == *model));
+    let Some(health) = actual.engine_health else {
+        return status;
+    };
+    let (reason, cause) = match &rollout.reloads_stopped {
+        Some(failure) => (
+            "RolloutStopped",
+            format!(
+                "change the source, or retry with `mooncakectl pin update {} --resume-reloads`. \
+                 Reloads have stopped after a failure of {failure}",
+                actual.pin.name
+            ),
+        ),
+        None if health.degraded => ("EnginesDown", "all engines are down".into()),
+        None => ("Following", String::new()),
+    };
+    let counts = format!("{} of {} engines", health.serving, health.following);
+    status.conditions.extend([
+        condition(pin, SERVING, health.serving > 0, reason, &counts, now),
+        condition(pin, DEGRADED, health.degraded, reason, &cause, now),
+    ]);
+    status
+}
+
+fn is_about_engines(condition: &Condition) -> bool {
+    [SERVING, DEGRADED].contains(&&*condition.type_)
+}
+
+fn condition(pin: &Pin, kind: &str, holds: bool, reason: &str, text: &str, now: &Time) -> Condition {
+    let status = if holds { "True" } else { "False" };
+    let old = pin.status.as_ref().and_then(|old| old.condition(kind));
+    let unchanged = old.filter(|old| old.status == status);
+    Condition {
+        type_: kind.into(),
+        status: status.into(),
+        reason: reason.into(),
+        message: message(text),
+        observed_generation: pin.metadata.generation,
+        last_transition_time: unchanged.map_or(now, |old| &old.last_transition_time).clone(),
     }
 }

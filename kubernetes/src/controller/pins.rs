@@ -97,7 +97,7 @@ impl Work {
                 versions: pin_status::mountable(policy, pin, actual),
                 ..pin_status::status(pin, actual, refusal.as_ref(), has_node, &now())
             };
-            self.report(pin, status);
+            self.report(pin, pin_status::with_engines(pin, status, actual, &now()));
         }
 
         let wanted = HashSet::<_>::from_iter(

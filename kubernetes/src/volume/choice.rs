@@ -171,7 +171,8 @@ impl PinVolume {
             }
             None => catalog.pin(&pin::cluster_name(pin)).filter(|version| {
                 let model = version.model.to_string();
-                model == applied.model || status.current_model == Some(model)
+                model == applied.model
+                    || [&status.current_model, &status.fallback_model].contains(&&Some(model))
             }),
         };
         match found {
@@ -270,9 +271,11 @@ mod tests {
         let model = |revision: &str| format!("p/m@{revision} (f)");
         let mut pin = pin::tests::pin("team", "chat", json!({}));
         let ready = json!({"type": READY, "status": "False", "reason": "Staging", "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"});
-        let status = json!({"conditions": [ready], "currentModel": model("2"), "applied": {"source": "s3", "model": model("3")}});
+        let status = json!({"conditions": [ready], "currentModel": model("2"), "fallbackModel": model("0"), "applied": {"source": "s3", "model": model("3")}});
         pin.status = serde_json::from_value(status).unwrap();
         for (linked, intact, source, is_mounted) in [
+            ("0", true, None, true),
+            ("0", true, Some("s3"), false),
             ("1", true, None, false),
             ("2", true, None, true),
             ("2", false, None, false),

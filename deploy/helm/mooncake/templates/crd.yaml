@@ -20,6 +20,8 @@ spec:
         - {name: Reason, type: string, jsonPath: '.status.conditions[?(@.type=="Ready")].reason'}
         - {name: Staged, type: integer, jsonPath: .status.stagedNodes}
         - {name: Nodes, type: integer, jsonPath: .status.nodes}
+        - {name: Serving, type: string, jsonPath: '.status.conditions[?(@.type=="Serving")].message'}
+        - {name: Degraded, type: string, jsonPath: '.status.conditions[?(@.type=="Degraded")].status'}
         - {name: Source, type: string, jsonPath: .spec.source}
         - {name: Current, type: string, jsonPath: .status.currentModel, priority: 1}
         - {name: Driver, type: string, jsonPath: .spec.driver, priority: 1}
@@ -100,6 +102,7 @@ spec:
                 pin: {description: The name that mooncakectl uses., type: string}
                 nodeLabel: {description: Nodes that have the current version get this label with the value ready., type: string}
                 currentModel: {description: The version that new pods get., type: string}
+                fallbackModel: {description: The good version. Pods get it instead while a rollout is stopped on a version that no engine serves., type: string}
                 nodes: {description: Selected nodes that are up and not draining., type: integer}
                 stagedNodes: {description: How many of them have the latest version., type: integer}
                 applied:

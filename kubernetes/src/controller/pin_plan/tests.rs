@@ -348,3 +348,65 @@ fn a_failure_shows_during_its_retries_and_min_ready_can_do_without_the_node() {
     failing.rollout.min_ready = MinReady::Percent(50);
     assert_eq!(reason(&failing), "Staged");
 }
+
+#[test]
+fn engines_have_their_own_conditions_and_leave_ready_alone() {
+    let (mut pin, mut actual) = settled();
+    let without_engines = pin.status.clone().unwrap();
+    let round = |pin: &Pin, actual: &PinDetails, now| {
+        pin_status::with_engines(pin, status(pin, Some(actual), None, &now), Some(actual), &now)
+    };
+    for (serving, degraded, stopped, expected) in [
+        (2, false, None, ["True", "2 of 2 engines", "False", "Following"]),
+        (
+            1,
+            true,
+            Some("e1"),
+            ["True", "1 of 2 engines", "True", "RolloutStopped"],
+        ),
+        (0, true, None, ["False", "0 of 2 engines", "True", "EnginesDown"]),
+    ] {
+        let health = json!({"following": 2, "serving": serving, "degraded": degraded});
+        actual.engine_health = serde_json::from_value(health).unwrap();
+        actual.rollout.reloads_stopped = stopped.map(Into::into);
+        let new = round(&pin, &actual, at(2));
+        let [serving, degraded] = ["Serving", "Degraded"].map(|kind| new.condition(kind).unwrap());
+        assert_eq!(
+            [
+                &serving.status,
+                &serving.message,
+                &degraded.status,
+                &degraded.reason
+            ],
+            expected
+        );
+        assert_eq!(new.conditions[..3], without_engines.conditions);
+
+        // Neither the next round nor the response to an apply changes them.
+        pin.status = Some(new.clone());
+        assert_eq!(round(&pin, &actual, at(3)), new);
+        assert_eq!(status(&pin, Some(&on_masters("1")), None, &at(3)), new);
+    }
+    assert_eq!(round(&pin, &on_masters("1"), at(4)), without_engines);
+}
+
+#[test]
+fn volumes_get_the_good_version_while_it_is_linked_and_allowed() {
+    let (pin, mut actual) = updating();
+    let good = actual.pin.current.model_ref.to_string();
+    let bad = actual.pin.wanted().model_ref.to_string();
+    actual.rollout.good_version = Some(actual.pin.current.model_ref.clone());
+    let mut status = pin.status.clone().unwrap();
+    status.current_model = Some(bad.clone());
+    // As after a refresh, one source means both versions.
+    for kept in &mut status.versions {
+        kept.source = "main".into();
+    }
+    for (is_linked, is_allowed, expected) in [(true, true, &good), (false, true, &bad), (true, false, &bad)] {
+        actual.rollout.links_good_version = is_linked;
+        status.versions.retain(|kept| is_allowed || kept.model != good);
+        status = pin_status::with_engines(&pin, status, Some(&actual), &at(3));
+        assert_eq!(status.fallback_model.is_some(), is_linked && is_allowed);
+        assert_eq!(status.model_of("main").as_ref(), Some(expected));
+    }
+}
