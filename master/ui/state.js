@@ -180,14 +180,18 @@ async function loadSigners(model) {
 async function load(consistency) {
   // Sent alone, so that a bad token or a dead master costs one request.
   const caller = await get("whoami");
+  const grid = {
+    consistency,
+    search: state.filters.models,
+    offset: String(state.pages.models * MODELS_PER_PAGE),
+    limit: String(MODELS_PER_PAGE),
+  };
   const [cluster, overview, { pins }, filtered, details] = await Promise.all([
     get(consistency === "stale" ? "cluster" : "cluster/members"),
-    get("overview", {
-      consistency,
-      search: state.filters.models,
-      offset: String(state.pages.models * MODELS_PER_PAGE),
-      limit: String(MODELS_PER_PAGE),
-    }),
+    // During an upgrade, the leader may not know this parameter.
+    get("overview", { ...grid, pins_first: "true" }).catch((error) =>
+      error.status === 400 ? get("overview", grid) : Promise.reject(error),
+    ),
     get("pins", { consistency }),
     state.filters.jobs ? get(JOBS, { consistency, status: state.filters.jobs }) : null,
     loadDetails(consistency),

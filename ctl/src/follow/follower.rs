@@ -138,9 +138,11 @@ impl<'a> Follower<'a> {
             return;
         }
         self.gate = gate;
-        if self.predecessor == Predecessor::Unasked && self.report.wanted.is_some() && !self.ask_node().await
+        // Any report would replace what the node remembers.
+        if self.predecessor == Predecessor::Unasked
+            && let Err(why) = self.ask_node(store).await
         {
-            // Any report would replace what the node remembers.
+            self.explain(why);
             self.next_look = Instant::now() + LOOK_INTERVAL;
             return;
         }
@@ -180,8 +182,9 @@ impl<'a> Follower<'a> {
         self.next_look = Instant::now() + LOOK_INTERVAL;
     }
 
-    /// Finds out about the predecessor, if the pin has a limit. Returns whether the node responded.
-    async fn ask_node(&mut self) -> bool {
+    /// Finds out about the predecessor, if the pin has a limit. The error says what that waits for.
+    async fn ask_node(&mut self, store: &Store) -> Result<(), String> {
+        store.linked(&self.args.pin)?;
         let version = match self.gate.is_limited {
             true => self.node.engine_version(&self.args.pin, &self.report.name).await,
             false => Ok(None),
@@ -189,14 +192,13 @@ impl<'a> Follower<'a> {
         self.predecessor = match version {
             Ok(version) => version.map_or(Predecessor::None, Predecessor::Loaded),
             Err(mooncake_api::Error::Unreachable(_)) => {
-                self.explain(
+                return Err(
                     "waiting for the node's HTTP port, which --max-reloading needs. Check --node-url".into(),
                 );
-                return false;
             }
             Err(_) => Predecessor::Unknown,
         };
-        true
+        Ok(())
     }
 
     /// Asks the engine what it has, and resumes it if it was left paused.
@@ -245,7 +247,9 @@ impl<'a> Follower<'a> {
     fn needs_slot(&self) -> bool {
         let may_serve = match &self.predecessor {
             Predecessor::None => !self.loaded.is_empty() && !self.is_out_of_service(),
-            Predecessor::Loaded(model) => Some(model) != self.report.wanted.as_ref(),
+            Predecessor::Loaded(model) => {
+                Some(model) != self.report.wanted.as_ref() && !self.gate.links_good_version
+            }
             Predecessor::Unasked | Predecessor::Unknown => true,
         };
         self.gate.is_limited && may_serve

@@ -109,7 +109,10 @@ impl Engines {
     ) -> Verdict {
         let model = &current.model_ref;
         let present = self.add(groups);
-        let missing = ids.map_or(self.count - present, |ids| self.track(ids));
+        // An engine that another has replaced is not missing.
+        let missing = ids
+            .map_or(u64::MAX, |ids| self.track(ids))
+            .min(self.count - present);
         let has_it = |group: &&EngineGroup| {
             group.status == EngineStatus::Loaded && group.model_ref.as_ref() == Some(model)
         };

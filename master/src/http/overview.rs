@@ -37,7 +37,7 @@ pub(super) fn register(api: &mut Routes) {
 struct Overview {
     /// Sorted by id.
     nodes: Vec<NodeActivity>,
-    /// Sorted by name.
+    /// Sorted by name, apart from `pins_first`.
     models: Vec<GridRow>,
     /// The number of models that match `search`.
     matching_models: usize,
@@ -77,6 +77,7 @@ type Transfers = HashMap<ModelRef, HashMap<NodeId, LiveProgress>>;
     get, path = "/api/v1/overview", operation_id = "get_overview",
     params(
         ("search" = Option<String>, Query, description = "Text in any part of a model's name, ignoring case"),
+        ("pins_first" = Option<bool>, Query, description = "Begin with the versions of each pin"),
         ("offset" = Option<u32>, Query, description = "Models to skip"),
         ("limit" = Option<u32>, Query, minimum = 1, maximum = 1000, description = "Models to return; default 100"),
     ),
@@ -91,7 +92,7 @@ async fn overview(
     let search = params.get("search").unwrap_or_default().to_lowercase();
     let offset = params.get("offset").map_or(Ok(0), str::parse);
     let offset = offset.map_err(|_| ApiError::parameter("offset: must be a whole number, 0 or more"))?;
-    let limit = params.limit()?;
+    let (limit, pins_first) = (params.limit()?, params.flag("pins_first")?);
     at_most(ctx.slots.overviews.clone(), "overview", move || {
         // Only the live values are read under the lock that the node sessions need.
         let (index, state, transfers, list, (jobs, active_jobs)) =
@@ -111,7 +112,18 @@ async fn overview(
                     .iter()
                     .any(|(_, part)| part.to_lowercase().contains(&search))
         };
-        let matching: Vec<_> = state.artifacts().filter(|(model, _)| matches(model)).collect();
+        let mut matching: Vec<_> = state.artifacts().filter(|(model, _)| matches(model)).collect();
+        let pins = state
+            .pins()
+            .filter(|(name, _)| pins_first && access.sees_pin(&state, name));
+        let mut positions = HashMap::new();
+        for (at, version) in pins
+            .flat_map(|(_, pin)| [pin.latest()].into_iter().chain(pin.versions()))
+            .enumerate()
+        {
+            positions.entry(&version.content.model).or_insert(at);
+        }
+        matching.sort_by_key(|(model, _)| positions.get(model).unwrap_or(&usize::MAX));
         let page = matching.iter().skip(offset).take(limit);
         let overview = Overview {
             models: page

@@ -58,6 +58,11 @@ fn is_foreign(state: &State, report: &EngineReport) -> bool {
     teams.is_some_and(|(owner, member)| *owner != member.team)
 }
 
+/// A node repeats a report for a while after its token was revoked, when its team can no longer be told.
+fn is_revoked(state: &State, token: &str) -> bool {
+    !["", crate::caller::ADMIN_FILE].contains(&token) && state.token(token).is_none()
+}
+
 /// What the nodes with a pin's engines were last told to wait for.
 #[derive(Default)]
 struct Gates {
@@ -132,11 +137,13 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, (Gates, rules::Memory)
             .resend_policy(&gates.update(&state, name, pin, nodes));
         let (foreign, own) = reports
             .iter()
+            .filter(|(_, report)| !is_revoked(&state, &report.caller))
             .map(|(node, report)| (node, report))
             .partition(|(_, report)| is_foreign(&state, report));
         let observed = Observed {
             reloads,
             current: &pin.current.content.model,
+            size_bytes: pin.current.content.total_size_bytes,
             own,
             foreign,
             is_complete: !unreported.iter().any(|node| state.is_selected(pin, node)),

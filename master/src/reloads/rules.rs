@@ -7,7 +7,11 @@ use mooncake_proto::{
 };
 use mooncake_state::{
     Reloads,
-    log::{EngineId, EngineOutcome, Slot},
+    log::{
+        EngineId,
+        EngineOutcome::{self, Down, Failed, Lost, Serving},
+        Slot,
+    },
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,12 +33,20 @@ const LONG_PROBATION: Duration = Duration::from_secs(600);
 /// A load is hung after twice the usual time, and this at least.
 const MIN_HUNG: Duration = Duration::from_secs(15);
 
+/// Until a reload has been timed, engines are assumed to read this many bytes per millisecond.
+const ASSUMED_LOAD_RATE: u64 = 200_000;
+/// An engine tries the good version until this many consecutive loads have failed.
+const MAX_FAILED_LOADS: u32 = 3;
+const WENT_DOWN: &str = "it went down with the new version";
+const LOST: &str = "it stopped reporting or responding after it was given the version";
+
 pub(super) type Engines<'a> = BTreeMap<EngineId, &'a EngineReport>;
 
 /// What the leader knows about a pin in one round.
 pub(super) struct Observed<'a> {
     pub reloads: &'a Reloads,
     pub current: &'a ModelRef,
+    pub size_bytes: u64,
     pub own: Vec<(&'a NodeId, &'a EngineReport)>,
     /// The engines of other teams.
     pub foreign: Vec<(&'a NodeId, &'a EngineReport)>,
@@ -62,6 +74,7 @@ pub(super) struct Memory {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Timer {
     Silent(EngineId),
+    Failed(EngineId),
     /// With the ticket of its slot.
     Reloading(EngineId, Option<u64>),
     AllServe(ModelRef),
@@ -109,9 +122,9 @@ pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
 /// Why the engine counts as failed, if it does.
 pub(super) fn failure(outcome: &EngineOutcome) -> Option<&str> {
     match outcome {
-        EngineOutcome::Serving | EngineOutcome::Down => None,
-        EngineOutcome::Lost => Some("it stopped reporting or responding after it was given the version"),
-        EngineOutcome::Failed(why) => Some(why),
+        Serving | Down => None,
+        Lost => Some(LOST),
+        Failed(why) => Some(why),
     }
 }
 
@@ -190,7 +203,7 @@ impl Round<'_> {
         let inherited = reloads
             .failure
             .clone()
-            .filter(|_| first_failure(reloads).is_none());
+            .filter(|text| first_failure(reloads).is_none() && !text.ends_with(LOST));
         self.next.failure = first_failure(&self.next)
             .or(inherited)
             .filter(|_| is_limited && !self.is_good);
@@ -198,76 +211,101 @@ impl Round<'_> {
 
     /// Returns the engine's outcome, and keeps its slot if it may still be reloading.
     fn judge_engine(&mut self, id: &EngineId, slot: Option<&Slot>) -> Option<EngineOutcome> {
-        use EngineOutcome::{Down, Failed, Lost, Serving};
-        let (report, role) = (self.engines.get(id).copied(), (self.observed.node)(&id.0));
-        let (reloads, is) = (self.observed.reloads, |status| {
-            report.is_some_and(|report| report.status == status)
-        });
-        let before = reloads.engines.get(id);
-        let has_failed = report.is_some_and(|report| report.has_failed && self.wants(report));
-        if role == NodeRole::Removed {
-            return None;
-        } else if let Some(Failed(_)) = before {
-            // With the good version, the record only keeps the engine from trying again and again.
-            return before
-                .filter(|_| !self.is_good || has_failed || report.is_none())
-                .cloned();
-        } else if report.is_some_and(|report| report.has_stopped) {
-            return None;
+        let (report, before) = (
+            self.engines.get(id).copied(),
+            self.observed.reloads.engines.get(id),
+        );
+        let mut foreign = self.observed.foreign.iter();
+        match (before, report) {
+            _ if (self.observed.node)(&id.0) == NodeRole::Removed => None,
+            // The pin was given to another team.
+            (_, None) if foreign.any(|(node, report)| (*node, &report.name) == (&id.0, &id.1)) => None,
+            // With the good version, the outcome only delays and limits the engine's own attempts.
+            (Some(Failed(_)), Some(report)) if self.is_good => {
+                let may_retry = report.failed_loads < MAX_FAILED_LOADS
+                    && self.timers.elapsed(Timer::Failed(id.clone())) >= GRACE;
+                before.filter(|_| report.has_failed && !may_retry).cloned()
+            }
+            (Some(Failed(_)), _) => before.cloned(),
+            (_, Some(report)) if report.has_stopped => None,
+            (_, Some(report)) if report.status != EngineStatus::Unreachable => {
+                self.judge_responding(id, report, slot)
+            }
+            _ => self.judge_silent(id, report, slot),
         }
-        let is_started = slot.is_some_and(|slot| slot.is_started);
-        if let Some((slot, report)) = slot.zip(report).filter(|_| before != Some(&Down)) {
-            // A `follow` that has restarted finishes the reload without the ticket.
-            if report.ticket == Some(slot.ticket) || (is_started && is(EngineStatus::Loading)) {
-                let is_started = is_started || (is(EngineStatus::Loading) && self.wants(report));
+    }
+
+    fn judge_responding(
+        &mut self,
+        id: &EngineId,
+        report: &EngineReport,
+        slot: Option<&Slot>,
+    ) -> Option<EngineOutcome> {
+        let (outcomes, is_loading) = (
+            &self.observed.reloads.engines,
+            report.status == EngineStatus::Loading,
+        );
+        let before = outcomes.get(id);
+        if let Some(slot) = slot.filter(|_| before != Some(&Down)) {
+            // A `follow` that has restarted finishes or undoes the reload without the ticket.
+            if report.ticket == Some(slot.ticket) || (is_loading && (slot.is_started || report.is_paused)) {
                 self.next.slots.push(Slot {
-                    is_started,
+                    is_started: is_loading && self.wants(report),
                     ..slot.clone()
                 });
                 return None;
-            } else if has_failed {
+            } else if report.has_failed && self.wants(report) {
                 return Some(Failed(report.detail.clone()));
-            } else if report.is_serving() && !report.has_failed {
+            } else if report.status == EngineStatus::Loaded {
                 let took = self
                     .timers
                     .elapsed(Timer::Reloading(id.clone(), Some(slot.ticket)));
                 self.next.load_ms = (self.next.load_ms / 8 * 7).max(took.as_millis() as u64);
             }
         }
-        let was_given = !self.is_good && (is_started || before.is_some());
-        let went_down = || Some(Failed("it went down with the new version".into()));
-        let Some(report) = report.filter(|_| !is(EngineStatus::Unreachable)) else {
-            let is_overdue = before == Some(&Lost) || self.timers.elapsed(Timer::Silent(id.clone())) >= GRACE;
-            // An engine that is only slow to respond keeps its version in its report.
-            let is_down = before == Some(&Down) || report.is_some_and(|report| report.model_ref.is_none());
-            if !was_given || (is_overdue && role == NodeRole::Leaving) {
-                self.next
-                    .slots
-                    .extend(slot.filter(|_| report.is_none() && !is_overdue).cloned());
-                return None;
-            } else if is_down && is_overdue {
-                return went_down();
-            }
-            self.is_paused = true;
-            self.next.slots.extend(slot.cloned());
-            return is_down
-                .then_some(Down)
-                .or(is_overdue.then_some(Lost))
-                .or(before.cloned());
-        };
-        match before {
-            _ if self.is_good => None,
-            Some(Down) => went_down(),
-            // It has restarted with the version on its command line.
-            Some(Serving) if self.wants(report) && report.model_ref.is_some() && !self.has(report) => {
-                went_down()
-            }
-            Some(Serving) => Some(Serving),
-            _ => {
-                (self.has(report) && is(EngineStatus::Loaded) && reloads.engines.len() < MAX_WATCHED_ENGINES)
-                    .then_some(Serving)
-            }
+        let was_given = before.is_some() || slot.is_some_and(|slot| slot.is_started);
+        let has_restarted =
+            before == Some(&Down) || is_loading || (report.model_ref.is_some() && !self.has(report));
+        if self.is_good {
+            None
+        } else if was_given && has_restarted {
+            Some(Failed(WENT_DOWN.into()))
+        } else {
+            let has_loaded = self.has(report) && report.status == EngineStatus::Loaded;
+            (before == Some(&Serving) || (has_loaded && outcomes.len() < MAX_WATCHED_ENGINES))
+                .then_some(Serving)
         }
+    }
+
+    /// For an engine that does not respond, or has no report.
+    fn judge_silent(
+        &mut self,
+        id: &EngineId,
+        report: Option<&EngineReport>,
+        slot: Option<&Slot>,
+    ) -> Option<EngineOutcome> {
+        let before = self.observed.reloads.engines.get(id);
+        // During a failover, a whole reload can go unseen.
+        let has_begun = |slot: &Slot| slot.is_started || (!slot.is_inherited && report.is_some());
+        let was_given = !self.is_good && (before.is_some() || slot.is_some_and(has_begun));
+        let is_overdue = before == Some(&Lost) || self.timers.elapsed(Timer::Silent(id.clone())) >= GRACE;
+        // An engine that is only slow to respond keeps its version in its report.
+        let is_down = before == Some(&Down) || report.is_some_and(|report| report.model_ref.is_none());
+        if !was_given || (is_overdue && (self.observed.node)(&id.0) == NodeRole::Leaving) {
+            self.next
+                .slots
+                .extend(slot.filter(|_| report.is_none() && !is_overdue).cloned());
+            return None;
+        }
+        let outcome = match (is_down, is_overdue) {
+            (true, true) => return Some(Failed(WENT_DOWN.into())),
+            (true, false) => Some(Down),
+            (false, true) => Some(Lost),
+            (false, false) => before.cloned(),
+        };
+        self.is_paused = true;
+        self.next.slots.extend(slot.cloned());
+        outcome
     }
 
     /// Decides whether the current version is rejected, finished or good.
@@ -275,9 +313,7 @@ impl Round<'_> {
         let (current, outcomes) = (self.observed.current, &self.next.engines);
         let has_failure = self.next.failure.is_some() || outcomes.values().any(|it| failure(it).is_some());
         let serves = |report: &EngineReport| self.has(report) && report.is_serving();
-        let is_served = outcomes
-            .values()
-            .any(|outcome| *outcome == EngineOutcome::Serving)
+        let is_served = outcomes.values().any(|outcome| *outcome == Serving)
             || self
                 .running()
                 .any(|(id, report)| serves(report) && !outcomes.contains_key(id));
@@ -287,13 +323,19 @@ impl Round<'_> {
         // Engines that are starting, or were down before the rollout, have no version.
         let is_behind = self.running().any(|((node, _), report)| {
             let has_died_loading = report.has_failed && report.status == EngineStatus::Unreachable;
+            let is_asleep = report.is_paused && report.status == EngineStatus::Waiting;
             (report.model_ref.is_some() || report.is_serving() || has_died_loading)
+                && !is_asleep
                 && !self.has(report)
                 && (self.observed.node)(node) == NodeRole::Target
         });
-        let all_serve =
-            !is_behind && self.observed.is_complete && self.running().any(|(_, report)| serves(report));
-        let is_down = outcomes.values().any(|outcome| *outcome == EngineOutcome::Down);
+        // One engine that never returns must not keep the rollout open for ever.
+        let casualties = outcomes
+            .keys()
+            .filter(|id| !self.engines.get(id).is_some_and(|report| serves(report)));
+        let survivors = self.running().filter(|(_, report)| serves(report)).count();
+        let all_serve = !is_behind && self.observed.is_complete && survivors > casualties.count();
+        let is_down = outcomes.values().any(|outcome| *outcome == Down);
 
         let next = &mut self.next;
         if is_served || self.is_good {
@@ -322,7 +364,7 @@ impl Round<'_> {
             self.next
                 .slots
                 .iter()
-                .map(|slot| (holder(slot), Some(slot.ticket))),
+                .map(|slot| (holder(slot), Some(slot.clone()))),
         );
         let free = limit
             .saturating_sub(self.reloading(holders.clone(), limit))
@@ -338,7 +380,12 @@ impl Round<'_> {
                 })
                 .map(|(id, report)| (id, *report)),
         );
-        queued.retain(|_| self.next.failure.is_none() && !self.is_paused);
+        // An older `follow` asks for a slot even for its first load.
+        let starts_with_good =
+            |report: &EngineReport| report.model_ref.is_none() && report.wanted == self.next.good;
+        queued.retain(|(_, report)| {
+            (self.next.failure.is_none() && !self.is_paused) || starts_with_good(report)
+        });
         queue.sort(&mut queued, &self.observed.reloads.slots);
         let slot = |node: &NodeId, report: &EngineReport| {
             Some(Slot::new(node.clone(), report.name.clone(), report.ticket?))
@@ -366,8 +413,8 @@ impl Round<'_> {
         self.next.slots.extend(foreign.take(MAX_FOREIGN_SLOTS));
     }
 
-    /// How many reloads count against the limit, given the tickets of those that have a slot.
-    fn reloading(&mut self, mut reloads: BTreeMap<EngineId, Option<u64>>, limit: usize) -> usize {
+    /// How many reloads count against the limit, given those that have a slot.
+    fn reloading(&mut self, mut reloads: BTreeMap<EngineId, Option<Slot>>, limit: usize) -> usize {
         for (id, report) in self.running() {
             // It began before the limit was set, or its `follow` predates limits.
             let was_serving = report.model_ref.is_some() && !report.is_paused;
@@ -376,20 +423,26 @@ impl Round<'_> {
             }
         }
         let (mut count, mut ages) = (0, Vec::new());
-        for (id, ticket) in reloads {
+        for (id, slot) in reloads {
             let is_abandoned = self
                 .engines
                 .get(&id)
                 .is_some_and(|report| report.wanted.is_some() && !self.wants(report));
-            let age = self.timers.elapsed(Timer::Reloading(id, ticket));
+            let age = self
+                .timers
+                .elapsed(Timer::Reloading(id, slot.as_ref().map(|slot| slot.ticket)));
             match (is_abandoned, self.is_good) {
-                (false, false) => count += 1,
+                (false, false) if slot.is_none_or(|slot| !slot.is_inherited) => count += 1,
                 (true, true) => {}
                 _ => ages.push(age),
             }
         }
+        let load_ms = match self.next.load_ms {
+            0 => self.observed.size_bytes / ASSUMED_LOAD_RATE,
+            timed => timed,
+        };
         // If loads are only slower than expected, passing over them must not take one engine after another out of service.
-        let usual = MIN_HUNG.max(Duration::from_millis(self.next.load_ms).saturating_mul(2));
+        let usual = MIN_HUNG.max(Duration::from_millis(load_ms).saturating_mul(2));
         let patience = |passed: usize| usual.saturating_mul(2u32.saturating_pow((passed / limit) as u32));
         ages.sort();
         let hung = ages

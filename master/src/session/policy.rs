@@ -235,6 +235,7 @@ fn reload_gate(
     let mut gate = pb::ReloadGate::default();
     (gate.pin, gate.is_limited) = (name.to_owned(), reloads.limit.is_limited());
     gate.is_stopped = reloads.failure.is_some();
+    gate.links_good_version = state.linked_good_version(name, pin).is_some();
     gate.tickets.extend(
         reloads
             .slots

@@ -316,6 +316,8 @@ record! {
             4 => is_started: bool,
             /// The engine belongs to another team than the pin, and so counts for nothing.
             5 => is_foreign: bool,
+            /// It was granted before the last switch or resumption.
+            6 => is_inherited: bool,
         }
     }
 }

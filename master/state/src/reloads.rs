@@ -1,7 +1,7 @@
 //! The rollout of a pin's current version to its engines. The leader decides it (`master/src/reloads/`); this is what must outlive it.
 
 use crate::{
-    Pin, PinVersion, State,
+    GOOD_VERSIONS_CLUSTER_VERSION, Pin, PinVersion, State,
     log::{EngineId, EngineOutcome},
 };
 use mooncake_proto::{
@@ -44,20 +44,14 @@ record! {
 }
 
 impl Reloads {
-    /// The good version once the pin's current one has changed from `old` to `new`.
-    pub(crate) fn good_after<'a>(&'a self, old: &'a ModelRef, new: &ModelRef) -> Option<&'a ModelRef> {
-        match self.is_finished && old != new && self.good.as_ref() != Some(new) {
-            true => Some(old),
-            false => self.good.as_ref(),
-        }
-    }
-
     /// Forgets the failures, including the engines that disappeared while they were loading.
-    pub fn resume(&mut self) {
+    pub fn resume(&mut self, cluster_version: u32) {
         if self.failure.take().is_some() || !self.slots.is_empty() || !self.engines.is_empty() {
             self.revision += 1;
         }
-        self.slots.iter_mut().for_each(|slot| slot.is_started = false);
+        for slot in &mut self.slots {
+            (slot.is_started, slot.is_inherited) = (false, cluster_version >= GOOD_VERSIONS_CLUSTER_VERSION);
+        }
         self.engines.clear();
     }
 }
@@ -83,8 +77,11 @@ impl State {
 
     /// The good version, given `pin` as the pin's present or next generation.
     pub(crate) fn good_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
-        self.reloads(name)
-            .good_after(&self.pin(name)?.current.content.model, &pin.current.content.model)
+        let (reloads, before) = (self.reloads(name), self.pin(name)?);
+        match reloads.is_finished && !before.has_had(&pin.current.content.model) {
+            true => Some(&before.current.content.model),
+            false => reloads.good.as_ref(),
+        }
     }
 
     /// The good version, if `pin` keeps it for no other reason.

@@ -213,7 +213,7 @@ impl Fleet {
             return;
         }
         let (version, known) = (engine.wanted(), self.engines.iter().filter(is_known));
-        let is_reloading = |other: &&Engine| matches!(other.phase, Phase::Loading { since, .. } if other.wanted() == version || now() < since + NOT_YET_HUNG);
+        let is_reloading = |other: &&Engine| matches!(other.phase, Phase::Loading { since, .. } if (other.wanted() == version && !self.was_resumed) || now() < since + NOT_YET_HUNG);
         if known.clone().filter(is_reloading).count() >= self.limit {
             timeline::fail(
                 "reload_limit",

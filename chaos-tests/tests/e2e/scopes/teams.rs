@@ -215,6 +215,43 @@ async fn only_a_teams_own_engines_stop_its_reloads() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_quota_does_not_count_a_good_version_beyond_keep() -> Result<()> {
+    let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
+    let a = teams.issue("a --team=a").await?;
+    teams.may(&teams.admin, "team quota a 2500KiB").await?;
+    let push = async || {
+        teams
+            .may(
+                &a,
+                &format!("push {} --pin=chat --all --keep=1 --watch", teams.new_weights()?),
+            )
+            .await
+    };
+    let pin = async || {
+        anyhow::Ok(serde_json::from_str::<Value>(
+            &teams.may(&a, "pin get chat --json").await?,
+        )?)
+    };
+    push().await?;
+    let (good, node) = (
+        pin().await?["current"]["model_ref"].take(),
+        &teams.fleet.cluster.client_endpoints[0],
+    );
+    let report = json!({"pin": "chat", "name": "e", "status": "loaded", "model_ref": good, "wanted": good});
+    mooncake_testing::eventually("the version is good", async || {
+        teams.send_to(node, &a, "POST /api/v1/engines", &report).await?;
+        Ok((pin().await?["good_version"] == good).then_some(()))
+    })
+    .await?;
+    for _ in 0..3 {
+        push().await?;
+    }
+    teams.may(&a, "pin rollback chat").await?;
+    assert_eq!(pin().await?["current"]["model_ref"], good);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_quota_does_not_count_the_update_that_a_push_replaces() -> Result<()> {
     let teams = Teams::start(1, &[ACCEPTS], &[]).await?;
     let a = teams.issue("a --team=a").await?;

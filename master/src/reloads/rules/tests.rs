@@ -1,5 +1,6 @@
 use super::*;
 use EngineStatus::{Failed, Loaded, Loading, NeedsRestart, Unreachable, Waiting};
+use mooncake_state::SUPPORTED_CLUSTER_VERSION;
 
 const NONE: [u64; 0] = [];
 
@@ -61,6 +62,7 @@ impl Fleet {
                     .map(|(node, report)| (node, report))
                     .collect(),
                 foreign: Vec::new(),
+                size_bytes: 1 << 30,
                 is_complete: true,
                 node: &|node| {
                     if node.0 == "n0" {
@@ -78,7 +80,7 @@ impl Fleet {
 
     fn switch(&mut self, revision: &str) {
         self.current = version(revision);
-        self.reloads.resume();
+        self.reloads.resume(SUPPORTED_CLUSTER_VERSION);
         for (ticket, (_, report)) in (0..)
             .zip(&mut self.engines)
             .filter(|(_, (_, it))| it.status != Loading)
@@ -101,7 +103,10 @@ impl Fleet {
         match status {
             Loaded => (report.model_ref, report.failed_loads) = (report.wanted.clone(), 0),
             Failed => {
-                (report.ticket, report.failed_loads) = (Some(100), report.failed_loads.saturating_add(1))
+                (report.ticket, report.failed_loads) = (
+                    Some(100 + u64::from(report.failed_loads)),
+                    report.failed_loads.saturating_add(1),
+                )
             }
             Unreachable => report.model_ref = None,
             _ => {}
@@ -174,7 +179,7 @@ fn a_crash_during_or_after_the_load_stops_the_rollout_across_a_failover_and_a_re
             fleet.after(10)
         };
         assert!(fleet.is_stopped() && !slots.contains(&3));
-        fleet.reloads.resume();
+        fleet.reloads.resume(SUPPORTED_CLUSTER_VERSION);
         assert_eq!(fleet.after(60), [2, 3]);
     }
 }
@@ -218,12 +223,13 @@ fn first_loads_and_engines_that_need_a_restart_or_were_down_hold_up_nobody() {
 }
 
 #[test]
-fn a_rollback_passes_hung_and_broken_engines_without_retrying_them() {
+fn a_rollback_passes_hung_and_broken_engines() {
     let mut fleet = Fleet::new("1", 4);
     (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
     fleet.report(3, Loading);
     fleet.switch("good");
     assert_eq!(fleet.after(0), [0, 3]);
+    fleet.engines[0].1.failed_loads = MAX_FAILED_LOADS;
     assert_eq!(fleet.report(0, Failed), [1, 3]);
     fleet.report(1, Loading);
     assert_eq!(fleet.after(15), [1, 2, 3]);
@@ -261,6 +267,43 @@ fn a_version_is_good_once_all_engines_have_stayed_up_with_it_with_or_without_a_l
         fleet.report(1, if crashes { Unreachable } else { Loaded });
         assert_eq!(fleet.is_good_after(60), !crashes);
         assert_eq!(fleet.is_stopped(), crashes && limit == "1");
+    }
+}
+
+#[test]
+fn a_version_that_kills_an_engine_and_its_follow_stays_stopped_when_both_restart() {
+    for (status, seconds) in [(Loading, 0), (Loading, 60), (Loaded, 0), (Loaded, 60)] {
+        let mut fleet = Fleet::new("1", 3);
+        let mut restarted = fleet.engines[0].clone();
+        fleet.report(0, status);
+        fleet.silent = 1;
+        fleet.after(seconds);
+        restarted.1.ticket = Some(9);
+        (fleet.silent, fleet.engines[0]) = (0, restarted);
+        assert!(!fleet.after(60).contains(&9) && fleet.is_stopped() && fleet.is_rejected());
+    }
+}
+
+#[test]
+fn a_version_that_most_engines_did_not_survive_is_never_good() {
+    for (crashes, is_good) in [(1, true), (2, false)] {
+        let mut fleet = Fleet::new("100%", 3);
+        (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
+        (0..crashes).for_each(|engine| drop(fleet.report(engine, Unreachable)));
+        assert_eq!(fleet.is_good_after(3600), is_good);
+    }
+}
+
+#[test]
+fn an_engine_has_three_attempts_at_the_good_version() {
+    let mut fleet = Fleet::new("1", 1);
+    fleet.report(0, Loaded);
+    fleet.switch("good");
+    for retries in [1, 1, 0] {
+        assert_eq!(
+            (fleet.report(0, Failed).len(), fleet.after(10).len()),
+            (0, retries)
+        );
     }
 }
 

@@ -74,7 +74,7 @@ impl Apply<'_> {
         let forgets = !record.reloads.limit.is_limited()
             && (state.reloads(name).limit.is_limited() || !state.has_good_versions());
         if change.resume_reloads || forgets {
-            record.reloads.resume();
+            record.reloads.resume(state.cluster_version());
         }
         if forgets {
             record.reloads.rejected.clear();

@@ -204,7 +204,7 @@ impl Apply<'_> {
         let PinRecord { pin, reloads, .. } = &mut record;
         (reloads.good, reloads.is_finished) = (Some(pin.current.content.model.clone()), false);
         reloads.revision += 1;
-        reloads.resume();
+        reloads.resume(self.state.cluster_version());
         self.replace_record(name, record.clone());
         if let Some(spare) = spare {
             record.pin.previous.retain(|old| old.content.model != spare);
@@ -225,10 +225,11 @@ impl Apply<'_> {
                 && state.is_selected(pin, id)
         });
         let (lagging, has_good_versions) = (lagging.cloned().collect(), state.has_good_versions());
+        let cluster_version = state.cluster_version();
         let reloads = &mut self.pin_record(name).reloads;
         (reloads.lagging, reloads.is_finished) = (lagging, false);
         reloads.revision += u64::from(has_good_versions);
-        reloads.resume();
+        reloads.resume(cluster_version);
     }
 
     /// Removes a node that is gone, or has a new disk, from all pins.
