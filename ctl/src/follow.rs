@@ -186,6 +186,10 @@ pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), F
         if !is_server || report.status != EngineStatus::Loading {
             (report.has_stopped, report.ticket) = (true, None);
         }
+        // A supervisor may be stopping this process because the engine has just crashed.
+        if timeout(FAREWELL_TIMEOUT, follower.is_engine_down()).await == Ok(true) {
+            report.status = EngineStatus::Unreachable;
+        }
         let _ = timeout(FAREWELL_TIMEOUT, api.report_engine(&report)).await;
     }
     Ok(())

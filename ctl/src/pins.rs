@@ -123,6 +123,18 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 && args
                     .keep
                     .is_some_and(|keep| has_good_version_beyond(&earlier, keep));
+            if let Some(good) = earlier
+                .rollout
+                .good_version
+                .as_ref()
+                .filter(|_| request.pin.release_good_version)
+            {
+                note(format!(
+                    "warning: this --keep releases the good version. Until it is evicted, `pin update {name} model://{}@{}` returns to it",
+                    escape(&good.model_id),
+                    escape(&good.revision)
+                ));
+            }
             let pin = pin.unwrap_or(earlier.pin);
             request.pin.retry = pin.status == PinStatus::Failing;
             request.pin.resume_reloads = *resume_reloads;
@@ -367,6 +379,16 @@ async fn request_for(
         .as_ref()
         .map(|pin| pin.rollout.max_reloading)
         .unwrap_or_default();
+    let is_stopped = existing
+        .as_ref()
+        .is_some_and(|pin| pin.rollout.reloads_stopped.is_some());
+    if is_stopped && args.max_reloading.is_some_and(|limit| !limit.is_limited()) {
+        note(format!(
+            "warning: the rollout of pin {} has stopped, and without max_reloading all engines load that version. \
+             Set it to {max_reloading} and roll back, unless the version is sound",
+            pin.name
+        ));
+    }
     let existing = existing.map(|details| details.pin);
     // The master sees only names and sizes, whereas these warnings come from the files' content.
     if let Some((warning, manifest)) = warnings

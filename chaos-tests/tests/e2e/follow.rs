@@ -82,14 +82,24 @@ async fn follows_switches_failures_and_restarts(kind: &str) -> Result<()> {
     let v2 = fleet.next_version(BYTES, "").await?;
     fleet.shows("loaded", &v2).await?;
     assert_eq!(engine.lock().weights, v2);
-    let index = fleet.json("cluster status").await?["applied_index"].clone();
+    let index = async || {
+        anyhow::Ok(
+            fleet.json("cluster status").await?["applied_index"]
+                .as_u64()
+                .unwrap(),
+        )
+    };
+    let before = index().await?;
     engine.lock().restart(&v1);
     until(&engine, "the version is loaded again", |engine| {
         engine.weights == v2 && !engine.is_paused
     })
     .await?;
     fleet.shows("loaded", &v2).await?;
-    assert!(index.is_u64() && fleet.json("cluster status").await?["applied_index"] == index);
+    assert!(
+        index().await? <= before + 3,
+        "the log has only the engine's outcomes, not each report"
+    );
 
     engine.lock().calls.clear();
     fleet.next_version(2 * BYTES, "").await?;

@@ -123,6 +123,16 @@ impl<'a> Follower<'a> {
         self.reports.subscribe()
     }
 
+    pub(super) async fn is_engine_down(&self) -> bool {
+        match self.engine.server() {
+            Some(server) => server
+                .observe()
+                .await
+                .is_err_and(|fault| fault.kind == FaultKind::Down),
+            None => false,
+        }
+    }
+
     pub(super) async fn step(&mut self, store: &Store) {
         let linked = store.linked(&self.args.pin);
         let model = linked.as_ref().ok().map(|entry| entry.model.clone());

@@ -189,9 +189,14 @@ impl Engines {
             .filter(|_| current.staged_nodes >= nodes)
         {
             let nodes = names(&group.nodes);
-            Verdict::Unlinked(format!(
-                "an engine on {nodes} cannot get it. Is that node cordoned, draining or no longer selected?"
-            ))
+            Verdict::Unlinked(match group.status {
+                EngineStatus::Loading => format!(
+                    "an engine on {nodes} is still loading an earlier version. Restart it if it hangs"
+                ),
+                _ => format!(
+                    "an engine on {nodes} cannot get it. Is that node cordoned, draining or no longer selected?"
+                ),
+            })
         } else {
             let is_busy = |group: &&EngineGroup| !has_it(group) && !group.detail.is_empty();
             let example = groups.iter().filter(is_busy).min_by_key(|group| group.status);

@@ -6,8 +6,8 @@ use crate::output::{
     waiting,
 };
 use mooncake_proto::api::{
-    EngineGroup, MinReady, PinApplied, PinDetails, PinHistory, PinPage, PinSpec, PinVersionView, PinView,
-    VersionOrigin, Wait,
+    EngineGroup, EngineStatus, MinReady, PinApplied, PinDetails, PinHistory, PinPage, PinSpec,
+    PinVersionView, PinView, VersionOrigin, Wait,
 };
 use mooncake_proto::ids::ModelRef;
 
@@ -139,11 +139,17 @@ fn summary(details: &PinDetails) -> &str {
 }
 
 fn engine_counts(details: &PinDetails) -> Option<String> {
+    // A list has no groups to tell the two apart.
+    let needs_restart = |group: &EngineGroup| group.status == EngineStatus::NeedsRestart;
+    let trouble = match details.engines.is_empty() || details.engines.iter().any(needs_restart) {
+        true => "failed or to restart",
+        false => "failed",
+    };
     let parts = [
         details
             .engine_health
             .map(|health| format!("{}/{} serving", health.serving, health.following)),
-        (details.failed_engines > 0).then(|| format!("{} failed", details.failed_engines)),
+        (details.failed_engines > 0).then(|| format!("{} {trouble}", details.failed_engines)),
         details
             .rollout
             .reloads_stopped

@@ -85,6 +85,9 @@ impl Gates {
                 .collect(),
         };
         let before = std::mem::replace(self, now);
+        if let Some(reason) = reloads.failure.as_ref().filter(|_| !before.is_stopped) {
+            tracing::warn!(pin = name, model = %pin.current.content.model, reason, "a rollout to engines has stopped");
+        }
         let affects_all = (&self.lagging, self.is_stopped) != (&before.lagging, before.is_stopped);
         // A node whose first engine has just appeared has missed the earlier changes.
         let stale = self

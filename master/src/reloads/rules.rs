@@ -69,6 +69,8 @@ pub(super) enum NodeRole {
 pub(super) struct Memory {
     queue: Queue,
     timers: BTreeMap<Timer, Instant>,
+    /// The engines that were already down when their `follow` was stopped, and the version that they had been given.
+    departed: BTreeMap<EngineId, ModelRef>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -98,8 +100,12 @@ impl Timers<'_> {
 /// The pin's next reloads.
 pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
     let (reloads, current) = (observed.reloads, observed.current);
+    memory
+        .departed
+        .retain(|_, version| version == current && reloads.failure.is_none());
     let mut round = Round {
         observed,
+        departed: &mut memory.departed,
         engines: by_id(observed),
         is_good: reloads.good.as_ref() == Some(current),
         timers: Timers {
@@ -158,6 +164,7 @@ struct Round<'a> {
     /// The current version is the good one, so a failure is the engine's fault.
     is_good: bool,
     timers: Timers<'a>,
+    departed: &'a mut BTreeMap<EngineId, ModelRef>,
     next: Reloads,
     /// An engine that was given the version is down or silent.
     is_paused: bool,
@@ -227,12 +234,35 @@ impl Round<'_> {
                 before.filter(|_| report.has_failed && !may_retry).cloned()
             }
             (Some(Failed(_)), _) => before.cloned(),
-            (_, Some(report)) if report.has_stopped => None,
+            (_, Some(report)) if report.has_stopped => self.judge_stopped(id, report, slot),
             (_, Some(report)) if report.status != EngineStatus::Unreachable => {
                 self.judge_responding(id, report, slot)
             }
             _ => self.judge_silent(id, report, slot),
         }
+    }
+
+    /// Some supervisors stop `follow` because its engine has crashed, and others stop the engine first on purpose. So that
+    /// order counts as a crash only if it repeats, and accounts for half of the engines that the rollout has reached.
+    fn judge_stopped(
+        &mut self,
+        id: &EngineId,
+        report: &EngineReport,
+        slot: Option<&Slot>,
+    ) -> Option<EngineOutcome> {
+        let outcomes = &self.observed.reloads.engines;
+        let was_given = outcomes.contains_key(id) || slot.is_some_and(|slot| slot.is_started);
+        let may_have_crashed = was_given
+            && report.status == EngineStatus::Unreachable
+            && (self.observed.node)(&id.0) == NodeRole::Target;
+        if self.is_good || !may_have_crashed || self.running().all(|(_, report)| report.ticket.is_none()) {
+            return None;
+        }
+        self.departed.insert(id.clone(), self.observed.current.clone());
+        let survivors = outcomes
+            .iter()
+            .filter(|(other, outcome)| *other != id && **outcome == Serving);
+        (self.departed.len() >= survivors.count().max(2)).then(|| Failed(WENT_DOWN.into()))
     }
 
     fn judge_responding(
@@ -424,10 +454,16 @@ impl Round<'_> {
         }
         let (mut count, mut ages) = (0, Vec::new());
         for (id, slot) in reloads {
-            let is_abandoned = self
+            // Silence has its own time limit.
+            let Some(report) = self
                 .engines
                 .get(&id)
-                .is_some_and(|report| report.wanted.is_some() && !self.wants(report));
+                .filter(|report| report.status != EngineStatus::Unreachable)
+            else {
+                count += 1;
+                continue;
+            };
+            let is_abandoned = report.wanted.is_some() && !self.wants(report);
             let age = self
                 .timers
                 .elapsed(Timer::Reloading(id, slot.as_ref().map(|slot| slot.ticket)));

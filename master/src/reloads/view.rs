@@ -62,7 +62,7 @@ impl PinEngines {
             engines
                 .ids
                 .loaded
-                .extend((is_loaded && has_current).then_some(id));
+                .extend(((is_loaded || report.has_stopped) && has_current).then_some(id));
             let is_own = !is_foreign(state, &report);
             let why = is_own
                 .then(|| failed.remove(&(node.clone(), report.name.clone())))

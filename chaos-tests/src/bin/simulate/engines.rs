@@ -81,8 +81,12 @@ impl Engine {
 
     fn disappear(&mut self, is_clean: bool) {
         let report = &mut self.report;
-        (report.status, report.model_ref, report.ticket) = (EngineStatus::Unreachable, None, None);
-        report.has_stopped = is_clean;
+        (report.has_stopped, report.model_ref, report.ticket) = (is_clean, None, None);
+        report.status = if is_clean {
+            EngineStatus::Waiting
+        } else {
+            EngineStatus::Unreachable
+        };
         self.phase = Phase::Absent {
             until: within(15_000),
             is_silent: !is_clean && random_bool(0.3),

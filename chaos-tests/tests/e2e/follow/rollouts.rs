@@ -62,6 +62,37 @@ async fn an_engine_that_crashes_after_its_reload_stops_the_rollout_across_a_fail
 }
 
 #[tokio::test]
+async fn a_supervisor_that_stops_follow_after_each_crash_does_not_hide_them() -> Result<()> {
+    let mut engines = Engines::start(1, 4, "1").await?;
+    engines.block_loads(true);
+    let Engines {
+        fleet,
+        mocks,
+        followers,
+    } = &mut engines;
+    fleet.next_version(BYTES, "").await?;
+    let mut order = Vec::<usize>::new();
+    while order.len() < 3 {
+        order.iter().for_each(|at| mocks[*at].lock().blocks_loads = false);
+        let is_next = |at: &usize| !order.contains(at) && !mocks[*at].lock().loads.is_empty();
+        order.push(eventually("the next loads", async || Ok((0..4).find(is_next))).await?);
+    }
+    for at in &order[..2] {
+        mocks[*at].lock().crash.cancel();
+        assert!(!fleet.ok("pin list").await?.contains("degraded"));
+        followers[*at].terminate(JOB).await?;
+    }
+    fleet.prints("pin list", "degraded").await?;
+    fleet
+        .fails(
+            "pin update chat --max-reloading=100% --dry-run",
+            0,
+            "all engines load that version",
+        )
+        .await
+}
+
+#[tokio::test]
 async fn starting_engines_get_the_good_version_until_the_rollout_resumes() -> Result<()> {
     let mut engines = Engines::start(1, 2, "1").await?;
     let good = engines.fleet.next_version(BYTES, "--until-loaded").await?;

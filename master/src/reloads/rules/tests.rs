@@ -180,7 +180,7 @@ fn a_crash_during_or_after_the_load_stops_the_rollout_across_a_failover_and_a_re
         };
         assert!(fleet.is_stopped() && !slots.contains(&3));
         fleet.reloads.resume(SUPPORTED_CLUSTER_VERSION);
-        assert_eq!(fleet.after(60), [2, 3]);
+        assert_eq!(fleet.after(0), [2, 3]);
     }
 }
 
@@ -193,6 +193,29 @@ fn a_clean_stop_a_drain_and_a_removal_stop_nothing() {
         assert_eq!(fleet.report(1, Loaded), NONE);
         (fleet.role, fleet.engines[0].1.has_stopped) = (role, role == NodeRole::Target);
         assert_eq!(fleet.after(60), [2]);
+    }
+}
+
+#[test]
+fn engines_that_keep_going_down_before_their_follow_is_stopped_stop_the_rollout() {
+    for (status, survivors, is_stopped) in [
+        (Unreachable, 0, true),
+        (Unreachable, 3, false),
+        (Loaded, 0, false),
+    ] {
+        let mut fleet = Fleet::new("1", 8);
+        (0..survivors).for_each(|engine| drop(fleet.report(engine, Loaded)));
+        for engine in survivors..survivors + 2 {
+            assert!(!fleet.is_stopped());
+            fleet.report(engine, Loaded);
+            let report = &mut fleet.engines[engine].1;
+            (report.status, report.has_stopped) = (status, true);
+            fleet.after(0);
+        }
+        assert_eq!(
+            (fleet.is_stopped(), fleet.is_rejected()),
+            (is_stopped, is_stopped)
+        );
     }
 }
 
@@ -239,6 +262,7 @@ fn a_rollback_passes_hung_and_broken_engines() {
 #[test]
 fn a_switch_passes_a_hung_load_but_not_one_that_takes_its_usual_time() {
     let mut fleet = Fleet::new("1", 4);
+    fleet.report(0, Loading);
     fleet.after(100);
     fleet.report(0, Loaded);
     fleet.report(1, Loading);
