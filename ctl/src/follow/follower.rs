@@ -256,6 +256,8 @@ impl<'a> Follower<'a> {
     /// Only an engine that serves another version has something to lose.
     fn needs_slot(&self) -> bool {
         let may_serve = match &self.predecessor {
+            // It could not undo a failed reload, and a stopped rollout gives no turns.
+            Predecessor::None if self.loaded.is_unknown && self.gate.links_good_version => false,
             Predecessor::None => !self.loaded.is_empty() && !self.is_out_of_service(),
             Predecessor::Loaded(model) => {
                 Some(model) != self.report.wanted.as_ref() && !self.gate.links_good_version

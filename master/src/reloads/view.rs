@@ -78,7 +78,9 @@ impl PinEngines {
                 health.down += u64::from(has_trouble && !report.is_serving());
             }
             // Its node links the good version again, so its own report no longer mentions the failure.
-            if let Some(why) = why.filter(|_| is_loaded && !has_current) {
+            if let Some(why) =
+                why.filter(|_| (is_loaded || report.status == EngineStatus::Waiting) && !has_current)
+            {
                 show_failure(&mut report, why);
             }
             engines.add(node, &report);

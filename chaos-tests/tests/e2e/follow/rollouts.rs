@@ -115,6 +115,25 @@ async fn starting_engines_get_the_good_version_until_the_rollout_resumes() -> Re
 }
 
 #[tokio::test]
+async fn an_engine_that_could_not_undo_its_reload_gets_the_good_version_without_a_turn() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    fleet.next_version(BYTES, "--max-reloading=1").await?;
+    let calls = fleet.cluster.dir().join("calls");
+    let command = format!(
+        "--exec=echo >>{0}; n=0; while read -r _; do n=$((n + 1)); done <{0}; [ $n != 2 -a $n != 3 ]",
+        calls.display()
+    );
+    let _follow = fleet.follow("follow", &[&command])?;
+    fleet.prints("pin get chat", "\ngood ").await?;
+    fleet.next_version(BYTES, "").await?;
+    fleet
+        .prints("pin get chat", "degraded, 1/1 serving, 1 failed")
+        .await?;
+    assert_eq!(fs::read(calls)?.len(), 4);
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_good_version_outlasts_keep_and_the_engines_until_it_is_released() -> Result<()> {
     let Engines {
         fleet,

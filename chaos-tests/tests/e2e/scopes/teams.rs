@@ -191,17 +191,27 @@ async fn only_a_teams_own_engines_stop_its_reloads() -> Result<()> {
         .await?;
     let cluster = &teams.fleet.cluster;
     let mut followers = Vec::new();
-    for (count, token, is_stopped) in [(1, b, false), (2, a, true)] {
+    for (count, token, is_stopped) in [(1, &b, false), (2, &a, true)] {
         let file = cluster.dir().join(format!("token-{count}"));
         fs::write(&file, token)?;
         let ca = cluster.security().context("TLS")?.ca_file();
         let (file, ca, node) = (file.display(), ca.display(), &cluster.client_endpoints[0]);
-        let line = format!("follow chat --exec=false --token-file={file} --ca-file={ca} --node-url={node}");
-        followers.push(
-            teams
+        let line = format!("follow chat --token-file={file} --ca-file={ca} --node-url={node}");
+        let fails_reloads = r#"--exec=test -z "$MOONCAKE_PREVIOUS_PATH""#;
+        let args = Vec::from_iter(line.split(' ').chain([fails_reloads]));
+        followers.push(teams.fleet.background(&format!("follow-{count}"), &args)?);
+        mooncake_testing::eventually("the engine serves", async || {
+            Ok(teams
                 .fleet
-                .background(&format!("follow-{count}"), &Vec::from_iter(line.split(' ')))?,
-        );
+                .ok("pin get chat")
+                .await?
+                .contains(", loaded, ")
+                .then_some(()))
+        })
+        .await?;
+        teams
+            .may(&a, &format!("push {} --pin=chat --watch", teams.new_weights()?))
+            .await?;
         mooncake_testing::eventually("the engine has failed", async || {
             let pin = teams.fleet.json("pin get chat").await?;
             Ok(
