@@ -220,6 +220,14 @@ impl Fleet {
         Ok(())
     }
 
+    /// Waits until the standard output of the command contains `text`.
+    pub(crate) async fn prints(&self, command: &str, text: &str) -> Result<()> {
+        eventually(&format!("`{command}` prints {text:?}"), async || {
+            Ok(self.ctl(command).await?.1.contains(text).then_some(()))
+        })
+        .await
+    }
+
     /// Waits until a field of `GET /api/v1/{path}` has this value. A missing field is null.
     pub(crate) async fn until(&mut self, path: &str, pointer: &str, value: impl Into<Value>) -> Result<()> {
         let value = value.into();

@@ -18,13 +18,17 @@ impl Fleet {
         }
         Ok(())
     }
+}
 
-    async fn prints(&self, command: &str, text: &str) -> Result<()> {
-        eventually(&format!("`{command}` prints {text:?}"), async || {
-            Ok(self.ctl(command).await?.1.contains(text).then_some(()))
-        })
-        .await
+/// Unblocks one load after another until `count` have begun, and returns those engines. The last one stays blocked.
+async fn begin_loads(mocks: &[Shared], count: usize) -> Result<Vec<usize>> {
+    let mut order = Vec::<usize>::new();
+    while order.len() < count {
+        order.iter().for_each(|at| mocks[*at].lock().blocks_loads = false);
+        let is_next = |at: &usize| !order.contains(at) && !mocks[*at].lock().loads.is_empty();
+        order.push(eventually("the next loads", async || Ok((0..mocks.len()).find(is_next))).await?);
     }
+    Ok(order)
 }
 
 #[tokio::test]
@@ -33,16 +37,7 @@ async fn an_engine_that_crashes_after_its_reload_stops_the_rollout_across_a_fail
     engines.fleet.prints("pin list", "4/4 serving").await?;
     engines.block_loads(true);
     let next = engines.fleet.next_version(BYTES, "").await?;
-    let has_begun = |mock: &&Shared| !mock.lock().loads.is_empty();
-    let first = eventually("one loads", async || {
-        Ok(engines.mocks.iter().find(has_begun).cloned())
-    })
-    .await?;
-    first.lock().blocks_loads = false;
-    eventually("the next loads", async || {
-        Ok(engines.mocks.iter().filter(has_begun).nth(1).map(drop))
-    })
-    .await?;
+    let first = engines.mocks[begin_loads(&engines.mocks, 2).await?[0]].clone();
     let leader = engines.fleet.cluster.leader().await?;
     engines.fleet.cluster.masters[leader].kill();
     first.lock().crash.cancel();
@@ -71,12 +66,7 @@ async fn a_supervisor_that_stops_follow_after_each_crash_does_not_hide_them() ->
         followers,
     } = &mut engines;
     fleet.next_version(BYTES, "").await?;
-    let mut order = Vec::<usize>::new();
-    while order.len() < 3 {
-        order.iter().for_each(|at| mocks[*at].lock().blocks_loads = false);
-        let is_next = |at: &usize| !order.contains(at) && !mocks[*at].lock().loads.is_empty();
-        order.push(eventually("the next loads", async || Ok((0..4).find(is_next))).await?);
-    }
+    let order = begin_loads(mocks, 3).await?;
     for at in &order[..2] {
         mocks[*at].lock().crash.cancel();
         assert!(!fleet.ok("pin list").await?.contains("degraded"));
@@ -161,14 +151,10 @@ async fn the_good_version_outlasts_keep_and_the_engines_until_it_is_released() -
 async fn a_rollback_passes_a_hung_and_a_broken_engine() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     let Engines { fleet, mocks, .. } = &engines;
-    let (good, mut order) = (mocks[0].lock().weights.clone(), Vec::<usize>::new());
+    let good = mocks[0].lock().weights.clone();
     engines.block_loads(true);
     fleet.next_version(BYTES, "").await?;
-    while order.len() < 3 {
-        order.iter().for_each(|at| mocks[*at].lock().blocks_loads = false);
-        let is_next = |at: &usize| !order.contains(at) && !mocks[*at].lock().loads.is_empty();
-        order.push(eventually("the next loads", async || Ok((0..3).find(is_next))).await?);
-    }
+    let order = begin_loads(mocks, 3).await?;
     mocks[order[0]].lock().cannot_reload = true;
     fleet.ok("pin rollback chat").await?;
     until(&mocks[order[1]], "it is back", |it| it.weights == good).await?;

@@ -200,15 +200,7 @@ async fn only_a_teams_own_engines_stop_its_reloads() -> Result<()> {
         let fails_reloads = r#"--exec=test -z "$MOONCAKE_PREVIOUS_PATH""#;
         let args = Vec::from_iter(line.split(' ').chain([fails_reloads]));
         followers.push(teams.fleet.background(&format!("follow-{count}"), &args)?);
-        mooncake_testing::eventually("the engine serves", async || {
-            Ok(teams
-                .fleet
-                .ok("pin get chat")
-                .await?
-                .contains(", loaded, ")
-                .then_some(()))
-        })
-        .await?;
+        teams.fleet.prints("pin get chat", ", loaded, ").await?;
         teams
             .may(&a, &format!("push {} --pin=chat --watch", teams.new_weights()?))
             .await?;
