@@ -130,9 +130,8 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 .filter(|_| request.pin.release_good_version)
             {
                 note(format!(
-                    "warning: this --keep releases the good version. Until it is evicted, `pin update {name} model://{}@{}` returns to it",
-                    escape(&good.model_id),
-                    escape(&good.revision)
+                    "warning: this --keep releases the good version. Until it is evicted, `pin update {name} '{}'` returns to it",
+                    models::source_of(good)
                 ));
             }
             let pin = pin.unwrap_or(earlier.pin);
