@@ -69,6 +69,8 @@ const MAX_REQUESTS_PER_BLOCK: usize = 1024;
 const CUT_TAIL_BYTES: usize = 4 << 10;
 /// How often one block's lagging request is replaced. After that, the whole source has probably slowed down.
 const MAX_REPLACEMENTS: u32 = 3;
+/// This much of a response may already be in the sockets, so closing it would free no bandwidth and lose those bytes.
+const SOCKET_BUFFER_BYTES: u64 = 4 << 20;
 
 /// Where a file's ranges are requested.
 pub(super) enum Endpoint<'a> {
@@ -172,7 +174,7 @@ enum Ranged {
 enum Extent {
     /// It cannot be resumed, so it only slows down.
     WholeFile,
-    /// It ends after the current block.
+    /// It ends after the current block. If the rest is short, it slows down instead.
     Range,
     /// It was requested within the allowance.
     AdmittedRange,
@@ -555,15 +557,17 @@ impl Transfer<'_> {
         let mut writing: Option<Writing> = None;
         let (mut trouble, mut end, whole) = (None, blocks.end, extent == Extent::WholeFile);
         for block in blocks.clone() {
-            if whole {
-                let (first, last) = self.bytes(block..block + 1);
-                self.context.flow.slow_down(last + 1 - first).await;
-            } else if extent == Extent::Range
+            let must_yield = extent == Extent::Range
                 && block > blocks.start
-                && self.context.flow.max_request_bytes().is_some()
-            {
+                && self.context.flow.max_request_bytes().is_some();
+            let (first, last) = self.bytes(block..blocks.end);
+            if must_yield && last - first >= SOCKET_BUFFER_BYTES {
                 end = block;
                 break;
+            }
+            if must_yield || whole {
+                let (first, last) = self.bytes(block..block + 1);
+                self.context.flow.slow_down(last + 1 - first).await;
             }
             let limit = self.context.config.no_progress_timeout;
             let buffer = match slot.buffer_permit() {

@@ -33,6 +33,23 @@ async fn ranges_fetch_every_byte_once() {
 }
 
 #[tokio::test]
+async fn yielding_keeps_a_short_range_that_the_source_has_already_sent() {
+    let data = noise(2 * BLOCK, 1);
+    let node = Node::with_file(&data);
+    let (link, mut urgent) = (&node.artifact.resources().downlink, node.artifact.model().clone());
+    urgent.revision = "urgent".into();
+    link.set_levels(vec![(mooncake_files::awaited::Key::of_version(&urgent), 1)]);
+    let higher = link.open(&urgent);
+    let server = Server::start(move |request| {
+        higher.received(1);
+        good(&data, "\"v1\"", request)
+    })
+    .await;
+    node.acquire_from(&server.url("f")).await.unwrap();
+    assert_eq!(server.served(), 2 * BLOCK as u64);
+}
+
+#[tokio::test]
 async fn only_missing_blocks_are_asked_for() {
     let data = noise(10 * BLOCK, 1);
     let server = Server::good(data.clone()).await;
