@@ -15,7 +15,7 @@ from email.message import Message
 from functools import partial
 from pathlib import Path
 
-import kernels
+import compile_cache
 import loaders
 import verdicts
 from checks import PROGRAMS, WORDS, check, finish
@@ -201,7 +201,7 @@ for secure in () if {"kernels", "loaders", "verdicts"} & set(WORDS) else (False,
     with tempfile.TemporaryDirectory() as directory, Cluster(Path(directory), secure) as started:
         started.wait_until_ready()
         run_all(started, "TLS and tokens" if secure else "plain")
-kernels.run_all()
+compile_cache.run_all()
 loaders.run_all()
 verdicts.run_all()
 finish()
