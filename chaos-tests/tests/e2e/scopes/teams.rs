@@ -201,6 +201,7 @@ async fn only_a_teams_own_engines_stop_its_reloads() -> Result<()> {
         let args = Vec::from_iter(line.split(' ').chain([fails_reloads]));
         followers.push(teams.fleet.background(&format!("follow-{count}"), &args)?);
         teams.fleet.prints("pin get chat", ", loaded, ").await?;
+        teams.fleet.ok("pin get chat").await?;
         teams
             .may(&a, &format!("push {} --pin=chat --watch", teams.new_weights()?))
             .await?;
