@@ -16,6 +16,8 @@ const PAUSE_SAMPLES: std::ops::RangeInclusive<u32> = 16..=64;
 /// The most samples to wait for requests that were already made, before a measurement and in a trial.
 const DRAIN_SAMPLES: u32 = 24;
 const TRIAL_SAMPLES: u32 = 8;
+/// Waiting costs nothing while those requests keep the link as busy as it has been.
+const BUSY_DRAIN_SAMPLES: u32 = 48;
 /// Samples after which the higher rank is measured alone again.
 const MAX_AGE_SAMPLES: u32 = 120;
 
@@ -27,6 +29,8 @@ enum Phase {
     Paused(u32),
     /// The lower ranks may request during one sample. Their blocks can queue for several.
     Trial {
+        /// Their rate when it began. That is already part of the measurement, so only `lower` counts, which came on top.
+        residual: f64,
         lower: f64,
         loss: f64,
     },
@@ -48,6 +52,8 @@ pub(super) struct Allowance {
     demand: f64,
     /// The most that all ranks received together since the link was last found full.
     peak: f64,
+    /// A moving average of what they receive together.
+    average: Option<f64>,
 }
 
 impl Default for Allowance {
@@ -58,6 +64,7 @@ impl Default for Allowance {
             next_pause: *PAUSE_SAMPLES.start(),
             demand: 0.0,
             peak: 0.0,
+            average: None,
         }
     }
 }
@@ -84,18 +91,26 @@ impl Allowance {
         let has_grown = higher - earlier > NOISE * total;
         self.age = self.age.saturating_add(1);
         (self.demand, self.peak) = (earlier.max(higher), self.peak.max(total));
+        let average = *self.average.insert(self.average.unwrap_or(total).midpoint(total));
+        let is_drained = lower <= (MAX_LOSS * higher).max(NOISE * self.peak);
+        let is_busy = higher > 0.0 && average > (1.0 - MAX_LOSS) * self.peak;
+        let drain_samples = if is_busy {
+            BUSY_DRAIN_SAMPLES
+        } else {
+            DRAIN_SAMPLES
+        };
         self.phase = match self.phase {
-            Phase::Draining(shared) if lower > MAX_LOSS * higher && self.age <= DRAIN_SAMPLES => {
-                Phase::Draining(shared.max(total))
+            Phase::Draining(shared) if !is_drained && self.age <= drain_samples => {
+                Phase::Draining(shared.max(average))
             }
             Phase::Draining(shared) => {
                 self.demand = higher;
                 if higher <= MAX_LOSS * self.peak {
                     Phase::Open
-                } else if (higher - shared).abs() < MAX_LOSS * shared {
+                } else if is_drained && (total - shared).abs() < MAX_LOSS * shared {
                     self.back_off(total)
                 } else {
-                    self.begin_trial()
+                    self.begin_trial(lower)
                 }
             }
             _ if higher == 0.0 && lower == 0.0 => Phase::Open,
@@ -104,17 +119,29 @@ impl Allowance {
                 false => self.phase,
             },
             Phase::Trial {
+                residual,
                 lower: lower_before,
                 loss,
             } => {
                 self.demand = earlier;
                 let (loss, lower) = (
-                    loss + if lower > 0.0 { earlier - higher } else { 0.0 },
-                    lower_before + lower,
+                    loss + if lower + residual > 0.0 {
+                        earlier - higher
+                    } else {
+                        0.0
+                    },
+                    lower_before + lower - residual,
                 );
-                if lower < TRIAL / 2.0 * earlier && self.age < TRIAL_SAMPLES {
-                    Phase::Trial { lower, loss }
-                } else if loss > lower / 2.0 {
+                if lower < -residual / 2.0 {
+                    // The earlier requests have ended, so the measurement no longer holds.
+                    self.drain()
+                } else if lower < TRIAL / 2.0 * earlier && self.age < TRIAL_SAMPLES {
+                    Phase::Trial {
+                        residual,
+                        lower,
+                        loss,
+                    }
+                } else if lower - loss < lower.abs() / 2.0 {
                     self.back_off(earlier)
                 } else {
                     Phase::Open
@@ -157,9 +184,10 @@ impl Allowance {
         Phase::Draining(0.0)
     }
 
-    fn begin_trial(&mut self) -> Phase {
+    fn begin_trial(&mut self, residual: f64) -> Phase {
         self.age = 0;
         Phase::Trial {
+            residual,
             lower: 0.0,
             loss: 0.0,
         }
@@ -210,6 +238,42 @@ mod tests {
     #[test]
     fn queues_on_a_full_link_do_not_pass_for_spare_capacity() {
         assert!(run(&[1.0], 3).0 > 0.95);
+    }
+
+    /// Whether the lower ranks are ever without a limit during these samples of the higher and the lower rate.
+    fn opens(samples: impl IntoIterator<Item = (f64, f64)>) -> bool {
+        let mut allowance = Allowance::default();
+        samples.into_iter().any(|(higher, lower)| {
+            allowance.update(higher, lower);
+            allowance.rate().is_none()
+        })
+    }
+
+    #[test]
+    fn earlier_requests_do_not_pass_for_spare_capacity() {
+        // Recorded on a full link.
+        assert!(!opens([
+            (7.7, 3.5),
+            (11.2, 3.3),
+            (11.2, 2.0),
+            (10.7, 1.5),
+            (11.7, 1.5),
+            (10.6, 1.4)
+        ]));
+        let endless = || std::iter::repeat_n((8.0, 4.0), BUSY_DRAIN_SAMPLES as usize + 2);
+        assert!(!opens(endless().chain([(7.0, 5.0); 3])));
+        assert!(opens(endless().chain([(8.0, 5.0); 3])));
+    }
+
+    #[test]
+    fn long_requests_do_not_make_a_starved_rank_pass_for_a_slow_one() {
+        assert!(!opens([(1.0, 11.0); 40]));
+    }
+
+    #[test]
+    fn last_earlier_requests_do_not_hide_spare_capacity() {
+        assert!(opens([8.0, 0.5, 0.0, 0.0, 2.0].map(|lower| (4.0, lower))));
+        assert!(opens([12.0, 0.01].map(|lower| (0.0, lower))));
     }
 
     #[test]
