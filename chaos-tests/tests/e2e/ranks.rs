@@ -54,7 +54,7 @@ async fn awaited_model_overtakes_running_transfers_of_higher_priority() -> Resul
 
 #[tokio::test]
 async fn download_yields_with_a_reason_and_spends_no_attempt() -> Result<()> {
-    let mut fleet = Fleet::start(&["--download-limit=2MiB/s"]).await?;
+    let mut fleet = Fleet::start(&["--download-limit=2MiB/s --source-connections=2"]).await?;
     let (low, high) = (version(&fleet, "low")?, version(&fleet, "high")?);
     fleet
         .ok(&format!(
@@ -70,6 +70,28 @@ async fn download_yields_with_a_reason_and_spends_no_attempt() -> Result<()> {
         .until("model-distribution/jobs/low", "/status", "completed")
         .await?;
     assert!(fleet.has(0, &low));
+    Ok(())
+}
+
+#[tokio::test]
+async fn download_in_long_parts_yields_without_fetching_a_byte_twice() -> Result<()> {
+    // With one connection, each part is a quarter of the model.
+    let fleet = Fleet::start(&["--download-limit=8MiB/s --source-connections=1"]).await?;
+    let low = Version::create(&fleet.sources, "low@r1", &[("w.dat", 8 * SIZE)])?;
+    let high = Version::create(&fleet.sources, "high@r1", &[("w.dat", 2 * SIZE)])?;
+    fleet
+        .ok(&format!("distribute {} --all", fleet.over_http(&low)))
+        .await?;
+    fetched_beyond(&fleet, 0, 0).await?;
+    fleet
+        .ok(&format!("distribute {high} --all --priority=1 --watch"))
+        .await?;
+    assert!(!fleet.has(0, &low));
+    fleet.wait_copy(0, &low).await?;
+    assert_eq!(
+        (fleet.source.broken_requests(), fleet.source.bytes_served_again()),
+        (0, 0)
+    );
     Ok(())
 }
 

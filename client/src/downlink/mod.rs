@@ -217,11 +217,16 @@ impl Flow {
             .for_each(|gate| gate.credit_bytes -= bytes as f64);
     }
 
-    /// Waits until it may request `bytes`, and counts them as requested.
-    pub(crate) async fn admit(&self, bytes: u64) {
+    /// Waits until it may request.
+    pub(crate) async fn ready(&self) {
         while !self.may_request() {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
+    }
+
+    /// Waits until it may request `bytes`, and counts them as requested.
+    pub(crate) async fn admit(&self, bytes: u64) {
+        self.ready().await;
         self.requested(bytes);
     }
 

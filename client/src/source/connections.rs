@@ -1,11 +1,11 @@
-//! Adapts the number of concurrent requests of one download or listing.
+//! Adapts the number and length of the concurrent requests of one download or listing.
 //!
 //! Object stores cap each connection, so more connections help. On a saturated link they only delay each block,
 //! and with it the peers. So the limit is raised on trial, and kept only if throughput rises with it.
 
 use super::{
     http::Trouble,
-    limits::{OWN_CONNECTIONS, SHARED_CONNECTIONS},
+    limits::{MIN_PART_BYTES, OWN_CONNECTIONS, SHARED_CONNECTIONS},
 };
 use parking_lot::Mutex;
 use std::{
@@ -21,10 +21,16 @@ const SAMPLE_TIME: std::ops::Range<Duration> = Duration::from_millis(250)..Durat
 const SAMPLE_BYTES: u64 = 1 << 20;
 /// Most samples between two trials.
 const MAX_HOLD: u32 = 64;
+/// Samples without a trial after the download has yielded.
+const YIELD_HOLD: u32 = 2;
 /// Throttled responses within this time count as one signal.
 const THROTTLE_INTERVAL: Duration = Duration::from_millis(500);
 /// The latest requests whose median rate counts as usual.
 const RATE_SAMPLES: usize = 9;
+/// How long a request should take, because a higher rank waits for it to end. It also takes at least this many times the
+/// source's latency, for which the connection is idle.
+const REQUEST_TIME: Duration = Duration::from_secs(2);
+const REQUEST_LATENCIES: u32 = 20;
 
 /// The node's limit on concurrent source requests. Each further concurrent download or listing may add one of its own.
 #[derive(Clone, Debug)]
@@ -62,6 +68,10 @@ struct Controller {
     hold: u32,
     next_hold: u32,
     throttled_at: Option<Instant>,
+    /// Bytes per second in the last sample.
+    throughput: f64,
+    /// The shortest wait for a response.
+    latency: Option<Duration>,
 }
 
 impl Controller {
@@ -76,6 +86,8 @@ impl Controller {
             hold: 0,
             next_hold: 0,
             throttled_at: None,
+            throughput: 0.0,
+            latency: None,
         }
     }
 
@@ -93,8 +105,9 @@ impl Controller {
         {
             return;
         }
+        self.throughput = self.bytes as f64 / elapsed.as_secs_f64();
         if self.saturated || self.baseline.is_some() {
-            self.sampled(self.bytes as f64 / elapsed.as_secs_f64());
+            self.sampled(self.throughput);
         }
         (self.since, self.bytes, self.saturated) = (now, 0, false);
     }
@@ -115,6 +128,23 @@ impl Controller {
             self.baseline = Some((self.limit, rate));
             self.limit = (self.limit * factor).min(self.max);
         }
+    }
+
+    fn yielded(&mut self) {
+        if let Some((limit, _)) = self.baseline.take() {
+            self.limit = limit;
+        }
+        self.hold = self.hold.max(YIELD_HOLD);
+    }
+
+    fn responded(&mut self, latency: Duration) {
+        self.latency = Some(self.latency.unwrap_or(latency).min(latency));
+    }
+
+    fn request_bytes(&self, active: usize) -> u64 {
+        let time = REQUEST_TIME.max(self.latency.unwrap_or_default() * REQUEST_LATENCIES);
+        let bytes = self.throughput * time.as_secs_f64() / active.max(1) as f64;
+        (bytes as u64).max(MIN_PART_BYTES)
     }
 
     fn retreat(&mut self, limit: usize) {
@@ -241,6 +271,29 @@ impl Connections {
         self.controller.lock().limit
     }
 
+    /// Whether the source has refused requests, and more slots are in use than the limit now allows.
+    pub(super) fn is_overloaded(&self) -> bool {
+        let active = *self.active.borrow();
+        let controller = self.controller.lock();
+        controller.throttled_at.is_some() && active > controller.limit
+    }
+
+    /// Ends any trial, because more connections would only take bandwidth from the higher rank.
+    pub(super) fn yielded(&self) {
+        self.controller.lock().yielded();
+    }
+
+    /// Records how long a request waited for its response to begin.
+    pub(super) fn responded(&self, latency: Duration) {
+        self.controller.lock().responded(latency);
+    }
+
+    /// The most that the next request should ask for.
+    pub(super) fn request_bytes(&self) -> u64 {
+        let active = *self.active.borrow();
+        self.controller.lock().request_bytes(active)
+    }
+
     /// Counts payload bytes.
     pub(super) fn received(&self, bytes: u64) {
         let active = *self.active.borrow();
@@ -282,6 +335,36 @@ mod tests {
             controller.limit
         };
         (1..=seconds * 100).map(step).collect()
+    }
+
+    #[test]
+    fn a_download_that_yields_adds_no_connections() {
+        let start = Instant::now();
+        let mut controller = Controller::new(128, start);
+        let limits = [1, 2, 3, 4].map(|second| {
+            controller.received(second << 30, 128, start + Duration::from_secs(second));
+            if second == 1 {
+                controller.yielded();
+            }
+            controller.limit
+        });
+        assert_eq!(limits, [INITIAL, INITIAL, INITIAL, 2 * INITIAL]);
+    }
+
+    #[test]
+    fn requests_take_two_seconds_or_twenty_latencies() {
+        let start = Instant::now();
+        let mut controller = Controller::new(4, start);
+        assert_eq!(controller.request_bytes(1), MIN_PART_BYTES);
+        controller.received(16 << 20, 4, start + Duration::from_secs(1));
+        controller.responded(Duration::from_millis(500));
+        assert_eq!(controller.request_bytes(4), 40 << 20);
+        controller.responded(Duration::from_millis(10));
+        controller.responded(Duration::from_secs(3));
+        assert_eq!(
+            [1, 4, 8].map(|active| controller.request_bytes(active) >> 20),
+            [32, 8, 4]
+        );
     }
 
     #[test]

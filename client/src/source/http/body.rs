@@ -149,7 +149,10 @@ impl Body {
             if !chunk.is_empty() {
                 let len = chunk.len() as u64;
                 self.received += len;
-                self.lag.record(len, began.elapsed(), &self.connections);
+                // While it yields to a higher rank, a slow response does not indicate a bad path.
+                if self.flow.max_request_bytes() != Some(0) {
+                    self.lag.record(len, began.elapsed(), &self.connections);
+                }
                 self.meanwhile_bytes += len;
                 if self.meanwhile_bytes >= self.floor_bytes {
                     (self.waited, self.meanwhile_bytes) = (Duration::ZERO, 0);

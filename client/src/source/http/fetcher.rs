@@ -132,10 +132,14 @@ impl Fetcher {
         loop {
             self.turn().await;
             let slot = connections.take().await;
-            if *self.not_before.lock() <= Instant::now() {
+            if !self.is_paused() {
                 return slot;
             }
         }
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        *self.not_before.lock() > Instant::now()
     }
 
     /// Waits while a server has asked for a pause.

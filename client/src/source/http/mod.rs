@@ -51,6 +51,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
+    time::Instant,
 };
 use tokio::sync::watch;
 pub(super) use {
@@ -69,8 +70,6 @@ const MAX_REQUESTS_PER_BLOCK: usize = 1024;
 const CUT_TAIL_BYTES: usize = 4 << 10;
 /// How often one block's lagging request is replaced. After that, the whole source has probably slowed down.
 const MAX_REPLACEMENTS: u32 = 3;
-/// This much of a response may already be in the sockets, so closing it would free no bandwidth and lose those bytes.
-const SOCKET_BUFFER_BYTES: u64 = 4 << 20;
 
 /// Where a file's ranges are requested.
 pub(super) enum Endpoint<'a> {
@@ -125,7 +124,7 @@ pub(super) async fn fetch(
     if digests() == first { Ok(()) } else { result }
 }
 
-/// The runs of missing blocks, cut into requests.
+/// The runs of missing blocks, cut into parts for one connection each.
 fn parts(context: &Context, file: &SourceFile, endpoint: &Endpoint<'_>) -> VecDeque<Range<u32>> {
     let share = match endpoint {
         // A registry authorizes each request and reads megabytes ahead for it.
@@ -167,17 +166,6 @@ enum Ranged {
     Done,
     /// With the whole file, of which nothing was read yet; or with a range that is of no use.
     Refused(Option<Response>),
-}
-
-/// What a response contains, which decides how it yields to a higher rank.
-#[derive(Clone, Copy, PartialEq)]
-enum Extent {
-    /// It cannot be resumed, so it only slows down.
-    WholeFile,
-    /// It ends after the current block. If the rest is short, it slows down instead.
-    Range,
-    /// It was requested within the allowance.
-    AdmittedRange,
 }
 
 /// The response to one range request.
@@ -301,12 +289,15 @@ impl Transfer<'_> {
         known: Option<&watch::Sender<bool>>,
     ) -> Result<Ranged, TaskFailure> {
         let mut retry = Retry::new(self.file, &self.context.config);
-        let (mut next, mut replacements) = (part.start, 0);
+        let (mut next, mut replacements, mut kept) = (part.start, 0, None);
         loop {
             let before = next;
+            let (slot, end) = self.admit(kept.take(), next..part.end).await;
             let result = self
-                .part_once(&mut next, part.end, known, replacements < MAX_REPLACEMENTS)
+                .part_once(&mut next, end, &slot, known, replacements < MAX_REPLACEMENTS)
                 .await;
+            // Queueing again would put the rest of this part behind all later ones.
+            kept = result.is_ok().then_some(slot);
             if next > before {
                 replacements = 0;
                 retry.progress();
@@ -320,25 +311,52 @@ impl Transfer<'_> {
         }
     }
 
+    /// Waits until it may request the start of `blocks`, and returns the request's slot and end.
+    ///
+    /// A download yields to a higher rank only here, between requests and without a slot. Closing a response would discard
+    /// what is in its socket, and pausing it would hide those bytes from the measurement of the link.
+    async fn admit(&self, mut kept: Option<Slot>, blocks: Range<u32>) -> (Slot, u32) {
+        let Context {
+            flow,
+            connections,
+            artifact,
+            ..
+        } = &**self.context;
+        let slot = loop {
+            let slot = match kept
+                .take()
+                .filter(|_| !self.fetcher.is_paused() && !connections.is_overloaded())
+            {
+                Some(slot) => slot,
+                None => self.slot().await,
+            };
+            if flow.may_request() {
+                break slot;
+            }
+            connections.yielded();
+            drop(slot);
+            flow.ready().await;
+        };
+        let bytes = connections
+            .request_bytes()
+            .min(flow.max_request_bytes().unwrap_or(u64::MAX));
+        let count = bytes / u64::from(artifact.blocks().block_size());
+        let end = blocks.start + count.clamp(1, blocks.len() as u64) as u32;
+        let (first, last) = self.bytes(blocks.start..end);
+        flow.requested(last + 1 - first);
+        (slot, end)
+    }
+
     /// One request for blocks `next..end`; `next` moves with what was written. `None` if it was abandoned for lagging.
-    /// While it yields to a higher rank, it requests short ranges, so that it holds no connection while it waits.
     async fn part_once(
         &self,
         next: &mut u32,
-        mut end: u32,
+        end: u32,
+        slot: &Slot,
         known: Option<&watch::Sender<bool>>,
         is_replaceable: bool,
     ) -> Result<Option<Ranged>, Trouble> {
-        let mut slot = self.slot().await;
-        let limit = self.context.flow.max_request_bytes();
-        if let Some(bytes) = limit {
-            drop(slot);
-            let blocks = bytes / u64::from(self.context.artifact.blocks().block_size());
-            end = *next + blocks.clamp(1, (end - *next).into()) as u32;
-            let (first, last) = self.bytes(*next..end);
-            self.context.flow.admit(last + 1 - first).await;
-            slot = self.slot().await;
-        }
+        let sent = Instant::now();
         let (first, last) = self.bytes(*next..end);
         let honoured = known.is_none_or(|k| *k.borrow());
         let mut body = match self.open(first, last, honoured).await? {
@@ -349,12 +367,8 @@ impl Transfer<'_> {
             known.send_replace(true);
         }
         body.is_replaceable = is_replaceable;
-        let extent = if limit.is_some() {
-            Extent::AdmittedRange
-        } else {
-            Extent::Range
-        };
-        match self.read(&mut body, *next..end, next, extent, &slot).await {
+        self.context.connections.responded(sent.elapsed());
+        match self.read(&mut body, *next..end, next, slot).await {
             Err(Trouble::Transient { .. }) if body.is_abandoned() => Ok(None),
             read => read.map(|()| Some(Ranged::Done)),
         }
@@ -536,8 +550,7 @@ impl Transfer<'_> {
                 .find(held)
                 .unwrap_or(self.file.blocks.end);
             let mut written = missing;
-            self.read(body, missing..end, &mut written, Extent::WholeFile, slot)
-                .await?;
+            self.read(body, missing..end, &mut written, slot).await?;
             next = end;
         }
         Ok(())
@@ -551,21 +564,12 @@ impl Transfer<'_> {
         body: &mut Body,
         blocks: Range<u32>,
         next: &mut u32,
-        extent: Extent,
         slot: &Slot,
     ) -> Result<(), Trouble> {
         let mut writing: Option<Writing> = None;
-        let (mut trouble, mut end, whole) = (None, blocks.end, extent == Extent::WholeFile);
+        let (mut trouble, whole) = (None, body.range.is_none());
         for block in blocks.clone() {
-            let must_yield = extent == Extent::Range
-                && block > blocks.start
-                && self.context.flow.max_request_bytes().is_some();
-            let (first, last) = self.bytes(block..blocks.end);
-            if must_yield && last - first >= SOCKET_BUFFER_BYTES {
-                end = block;
-                break;
-            }
-            if must_yield || whole {
+            if whole {
                 let (first, last) = self.bytes(block..block + 1);
                 self.context.flow.slow_down(last + 1 - first).await;
             }
@@ -613,7 +617,7 @@ impl Transfer<'_> {
         }
         if let Some(last) = writing {
             last.done().await?;
-            *next = end;
+            *next = blocks.end;
         }
         trouble.map_or(Ok(()), Err)
     }

@@ -33,7 +33,7 @@ async fn ranges_fetch_every_byte_once() {
 }
 
 #[tokio::test]
-async fn yielding_keeps_a_short_range_that_the_source_has_already_sent() {
+async fn yielding_keeps_a_range_that_the_source_has_already_sent() {
     let data = noise(2 * BLOCK, 1);
     let node = Node::with_file(&data);
     let (link, mut urgent) = (&node.artifact.resources().downlink, node.artifact.model().clone());
