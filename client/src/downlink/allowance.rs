@@ -16,7 +16,7 @@ const PAUSE_SAMPLES: std::ops::RangeInclusive<u32> = 16..=64;
 /// The most samples to wait for requests that were already made, before a measurement and in a trial.
 const DRAIN_SAMPLES: u32 = 24;
 const TRIAL_SAMPLES: u32 = 8;
-/// Waiting costs nothing while those requests keep the link as busy as it has been.
+/// Replaces [`DRAIN_SAMPLES`] while those requests keep the link as busy as it has been.
 const BUSY_DRAIN_SAMPLES: u32 = 48;
 /// Samples after which the higher rank is measured alone again.
 const MAX_AGE_SAMPLES: u32 = 120;

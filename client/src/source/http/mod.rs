@@ -313,7 +313,7 @@ impl Transfer<'_> {
 
     /// Waits until it may request the start of `blocks`, and returns the request's slot and end.
     ///
-    /// A download yields to a higher rank only here, between requests and without a slot. Closing a response would discard
+    /// Ranges yield to a higher rank only here, between requests and without a slot. Closing a response would discard
     /// what is in its socket, and pausing it would hide those bytes from the measurement of the link.
     async fn admit(&self, mut kept: Option<Slot>, blocks: Range<u32>) -> (Slot, u32) {
         let Context {
