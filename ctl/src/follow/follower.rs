@@ -376,6 +376,7 @@ impl<'a> Follower<'a> {
             .report
             .ticket
             .get_or_insert_with(|| hash_id(JobId::generate().as_str()));
+        self.report.unused_ticket = Some(*ticket);
         gate::missing_slot(&self.gate, *ticket)
     }
 
@@ -400,6 +401,7 @@ impl<'a> Follower<'a> {
         let can_restore = previous
             .as_ref()
             .is_some_and(|it| it.model != wanted.model && store.intact(&it.model).is_some());
+        self.report.unused_ticket = None;
         let reload = self.reload(wanted, plan.difference.as_deref(), can_restore).await;
         self.loaded.may_be_paged_out =
             self.engine.protocol() == Protocol::SglangAdapter && plan.settings.pages_adapters != Some(false);

@@ -315,8 +315,13 @@ impl Round<'_> {
         slot: Option<&Slot>,
     ) -> Option<EngineOutcome> {
         let before = self.observed.reloads.engines.get(id);
-        // During a failover, a whole reload can go unseen.
-        let has_begun = |slot: &Slot| slot.is_started || (!slot.is_inherited && report.is_some());
+        // During a failover, a whole reload can go unseen, so only `follow` can tell that a slot was never used.
+        let may_be_used = |slot: &Slot| {
+            report.is_some_and(|it| {
+                it.unused_ticket != Some(slot.ticket) && (it.wanted.is_none() || self.wants(it))
+            })
+        };
+        let has_begun = |slot: &Slot| slot.is_started || (!slot.is_inherited && may_be_used(slot));
         let was_given = !self.is_good && (before.is_some() || slot.is_some_and(has_begun));
         let is_overdue = before == Some(&Lost) || self.timers.elapsed(Timer::Silent(id.clone())) >= GRACE;
         // An engine that is only slow to respond keeps its version in its report.

@@ -110,6 +110,9 @@ pub struct EngineReport {
     /// A random number that identifies one reload, while the engine waits for a slot or uses it. See [`ReloadGate`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<u64>,
+    /// Its latest ticket, until it begins that reload. Unlike `ticket`, this outlasts a crash of the engine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unused_ticket: Option<u64>,
     /// Its last reload of `wanted` failed. Unlike the status, this outlasts a crash of the engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
@@ -138,6 +141,7 @@ impl EngineReport {
             detail: String::new(),
             wanted: None,
             ticket: None,
+            unused_ticket: None,
             has_failed: false,
             failed_loads: 0,
             has_stopped: false,

@@ -124,7 +124,11 @@ impl Engine {
             EngineStatus::Waiting
         };
         match report.model_ref {
-            Some(_) => tickets.contains(report.ticket.get_or_insert_with(rand::random)),
+            Some(_) => {
+                let has_slot = tickets.contains(report.ticket.get_or_insert_with(rand::random));
+                report.unused_ticket = report.ticket.filter(|_| !has_slot);
+                has_slot
+            }
             None => !report.has_failed,
         }
     }

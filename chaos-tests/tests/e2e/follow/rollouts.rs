@@ -57,6 +57,34 @@ async fn an_engine_that_crashes_after_its_reload_stops_the_rollout_across_a_fail
 }
 
 #[tokio::test]
+async fn an_engine_that_crashes_just_before_its_turn_stops_nothing() -> Result<()> {
+    let mut engines = Engines::start(1, 2, "1").await?;
+    let old = engines.mocks[0].lock().weights.clone();
+    engines.block_loads(true);
+    let next = engines.fleet.next_version(BYTES, "").await?;
+    let queued = 1 - begin_loads(&engines.mocks, 1).await?[0];
+    engines.until_queued(1).await?;
+    // It gets the slot before its `follow` has noticed the crash.
+    engines.followers[queued].freeze()?;
+    engines.mocks[queued].lock().crash.cancel();
+    engines.block_loads(false);
+    engines.fleet.prints("pin list", "2/2 serving").await?;
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    engines.followers[queued].thaw()?;
+
+    let (late, url) = engine::start(&old).await?;
+    engines
+        .followers
+        .push(engines.fleet.follow_server("vllm", &url, &[])?);
+    eventually("the rollout goes on", async || {
+        Ok((late.lock().weights == next).then_some(()))
+    })
+    .await?;
+    assert!(!engines.fleet.ok("pin list").await?.contains("degraded"));
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_supervisor_that_stops_follow_after_each_crash_does_not_hide_them() -> Result<()> {
     let mut engines = Engines::start(1, 4, "1").await?;
     engines.block_loads(true);

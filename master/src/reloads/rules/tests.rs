@@ -185,6 +185,29 @@ fn a_crash_during_or_after_the_load_stops_the_rollout_across_a_failover_and_a_re
 }
 
 #[test]
+fn a_crash_in_an_engines_turn_stops_the_rollout_unless_the_reload_had_not_begun() {
+    for (unused_ticket, slots) in [(Some(0), vec![1]), (Some(9), vec![]), (None, vec![])] {
+        let mut fleet = Fleet::new("1", 3);
+        fleet.engines[0].1.unused_ticket = unused_ticket;
+        fleet.report(0, Unreachable);
+        assert_eq!(fleet.after(10), slots);
+        assert_eq!(fleet.is_stopped(), slots.is_empty());
+    }
+}
+
+#[test]
+fn a_crash_with_the_version_of_a_lagging_node_stops_nothing() {
+    let mut fleet = Fleet::new("1", 2);
+    let report = &mut fleet.engines[0].1;
+    (report.model_ref, report.wanted) = (None, Some(version("good")));
+    fleet.engines[1].1.ticket = None;
+    assert_eq!(fleet.report(0, Loading), [0]);
+    fleet.engines[1].1.ticket = Some(1);
+    fleet.report(0, Unreachable);
+    assert_eq!((fleet.after(10), fleet.is_stopped()), (vec![1], false));
+}
+
+#[test]
 fn a_clean_stop_a_drain_and_a_removal_stop_nothing() {
     for role in [NodeRole::Target, NodeRole::Leaving, NodeRole::Removed] {
         let mut fleet = Fleet::new("1", 3);
