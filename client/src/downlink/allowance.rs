@@ -3,6 +3,8 @@
 //! The link's capacity is unknown, and a transfer may be slow for other reasons. So the lower ranks pause while the higher
 //! one is measured alone. Then they get a little on trial, and more if that cost the higher rank nothing.
 
+use std::time::Duration;
+
 /// A trial's allowance, and the tolerated loss, as fractions of the higher rank's rate.
 const TRIAL: f64 = 0.5;
 const MAX_LOSS: f64 = 0.15;
@@ -16,8 +18,8 @@ const PAUSE_SAMPLES: std::ops::RangeInclusive<u32> = 16..=64;
 /// The most samples to wait for requests that were already made, before a measurement and in a trial.
 const DRAIN_SAMPLES: u32 = 24;
 const TRIAL_SAMPLES: u32 = 8;
-/// Replaces [`DRAIN_SAMPLES`] while those requests keep the link as busy as it has been.
-const BUSY_DRAIN_SAMPLES: u32 = 48;
+/// A fast link has short samples. So the wait may also last this long, while the link is as busy as it has been.
+const BUSY_DRAIN_TIME: Duration = Duration::from_secs(15);
 /// Samples after which the higher rank is measured alone again.
 const MAX_AGE_SAMPLES: u32 = 120;
 
@@ -47,6 +49,8 @@ pub(super) struct Allowance {
     phase: Phase,
     /// Samples since the latest pause or trial began.
     age: u32,
+    /// Since the lower ranks last began to drain.
+    waited: Duration,
     next_pause: u32,
     /// What the higher rank can use.
     demand: f64,
@@ -61,6 +65,7 @@ impl Default for Allowance {
         Self {
             phase: Phase::Draining(0.0),
             age: 0,
+            waited: Duration::ZERO,
             next_pause: *PAUSE_SAMPLES.start(),
             demand: 0.0,
             peak: 0.0,
@@ -85,24 +90,19 @@ impl Allowance {
     }
 
     /// Takes the rates of the higher and the lower ranks during one sample.
-    pub(super) fn update(&mut self, higher: f64, lower: f64) {
+    pub(super) fn update(&mut self, higher: f64, lower: f64, sample_time: Duration) {
         let (total, earlier) = (higher + lower, self.demand);
         let has_lost = earlier - higher > (MAX_LOSS * earlier).max(NOISE * total);
         let has_grown = higher - earlier > NOISE * total;
         self.age = self.age.saturating_add(1);
+        self.waited += sample_time;
         (self.demand, self.peak) = (earlier.max(higher), self.peak.max(total));
         let average = *self.average.insert(self.average.unwrap_or(total).midpoint(total));
         let is_drained = lower <= (MAX_LOSS * higher).max(NOISE * self.peak);
         let is_busy = higher > 0.0 && average > (1.0 - MAX_LOSS) * self.peak;
-        let drain_samples = if is_busy {
-            BUSY_DRAIN_SAMPLES
-        } else {
-            DRAIN_SAMPLES
-        };
+        let may_wait = self.age <= DRAIN_SAMPLES || (is_busy && self.waited <= BUSY_DRAIN_TIME);
         self.phase = match self.phase {
-            Phase::Draining(shared) if !is_drained && self.age <= drain_samples => {
-                Phase::Draining(shared.max(average))
-            }
+            Phase::Draining(shared) if !is_drained && may_wait => Phase::Draining(shared.max(average)),
             Phase::Draining(shared) => {
                 self.demand = higher;
                 if higher <= MAX_LOSS * self.peak {
@@ -180,7 +180,7 @@ impl Allowance {
     }
 
     fn drain(&mut self) -> Phase {
-        self.age = 0;
+        (self.age, self.waited) = (0, Duration::ZERO);
         Phase::Draining(0.0)
     }
 
@@ -198,6 +198,8 @@ impl Allowance {
 mod tests {
     use super::*;
 
+    const SHORT: Duration = Duration::from_millis(250);
+
     /// One higher and five lower transfers share a link of rate 1 fairly. The higher one's source gives each of `supplies` for
     /// 100 samples. Returns the fraction of the last supply that it got, and how busy the link was meanwhile.
     /// Requests take `delay` samples to have an effect.
@@ -210,7 +212,7 @@ mod tests {
                 allowed.push_back(allowance.rate().unwrap_or(1.0));
                 let lower = allowed.pop_front().unwrap().min(1.0 - supply.min(1.0 / 6.0));
                 let higher = supply.min(1.0 - lower);
-                allowance.update(higher * [0.95, 1.0, 1.05][sample % 3], lower);
+                allowance.update(higher * [0.95, 1.0, 1.05][sample % 3], lower, SHORT);
                 sums = (sums.0 + higher / supply, sums.1 + higher + lower);
             }
         }
@@ -244,7 +246,7 @@ mod tests {
     fn opens(samples: impl IntoIterator<Item = (f64, f64)>) -> bool {
         let mut allowance = Allowance::default();
         samples.into_iter().any(|(higher, lower)| {
-            allowance.update(higher, lower);
+            allowance.update(higher, lower, SHORT);
             allowance.rate().is_none()
         })
     }
@@ -260,7 +262,8 @@ mod tests {
             (11.7, 1.5),
             (10.6, 1.4)
         ]));
-        let endless = || std::iter::repeat_n((8.0, 4.0), BUSY_DRAIN_SAMPLES as usize + 2);
+        let endless =
+            || std::iter::repeat_n((8.0, 4.0), BUSY_DRAIN_TIME.div_duration_f64(SHORT) as usize + 2);
         assert!(!opens(endless().chain([(7.0, 5.0); 3])));
         assert!(opens(endless().chain([(8.0, 5.0); 3])));
     }
@@ -268,6 +271,13 @@ mod tests {
     #[test]
     fn long_requests_do_not_make_a_starved_rank_pass_for_a_slow_one() {
         assert!(!opens([(1.0, 11.0); 40]));
+    }
+
+    #[test]
+    fn two_slow_sources_do_not_pass_for_a_full_link() {
+        let mut allowance = Allowance::default();
+        (0..=DRAIN_SAMPLES).for_each(|_| allowance.update(1.0, 1.0, Duration::from_secs(1)));
+        assert_ne!(allowance.rate(), Some(0.0));
     }
 
     #[test]

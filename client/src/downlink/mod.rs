@@ -83,7 +83,7 @@ impl Gate {
         {
             let rate = |bytes: &mut u64| std::mem::take(bytes) as f64 / elapsed.as_secs_f64();
             let (higher, lower) = (rate(&mut self.higher_bytes), rate(&mut self.lower_bytes));
-            self.allowance.update(higher, lower);
+            self.allowance.update(higher, lower, elapsed);
             tracing::debug!(higher, lower, allowance = ?self.allowance, "sampled the link");
             self.sample_start = now;
         }

@@ -351,6 +351,19 @@ mod tests {
         assert_eq!(limits, [INITIAL, INITIAL, INITIAL, 2 * INITIAL]);
     }
 
+    #[tokio::test]
+    async fn only_throttling_makes_requests_give_up_their_slots() {
+        let connections = Connections::new(&ConnectionSlots::new(INITIAL));
+        let (_first, second) = (connections.take().await, connections.take().await);
+        connections.controller.lock().retreat(1);
+        assert!(!connections.is_overloaded());
+        connections.widen();
+        connections.controller.lock().reduce(1, Instant::now());
+        assert!(connections.is_overloaded());
+        drop(second);
+        assert!(!connections.is_overloaded());
+    }
+
     #[test]
     fn requests_take_two_seconds_or_twenty_latencies() {
         let start = Instant::now();

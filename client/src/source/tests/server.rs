@@ -69,6 +69,12 @@ impl Reply {
         }
     }
 
+    /// Holds the body back until the test releases it.
+    pub(super) fn held(mut self, release: Arc<Notify>) -> Self {
+        self.pieces.insert(0, Piece::Wait(release));
+        self
+    }
+
     /// A complete answer with a correct length.
     pub(super) fn sized(head: &str, body: &[u8]) -> Self {
         Self::new(

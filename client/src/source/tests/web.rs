@@ -32,14 +32,50 @@ async fn ranges_fetch_every_byte_once() {
     }
 }
 
+/// A transfer that outranks the node's download.
+fn urgent_flow(node: &Node) -> crate::downlink::Flow {
+    let (link, mut urgent) = (&node.artifact.resources().downlink, node.artifact.model().clone());
+    urgent.revision = "urgent".into();
+    link.set_levels(vec![(mooncake_files::awaited::Key::of_version(&urgent), 1)]);
+    link.open(&urgent)
+}
+
+#[tokio::test]
+async fn requests_that_were_waiting_for_a_connection_yield_too() {
+    const SLOTS: usize = limits::OWN_CONNECTIONS + limits::SHARED_CONNECTIONS;
+    // One more part than slots, so only a request that is already queued can yield.
+    let data = noise((SLOTS + 1) * 2 * BLOCK, 1);
+    let node = Node::with_file(&data);
+    let higher = urgent_flow(&node);
+    let (link, model) = (
+        node.artifact.resources().downlink.clone(),
+        node.artifact.model().clone(),
+    );
+    let releases: [Arc<Notify>; SLOTS] = Default::default();
+    let (has_yielded, yielded) = std::sync::mpsc::channel();
+    let server = Server::start(move |request| {
+        if request.number == SLOTS - 1 {
+            higher.received(1);
+            releases.iter().for_each(|release| release.notify_one());
+        } else if request.number == SLOTS {
+            has_yielded.send(link.is_yielding(&model)).unwrap();
+        }
+        let reply = good(&data, "\"v1\"", request);
+        match releases.get(request.number) {
+            Some(release) => reply.held(release.clone()),
+            None => reply,
+        }
+    })
+    .await;
+    node.acquire_from(&server.url("f")).await.unwrap();
+    assert_eq!(yielded.try_recv(), Ok(true));
+}
+
 #[tokio::test]
 async fn yielding_keeps_a_range_that_the_source_has_already_sent() {
     let data = noise(2 * BLOCK, 1);
     let node = Node::with_file(&data);
-    let (link, mut urgent) = (&node.artifact.resources().downlink, node.artifact.model().clone());
-    urgent.revision = "urgent".into();
-    link.set_levels(vec![(mooncake_files::awaited::Key::of_version(&urgent), 1)]);
-    let higher = link.open(&urgent);
+    let higher = urgent_flow(&node);
     let server = Server::start(move |request| {
         higher.received(1);
         good(&data, "\"v1\"", request)
