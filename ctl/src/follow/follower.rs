@@ -501,7 +501,7 @@ impl<'a> Follower<'a> {
             // While the weights are unknown, this is the version to return to, which the node must keep.
             _ => self.loaded.version.as_ref().map(|version| version.model.clone()),
         };
-        self.report.status = status;
+        (self.report.status, self.report.is_reloaded) = (status, self.loaded.is_reloaded());
         self.report.is_paused = self.loaded.is_unknown || matches!(self.pause, Pause::Asleep | Pause::Stuck);
         let report = Some(self.report.clone());
         self.reports

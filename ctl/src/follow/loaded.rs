@@ -93,6 +93,10 @@ impl Loaded {
         self.is_unknown && self.seen.as_ref().is_none_or(|seen| seen.is_marked)
     }
 
+    pub(super) fn is_reloaded(&self) -> Option<bool> {
+        self.seen.as_ref()?.is_reloaded
+    }
+
     /// The engine's own name for its weights.
     pub(super) fn label(&self) -> Option<String> {
         self.seen.as_ref()?.label.clone()

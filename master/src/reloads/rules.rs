@@ -71,6 +71,8 @@ pub(super) struct Memory {
     timers: BTreeMap<Timer, Instant>,
     /// The engines that were already down when their `follow` was stopped, and the version that they had been given.
     departed: BTreeMap<EngineId, ModelRef>,
+    /// The engines that got the current version from a reload. If one later has it from its start, it has restarted.
+    reloaded: BTreeSet<EngineId>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -103,9 +105,11 @@ pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
     memory
         .departed
         .retain(|_, version| version == current && reloads.failure.is_none());
+    memory.reloaded.retain(|id| reloads.engines.contains_key(id));
     let mut round = Round {
         observed,
         departed: &mut memory.departed,
+        reloaded: &mut memory.reloaded,
         engines: by_id(observed),
         is_good: reloads.good.as_ref() == Some(current),
         timers: Timers {
@@ -165,6 +169,7 @@ struct Round<'a> {
     is_good: bool,
     timers: Timers<'a>,
     departed: &'a mut BTreeMap<EngineId, ModelRef>,
+    reloaded: &'a mut BTreeSet<EngineId>,
     next: Reloads,
     /// An engine that was given the version is down or silent.
     is_paused: bool,
@@ -293,15 +298,20 @@ impl Round<'_> {
                 self.next.load_ms = (self.next.load_ms / 8 * 7).max(took.as_millis() as u64);
             }
         }
-        let was_given = before.is_some() || slot.is_some_and(|slot| slot.is_started);
-        let has_restarted =
-            before == Some(&Down) || is_loading || (report.model_ref.is_some() && !self.has(report));
+        let has_begun = slot.is_some_and(|slot| slot.is_started);
+        let has_restarted = before == Some(&Down)
+            || is_loading
+            || (report.model_ref.is_some() && !self.has(report))
+            || (report.is_reloaded == Some(false) && (has_begun || self.reloaded.contains(id)));
         if self.is_good {
             None
-        } else if was_given && has_restarted {
+        } else if (before.is_some() || has_begun) && has_restarted {
             Some(Failed(WENT_DOWN.into()))
         } else {
             let has_loaded = self.has(report) && report.status == EngineStatus::Loaded;
+            if has_loaded && report.is_reloaded == Some(true) {
+                self.reloaded.insert(id.clone());
+            }
             (before == Some(&Serving) || (has_loaded && outcomes.len() < MAX_WATCHED_ENGINES))
                 .then_some(Serving)
         }

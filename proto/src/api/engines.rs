@@ -113,6 +113,9 @@ pub struct EngineReport {
     /// Its latest ticket, until it begins that reload. Unlike `ticket`, this outlasts a crash of the engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unused_ticket: Option<u64>,
+    /// Whether it got its weights from a reload, and not at its start. Absent if the engine cannot say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub is_reloaded: Option<bool>,
     /// Its last reload of `wanted` failed. Unlike the status, this outlasts a crash of the engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
@@ -142,6 +145,7 @@ impl EngineReport {
             wanted: None,
             ticket: None,
             unused_ticket: None,
+            is_reloaded: None,
             has_failed: false,
             failed_loads: 0,
             has_stopped: false,

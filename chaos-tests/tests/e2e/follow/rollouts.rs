@@ -57,6 +57,36 @@ async fn an_engine_that_crashes_after_its_reload_stops_the_rollout_across_a_fail
 }
 
 #[tokio::test]
+async fn an_engine_that_restarts_while_its_follow_is_dead_stops_the_rollout() -> Result<()> {
+    for kind in ["vllm", "sglang"] {
+        let fleet = Fleet::start(&[ACCEPTS]).await?;
+        let first = fleet.next_version(BYTES, "--max-reloading=1").await?;
+        let (mut mocks, mut followers) = (Vec::new(), Vec::new());
+        for _ in 0..3 {
+            let (mock, url) = engine::start(&first).await?;
+            mock.lock().blocks_loads = true;
+            followers.push(fleet.follow_server(kind, &url, &[])?);
+            mocks.push(mock);
+        }
+        fleet.prints("pin list", "3/3 serving").await?;
+        let next = fleet.next_version(BYTES, "").await?;
+        let order = begin_loads(&mocks, 2).await?;
+
+        followers[order[0]].kill();
+        mocks[order[0]].lock().restart(&next);
+        followers[order[0]].start()?;
+        fleet.prints("pin list", "degraded").await?;
+        mocks.iter().for_each(|mock| mock.lock().blocks_loads = false);
+        fleet.prints("pin list", "3/3 serving").await?;
+        assert_eq!(mocks.iter().filter(|mock| mock.lock().weights == next).count(), 2);
+        fleet
+            .ok("pin update chat --resume-reloads --until-loaded")
+            .await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_engine_that_crashes_just_before_its_turn_stops_nothing() -> Result<()> {
     let mut engines = Engines::start(1, 2, "1").await?;
     let old = engines.mocks[0].lock().weights.clone();

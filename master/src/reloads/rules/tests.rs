@@ -185,6 +185,37 @@ fn a_crash_during_or_after_the_load_stops_the_rollout_across_a_failover_and_a_re
 }
 
 #[test]
+fn a_restart_that_no_follow_saw_stops_the_rollout_until_it_is_resumed() {
+    for (status, silence) in [(Loading, 0), (Loaded, 0), (Loaded, 60)] {
+        for is_reloaded in [Some(false), Some(true), None] {
+            let mut fleet = Fleet::new("1", 3);
+            fleet.engines[0].1.is_reloaded = Some(status == Loaded);
+            fleet.report(0, status);
+            fleet.silent = 1;
+            fleet.after(silence);
+            fleet.engines[0].1.is_reloaded = is_reloaded;
+            fleet.report(0, Loaded);
+            fleet.silent = 0;
+            fleet.after(0);
+            assert_eq!(fleet.is_stopped(), is_reloaded == Some(false));
+            fleet.reloads.resume(SUPPORTED_CLUSTER_VERSION);
+            assert_eq!((fleet.after(60), fleet.is_stopped()), (vec![1], false));
+        }
+    }
+}
+
+#[test]
+fn an_engine_that_starts_with_the_version_or_after_a_clean_stop_has_not_crashed() {
+    let mut fleet = Fleet::new("1", 3);
+    for (is_reloaded, has_stopped) in [(false, false), (true, false), (true, true), (false, false)] {
+        let report = &mut fleet.engines[0].1;
+        (report.is_reloaded, report.has_stopped) = (Some(is_reloaded), has_stopped);
+        (report.status, report.model_ref, report.ticket) = (Loaded, Some(version("new")), None);
+        assert_eq!((fleet.after(1), fleet.is_stopped()), (vec![1], false));
+    }
+}
+
+#[test]
 fn a_crash_in_an_engines_turn_stops_the_rollout_unless_the_reload_had_not_begun() {
     for (unused_ticket, slots) in [(Some(0), vec![1]), (Some(9), vec![]), (None, vec![])] {
         let mut fleet = Fleet::new("1", 3);
