@@ -40,7 +40,7 @@ pub(super) struct Observation {
     pub(super) label: Option<String>,
     /// Its weights have been replaced since it loaded `path`.
     pub(super) is_relabeled: bool,
-    /// Whether a reload has set its weight version since it started. An adapter has none.
+    /// Whether a reload has set its weight version since it started. `None` for an adapter, or if another program has set it.
     pub(super) is_reloaded: Option<bool>,
     /// A reload has left its weights unknown.
     pub(super) is_marked: bool,
@@ -167,9 +167,10 @@ impl Server {
         let version = info["weight_version"].as_str().unwrap_or(UNLABELED);
         let earlier = version.strip_prefix(MARK).map(str::trim_start);
         seen.is_marked = earlier.is_some();
-        seen.is_reloaded = info["weight_version"]
-            .is_string()
-            .then(|| seen.is_marked || version.contains('@'));
+        seen.is_reloaded = match info["weight_version"].as_str() {
+            Some(UNLABELED) => Some(false),
+            _ => version.contains('@').then_some(true),
+        };
         seen.path = text(&info["model_path"]);
         if self.is_vllm {
             seen.label = Some(earlier.unwrap_or(version).to_owned()).filter(|label| label != UNLABELED);

@@ -9,7 +9,7 @@ use mooncake_state::{
     Reloads,
     log::{
         EngineId,
-        EngineOutcome::{self, Down, Failed, Lost, Serving},
+        EngineOutcome::{self, Down, Failed, Lost, LostAfterReload, Reloaded, Serving},
         Slot,
     },
 };
@@ -71,8 +71,6 @@ pub(super) struct Memory {
     timers: BTreeMap<Timer, Instant>,
     /// The engines that were already down when their `follow` was stopped, and the version that they had been given.
     departed: BTreeMap<EngineId, ModelRef>,
-    /// The engines that got the current version from a reload. If one later has it from its start, it has restarted.
-    reloaded: BTreeSet<EngineId>,
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -105,11 +103,9 @@ pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
     memory
         .departed
         .retain(|_, version| version == current && reloads.failure.is_none());
-    memory.reloaded.retain(|id| reloads.engines.contains_key(id));
     let mut round = Round {
         observed,
         departed: &mut memory.departed,
-        reloaded: &mut memory.reloaded,
         engines: by_id(observed),
         is_good: reloads.good.as_ref() == Some(current),
         timers: Timers {
@@ -132,8 +128,8 @@ pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
 /// Why the engine counts as failed, if it does.
 pub(super) fn failure(outcome: &EngineOutcome) -> Option<&str> {
     match outcome {
-        Serving | Down => None,
-        Lost => Some(LOST),
+        Serving | Reloaded | Down => None,
+        Lost | LostAfterReload => Some(LOST),
         Failed(why) => Some(why),
     }
 }
@@ -169,7 +165,6 @@ struct Round<'a> {
     is_good: bool,
     timers: Timers<'a>,
     departed: &'a mut BTreeMap<EngineId, ModelRef>,
-    reloaded: &'a mut BTreeSet<EngineId>,
     next: Reloads,
     /// An engine that was given the version is down or silent.
     is_paused: bool,
@@ -266,7 +261,7 @@ impl Round<'_> {
         self.departed.insert(id.clone(), self.observed.current.clone());
         let survivors = outcomes
             .iter()
-            .filter(|(other, outcome)| *other != id && **outcome == Serving);
+            .filter(|(other, outcome)| *other != id && outcome.is_serving());
         (self.departed.len() >= survivors.count().max(2)).then(|| Failed(WENT_DOWN.into()))
     }
 
@@ -299,21 +294,21 @@ impl Round<'_> {
             }
         }
         let has_begun = slot.is_some_and(|slot| slot.is_started);
+        let was_reloaded = matches!(before, Some(Reloaded | LostAfterReload));
         let has_restarted = before == Some(&Down)
             || is_loading
             || (report.model_ref.is_some() && !self.has(report))
-            || (report.is_reloaded == Some(false) && (has_begun || self.reloaded.contains(id)));
+            || (report.is_reloaded == Some(false) && (has_begun || was_reloaded));
         if self.is_good {
             None
         } else if (before.is_some() || has_begun) && has_restarted {
             Some(Failed(WENT_DOWN.into()))
         } else {
             let has_loaded = self.has(report) && report.status == EngineStatus::Loaded;
-            if has_loaded && report.is_reloaded == Some(true) {
-                self.reloaded.insert(id.clone());
-            }
-            (before == Some(&Serving) || (has_loaded && outcomes.len() < MAX_WATCHED_ENGINES))
-                .then_some(Serving)
+            let is_reloaded = was_reloaded || (has_loaded && report.is_reloaded == Some(true));
+            (before.is_some_and(EngineOutcome::is_serving)
+                || (has_loaded && outcomes.len() < MAX_WATCHED_ENGINES))
+                .then_some(if is_reloaded { Reloaded } else { Serving })
         }
     }
 
@@ -333,7 +328,8 @@ impl Round<'_> {
         };
         let has_begun = |slot: &Slot| slot.is_started || (!slot.is_inherited && may_be_used(slot));
         let was_given = !self.is_good && (before.is_some() || slot.is_some_and(has_begun));
-        let is_overdue = before == Some(&Lost) || self.timers.elapsed(Timer::Silent(id.clone())) >= GRACE;
+        let is_overdue = matches!(before, Some(Lost | LostAfterReload))
+            || self.timers.elapsed(Timer::Silent(id.clone())) >= GRACE;
         // An engine that is only slow to respond keeps its version in its report.
         let is_down = before == Some(&Down) || report.is_some_and(|report| report.model_ref.is_none());
         if !was_given || (is_overdue && (self.observed.node)(&id.0) == NodeRole::Leaving) {
@@ -345,6 +341,7 @@ impl Round<'_> {
         let outcome = match (is_down, is_overdue) {
             (true, true) => return Some(Failed(WENT_DOWN.into())),
             (true, false) => Some(Down),
+            (false, true) if matches!(before, Some(Reloaded | LostAfterReload)) => Some(LostAfterReload),
             (false, true) => Some(Lost),
             (false, false) => before.cloned(),
         };
@@ -358,7 +355,7 @@ impl Round<'_> {
         let (current, outcomes) = (self.observed.current, &self.next.engines);
         let has_failure = self.next.failure.is_some() || outcomes.values().any(|it| failure(it).is_some());
         let serves = |report: &EngineReport| self.has(report) && report.is_serving();
-        let is_served = outcomes.values().any(|outcome| *outcome == Serving)
+        let is_served = outcomes.values().any(EngineOutcome::is_serving)
             || self
                 .running()
                 .any(|(id, report)| serves(report) && !outcomes.contains_key(id));

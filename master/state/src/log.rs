@@ -300,6 +300,17 @@ pub enum EngineOutcome {
     Lost,
     /// It failed for this reason. A restart does not change that.
     Failed(String),
+    /// Like `Serving`, but it got the version from a reload. If it later has it from its start, it has restarted.
+    Reloaded,
+    /// Like `Lost`, for an engine that was `Reloaded`.
+    LostAfterReload,
+}
+
+impl EngineOutcome {
+    /// Whether it has loaded the version, and nothing has gone wrong since.
+    pub fn is_serving(&self) -> bool {
+        matches!(self, Self::Serving | Self::Reloaded)
+    }
 }
 
 record! {

@@ -433,13 +433,15 @@ fn entries_of_cluster_version_14_are_frozen() {
 
 #[test]
 fn entries_of_cluster_version_18_are_frozen_and_lose_their_new_fields_before_it() {
-    use log::EngineOutcome::{Down, Failed, Lost, Serving};
+    use log::EngineOutcome::{Down, Failed, Lost, LostAfterReload, Reloaded, Serving};
     let outcomes = [
         None,
         Some(Serving),
         Some(Down),
         Some(Lost),
         Some(Failed("why".into())),
+        Some(Reloaded),
+        Some(LostAfterReload),
     ];
     let progress = log::RolloutProgress {
         engines: outcomes

@@ -185,7 +185,7 @@ fn a_crash_during_or_after_the_load_stops_the_rollout_across_a_failover_and_a_re
 }
 
 #[test]
-fn a_restart_that_no_follow_saw_stops_the_rollout_until_it_is_resumed() {
+fn a_restart_that_no_follow_saw_stops_the_rollout_across_a_failover() {
     for (status, silence) in [(Loading, 0), (Loaded, 0), (Loaded, 60)] {
         for is_reloaded in [Some(false), Some(true), None] {
             let mut fleet = Fleet::new("1", 3);
@@ -193,13 +193,14 @@ fn a_restart_that_no_follow_saw_stops_the_rollout_until_it_is_resumed() {
             fleet.report(0, status);
             fleet.silent = 1;
             fleet.after(silence);
+            fleet.memory = Memory::default();
             fleet.engines[0].1.is_reloaded = is_reloaded;
             fleet.report(0, Loaded);
             fleet.silent = 0;
             fleet.after(0);
             assert_eq!(fleet.is_stopped(), is_reloaded == Some(false));
             fleet.reloads.resume(SUPPORTED_CLUSTER_VERSION);
-            assert_eq!((fleet.after(60), fleet.is_stopped()), (vec![1], false));
+            assert!(fleet.after(60).contains(&1) && !fleet.is_stopped());
         }
     }
 }
