@@ -35,10 +35,18 @@ pub struct Fleet {
     was_resumed: bool,
     /// The ids that the operator has rolled back to.
     restored: BTreeSet<String>,
+    crashes: Vec<Crash>,
     /// The faults are over, and engines no longer leave.
     pub is_ending: bool,
     /// The id of the operator's last version.
     last: Option<String>,
+}
+
+/// An engine went down after a reload, and its `follow` reported that for longer than an outage can hide.
+struct Crash {
+    version: String,
+    wanted_since: Duration,
+    time: Duration,
 }
 
 struct Engine {
@@ -47,6 +55,8 @@ struct Engine {
     phase: Phase,
     /// Every reload fails.
     is_broken: bool,
+    /// Its last load replaced another version.
+    has_reloaded: bool,
     /// When its node began to link the wanted version.
     wanted_since: Duration,
 }
@@ -79,6 +89,10 @@ impl Engine {
         matches!(self.phase, Phase::Loading { until: None, .. })
     }
 
+    fn is_silent(&self) -> bool {
+        matches!(self.phase, Phase::Absent { is_silent: true, .. })
+    }
+
     fn disappear(&mut self, is_clean: bool) {
         let report = &mut self.report;
         (report.has_stopped, report.model_ref, report.ticket) = (is_clean, None, None);
@@ -93,17 +107,29 @@ impl Engine {
         };
     }
 
+    fn crash(&mut self) -> Option<Crash> {
+        let has_wanted = self.report.model_ref == self.report.wanted;
+        self.disappear(false);
+        let is_reported =
+            matches!(self.phase, Phase::Absent { until, is_silent: false } if until > now() + OUTAGE);
+        (self.has_reloaded && has_wanted && is_reported).then(|| Crash {
+            version: self.wanted().into(),
+            wanted_since: self.wanted_since,
+            time: now(),
+        })
+    }
+
     fn finish_load(&mut self) {
-        let has_failed =
-            self.wanted().starts_with("fails") || (self.is_broken && self.report.model_ref.is_some());
+        self.has_reloaded = self.report.model_ref.is_some();
+        let has_failed = self.wanted().starts_with("fails") || (self.is_broken && self.has_reloaded);
         let crashes = (!has_failed && self.wanted().starts_with("crashes")).then(|| within(3000));
         let report = &mut self.report;
         (self.phase, report.ticket, report.has_failed) = (Phase::Idle { crashes }, None, has_failed);
         match has_failed {
             true => (report.status, report.failed_loads) = (EngineStatus::Failed, report.failed_loads + 1),
             false => {
-                (report.status, report.failed_loads, report.model_ref) =
-                    (EngineStatus::Loaded, 0, report.wanted.clone())
+                (report.status, report.failed_loads) = (EngineStatus::Loaded, 0);
+                (report.model_ref, report.is_reloaded) = (report.wanted.clone(), Some(self.has_reloaded));
             }
         }
     }
@@ -144,6 +170,7 @@ impl Fleet {
                 is_silent: true,
             },
             is_broken: random_bool(0.05),
+            has_reloaded: false,
             wanted_since: Duration::ZERO,
         };
         Self {
@@ -154,6 +181,7 @@ impl Fleet {
             outage: Duration::ZERO,
             was_resumed: false,
             restored: BTreeSet::new(),
+            crashes: Vec::new(),
             is_ending: false,
             last: None,
         }
@@ -178,7 +206,7 @@ impl Fleet {
                 Phase::Loading {
                     until: Some(until), ..
                 } if until <= now() => engine.finish_load(),
-                Phase::Idle { crashes: Some(time) } if time <= now() => engine.disappear(false),
+                Phase::Idle { crashes: Some(time) } if time <= now() => self.crashes.extend(engine.crash()),
                 Phase::Idle { .. } if !self.is_ending && random_bool(0.001) => engine.disappear(true),
                 Phase::Idle { .. } => {
                     if let Some((linked, gate)) = linked.clone().zip(gate)
@@ -190,12 +218,9 @@ impl Fleet {
                 _ => {}
             }
         }
-        let is_shown = |engine: &&Engine| {
-            engine.host == host && !matches!(engine.phase, Phase::Absent { is_silent: true, .. })
-        };
         self.engines
             .iter()
-            .filter(is_shown)
+            .filter(|engine| engine.host == host && !engine.is_silent())
             .map(|engine| engine.report.clone())
             .collect()
     }
@@ -234,6 +259,24 @@ impl Fleet {
             timeline::fail(
                 "rollout_stops",
                 format!("a reload of {version} began after {} had failed", self.limit),
+            );
+        }
+        // Both the report and an earlier slot can be delayed.
+        let is_reported = |crash: &&Crash| {
+            crash.version == version && crash.wanted_since > self.outage && now() > crash.time + 2 * OUTAGE
+        };
+        if let Some(crash) = self
+            .crashes
+            .iter()
+            .find(is_reported)
+            .filter(|_| !self.was_resumed)
+        {
+            timeline::fail(
+                "rollout_stops",
+                format!(
+                    "a reload of {version} began {:.1?} after it crashed an engine",
+                    now() - crash.time
+                ),
             );
         }
     }
