@@ -253,3 +253,39 @@ async fn follower_that_cannot_forward_to_the_leader_is_not_ready() -> Result<()>
     bed.finish();
     Ok(())
 }
+
+#[tokio::test]
+async fn a_forwarded_read_is_resent_if_its_connection_stalls_after_a_brief_outage() -> Result<()> {
+    let (mut bed, _) = start().await?;
+    let leader = bed.cluster.leader().await?;
+    let follower = (leader + 1) % 3;
+    let hosts = [leader, follower].map(master_host);
+    assert_eq!(write(&bed, follower, "opens-the-connection").await?, 201);
+
+    // Stands in for a long TCP backoff: the connection that carries the next large request stays silent, and new ones work.
+    let from = bed.network.host(&hosts[1])?.address;
+    let namespace = &bed.network.host(&hosts[0])?.namespace;
+    let stall = format!(
+        "table inet stall {{
+            set ports {{ type inet_service; flags dynamic; size 1; }}
+            chain in {{
+                type filter hook input priority -1;
+                ip saddr {from} tcp dport 9003 ip length > 500 add @ports {{ tcp sport }}
+                ip saddr {from} tcp sport @ports drop
+            }}
+        }}\n"
+    );
+    namespace.run("nft", &["-f", "-"], &stall)?;
+
+    bed.network.cut(&hosts[0], &hosts[1])?;
+    let url = format!("{}/api/v1/pins", bed.cluster.endpoints[follower]);
+    let request = bed.cluster.http.get(url).header("x-padding", "x".repeat(500));
+    let (response, healed) = tokio::join!(request.send(), async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        bed.network.heal()
+    });
+    healed?;
+    assert_eq!(response?.status(), 200);
+    bed.finish();
+    Ok(())
+}
