@@ -28,7 +28,7 @@ const MAX_WATCHED_ENGINES: usize = 8192;
 const GRACE: Duration = Duration::from_secs(10);
 /// A version becomes the good one once all engines have served it for this long. A killed `follow` shows within that time.
 const PROBATION: Duration = Duration::from_secs(30);
-/// The same if an engine has failed with it.
+/// The same if an engine has failed or gone down with it.
 const LONG_PROBATION: Duration = Duration::from_secs(600);
 /// A load is hung after twice the usual time, and this at least.
 const MIN_HUNG: Duration = Duration::from_secs(15);
@@ -183,6 +183,15 @@ impl Round<'_> {
         self.engines.iter().filter(|(_, report)| !report.has_stopped)
     }
 
+    /// A load that takes this long counts as hung.
+    fn hung_after(&self) -> Duration {
+        let load_ms = match self.next.load_ms {
+            0 => self.observed.size_bytes / ASSUMED_LOAD_RATE,
+            timed => timed,
+        };
+        MIN_HUNG.max(Duration::from_millis(load_ms).saturating_mul(2))
+    }
+
     /// Ends the slots of finished reloads, and updates each engine's outcome and the failure.
     fn judge_engines(&mut self) {
         let (reloads, is_limited) = (self.observed.reloads, self.next.limit.is_limited());
@@ -243,7 +252,8 @@ impl Round<'_> {
     }
 
     /// Some supervisors stop `follow` because its engine has crashed, and others stop the engine first on purpose. So that
-    /// order counts as a crash only if it repeats, and accounts for half of the engines that the rollout has reached.
+    /// order always delays the good version, but stops the rollout only if it repeats, accounts for half of the engines that
+    /// were reached, and others still wait for their turn.
     fn judge_stopped(
         &mut self,
         id: &EngineId,
@@ -255,10 +265,15 @@ impl Round<'_> {
         let may_have_crashed = was_given
             && report.status == EngineStatus::Unreachable
             && (self.observed.node)(&id.0) == NodeRole::Target;
-        if self.is_good || !may_have_crashed || self.running().all(|(_, report)| report.ticket.is_none()) {
+        if self.is_good || !may_have_crashed {
             return None;
         }
-        self.departed.insert(id.clone(), self.observed.current.clone());
+        let current = self.observed.current;
+        self.departed.insert(id.clone(), current.clone());
+        self.timers.earlier.remove(&Timer::AllServe(current.clone()));
+        if self.running().all(|(_, report)| report.ticket.is_none()) {
+            return None;
+        }
         let survivors = outcomes
             .iter()
             .filter(|(other, outcome)| *other != id && outcome.is_serving());
@@ -286,11 +301,18 @@ impl Round<'_> {
                 return None;
             } else if report.has_failed && self.wants(report) {
                 return Some(Failed(report.detail.clone()));
-            } else if report.status == EngineStatus::Loaded {
-                let took = self
-                    .timers
-                    .elapsed(Timer::Reloading(id.clone(), Some(slot.ticket)));
+            }
+            let took = self
+                .timers
+                .elapsed(Timer::Reloading(id.clone(), Some(slot.ticket)));
+            // SGLang goes on loading after its `follow` was killed, and shows the old version until it has finished.
+            let may_be_loading = slot.is_started && report.is_reloaded.is_some() && self.wants(report);
+            if report.status == EngineStatus::Loaded {
                 self.next.load_ms = (self.next.load_ms / 8 * 7).max(took.as_millis() as u64);
+            } else if may_be_loading && took < self.hung_after() {
+                self.is_paused = true;
+                self.next.slots.push(slot.clone());
+                return None;
             }
         }
         let has_begun = slot.is_some_and(|slot| slot.is_started);
@@ -387,9 +409,10 @@ impl Round<'_> {
         }
         // It stays finished if all engines are stopped, or have yet to report to a new leader.
         next.is_finished |= all_serve && !self.is_paused;
-        next.is_finished &= !(self.is_good || is_behind || is_down || has_failure);
+        let is_doubted = has_failure || !self.departed.is_empty();
+        next.is_finished &= !(self.is_good || is_behind || is_down || is_doubted);
         let probation = match next.good {
-            _ if has_failure || self.is_paused => LONG_PROBATION,
+            _ if is_doubted || self.is_paused => LONG_PROBATION,
             Some(_) => PROBATION,
             None => Duration::ZERO,
         };
@@ -479,18 +502,13 @@ impl Round<'_> {
             let age = self
                 .timers
                 .elapsed(Timer::Reloading(id, slot.as_ref().map(|slot| slot.ticket)));
-            match (is_abandoned, self.is_good) {
-                (false, false) if slot.is_none_or(|slot| !slot.is_inherited) => count += 1,
-                (true, true) => {}
-                _ => ages.push(age),
+            match is_abandoned || self.is_good || slot.is_some_and(|slot| slot.is_inherited) {
+                true => ages.push(age),
+                false => count += 1,
             }
         }
-        let load_ms = match self.next.load_ms {
-            0 => self.observed.size_bytes / ASSUMED_LOAD_RATE,
-            timed => timed,
-        };
         // If loads are only slower than expected, passing over them must not take one engine after another out of service.
-        let usual = MIN_HUNG.max(Duration::from_millis(load_ms).saturating_mul(2));
+        let usual = self.hung_after();
         let patience = |passed: usize| usual.saturating_mul(2u32.saturating_pow((passed / limit) as u32));
         ages.sort();
         let hung = ages

@@ -306,11 +306,11 @@ fn a_rollback_passes_hung_and_broken_engines() {
     (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
     fleet.report(3, Loading);
     fleet.switch("good");
-    assert_eq!(fleet.after(0), [0, 3]);
+    assert_eq!((fleet.after(14), fleet.after(1)), (vec![3], vec![0, 3]));
     fleet.engines[0].1.failed_loads = MAX_FAILED_LOADS;
     assert_eq!(fleet.report(0, Failed), [1, 3]);
     fleet.report(1, Loading);
-    assert_eq!(fleet.after(15), [1, 2, 3]);
+    assert_eq!(fleet.after(30), [1, 2, 3]);
     assert_eq!((fleet.report(2, Loaded), fleet.is_stopped()), (vec![1, 3], false));
 }
 
@@ -360,6 +360,46 @@ fn a_version_that_kills_an_engine_and_its_follow_stays_stopped_when_both_restart
         restarted.1.ticket = Some(9);
         (fleet.silent, fleet.engines[0]) = (0, restarted);
         assert!(!fleet.after(60).contains(&9) && fleet.is_stopped() && fleet.is_rejected());
+    }
+}
+
+#[test]
+fn a_load_that_outlives_its_follow_has_the_usual_time_to_end() {
+    for ends in [true, false] {
+        let mut fleet = Fleet::new("1", 3);
+        fleet.engines[0].1.is_reloaded = Some(false);
+        let mut restarted = fleet.engines[0].clone();
+        fleet.report(0, Loading);
+        restarted.1.ticket = Some(9);
+        fleet.engines[0] = restarted;
+        assert_eq!((fleet.after(14), fleet.is_stopped()), (vec![0], false));
+        if ends {
+            fleet.engines[0].1.is_reloaded = Some(true);
+            assert_eq!(fleet.report(0, Loaded), [1]);
+        }
+        fleet.after(1);
+        assert_eq!(fleet.is_stopped(), !ends);
+    }
+}
+
+#[test]
+fn a_version_does_not_become_good_while_its_engines_go_down_before_their_follow_is_stopped() {
+    for count in [1, 4] {
+        let mut fleet = Fleet::new("1", count);
+        for _ in 0..3 {
+            for engine in 0..count as usize {
+                fleet.engines[engine].1.has_stopped = false;
+                fleet.report(engine, Loaded);
+            }
+            assert!(!fleet.is_good_after(if fleet.reloads.is_finished { 29 } else { 599 }));
+            for (_, report) in &mut fleet.engines {
+                (report.status, report.has_stopped) = (Unreachable, true);
+            }
+            assert!(!fleet.is_good_after(3600) && !fleet.reloads.is_finished && !fleet.is_stopped());
+        }
+        fleet.engines[0].1.has_stopped = false;
+        fleet.report(0, Loaded);
+        assert!(fleet.is_good_after(600));
     }
 }
 
