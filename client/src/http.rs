@@ -237,6 +237,9 @@ async fn catalog(State(mut http): State<Http>, Extension(caller): Extension<Call
         catalog
             .repositories
             .retain(|repository| caller.sees(&repository.id));
+        catalog
+            .unlinked_pins
+            .retain(|_, model| caller.sees(&model.model_id));
         let is_linked = |pin| catalog.versions.iter().any(|version| version.pins.contains(pin));
         catalog.reload_gates = Vec::from_iter(
             catalog

@@ -224,6 +224,9 @@ pub struct NodeCatalog {
     /// For the pins whose engines may have to wait.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub reload_gates: Vec<crate::api::ReloadGate>,
+    /// The pins that apply to this node and have no link yet, with the version that each waits for.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub unlinked_pins: BTreeMap<String, ModelRef>,
     /// Changes with the rest. Pass it as `since` to wait for a change. Absent in the file, and from older nodes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<u64>,
@@ -420,6 +423,10 @@ impl NodeCatalog {
 
     /// The result of [`Self::locate`], followed by the other subsets of its commit if `text` means that commit.
     pub fn locate_all(&self, text: &str) -> Option<Vec<&Entry>> {
+        // A model of the same name may be a version that the pin holds back, or has rejected.
+        if self.unlinked_pins.contains_key(text) {
+            return None;
+        }
         self.pin(text).map(|entry| vec![entry]).or_else(|| {
             Reading::all(text).into_iter().find_map(|reading| {
                 let mut names = self.names(reading.id).loadable();

@@ -282,6 +282,11 @@ impl Publisher {
             self.signed_links.as_ref(),
             &mut catalog.versions,
         );
+        let pins = state.policy.iter().flat_map(|policy| &policy.pins);
+        catalog.unlinked_pins = pins
+            .filter(|pin| catalog.pin(&pin.name).is_none())
+            .filter_map(|pin| Some((pin.name.clone(), pin.model.clone()?.into())))
+            .collect();
         errors.extend(state.commits.update(&self.store, &self.trees, &mut catalog));
         catalog.versions.sort_by_key(|version| version.pins.is_empty());
         catalog.order_for_older_readers();

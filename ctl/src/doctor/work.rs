@@ -143,7 +143,7 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
                     "pin {} is degraded{serving}: its rollout has stopped because of {failure}",
                     pin.name
                 ),
-                "Roll back, push another version, or run `mooncakectl pin update NAME --resume-reloads`",
+                "`mooncakectl pin get` has the commands to roll back to the good version, and to resume",
             );
         }
         if let Some(group) = engines.iter().find(|group| group.has_failed()) {

@@ -157,7 +157,7 @@ impl Engines {
         } else if let Some(failure) = &rollout.reloads_stopped {
             Verdict::Failed(format!(
                 "reloads have stopped after a failure of {failure}. {}",
-                super::output::stop_advice(pin)
+                super::output::stop_advice(pin, rollout.good_version.as_ref())
             ))
         } else if let Some(group) = groups.iter().find(is_doubtful) {
             Verdict::Doubtful(describe(group))

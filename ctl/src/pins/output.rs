@@ -36,9 +36,14 @@ pub fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
 }
 
 /// What to do after a failed load has stopped the pin's reloads.
-pub(super) fn stop_advice(pin: &str) -> String {
+pub(super) fn stop_advice(pin: &str, good: Option<&ModelRef>) -> String {
+    // The previous version may have stopped a rollout too.
+    let remedy = good.map_or("Update the pin to a sound version".into(), |good| {
+        let revision = &good.revision;
+        format!("Roll back with `mooncakectl pin rollback {pin} --to-revision {revision}`")
+    });
     format!(
-        "Roll back, or if the engine is at fault, repair it and run `mooncakectl pin update {pin} --resume-reloads`"
+        "{remedy}, or if the engine is at fault, repair it and run `mooncakectl pin update {pin} --resume-reloads`"
     )
 }
 
@@ -243,7 +248,7 @@ pub fn get(
         text += &line("good", label(&pin.versions, good) + linked);
     }
     if let Some(failure) = &rollout.reloads_stopped {
-        let advice = stop_advice(&pin.pin.name);
+        let advice = stop_advice(&pin.pin.name, rollout.good_version.as_ref());
         text += &line(
             "stopped",
             format!("no more engines reload. {advice}. The cause is {failure}"),

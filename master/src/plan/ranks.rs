@@ -6,6 +6,7 @@ use mooncake_proto::{
     catalog::MAIN,
     ids::{ModelRef, NodeId},
     manifest::PRIORITY_RANGE,
+    names::Reading,
 };
 use mooncake_state::{Job, Pin, State};
 use std::{
@@ -62,12 +63,18 @@ impl<'a> Ranks<'a> {
             }
         }
         let mut keys = BTreeMap::new();
-        for (node, waiters) in waiters.filter(|(_, waiters)| !waiters.is_empty()) {
+        for (node, mut waiters) in waiters.filter(|(_, waiters)| !waiters.is_empty()) {
+            // A waiter also announces the models of its pin's name, but gets the pin's version.
+            let mut shadowed = BTreeSet::new();
             for waiter in &waiters {
                 if let Some((name, pin)) = pins.get(&waiter.key) {
                     ranks.add(state, next_link(state, name, pin, node), node, waiter.is_scoped);
+                    if state.is_selected(pin, node) {
+                        shadowed.extend(Reading::all(name).iter().map(Key::of_reading));
+                    }
                 }
             }
+            waiters.retain(|waiter| !shadowed.contains(&waiter.key));
             let (mut named, mut stand_ins) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
             for (_, Job { model, .. }) in state.live_jobs_on(node) {
                 let (own, main) = keys

@@ -155,11 +155,47 @@ async fn starting_engines_get_the_good_version_until_the_rollout_resumes() -> Re
         fleet.gives(node, &good).await?;
     }
     fleet.prints("pin list", "2/2 serving, 1 failed").await?;
+    let revision = fleet.json("pin get chat").await?["good_version"]["revision"].take();
+    let advice = format!("pin rollback chat --to-revision {}", revision.as_str().unwrap());
+    fleet.prints("pin get chat", &advice).await?;
+    fleet.ok(&format!("{advice} --dry-run")).await?;
     mocks.iter().for_each(|mock| mock.lock().breaks_on = None);
     fleet
         .ok("pin update chat --resume-reloads --until-loaded")
         .await?;
     fleet.gives(1, &bad).await
+}
+
+#[tokio::test]
+async fn a_new_node_fetches_the_good_version_before_the_rejected_one() -> Result<()> {
+    let mut fleet = Fleet::start(&[ACCEPTS]).await?;
+    let good = fleet.next_version(16 << 20, "--max-reloading=1").await?;
+    let command = format!("--exec=[ $MOONCAKE_MODEL_PATH = {good} ]");
+    let _follow = fleet.follow("follow", &[&command])?;
+    fleet.prints("pin get chat", "\ngood ").await?;
+    let bad = fleet.next_version(15 << 20, "").await?;
+    fleet.prints("pin get chat", "which starting engines get").await?;
+    fleet.join(1, "--download-limit=2MiB/s").await?;
+    let [good, bad] = [good, bad].map(|path| path.replace(fleet.cluster.roots[0].to_str().unwrap(), ""));
+    let root = fleet.cluster.roots[1].display();
+    let given = fleet.ok(&format!("wait chat --root={root}")).await?;
+    assert_eq!(given.trim(), format!("{root}{good}"));
+    assert!(!Path::new(&format!("{root}{bad}")).exists());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pin_without_a_link_does_not_stand_for_a_model_of_its_name() -> Result<()> {
+    let mut fleet = Fleet::start(&[ACCEPTS]).await?;
+    let current = fleet.next_version(BYTES, "").await?;
+    let held = fleet.next_version(BYTES, "--hold").await?;
+    fleet.stop(0).await?;
+    fs::remove_dir_all(current)?;
+    fleet.join(0, ACCEPTS).await?;
+    let wait = format!("wait --root={} --max-wait=1s", fleet.cluster.roots[0].display());
+    fleet.fails(&format!("{wait} chat"), 1, "timed out").await?;
+    fleet.ok("pin promote chat").await?;
+    fleet.gives(0, &held).await
 }
 
 #[tokio::test]
