@@ -70,11 +70,12 @@ impl<'a> Ranks<'a> {
                 if let Some((name, pin)) = pins.get(&waiter.key) {
                     ranks.add(state, next_link(state, name, pin, node), node, waiter.is_scoped);
                     if state.is_selected(pin, node) {
-                        shadowed.extend(Reading::all(name).iter().map(Key::of_reading));
+                        let keys = Reading::all(name).into_iter().map(|it| Key::of_reading(&it));
+                        shadowed.extend(keys.map(|key| Waiter::new(key, waiter.is_scoped)));
                     }
                 }
             }
-            waiters.retain(|waiter| !shadowed.contains(&waiter.key));
+            waiters.retain(|waiter| !shadowed.contains(waiter));
             let (mut named, mut stand_ins) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
             for (_, Job { model, .. }) in state.live_jobs_on(node) {
                 let (own, main) = keys

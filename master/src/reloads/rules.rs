@@ -64,7 +64,7 @@ pub(super) enum NodeRole {
     Removed,
 }
 
-/// What one round leaves for the next. A new leader starts without it, and so only waits longer.
+/// What one round leaves for the next. A new leader starts its timers, and its count of departures, from zero.
 #[derive(Default)]
 pub(super) struct Memory {
     queue: Queue,
@@ -269,8 +269,10 @@ impl Round<'_> {
             return None;
         }
         let current = self.observed.current;
-        self.departed.insert(id.clone(), current.clone());
-        self.timers.earlier.remove(&Timer::AllServe(current.clone()));
+        let has_repeated = self.departed.insert(id.clone(), current.clone()).is_some();
+        if has_repeated {
+            self.timers.earlier.remove(&Timer::AllServe(current.clone()));
+        }
         if self.running().all(|(_, report)| report.ticket.is_none()) {
             return None;
         }
@@ -310,7 +312,7 @@ impl Round<'_> {
             if report.status == EngineStatus::Loaded {
                 self.next.load_ms = (self.next.load_ms / 8 * 7).max(took.as_millis() as u64);
             } else if may_be_loading && took < self.hung_after() {
-                self.is_paused = true;
+                self.is_paused |= !self.is_good;
                 self.next.slots.push(slot.clone());
                 return None;
             }

@@ -404,6 +404,22 @@ fn a_version_does_not_become_good_while_its_engines_go_down_before_their_follow_
 }
 
 #[test]
+fn a_shrinking_fleet_delays_the_good_version_once_and_a_crash_loop_each_time() {
+    for (second, is_good) in [(1, true), (0, false)] {
+        let mut fleet = Fleet::new("100%", 6);
+        (0..6).for_each(|engine| drop(fleet.report(engine, Loaded)));
+        for engine in [0, second] {
+            fleet.engines[engine].1.has_stopped = false;
+            fleet.report(engine, Loaded);
+            let report = &mut fleet.engines[engine].1;
+            (report.status, report.has_stopped) = (Unreachable, true);
+            assert!(!fleet.is_good_after(299));
+        }
+        assert_eq!(fleet.is_good_after(2), is_good);
+    }
+}
+
+#[test]
 fn a_version_that_most_engines_did_not_survive_is_never_good() {
     for (crashes, is_good) in [(1, true), (2, false)] {
         let mut fleet = Fleet::new("100%", 3);
