@@ -80,8 +80,10 @@ impl Probes {
 
     /// A master that has stayed ready since `start` must have served a request.
     pub fn check_ready_masters(&self, start: Duration) {
+        // A follower stays ready for 5 s without a leader. The probes of its writes and of its readiness each add an interval.
+        let earliest = start.saturating_sub(2 * PROBE_INTERVAL);
         for (host, seen) in &*self.0.lock() {
-            if seen.ready_since.is_some_and(|since| since < start) && seen.last_served < start {
+            if seen.ready_since.is_some_and(|since| since < start) && seen.last_served < earliest {
                 timeline::fail(
                     "ready_serves",
                     format!(
