@@ -15,8 +15,7 @@ use crate::{api::Api, output::note};
 use mooncake_program::backoff;
 use mooncake_proto::{
     api::{EngineAvailability, EngineReport, EngineStatus, ReloadGate},
-    ids::{JobId, ModelRef},
-    mesh::hash_id,
+    ids::ModelRef,
     text::cut,
 };
 use std::{
@@ -76,6 +75,8 @@ pub(super) struct Follower<'a> {
     health: Health,
     /// When the engine was reloaded in its turn, while it has yet to prove healthy.
     trial: Option<Instant>,
+    /// The ticket of a turn in which an earlier `follow` of this name was killed, until the engine is up.
+    inherited: Option<u64>,
     /// Of the last successful load.
     load_time: Duration,
     gate: ReloadGate,
@@ -128,6 +129,7 @@ impl<'a> Follower<'a> {
             is_reloading: watch::Sender::default(),
             health: Health::new(args.load_timeout),
             trial: None,
+            inherited: None,
             load_time: Duration::ZERO,
             gate: ReloadGate::default(),
             next_look: Instant::now(),
@@ -172,6 +174,9 @@ impl<'a> Follower<'a> {
         } else if gate == self.gate && Instant::now() < self.next_look {
             return;
         }
+        let is_first = self.reports.borrow().is_none();
+        self.inherited = gate::granted_ticket(&gate, &self.report.name)
+            .filter(|it| is_first || self.inherited == Some(*it));
         self.gate = gate;
         // Any report would replace what the node remembers.
         if self.predecessor == Predecessor::Unasked
@@ -217,6 +222,7 @@ impl<'a> Follower<'a> {
             );
             status = (EngineStatus::Failed, why);
         }
+        self.resume_trial();
         self.update_trial();
         if self.attempts.plan.is_none() && self.trial.is_none() {
             self.report.ticket = None;
@@ -257,6 +263,19 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Starts the trial of an inherited turn over, once the engine is up with the version.
+    fn resume_trial(&mut self) {
+        let is_up = self.health.availability() != EngineAvailability::Starting;
+        let ticket = self.inherited.take_if(|_| is_up);
+        if ticket.is_some() && self.has_wanted() && self.trial.is_none() {
+            (self.report.ticket, self.trial) = (ticket, Some(Instant::now()));
+        }
+    }
+
+    fn has_wanted(&self) -> bool {
+        self.report.wanted.as_ref().is_some_and(|it| self.loaded.has(it))
+    }
+
     /// A trial ends early if the leader takes the slot away, as a rollback does. It outlasts a switch only if the engine
     /// works, since the next version may be the repair.
     fn update_trial(&mut self) {
@@ -264,8 +283,7 @@ impl<'a> Follower<'a> {
             .report
             .ticket
             .is_some_and(|ticket| self.gate.tickets.contains(&ticket));
-        let is_wanted = self.report.wanted.as_ref().is_some_and(|it| self.loaded.has(it));
-        let is_worthwhile = is_wanted || self.health.availability() == EngineAvailability::Available;
+        let is_worthwhile = self.has_wanted() || self.health.availability() == EngineAvailability::Available;
         let goes_on =
             has_slot && is_worthwhile && self.health.is_on_trial(self.args.min_healthy) && !self.is_paused();
         // Each failed check restarts the wait, but a busy engine must not keep its turn for ever.
@@ -496,7 +514,7 @@ impl<'a> Follower<'a> {
         let ticket = self
             .report
             .ticket
-            .get_or_insert_with(|| hash_id(JobId::generate().as_str()));
+            .get_or_insert_with(|| gate::new_ticket(&self.report.name));
         self.report.unused_ticket = Some(*ticket);
         gate::missing_slot(&self.gate, *ticket)
     }
@@ -621,6 +639,7 @@ impl<'a> Follower<'a> {
     /// Runs beside a reload, which can go on past `--load-timeout` in order to leave the engine with whole weights.
     async fn report_delays(&self, model: &ModelRef) -> Infallible {
         let (mut report, limit) = (self.report.clone(), self.args.load_timeout);
+        report.ticket = report.ticket.or(self.inherited);
         let overdue = MIN_OVERDUE.max(self.load_time * 2).min(limit);
         sleep(overdue).await;
         if report.availability == Some(EngineAvailability::Reloading) {
@@ -667,7 +686,9 @@ impl<'a> Follower<'a> {
             EngineAvailability::Available if !self.has_weights() => EngineAvailability::Starting,
             availability => availability,
         });
-        let report = Some(self.report.clone());
+        let mut report = self.report.clone();
+        report.ticket = report.ticket.or(self.inherited);
+        let report = Some(report);
         self.reports
             .send_if_modified(|old| std::mem::replace(old, report) != *old);
     }

@@ -1,7 +1,11 @@
 //! What an engine waits for before it reloads: its other nodes, and a slot if the pin has `--max-reloading`.
 
 use crate::output::names;
-use mooncake_proto::{api::ReloadGate, ids::NodeId};
+use mooncake_proto::{
+    api::ReloadGate,
+    ids::{JobId, NodeId},
+    mesh::hash_id,
+};
 
 /// Why the engine's nodes are not ready. `spans` are the nodes that the user has named. Without them, an engine that may
 /// have several could have any of the pin's.
@@ -21,6 +25,19 @@ pub(super) fn missing_nodes(gate: &ReloadGate, spans: &[NodeId], is_on_one_node:
             gate.lagging_count
         )
     })
+}
+
+/// A random ticket. Its upper half comes from the engine's name, so that a restarted `follow` recognizes it.
+pub(super) fn new_ticket(name: &str) -> u64 {
+    hash_id(name) >> 32 << 32 | hash_id(JobId::generate().as_str()) >> 32
+}
+
+/// The ticket with which the engine of this name has a slot.
+pub(super) fn granted_ticket(gate: &ReloadGate, name: &str) -> Option<u64> {
+    gate.tickets
+        .iter()
+        .copied()
+        .find(|ticket| ticket >> 32 == hash_id(name) >> 32)
 }
 
 /// Why the reload with this ticket has no slot.

@@ -63,7 +63,10 @@ fn reports<'a>(
 }
 
 fn has_engines(reloads: &Reloads) -> bool {
-    !(reloads.slots.is_empty() && reloads.engines.is_empty() && reloads.reloaded.is_empty())
+    !(reloads.slots.is_empty()
+        && reloads.engines.is_empty()
+        && reloads.reloaded.is_empty()
+        && reloads.members.is_empty())
 }
 
 /// Whether the engine belongs to another team than its pin.
@@ -107,7 +110,7 @@ fn by_id<'a>(state: &State, reports: &'a [(NodeId, EngineReport)]) -> [Engines<'
 #[derive(Default)]
 struct Gates {
     nodes: BTreeSet<NodeId>,
-    revision: u64,
+    slots: BTreeSet<(NodeId, u64)>,
     is_stopped: bool,
     lagging: Vec<(NodeId, bool)>,
 }
@@ -118,7 +121,11 @@ impl Gates {
         let (reloads, lagging) = (state.reloads(name), state.lagging_nodes(name, pin));
         let now = Self {
             nodes,
-            revision: reloads.revision,
+            slots: reloads
+                .slots
+                .iter()
+                .map(|slot| (slot.node.clone(), slot.ticket))
+                .collect(),
             is_stopped: reloads.failure.is_some(),
             lagging: lagging
                 .map(|node| (node.clone(), state.will_catch_up(node)))
@@ -134,12 +141,18 @@ impl Gates {
             .nodes
             .iter()
             .filter(|node| affects_all || !before.nodes.contains(node));
-        let granted = reloads
-            .slots
-            .iter()
-            .filter(|slot| self.revision != before.revision && !slot.is_started);
-        stale.chain(granted.map(|slot| &slot.node)).cloned().collect()
+        let changed = self.slots.symmetric_difference(&before.slots);
+        stale.chain(changed.map(|(node, _)| node)).cloned().collect()
     }
+}
+
+/// What a pin's round leaves for the next.
+#[derive(Default)]
+struct PinMemory {
+    gates: Gates,
+    rules: rules::Memory,
+    /// [`Reloads::members`], which the state cannot record before cluster version 21.
+    members: BTreeSet<u32>,
 }
 
 /// Runs for one term of leadership.
@@ -158,7 +171,7 @@ pub(crate) async fn run(ctx: &MasterContext) {
 }
 
 /// Wakes the sessions whose gates have changed, and returns what is to be committed.
-fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, (Gates, rules::Memory)>) -> Vec<Mutation> {
+fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, PinMemory>) -> Vec<Mutation> {
     let (state, mut earlier) = (ctx.consensus.state().state, std::mem::take(pins));
     let ((mut reports, unreported), mut changes) = (reports(ctx, &state, |_| true), Vec::new());
     for (name, pin) in state.pins() {
@@ -166,13 +179,13 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, (Gates, rules::Memory)
         if reports.is_empty() && !has_engines(reloads) && !reloads.is_finished {
             continue;
         }
-        let (mut gates, mut memory) = earlier.remove(name).unwrap_or_default();
+        let mut memory = earlier.remove(name).unwrap_or_default();
         let nodes = reports.iter().map(|(node, _)| node.clone()).collect();
         ctx.sessions
-            .resend_policy(&gates.update(&state, name, pin, nodes));
+            .resend_policy(&memory.gates.update(&state, name, pin, nodes));
         let [engines, foreign] = by_id(&state, &reports);
         let observed = Observed {
-            reloads: &effective_reloads(&state, name, pin, &engines),
+            reloads: &effective_reloads(&state, name, pin, &engines, &memory.members),
             current: &pin.current.content.model,
             engines,
             foreign,
@@ -180,13 +193,12 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, (Gates, rules::Memory)
             node: &|node| role(&state, pin, node, &unreported),
             now: Instant::now(),
         };
-        changes.extend(change(
-            &state,
-            name,
-            observed.current,
-            rules::decide(&observed, &mut memory),
-        ));
-        pins.insert(name.clone(), (gates, memory));
+        let mut next = rules::decide(&observed, &mut memory.rules);
+        if !state.has_reload_budgets() {
+            memory.members = std::mem::take(&mut next.members);
+        }
+        changes.extend(change(&state, name, observed.current, next));
+        pins.insert(name.clone(), memory);
     }
     changes
 }
@@ -199,11 +211,18 @@ fn is_complete(state: &State, pin: &Pin, unreported: &BTreeSet<&NodeId>) -> bool
 
 /// The pin's reloads, with what the state cannot record before cluster version 21. Until then, only the current version's
 /// outcomes show the reloaded engines, and a switch looks like a resumption: either forgives all but the reloads that are on time.
-fn effective_reloads<'a>(state: &'a State, name: &str, pin: &Pin, engines: &Engines<'_>) -> Cow<'a, Reloads> {
+fn effective_reloads<'a>(
+    state: &'a State,
+    name: &str,
+    pin: &Pin,
+    engines: &Engines<'_>,
+    members: &BTreeSet<u32>,
+) -> Cow<'a, Reloads> {
     if state.has_reload_budgets() {
         return Cow::Borrowed(state.reloads(name));
     }
     let mut reloads = state.reloads(name).clone();
+    reloads.members.clone_from(members);
     let is_good = reloads.good.as_ref() == Some(&pin.current.content.model);
     reloads.slots.retain(|slot| {
         let report = engines.get(&holder(slot));
@@ -277,6 +296,7 @@ fn change(state: &State, name: &str, current: &ModelRef, mut next: Reloads) -> O
                 .into_iter()
                 .map(|id| (id.clone(), next.reloaded.contains(id)))
                 .collect(),
+            members: (next.members != old.members).then_some(next.members),
         },
         slots: next.slots,
         failure: next.failure,

@@ -7,6 +7,7 @@ use mooncake_proto::{
         EngineReport, EngineStatus,
     },
     ids::{ModelRef, NodeId},
+    mesh::hash_id,
 };
 use mooncake_state::{
     Reloads,
@@ -25,7 +26,7 @@ use std::{
 /// The slots of a pin must fit into one log entry.
 const MAX_SLOTS: usize = 512;
 const MAX_FOREIGN_SLOTS: usize = 64;
-/// Further engines of a pin are judged only by their reload.
+/// Further engines of a pin are judged only by their reload. A pin with that many recognizes no replacements.
 const MAX_WATCHED_ENGINES: usize = 8192;
 /// An engine that is down has crashed, unless its `follow` is stopped within this time, as in a scale-down.
 const GRACE: Duration = Duration::from_secs(10);
@@ -69,8 +70,6 @@ pub(super) struct Memory {
     /// Since when engines have been down or failed.
     troubled_since: BTreeMap<EngineId, Instant>,
     all_serve_since: Option<(ModelRef, Instant)>,
-    /// The engines that had started when the last slot was granted. Any other one can replace an engine that has vanished.
-    members: Option<BTreeSet<EngineId>>,
 }
 
 /// The pin's next reloads.
@@ -78,14 +77,20 @@ pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
     let (reloads, current) = (observed.reloads, observed.current);
     memory.queue.observe(reloads, current, &observed.engines);
     let mut next = reloads.clone();
-    if observed.is_complete {
-        replace_vanished(&observed.engines, &mut memory.members, &mut next);
+    if observed.is_complete && (1..MAX_WATCHED_ENGINES).contains(&next.members.len()) {
+        replace_vanished(&observed.engines, &mut next);
     }
     judge_engines(observed, memory, &mut next);
     judge_version(observed, memory, &mut next);
     match reloads.limit.is_limited() {
         true => grant_slots(observed, memory, &mut next),
         false => next.reloaded.clear(),
+    }
+    if next.slots.is_empty() && next.reloaded.is_empty() {
+        next.members.clear();
+    } else if observed.is_complete && next.members.is_empty() {
+        let started = running(&observed.engines).filter(|(_, it)| it.availability() != Starting);
+        next.members = BTreeSet::from_iter(started.take(MAX_WATCHED_ENGINES).map(|(id, _)| hash(id)));
     }
     next
 }
@@ -112,16 +117,19 @@ fn running<'a>(engines: &'a Engines<'a>) -> impl Iterator<Item = (&'a EngineId, 
     reports.filter(|(_, report)| !report.has_stopped)
 }
 
+fn hash((node, name): &EngineId) -> u32 {
+    hash_id(&format!("{node} {name}")) as u32
+}
+
 /// Forgets one counted engine that has vanished for each new engine that is available.
-fn replace_vanished(engines: &Engines<'_>, members: &mut Option<BTreeSet<EngineId>>, next: &mut Reloads) {
-    let started = running(engines).filter(|(_, report)| report.availability() != Starting);
-    let members = members.get_or_insert_with(|| started.map(|(id, _)| id.clone()).collect());
+fn replace_vanished(engines: &Engines<'_>, next: &mut Reloads) {
     let (mut vanished, _) = budget(next, engines);
-    let new = running(engines).filter(|(id, it)| it.is_serving() && !members.contains(id));
-    let new = Vec::from_iter(new.map(|(id, _)| id).filter(|id| !next.reloaded.contains(id)));
     vanished.retain(|id| !engines.contains_key(id));
-    for (id, replacement) in vanished.iter().zip(new) {
-        members.insert(replacement.clone());
+    for id in &vanished {
+        let mut new = running(engines).filter(|(id, it)| it.is_serving() && !next.reloaded.contains(id));
+        if !new.any(|(id, _)| next.members.insert(hash(id))) {
+            break;
+        }
         next.slots.retain(|slot| holder(slot) != *id);
         next.reloaded.remove(id);
         next.engines.remove(id);
@@ -295,8 +303,10 @@ fn grant_slots(observed: &Observed<'_>, memory: &mut Memory, next: &mut Reloads)
         // Reloading an engine that is already counted costs nothing.
         let cost = usize::from(!counted.contains(&holder(&slot)));
         if cost <= free && next.slots.len() < MAX_SLOTS {
-            (free, memory.members) = (free - cost, None);
+            free -= cost;
             next.slots.push(slot);
+            // `decide` lists them again, which it cannot do while reports are missing.
+            next.members.retain(|_| !observed.is_complete);
         }
     }
     next.slots.sort_by_cached_key(holder);

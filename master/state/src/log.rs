@@ -316,6 +316,8 @@ record! {
             4 => load_ms: u64,
             /// Changes of [`Reloads::reloaded`]. `false` removes an engine.
             5 => reloaded: Vec<(EngineId, bool)>,
+            /// The new [`Reloads::members`], if they change.
+            6 => members: Option<BTreeSet<u32>>,
         }
     }
 }

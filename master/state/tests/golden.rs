@@ -451,7 +451,7 @@ fn entries_of_cluster_version_18_are_frozen_and_lose_their_new_fields_before_it(
         is_finished: true,
         is_good: true,
         load_ms: 900,
-        reloaded: Vec::new(),
+        ..Default::default()
     };
     let entries = |is_new: bool| {
         let mut change = Box::new(log::PinChange::new("chat".into(), 1, PinSettings::default()));
@@ -486,12 +486,13 @@ fn entries_of_cluster_version_18_are_frozen_and_lose_their_new_fields_before_it(
 
 #[test]
 fn entries_of_cluster_version_21_are_frozen_and_lose_their_reloaded_engines_before_it() {
-    let entry = |reloaded: &[bool]| {
+    let entry = |reloaded: &[bool], members: Option<[u32; 2]>| {
         let reloaded = reloaded
             .iter()
             .map(|is_reloaded| ((node(), "engine".into()), *is_reloaded));
         let progress = log::RolloutProgress {
             reloaded: reloaded.collect(),
+            members: members.map(Into::into),
             ..Default::default()
         };
         log::Mutation::SetReloads {
@@ -504,11 +505,15 @@ fn entries_of_cluster_version_21_are_frozen_and_lose_their_reloaded_engines_befo
         }
         .at(1_000)
     };
-    let new = entry(&[true, false]);
-    assert_eq!(new.encode(20), entry(&[]).encode(20));
-    let bytes = new.encode(21).unwrap();
-    check_file(&format!("{NUMBERED}/32_set_reloads.hex"), &bytes);
-    assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(new));
+    for (name, new) in [
+        ("32_set_reloads", entry(&[true, false], None)),
+        ("33_set_reloads", entry(&[], Some([7, u32::MAX]))),
+    ] {
+        assert_eq!(new.encode(20), entry(&[], None).encode(20));
+        let bytes = new.encode(21).unwrap();
+        check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
+        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(new));
+    }
 }
 
 #[test]

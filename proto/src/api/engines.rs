@@ -126,7 +126,7 @@ pub struct EngineReport {
     /// The version that its node links, which the status is about. Older releases omit it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub wanted: Option<ModelRef>,
-    /// A random number that identifies one reload, while the engine waits for a slot or uses it. See [`ReloadGate`].
+    /// A number that identifies one reload, while the engine waits for a slot or uses it. See [`ReloadGate`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<u64>,
     /// Its latest ticket, until it begins that reload. Unlike `ticket`, this outlasts a crash of the engine.

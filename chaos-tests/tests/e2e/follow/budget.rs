@@ -99,6 +99,31 @@ async fn a_turn_outlasts_a_switch_until_min_healthy_but_not_a_rollback() -> Resu
 }
 
 #[tokio::test]
+async fn a_turn_outlasts_a_killed_follow_until_min_healthy() -> Result<()> {
+    for dies_in_the_load in [false, true] {
+        let mut engines = Engines::start_with(1, 2, "1", &["--min-healthy=1h"]).await?;
+        engines.block_loads(dies_in_the_load);
+        engines.fleet.next_version(BYTES, "").await?;
+        let victim = begin_loads(&engines.mocks, 1).await?[0];
+        let shown = if dies_in_the_load {
+            "loading"
+        } else {
+            "keeping its turn"
+        };
+        engines.fleet.prints("pin get chat", shown).await?;
+        engines.followers[victim].kill();
+        engines.block_loads(false);
+        engines.followers[victim].start()?;
+        engines.fleet.prints("pin get chat", "keeping its turn").await?;
+        tokio::time::sleep(QUIET).await;
+        assert_eq!(engines.reloaded(), 1);
+        engines.followers[victim].terminate(JOB).await?;
+        begin_loads(&engines.mocks, 2).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_engine_keeps_its_turn_until_it_passes_its_health_check() -> Result<()> {
     let engines = Engines::start(1, 3, "1").await?;
     engines.wedge().await?;
@@ -207,7 +232,7 @@ async fn a_hung_load_fails_at_its_timeout_and_a_plain_rollback_returns_to_the_go
 
 #[tokio::test]
 async fn an_engine_that_vanished_in_its_reload_uses_the_budget_until_another_replaces_it() -> Result<()> {
-    let mut engines = Engines::start(1, 2, "1").await?;
+    let mut engines = Engines::start_with(3, 2, "1", &[]).await?;
     engines.block_loads(true);
     let next = engines.fleet.next_version(BYTES, "").await?;
     engines.until_queued(1).await?;
@@ -220,6 +245,9 @@ async fn an_engine_that_vanished_in_its_reload_uses_the_budget_until_another_rep
         .await?;
     engines.fleet.prints("pin get chat", "it has vanished").await?;
     assert_eq!(engines.reloaded(), 1);
+    // Only the next leader sees the replacement.
+    let leader = engines.fleet.cluster.leader().await?;
+    engines.fleet.cluster.masters[leader].kill();
     let (_mock, url) = engine::start(&next).await?;
     let _follow = engines.fleet.follow_server("vllm", &url, &[])?;
     until(&engines.mocks[1 - victim], "the other reloads", |it| {

@@ -302,6 +302,7 @@ fn an_engine_that_vanishes_in_its_reload_only_uses_the_budget_until_it_is_replac
         assert_eq!((fleet.after(3600), fleet.is_stopped()), (vec![0], false));
         fleet.switch("next");
         assert_eq!(fleet.join(Starting), NONE);
+        fleet.memory = Memory::default();
         match is_removed {
             true => fleet.role = NodeRole::Removed,
             false => fleet.engines[3].1.availability = Some(Available),

@@ -191,6 +191,9 @@ impl Apply<'_> {
                 false => reloads.reloaded.remove(&engine),
             };
         }
+        if let Some(members) = &progress.members {
+            reloads.members.clone_from(members);
+        }
         self.replace_record(name, record);
         if progress.is_good {
             self.end_rollout(name);

@@ -35,7 +35,7 @@ impl Entry {
                 return Err(Reply::Gated { required });
             }
             Mutation::SetReloads { progress, .. } if version < BUDGET_CLUSTER_VERSION => {
-                progress.reloaded.clear()
+                (progress.reloaded, progress.members) = (Vec::new(), None)
             }
             Mutation::AuthoriseNetworkDownload { .. } if version < NETWORKS_CLUSTER_VERSION => {
                 let required = NETWORKS_CLUSTER_VERSION;
