@@ -4,6 +4,7 @@
 mod choice;
 mod following;
 mod mounts;
+mod queue;
 
 mod csi {
     tonic::include_proto!("csi.v1");
@@ -22,6 +23,7 @@ use kube::runtime::{WatchStreamExt, watcher::watch_object};
 use mooncake_proto::{catalog, names::NodeCatalog, text::escape};
 use mounts::{Mounts, Target};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use queue::MountQueue;
 use registration::registration_server::RegistrationServer;
 use std::{
     collections::HashMap,
@@ -71,9 +73,7 @@ pub struct Args {
 struct Driver {
     client: kube::Client,
     args: Args,
-    mounts: Arc<Mounts>,
-    /// Fair, so an unmount cannot overtake a mount whose caller has given up.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    queue: MountQueue,
     /// When each waiting volume last called, by lease, and the file that tells the client of its model.
     waiters: parking_lot::Mutex<HashMap<String, (Instant, Option<fs::File>)>>,
     health: Arc<Health>,
@@ -94,11 +94,10 @@ pub async fn run(
     let _ = fs::remove_file(&socket);
     let listener = UnixListener::bind(&socket).with_context(|| format!("cannot listen on {socket:?}"))?;
     let driver = Arc::new(Driver {
-        mounts: Arc::new(Mounts {
+        queue: MountQueue::new(Mounts {
             root: args.root.clone(),
             pods: args.kubelet_dir.join("pods"),
         }),
-        turn: Arc::default(),
         waiters: Default::default(),
         mounted: health.metric("volumes_mounted", "Volumes that are mounted on this node"),
         timeouts: health.metric(
@@ -116,6 +115,7 @@ pub async fn run(
         .serve_with_incoming(UnixListenerStream::new(listener));
     let result = tokio::select! {
         result = server => result.context("cannot serve the kubelet"),
+        () = driver.beat() => Ok(()),
         () = driver.maintain() => Ok(()),
         () = driver.follow() => Ok(()),
         () = stop => Ok(()),
@@ -125,25 +125,23 @@ pub async fn run(
 }
 
 impl Driver {
-    /// Runs `change` to its end, even if this future is dropped.
-    async fn with_mounts<T: Send + 'static>(
-        &self,
-        change: impl FnOnce(&Mounts) -> io::Result<T> + Send + 'static,
-    ) -> io::Result<T> {
-        let (turn, mounts) = (self.turn.clone().lock_owned().await, self.mounts.clone());
-        spawn_blocking(move || (change(&mounts), turn).0).await?
+    /// The driver counts as alive even if the store hangs. A restart would not help, and it could unmount nothing meanwhile.
+    async fn beat(&self) {
+        loop {
+            self.health.beat();
+            sleep(MAINTENANCE_INTERVAL).await;
+        }
     }
 
     async fn maintain(&self) {
         loop {
-            match self.with_mounts(Mounts::maintain).await {
+            match self.queue.run(Mounts::maintain).await {
                 Ok(mounted) => _ = self.mounted.set(mounted),
                 Err(error) => tracing::warn!(%error, "cannot check the mounts and their leases"),
             }
             self.waiters
                 .lock()
                 .retain(|_, (called, _)| called.elapsed() < WAITER_MEMORY);
-            self.health.beat();
             sleep(MAINTENANCE_INTERVAL).await;
         }
     }
@@ -161,7 +159,7 @@ impl Driver {
     }
 
     async fn advance_all(&self) -> anyhow::Result<()> {
-        let (volumes, root) = (self.with_mounts(Mounts::following).await?, self.args.root.clone());
+        let (volumes, root) = (self.queue.run(Mounts::following).await?, self.args.root.clone());
         if volumes.is_empty() {
             return Ok(());
         }
@@ -192,7 +190,8 @@ impl Driver {
         let gate = catalog.reload_gate(&cluster_name).cloned();
         if gate.as_ref() != own.reload_gate(&cluster_name) {
             let target = target.clone();
-            self.with_mounts(move |mounts| mounts.set_reload_gate(&target, gate))
+            self.queue
+                .run(move |mounts| mounts.set_reload_gate(&target, gate))
                 .await?;
         }
         let version = match catalog.pin(&cluster_name) {
@@ -207,7 +206,8 @@ impl Driver {
         };
         if let Some(version) = version.cloned() {
             tracing::info!(model = %version.model, volume = target.id(), "updating a volume");
-            self.with_mounts(move |mounts| mounts.advance(&target, &cluster_name, &version))
+            self.queue
+                .run(move |mounts| mounts.advance(&target, &cluster_name, &version))
                 .await?;
         }
         Ok(())
@@ -270,7 +270,7 @@ impl Driver {
                         }
                         None => mounts.mount(&target, &version.path),
                     };
-                    match self.with_mounts(mount).await {
+                    match self.queue.run(mount).await {
                         Ok(()) => {
                             tracing::info!(%model, lease, elapsed_ms = started.elapsed().as_millis(), "mounted");
                             return Ok(());
@@ -319,12 +319,14 @@ impl csi::node_server::Node for Driver {
     async fn node_publish_volume(&self, request: Request<csi::Publish>) -> Reply<Empty> {
         let request = request.into_inner();
         let target = self
+            .queue
             .mounts
             .target(&request.target_path)
             .map_err(Status::invalid_argument)?;
         let probe = target.clone();
         let (is_new, is_mounted) = self
-            .with_mounts(move |_| Ok((probe.create()?, probe.is_mounted()?)))
+            .queue
+            .run(move |_| Ok((probe.create()?, probe.is_mounted()?)))
             .await?;
         // A restarted kubelet publishes its volumes again. They stay as they are, even if their Pin has gone.
         if is_mounted {
@@ -343,7 +345,8 @@ impl csi::node_server::Node for Driver {
         let announcement = match &wanted {
             Wanted::Model(name) => {
                 let name = name.clone();
-                self.with_mounts(move |mounts| mooncake_files::awaited::announce(&mounts.root, &name))
+                self.queue
+                    .run(move |mounts| mooncake_files::awaited::announce(&mounts.root, &name))
                     .await
                     .ok()
             }
@@ -363,11 +366,12 @@ impl csi::node_server::Node for Driver {
 
     async fn node_unpublish_volume(&self, request: Request<csi::Unpublish>) -> Reply<Empty> {
         let target = self
+            .queue
             .mounts
             .target(&request.get_ref().target_path)
             .map_err(Status::invalid_argument)?;
         let lease = target.lease.clone();
-        let result = self.with_mounts(move |mounts| mounts.unmount(&target)).await;
+        let result = self.queue.unmount(target).await;
         result.map_err(|error| Status::internal(format!("cannot unmount the model: {error}")))?;
         tracing::info!(lease, "unmounted");
         Ok(Response::new(Empty {}))

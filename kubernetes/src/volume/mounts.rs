@@ -118,16 +118,13 @@ impl Mounts {
         ignore(ErrorKind::NotFound, fs::remove_file(marker))
     }
 
-    /// Needs nothing from the store, whose drive may have died.
-    pub fn unmount(&self, target: &Target) -> io::Result<()> {
-        let path = target.dir.join(MOUNT_DIR);
-        ignore(ErrorKind::NotFound, fs::remove_file(target.dir.join(REMOUNTING)))?;
-        target.detach()?;
-        let released = self.release_following(target);
-        if let Err(error) = released.and_then(|()| Leases::of(&self.root).release(&target.lease)) {
-            tracing::warn!(lease = target.lease, %error, "cannot release the lease yet");
+    /// Releases the leases of a volume that was [removed](Target::remove).
+    pub fn release(&self, target: &Target) -> io::Result<()> {
+        if target.is_mounted()? {
+            return Ok(());
         }
-        ignore(ErrorKind::NotFound, fs::remove_dir(&path))
+        self.release_following(target)?;
+        Leases::of(&self.root).release(&target.lease)
     }
 
     /// Ends the leases that a crash or a reboot left without a mount, and renews the mounts of replaced directories.
@@ -166,6 +163,13 @@ impl Target {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
             other => other.map(|()| true),
         }
+    }
+
+    /// Unmounts the volume, and deletes the mount point. Needs nothing from the store, whose drive may have died.
+    pub fn remove(&self) -> io::Result<()> {
+        ignore(ErrorKind::NotFound, fs::remove_file(self.dir.join(REMOUNTING)))?;
+        self.detach()?;
+        ignore(ErrorKind::NotFound, fs::remove_dir(self.path()))
     }
 
     /// The mount point.
@@ -272,19 +276,6 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_removed_although_the_store_cannot_be_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let (root, pods) = (dir.path().join("store"), dir.path().join("pods"));
-        fs::write(&root, "not a directory").unwrap();
-        let mounts = Mounts { root, pods };
-        let volume = mounts.volume("a", "x").unwrap();
-        fs::create_dir_all(volume.path()).unwrap();
-        assert!(Leases::of(&mounts.root).list().is_err());
-        mounts.unmount(&volume).unwrap();
-        assert!(!volume.path().exists());
-    }
-
-    #[test]
     fn a_lease_without_a_mount_is_released_unless_another_program_took_it() {
         let dir = tempfile::tempdir().unwrap();
         let (root, pods) = (dir.path().join("store"), dir.path().join("pods"));
@@ -310,7 +301,8 @@ mod tests {
         fs::remove_dir(mounts.root.join("m/v")).unwrap();
         assert_eq!(mounts.maintain().unwrap(), 0);
         assert!(leases.list().unwrap().into_keys().eq(["backup", "pod.a.x"]));
-        mounts.unmount(&volume).unwrap();
+        volume.remove().unwrap();
+        mounts.release(&volume).unwrap();
         assert!(leases.list().unwrap().into_keys().eq(["backup"]));
     }
 }
