@@ -1,4 +1,34 @@
 //! Runs the real masters under random faults, deterministically and in virtual time. See `docs/internals/simulator.md`.
+//!
+//! # Checks
+//! Some bursts of faults stay for 15 s, as does the healed cluster at the end. The first three checks apply to the last 5 s
+//! of those periods.
+//! - `majority_serves`: A job is accepted, a write passes the load balancer, and every node that knows a serving master
+//!   has a session, provided that a majority runs, has had working disks for 15 s, and all reach each other.
+//! - `leadership_settles`: Under the same condition, no election follows another within 20 s.
+//! - `ready_serves`: Every master that stays ready completes a write, then or in the 2 s before.
+//! - `requests_end`: A running master responds to every such write within 12 s.
+//! - `nodes_stay`: No node joins the unrelated cluster, even while all masters are down.
+//! - `tolerance_holds`: A write passes the load balancer after as many masters are killed as the failure tolerance
+//!   allows.
+//! - `one_cluster`: After a restore or recovery, only the new master is ready and takes writes, and it has every running
+//!   node.
+//! - `keeps_running`, `panic`: No master exits unless it was stopped or removed, and no task panics.
+//! - `linear`: Besides jobs, no master shows an older pin, accepts a revoked token, or refuses a new one.
+//! - `download_stays`, `pause_holds`: No log entry moves a download from a source that is merely slow, or reads a source
+//!   during its pause.
+//! - `download_moves`: Every download has a live job with its source and seed. One that is paused or timing out holds up
+//!   no other job for those 5 s.
+//! - `slot_limit`, `slot_order`: For those 5 s, no node is over its limit, and no download waits behind a lower rank or a
+//!   blocked transfer. These, and the previous wait, are judged only while links and disks work.
+//! - `reload_budget`: No reload takes an available engine while the budget is spent. A crash after a reload counts once
+//!   the leader has had 8 s to learn of it.
+//! - `rollout_stops`: No reload of a version starts after `--max-reloading` of them have failed, or 8 s after one failed
+//!   or crashed its engine, provided that the leader could see that.
+//! - `rollout_converges`: After healing, a rollback or a sound version reaches every healthy engine. The operator resumes
+//!   only if the pin says that its budget is spent.
+//! - `convergence`: After healing, all masters are ready and count towards the tolerance, all nodes have sessions, and
+//!   all jobs end.
 
 mod budget;
 mod callers;
