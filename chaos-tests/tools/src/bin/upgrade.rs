@@ -1,4 +1,8 @@
 //! Rolling upgrades from the binaries of an earlier release. Run it through `scripts/test-upgrade.sh`.
+//!
+//! After each restart the download must advance, new jobs must complete, and both versions of `mooncakectl` must work. No
+//! byte may be downloaded twice. From a release with pins and tokens, the cluster uses TLS and a pin is updated after each
+//! restart. Finally, the old models are damaged, repaired and deleted.
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
