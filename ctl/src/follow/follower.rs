@@ -195,6 +195,7 @@ impl<'a> Follower<'a> {
             Ok(()) => self.check_health().await,
             Err(fault) => self.record_fault(fault, started),
         }
+        self.resume_trial();
         self.update_trial();
         let mut status = match (looked, wanted) {
             (Err(fault), wanted) => {
@@ -223,6 +224,7 @@ impl<'a> Follower<'a> {
             status = (EngineStatus::Failed, why);
         }
         self.resume_trial();
+        self.inherited = self.inherited.filter(|_| self.is_starting());
         self.update_trial();
         if self.attempts.plan.is_none() && self.trial.is_none() {
             self.report.ticket = None;
@@ -263,17 +265,18 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Starts the trial of an inherited turn over, once the engine is up with the version.
+    /// Starts the trial of an inherited turn over, once the engine is up with whole weights.
     fn resume_trial(&mut self) {
-        let is_up = self.health.availability() != EngineAvailability::Starting;
+        let is_up = !self.is_starting() && !self.is_paused() && !self.loaded.is_empty();
         let ticket = self.inherited.take_if(|_| is_up);
-        if ticket.is_some() && self.has_wanted() && self.trial.is_none() {
+        if ticket.is_some() && self.report.ticket.is_none() && !self.report.has_failed {
             (self.report.ticket, self.trial) = (ticket, Some(Instant::now()));
         }
     }
 
-    fn has_wanted(&self) -> bool {
-        self.report.wanted.as_ref().is_some_and(|it| self.loaded.has(it))
+    /// A paused engine is not checked, so its health says nothing.
+    fn is_starting(&self) -> bool {
+        self.health.availability() == EngineAvailability::Starting && !self.is_paused()
     }
 
     /// A trial ends early if the leader takes the slot away, as a rollback does. It outlasts a switch only if the engine
@@ -283,7 +286,8 @@ impl<'a> Follower<'a> {
             .report
             .ticket
             .is_some_and(|ticket| self.gate.tickets.contains(&ticket));
-        let is_worthwhile = self.has_wanted() || self.health.availability() == EngineAvailability::Available;
+        let is_wanted = self.report.wanted.as_ref().is_some_and(|it| self.loaded.has(it));
+        let is_worthwhile = is_wanted || self.health.availability() == EngineAvailability::Available;
         let goes_on =
             has_slot && is_worthwhile && self.health.is_on_trial(self.args.min_healthy) && !self.is_paused();
         // Each failed check restarts the wait, but a busy engine must not keep its turn for ever.
@@ -503,7 +507,7 @@ impl<'a> Follower<'a> {
             self.report.ticket = None;
             return missing;
         }
-        if self.health.availability() == EngineAvailability::Starting && !self.is_paused() {
+        if self.is_starting() {
             self.report.ticket = None;
             return Some("waiting until the engine has started".into());
         }

@@ -86,11 +86,13 @@ pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
         true => grant_slots(observed, memory, &mut next),
         false => next.reloaded.clear(),
     }
-    if next.slots.is_empty() && next.reloaded.is_empty() {
+    if next.slots.iter().all(|slot| slot.is_foreign) && next.reloaded.is_empty() {
         next.members.clear();
     } else if observed.is_complete && next.members.is_empty() {
         let started = running(&observed.engines).filter(|(_, it)| it.availability() != Starting);
-        next.members = BTreeSet::from_iter(started.take(MAX_WATCHED_ENGINES).map(|(id, _)| hash(id)));
+        let (mut members, _) = budget(&next, &observed.engines);
+        members.extend(started.map(|(id, _)| id.clone()));
+        next.members = members.iter().take(MAX_WATCHED_ENGINES).map(hash).collect();
     }
     next
 }

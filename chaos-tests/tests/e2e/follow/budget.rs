@@ -100,23 +100,24 @@ async fn a_turn_outlasts_a_switch_until_min_healthy_but_not_a_rollback() -> Resu
 
 #[tokio::test]
 async fn a_turn_outlasts_a_killed_follow_until_min_healthy() -> Result<()> {
-    for dies_in_the_load in [false, true] {
+    for (dies_in_the_load, switches) in [(false, false), (false, true), (true, false)] {
         let mut engines = Engines::start_with(1, 2, "1", &["--min-healthy=1h"]).await?;
         engines.block_loads(dies_in_the_load);
         engines.fleet.next_version(BYTES, "").await?;
         let victim = begin_loads(&engines.mocks, 1).await?[0];
-        let shown = if dies_in_the_load {
-            "loading"
-        } else {
-            "keeping its turn"
-        };
-        engines.fleet.prints("pin get chat", shown).await?;
+        if !dies_in_the_load {
+            engines.fleet.prints("pin get chat", "keeping its turn").await?;
+        }
+        if switches {
+            engines.fleet.next_version(BYTES, "").await?;
+        }
         engines.followers[victim].kill();
         engines.block_loads(false);
         engines.followers[victim].start()?;
         engines.fleet.prints("pin get chat", "keeping its turn").await?;
         tokio::time::sleep(QUIET).await;
         assert_eq!(engines.reloaded(), 1);
+        assert!(dies_in_the_load || engines.mocks[victim].lock().loads.len() == 1);
         engines.followers[victim].terminate(JOB).await?;
         begin_loads(&engines.mocks, 2).await?;
     }

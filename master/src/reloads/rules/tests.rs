@@ -312,6 +312,17 @@ fn an_engine_that_vanishes_in_its_reload_only_uses_the_budget_until_it_is_replac
 }
 
 #[test]
+fn the_only_engine_is_replaced_although_its_grant_recorded_no_members() {
+    let mut fleet = Fleet::new("1", 1);
+    fleet.report(0, Loading);
+    fleet.silent = 1;
+    fleet.reloads.members.clear();
+    assert_eq!(fleet.join(Starting), [0]);
+    fleet.engines[1].1.availability = Some(Available);
+    assert_eq!(fleet.after(0), NONE);
+}
+
+#[test]
 fn a_counted_engine_gets_a_slot_although_the_budget_is_spent() {
     let mut fleet = Fleet::new("1", 3);
     fleet.report(0, Loading);
