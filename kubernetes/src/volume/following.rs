@@ -60,7 +60,7 @@ impl Mounts {
         );
         let fill = || {
             // First, so that `following` finds the volume if this call is cut off.
-            self.lease(&lease_id(target, &version.path), &version.path)?;
+            self.lease(target, &lease_id(target, &version.path), &version.path)?;
             mount("mooncake", &path, "tmpfs", flags, Some(c"size=4m,mode=755"))?;
             fs::create_dir(path.join(".mooncake"))?;
             self.advance(target, cluster_name, version)?;
@@ -107,7 +107,7 @@ impl Mounts {
         if identity(&point).ok() == Some(identity(&self.root.join(version))?) {
             return Ok(());
         }
-        let tree = self.lease(&lease_id(target, version), version)?;
+        let tree = self.lease(target, &lease_id(target, version), version)?;
         fs::create_dir_all(&point)?;
         if is_mounted_below(&target.path(), version)? {
             unmount(&point, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH)?;

@@ -115,7 +115,6 @@ pub async fn run(
         .serve_with_incoming(UnixListenerStream::new(listener));
     let result = tokio::select! {
         result = server => result.context("cannot serve the kubelet"),
-        () = driver.beat() => Ok(()),
         () = driver.maintain() => Ok(()),
         () = driver.follow() => Ok(()),
         () = stop => Ok(()),
@@ -126,16 +125,19 @@ pub async fn run(
 
 impl Driver {
     /// The driver counts as alive even if the store hangs. A restart would not help, and it could unmount nothing meanwhile.
-    async fn beat(&self) {
-        loop {
-            self.health.beat();
-            sleep(MAINTENANCE_INTERVAL).await;
-        }
-    }
-
     async fn maintain(&self) {
         loop {
-            match self.queue.run(Mounts::maintain).await {
+            let mut check = std::pin::pin!(self.queue.run(Mounts::maintain));
+            let result = loop {
+                self.health.beat();
+                match tokio::time::timeout(MAINTENANCE_INTERVAL, &mut check).await {
+                    Ok(result) => break result,
+                    Err(_) => tracing::warn!(
+                        "the store does not respond, so nothing can be mounted. Check its drive"
+                    ),
+                }
+            };
+            match result {
                 Ok(mounted) => _ = self.mounted.set(mounted),
                 Err(error) => tracing::warn!(%error, "cannot check the mounts and their leases"),
             }

@@ -71,7 +71,7 @@ impl Mounts {
             return Ok(());
         }
         let mounted = self
-            .lease(&target.lease, version)
+            .lease(target, &target.lease, version)
             .and_then(|tree| attach(&tree, &target.path()));
         if mounted.is_err() {
             // The kubelet may never call again. What this misses, `maintain` finds.
@@ -81,12 +81,14 @@ impl Mounts {
     }
 
     /// Leases the version, and returns a read-only mount of it that is not attached yet.
-    pub fn lease(&self, id: &str, version: &Path) -> io::Result<OwnedFd> {
+    pub fn lease(&self, target: &Target, id: &str, version: &Path) -> io::Result<OwnedFd> {
         let directory = Leases::of(&self.root).acquire(id, version)?;
         let flags =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
         let tree = open_tree(&directory, "", flags)?;
         restrict(&tree)?;
+        // The volume may have been removed while the store hung.
+        fs::symlink_metadata(target.path())?;
         Ok(tree)
     }
 
@@ -95,7 +97,7 @@ impl Mounts {
         let path = target.dir.join(MOUNT_DIR);
         let identity = |path: &Path| fs::symlink_metadata(path).map(|found| (found.dev(), found.ino()));
         if identity(&self.root.join(version))? != identity(&path)? {
-            let tree = self.lease(&target.lease, version)?;
+            let tree = self.lease(target, &target.lease, version)?;
             fs::write(target.dir.join(REMOUNTING), "")?;
             // Nothing can be mounted on top of a removed directory.
             unmount(&path, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH)?;
@@ -113,7 +115,7 @@ impl Mounts {
     fn finish_replacement(&self, target: &Target, version: &Path) -> io::Result<()> {
         let marker = target.dir.join(REMOUNTING);
         if marker.exists() && !target.is_mounted()? {
-            attach(&self.lease(&target.lease, version)?, &target.path())?;
+            attach(&self.lease(target, &target.lease, version)?, &target.path())?;
         }
         ignore(ErrorKind::NotFound, fs::remove_file(marker))
     }

@@ -31,7 +31,7 @@ impl MountQueue {
         spawn_blocking(move || (change(&mounts), guard).0).await?
     }
 
-    /// Succeeds even if the store hangs. A mount that it then overtakes fails, because its mount point is gone, and
+    /// Succeeds even if the store hangs. A change that it then overtakes fails, because its mount point is gone, and
     /// [`Mounts::maintain`] or [`Mounts::following`] releases the leases later.
     pub async fn unmount(&self, target: Target) -> io::Result<()> {
         let (guard, volume) = (timeout(STORE_TIMEOUT, self.lock.lock()).await, target.clone());
