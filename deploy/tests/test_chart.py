@@ -5,6 +5,8 @@ import os
 import re
 import shutil
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.error import HTTPError
 
@@ -27,6 +29,7 @@ from manual import Reader, examples
 from sandbox import (
     REPO,
     VERSION,
+    WORK,
     Sandbox,
     assert_closed,
     assert_staged,
@@ -346,7 +349,9 @@ def test_chart(sandbox: Sandbox) -> None:
     audit_log(chart)
     full_restart(chart)
     disruption_budget(chart)
-    refused_upgrade(chart)
+    with without_first_master(chart):
+        refuse_restart()
+        chart.upgrade("master.serviceAnnotations.restarts=nothing")
     rolling_upgrade_to_rdma(chart)
     way_back_from_a_bad_setting(chart)
     replace_master(chart)
@@ -432,21 +437,26 @@ def disruption_budget(chart: Installation) -> None:
     chart.wait()
 
 
-def refused_upgrade(chart: Installation) -> None:
+@contextmanager
+def without_first_master(chart: Installation) -> Iterator[None]:
+    """The other two must keep running and serving."""
     cluster = chart.cluster
     node = cluster.pods()["mooncake-master-0"].node
     run("kubectl", "cordon", node)
     run("kubectl", "delete", "pod/mooncake-master-0")
     survivors = set(cluster.ready("master"))
     assert len(survivors) == 2
-    upgrade = ("helm", "upgrade", "mooncake", CHART, "--reuse-values", "--set")
-    refusal = run(*upgrade, "master.podAnnotations.restart=1", fails=True)
-    assert "master.forceRestart=true" in refusal
-    chart.upgrade("master.serviceAnnotations.restarts=nothing")
+    yield
     assert set(cluster.ready("master")) == survivors
     cluster.pods()["mooncake-master-1"].exec("mooncakectl", "token", "list")
     run("kubectl", "uncordon", node)
     chart.wait()
+
+
+def refuse_restart() -> None:
+    upgrade = ("helm", "upgrade", "mooncake", CHART, "--reuse-values", "--set")
+    refusal = run(*upgrade, "master.podAnnotations.restart=1", fails=True)
+    assert "master.forceRestart=true" in refusal
 
 
 def way_back_from_a_bad_setting(chart: Installation) -> None:
@@ -527,6 +537,24 @@ def replace_authority(chart: Installation) -> None:
         lambda: all(pod.exec("cat", "/etc/mooncake/tls/ca.crt") != old for pod in pods),
     )
     distribute(chart, "after-rotation")
+
+
+def test_upgrade_from_the_previous_chart(sandbox: Sandbox) -> None:
+    values = {"image": {"tag": VERSION}, "client": CLIENT}
+    chart = Installation(Cluster(sandbox), values, WORK / "0.5.0/deploy/helm/mooncake")
+    chart.wait()
+    # This fails half way, because a StatefulSet's volumes cannot change.
+    change = "--set=master.podAnnotations.restart=1,master.storage=20Gi"
+    run("helm", "upgrade", "mooncake", CHART, "--reuse-values", change, fails=True)
+    with without_first_master(chart):
+        refuse_restart()
+    old = set(chart.cluster.ready("master"))
+    chart.upgrade("master.podAnnotations.restart=1")
+    chart.cluster.until(
+        "new masters", lambda: old.isdisjoint(chart.cluster.pods().values())
+    )
+    chart.wait()
+    distribute(chart, "after-upgrade")
 
 
 def test_own_certificates(sandbox: Sandbox, release: Path) -> None:

@@ -17,7 +17,7 @@ is_ready() {
 # A master joins the cluster after its pod is added, and leaves it before its pod is dropped.
 count=$(find "$installed/" -maxdepth 1 -name '*.id' | head -n "$REPLICAS" | wc -l)
 [ "$count" -ge 3 ] || allow "fewer than three masters are installed, so none can be spared anyway"
-[ ! -e "$installed/pod-$POD_SHA256" ] || allow "this restarts no master"
+[ ! -e "$installed/$POD_KEY" ] || allow "this restarts no master"
 [ "$RESTORE_EPOCH" = 0 ] || [ -e "$installed/restore-epoch-$RESTORE_EPOCH" ] || allow "this is a restore, which restarts all masters"
 
 # A StatefulSet restarts its last pod first, and waits until each is ready again. So the way back from a bad image is open.

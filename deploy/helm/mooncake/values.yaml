@@ -35,7 +35,7 @@ controller:
   replicas: 2
   resources:
     requests: {cpu: 50m, memory: 128Mi}
-  # Of the container that fetches a master's key.
+  # Of the container that fetches a master's key, and of the check before an upgrade.
   keyResources:
     requests: {cpu: 5m, memory: 16Mi}
   nodeSelector: {}

@@ -15,6 +15,9 @@ volumeMounts:
   - {name: tls, mountPath: /etc/mooncake/tls}
   - {{ include "mooncake.apiMount" . }}
 {{- end }}
+{{- define "mooncake.masterPodKey" -}}
+pod-{{ include "mooncake.masterPod" . | sha256sum | trunc 32 }}
+{{- end }}
 {{- define "mooncake.masterPod" -}}
 {{- $self := list . "master" }}
 {{- $master := .Values.master }}
@@ -119,7 +122,7 @@ kind: ConfigMap
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
 data:
   # For the next upgrade's check. They are keys, since a changed value would conflict with an earlier `kubectl apply`.
-  pod-{{ include "mooncake.masterPod" . | sha256sum }}: installed
+  {{ include "mooncake.masterPodKey" . }}: installed
   restore-epoch-{{ $master.restoreEpoch | default 0 | int64 }}: installed
   {{- range $ordinal, $id := $master.ids }}
   {{- $host := include "mooncake.masterHost" (list $ $ordinal) }}
@@ -169,6 +172,7 @@ data:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
+  annotations: { {{- include "mooncake.masterPodKey" . }}: installed}
 spec:
   serviceName: {{ .Release.Name }}-master
   replicas: {{ len $master.ids }}

@@ -1,5 +1,10 @@
 {{- if not .Values.master.forceRestart }}
 {{- $self := list . "upgrade-check" }}
+{{- $podKey := include "mooncake.masterPodKey" . }}
+{{- /* An upgrade that failed may have changed the ConfigMap, but not the StatefulSet. Only Helm itself can look. */}}
+{{- with (lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-master")).metadata }}
+{{- $podKey = ternary $podKey "changed" (hasKey (.annotations | default dict) $podKey) }}
+{{- end }}
 apiVersion: batch/v1
 kind: Job
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
@@ -16,9 +21,9 @@ spec:
   ttlSecondsAfterFinished: 600
   template:
     metadata:
-      labels: {{ merge (include "mooncake.selector" $self | fromYaml) (.Values.master.podLabels | default dict) | toJson }}
       # A service mesh's sidecar would keep the Job from ending.
-      annotations: {sidecar.istio.io/inject: "false", linkerd.io/inject: disabled}
+      labels: {{ merge (dict "sidecar.istio.io/inject" "false") (include "mooncake.selector" $self | fromYaml) (.Values.master.podLabels | default dict) | toJson }}
+      annotations: {linkerd.io/inject: disabled}
     spec:
       {{- $values := dict "image" .Values.image "master" (pick .Values.master "tolerations" "priorityClassName") }}
       {{- include "mooncake.pod" (list (dict "Values" $values "Release" .Release) "master") | nindent 6 }}
@@ -42,13 +47,14 @@ spec:
           command: [sh, -c, {{ .Files.Get "upgrade-check.sh" | replace "$" "$$" | toJson }}]
           terminationMessagePolicy: FallbackToLogsOnError
           env:
-            - {name: POD_SHA256, value: {{ include "mooncake.masterPod" . | sha256sum | quote }}}
+            - {name: POD_KEY, value: {{ $podKey }}}
             - {name: RESTORE_EPOCH, value: {{ .Values.master.restoreEpoch | default 0 | int64 | quote }}}
             - {name: STATEFUL_SET, value: {{ .Release.Name }}-master}
             - {name: POD_DOMAIN, value: {{ splitList "." (include "mooncake.masterHost" (list . 0)) | rest | join "." }}}
             - {name: REPLICAS, value: {{ len .Values.master.ids | quote }}}
           {{- include "mooncake.securityContext" list | nindent 10 }}
-          resources: {{ merge (dict "requests" (dict "cpu" "10m" "memory" "32Mi")) (pick (.Values.master.resources | default dict) "limits") | toJson }}
+          # The smallest that the masters' pods already have, and so the namespace allows.
+          resources: {{ ternary (.Values.controller).keyResources .Values.master.resources (not (empty (.Values.controller).enabled)) | default dict | toJson }}
           volumeMounts:
             - {name: installed, mountPath: /etc/mooncake/installed, readOnly: true}
       volumes:
