@@ -49,7 +49,7 @@ pub struct WaitArgs {
     /// The node's --root, which may be mounted read-only. Needs no network or token
     #[arg(long, value_name = "DIR", env = "MOONCAKE_ROOT", value_parser = input::path())]
     root: Option<PathBuf>,
-    /// The node's HTTP address; overrides --root [default without --root: 127.0.0.1:9300, with TLS if the masters have it]
+    /// The node's HTTP address; overrides --root [default without --root: http://127.0.0.1:9300, or https:// if the masters have TLS]
     #[arg(long = "node-url", alias = "node", value_name = "URL", value_parser = parse_node)]
     node: Option<Url>,
     /// The same as --max-wait

@@ -24,6 +24,14 @@ async fn health_backups_and_returning_a_node_need_no_manual() -> Result<()> {
             .fails(word, 2, &format!("try 'mooncakectl {command}'"))
             .await?;
     }
+    fleet
+        .fails("verify", 2, "try 'mooncakectl verify-signature'")
+        .await?;
+    let (.., hint) = fleet.ctl("token delete x").await?;
+    assert!(
+        hint.contains("'delete'") && !hint.contains("models delete"),
+        "{hint}"
+    );
     let file = fleet.sources.join("backup").display().to_string();
     fleet.fails("cluster backup", 2, "<FILE>").await?;
     fleet.ok(&format!("cluster backup {file}")).await?;
@@ -61,6 +69,11 @@ async fn exported_pins_are_unchanged_by_apply_and_keep_the_sources_that_still_gi
             "create tuned {b} -l pool=007,x=true --count=2 --min-ready=90% --max-reloading=1 --deadline=1h --max-attempts=5 --seeds=2 --keep-last-copy"
         ),
         format!("create changed {a} --all --watch"),
+        "create promoted pin://named --all --watch".into(),
+        format!(
+            "create local {} --all --provider=acme --watch",
+            &b["file://".len()..]
+        ),
     ] {
         fleet.ok(&format!("pin {command}")).await?;
     }
@@ -69,7 +82,7 @@ async fn exported_pins_are_unchanged_by_apply_and_keep_the_sources_that_still_gi
     for command in ["pin export --json", "pin export"] {
         fs::write(&file, fleet.ok(command).await?)?;
         let applied = fleet.ok(&format!("apply -f {} --prune", file.display())).await?;
-        assert_eq!(applied.matches(" unchanged\n").count(), 4, "{applied}");
+        assert_eq!(applied.matches(" unchanged\n").count(), 6, "{applied}");
     }
     let text = fs::read_to_string(&file)?;
     assert_eq!(

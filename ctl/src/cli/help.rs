@@ -79,18 +79,29 @@ pub(crate) fn arrange(command: Command) -> Command {
     add_headings(command).help_template(template)
 }
 
-/// Adds the commands that end with an unknown word, such as `pin rollback` for `rollback`.
+/// Adds the commands that end with an unknown first word, such as `pin rollback` for `rollback`.
 pub(crate) fn suggest_subcommands(mut error: clap::Error) -> clap::Error {
     fn find(command: &Command, path: &str, word: &str) -> Vec<String> {
         let found = command.get_subcommands().flat_map(|sub| {
             match sub.get_name() == word || sub.get_all_aliases().any(|alias| alias == word) {
                 true => vec![format!("{path} {word}")],
+                false if sub.get_name().starts_with(&format!("{word}-")) => {
+                    vec![format!("{path} {}", sub.get_name())]
+                }
                 false => find(sub, &format!("{path} {}", sub.get_name()), word),
             }
         });
         found.collect()
     }
-    if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) {
+    let usage = error
+        .get(ContextKind::Usage)
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let is_first = usage
+        .split_whitespace()
+        .nth(2)
+        .is_some_and(|word| word.starts_with(['[', '<']));
+    if is_first && let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) {
         let found = find(&crate::cli::Cli::command(), "mooncakectl", word);
         let tips = Vec::from_iter(found.iter().map(|command| format!("try '{command}'").into()));
         if !tips.is_empty() {

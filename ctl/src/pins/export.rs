@@ -3,7 +3,10 @@
 use super::{file, request};
 use crate::{api::Api, cli::Format, error::Failure, output::note};
 use mooncake_proto::{
-    api::{MinReady, PIN_SCHEME, PinDetails, PinOutcome, PinSpec, PinTeam, ProblemCode, VersionKind},
+    api::{
+        MODEL_SCHEME, MinReady, PIN_SCHEME, PinDetails, PinOutcome, PinSpec, PinTeam, ProblemCode,
+        VersionKind,
+    },
     manifest::DEFAULT_MAX_ATTEMPTS,
     text::escape_json,
 };
@@ -61,12 +64,12 @@ async fn entry(api: &Api, details: &PinDetails) -> Result<Fields, Failure> {
         }
     }
     note(format!(
-        "pin {name} names itself as its source, because no URL is known to give its version now. The file has only its settings"
+        "pin {name} names itself as its source, because no URL or path is known to give its version now. The file has only its settings"
     ));
     Ok(with(vec![("source", json!(format!("{PIN_SCHEME}{name}")))]))
 }
 
-/// The ways in which the latest version may have been requested. Local paths are left out, since checking one reads the model.
+/// The ways in which the latest version may have been requested. A local path counts only if it is here to be checked.
 fn sources(details: &PinDetails) -> Vec<Fields> {
     let model = &details.pin.wanted().model_ref;
     let origin = details
@@ -75,10 +78,15 @@ fn sources(details: &PinDetails) -> Vec<Fields> {
         .find(|it| it.model_ref == *model && it.kind == VersionKind::Source);
     let Some(url) = origin
         .and_then(|origin| origin.source.as_ref())
-        .filter(|url| url.contains("://"))
+        .filter(|url| url.contains("://") || Path::new(url).is_dir() || Path::new(url).is_file())
     else {
         return Vec::new();
     };
+    // Another pin's version changes, so each `apply` would follow it.
+    if url.starts_with(PIN_SCHEME) || url.starts_with(MODEL_SCHEME) {
+        let source = format!("{MODEL_SCHEME}{}@{}", model.model_id, model.revision);
+        return vec![vec![("source", json!(source))]];
+    }
     let values = |key: &str| {
         let texts = details
             .filters
@@ -96,6 +104,8 @@ fn sources(details: &PinDetails) -> Vec<Fields> {
     );
     let names = [
         ("model_id", json!(model.model_id)),
+        ("format", json!(model.format)),
+        ("provider", json!(model.provider)),
         ("revision", json!(model.revision)),
     ];
     Vec::from_iter((0..=names.len()).map(|count| [&fields, &names[..count]].concat()))
