@@ -48,7 +48,7 @@ async fn health_backups_and_returning_a_node_need_no_manual() -> Result<()> {
 #[tokio::test]
 async fn exported_pins_are_unchanged_by_apply_and_keep_the_sources_that_still_give_their_version()
 -> Result<()> {
-    let fleet = Fleet::start(&[""]).await?;
+    let fleet = Fleet::start(&["--allow-source=push://"]).await?;
     let mut urls = Vec::new();
     for name in ["a", "b"] {
         let directory = fleet.sources.join(name);
@@ -77,17 +77,23 @@ async fn exported_pins_are_unchanged_by_apply_and_keep_the_sources_that_still_gi
     ] {
         fleet.ok(&format!("pin {command}")).await?;
     }
+    fleet
+        .ok(&format!(
+            "push {} --pin=pushed --all --watch",
+            &b["file://".len()..]
+        ))
+        .await?;
     fs::write(fleet.sources.join("a/notes.txt"), "other")?;
     let file = fleet.cluster.dir().join("pins.yaml");
     for command in ["pin export --json", "pin export"] {
         fs::write(&file, fleet.ok(command).await?)?;
         let applied = fleet.ok(&format!("apply -f {} --prune", file.display())).await?;
-        assert_eq!(applied.matches(" unchanged\n").count(), 6, "{applied}");
+        assert_eq!(applied.matches(" unchanged\n").count(), 7, "{applied}");
     }
     let text = fs::read_to_string(&file)?;
     assert_eq!(
         Vec::from_iter(text.lines().filter(|line| line.contains("pin://"))),
-        ["    source: \"pin://changed\""],
+        ["    source: \"pin://changed\"", "    source: \"pin://pushed\""],
         "{text}"
     );
     Ok(())

@@ -3,10 +3,7 @@
 use super::{file, request};
 use crate::{api::Api, cli::Format, error::Failure, output::note};
 use mooncake_proto::{
-    api::{
-        MODEL_SCHEME, MinReady, PIN_SCHEME, PinDetails, PinOutcome, PinSpec, PinTeam, ProblemCode,
-        VersionKind,
-    },
+    api::{MODEL_SCHEME, MinReady, PIN_SCHEME, PinDetails, PinOutcome, PinSpec, PinTeam, ProblemCode},
     manifest::DEFAULT_MAX_ATTEMPTS,
     text::escape_json,
 };
@@ -72,10 +69,7 @@ async fn entry(api: &Api, details: &PinDetails) -> Result<Fields, Failure> {
 /// The ways in which the latest version may have been requested. A local path counts only if it is here to be checked.
 fn sources(details: &PinDetails) -> Vec<Fields> {
     let model = &details.pin.wanted().model_ref;
-    let origin = details
-        .versions
-        .iter()
-        .find(|it| it.model_ref == *model && it.kind == VersionKind::Source);
+    let origin = details.versions.iter().find(|it| it.model_ref == *model);
     let Some(url) = origin
         .and_then(|origin| origin.source.as_ref())
         .filter(|url| url.contains("://") || Path::new(url).is_dir() || Path::new(url).is_file())
