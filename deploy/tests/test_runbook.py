@@ -15,7 +15,6 @@ NOT_RUN = {
     "mooncakectl cluster": "names a group of commands",
     "mooncakectl apply": "needs the reader's pin file",
     "mooncakectl pin update": "needs the reader's pin and source",
-    "mooncakectl jobs get": "needs the reader's job id",
     "systemctl start": "needs a unit",
 }
 
