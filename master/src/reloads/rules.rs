@@ -300,6 +300,7 @@ fn grant_slots(observed: &Observed<'_>, memory: &mut Memory, next: &mut Reloads)
         queued.partition(|(_, it)| observed.is_good() && !it.is_serving() && !it.has_failed);
     memory.queue.sort(&mut queued, &observed.reloads.slots);
     let slot = |(id, it): (&EngineId, &EngineReport)| Some(Slot::new(id.0.clone(), id.1.clone(), it.ticket?));
+    let is_any_missing = counted.iter().any(|id| !observed.engines.contains_key(id));
     let mut free = size.saturating_sub(counted.len());
     for slot in queued.into_iter().filter_map(slot) {
         // Reloading an engine that is already counted costs nothing.
@@ -307,8 +308,8 @@ fn grant_slots(observed: &Observed<'_>, memory: &mut Memory, next: &mut Reloads)
         if cost <= free && next.slots.len() < MAX_SLOTS {
             free -= cost;
             next.slots.push(slot);
-            // `decide` lists them again, which it cannot do while reports are missing.
-            next.members.retain(|_| !observed.is_complete);
+            // `decide` lists the members again, unless a new engine may be the replacement of a missing one.
+            next.members.retain(|_| is_any_missing);
         }
     }
     next.slots.sort_by_cached_key(holder);

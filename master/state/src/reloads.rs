@@ -42,7 +42,7 @@ record! {
             /// The engines that use the budget whenever they are not available, because they were reloaded with a version,
             /// and have not been available with the good one since.
             11 => reloaded: BTreeSet<EngineId>,
-            /// Hashes of the engines that had started when the last slot was granted, or have replaced one since. Any other
+            /// Hashes of the engines that had started at the last grant with no counted engine missing, or have replaced one since. Any other
             /// engine can replace one that has vanished. Empty while that is unknown, or no engine can use the budget.
             12 => members: BTreeSet<u32>,
         }

@@ -25,6 +25,7 @@ struct Fleet {
     role: NodeRole,
     /// This many engines, from the first, do not report.
     silent: usize,
+    is_complete: bool,
 }
 
 impl Fleet {
@@ -46,6 +47,7 @@ impl Fleet {
             now: Instant::now(),
             role: NodeRole::Target,
             silent: 0,
+            is_complete: true,
         };
         fleet.switch("new");
         fleet
@@ -63,7 +65,7 @@ impl Fleet {
                     .map(|(node, report)| ((node.clone(), report.name.clone()), report))
                     .collect(),
                 foreign: Engines::new(),
-                is_complete: true,
+                is_complete: self.is_complete,
                 node: &|node| {
                     if node.0 == "n0" {
                         self.role
@@ -309,6 +311,30 @@ fn an_engine_that_vanishes_in_its_reload_only_uses_the_budget_until_it_is_replac
         }
         assert_eq!(fleet.after(0), [1]);
     }
+}
+
+#[test]
+fn an_engine_that_started_before_a_turn_does_not_replace_its_holder_although_reports_were_missing() {
+    let mut fleet = Fleet::new("1", 3);
+    fleet.report(0, Loading);
+    fleet.join(Available);
+    fleet.is_complete = false;
+    assert_eq!(fleet.report(0, Loaded), [1]);
+    fleet.report(1, Loading);
+    fleet.engines.remove(1);
+    fleet.is_complete = true;
+    assert_eq!(fleet.after(60), [1]);
+}
+
+#[test]
+fn a_replacement_counts_although_a_new_leader_grants_a_slot_before_all_nodes_have_reported() {
+    let mut fleet = Fleet::new("2", 4);
+    fleet.report(0, Loading);
+    (fleet.silent, fleet.is_complete, fleet.memory) = (1, false, Memory::default());
+    fleet.join(Available);
+    assert_eq!(fleet.report(1, Loaded), [0, 2]);
+    fleet.is_complete = true;
+    assert_eq!(fleet.after(0), [2, 3]);
 }
 
 #[test]
