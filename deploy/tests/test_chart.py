@@ -455,7 +455,7 @@ def without_first_master(chart: Installation) -> Iterator[None]:
 
 def refuse_restart() -> None:
     upgrade = ("helm", "upgrade", "mooncake", CHART, "--reuse-values", "--set")
-    refusal = run(*upgrade, "master.podAnnotations.restart=1", fails=True)
+    refusal = run(*upgrade, "master.podAnnotations.restart=now", fails=True)
     assert "master.forceRestart=true" in refusal
 
 
@@ -544,12 +544,12 @@ def test_upgrade_from_the_previous_chart(sandbox: Sandbox) -> None:
     chart = Installation(Cluster(sandbox), values, WORK / "0.5.0/deploy/helm/mooncake")
     chart.wait()
     # This fails half way, because a StatefulSet's volumes cannot change.
-    change = "--set=master.podAnnotations.restart=1,master.storage=20Gi"
+    change = "--set=master.podAnnotations.restart=now,master.storage=20Gi"
     run("helm", "upgrade", "mooncake", CHART, "--reuse-values", change, fails=True)
     with without_first_master(chart):
         refuse_restart()
     old = set(chart.cluster.ready("master"))
-    chart.upgrade("master.podAnnotations.restart=1")
+    chart.upgrade("master.podAnnotations.restart=now")
     chart.cluster.until(
         "new masters", lambda: old.isdisjoint(chart.cluster.pods().values())
     )

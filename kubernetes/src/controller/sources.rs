@@ -71,6 +71,9 @@ pub fn check(rules: &[Rule], namespace: &str, source: &str) -> Result<(), String
     let allowed = Vec::from_iter(rules.map(|rule| spelling(&rule.prefix)));
     let cause = match Source::parse(source) {
         _ if allowed.is_empty() => "may use no source".into(),
+        Ok(_) if may_climb(source) => {
+            return Err("no prefix covers a source that may have a component `..`".into());
+        }
         Ok(_) => format!("may use only {}", allowed.join(", ")),
         Err(why) => return Err(format!("invalid source: {why}")),
     };
@@ -146,5 +149,7 @@ mod tests {
                 .contains("no source")
         );
         assert!("a=org/name".parse::<Rule>().is_err());
+        let climbing = check(&rules, "a", "/srv/a/../b").unwrap_err();
+        assert!(climbing.contains("a component `..`"), "{climbing}");
     }
 }
