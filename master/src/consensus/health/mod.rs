@@ -158,10 +158,15 @@ impl State {
         links.chain(self.blocked().map(|to| (me, to))).collect()
     }
 
+    /// Whether the master is loading a snapshot, and can be expected to finish.
     fn is_installing(&self, id: NodeId) -> bool {
-        self.installs
-            .iter()
-            .any(|(of, guard)| *of == id && guard.strong_count() > 0)
+        let report = self.peers.get(&id).and_then(Peer::current_report);
+        let is_sick = report.is_some_and(|report| rules::sickness(id, &report).is_some());
+        !is_sick
+            && self
+                .installs
+                .iter()
+                .any(|(of, guard)| *of == id && guard.strong_count() > 0)
     }
 
     /// A slow snapshot does not count: requests do not wait for it, and all masters write theirs at the same time.
@@ -625,5 +630,19 @@ mod tests {
         let peer = state.peers.entry(2).or_default();
         (peer.unreachable, peer.blocked) = (vec![4, 5], vec![3]);
         assert!(!state.can_take_over(2, &[1, 2, 3, 4, 5]));
+    }
+
+    #[test]
+    fn a_snapshot_that_waits_for_a_hung_disk_does_not_excuse_a_stalled_commit() {
+        let (mut state, guard) = (State::default(), Arc::new(()));
+        state.installs.push((2, Arc::downgrade(&guard)));
+        for (disk_stall_ms, is_installing) in [(1_000, true), (rules::SICK_MS, false)] {
+            let report = HealthReport {
+                disk_stall_ms,
+                ..HealthReport::default()
+            };
+            state.peers.entry(2).or_default().report = Some((report, Instant::now()));
+            assert_eq!(state.is_installing(2), is_installing);
+        }
     }
 }
