@@ -540,7 +540,8 @@ def replace_authority(chart: Installation) -> None:
 
 
 def test_upgrade_from_the_previous_chart(sandbox: Sandbox) -> None:
-    values = {"image": {"tag": VERSION}, "client": CLIENT}
+    client = {**CLIENT, "config": {**CLIENT.get("config", {}), "label": {"pool": "a"}}}
+    values = {"image": {"tag": VERSION}, "client": client}
     chart = Installation(Cluster(sandbox), values, WORK / "0.5.0/deploy/helm/mooncake")
     chart.wait()
     # This fails half way, because a StatefulSet's volumes cannot change.
