@@ -1,12 +1,10 @@
 //! Reads the file of `apply`. Its keys are the options of `pin create`.
 
 use super::{args::PinArgs, values};
-use crate::{
-    cli::{parse_node, parse_prefix},
-    error::Failure,
-};
+use crate::{cli::parse_node, error::Failure};
+use clap::{Arg, ArgAction, Args, Command, FromArgMatches};
 use mooncake_program::{
-    input, units,
+    input,
     yaml::{self, Kind, Node},
 };
 use mooncake_proto::{
@@ -14,16 +12,23 @@ use mooncake_proto::{
     text::cut,
 };
 use std::{
-    collections::BTreeSet,
+    any::TypeId,
+    collections::{BTreeMap, BTreeSet},
+    error::Error,
+    ffi::OsString,
     path::{Path, PathBuf},
+    sync::LazyLock,
 };
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
 pub(super) const MAX_PINS: usize = 512;
-const KEYS: &str = "name source to all selector count keep keep_last_copy min_ready max_reloading step hold allow_incomplete seed seeds max_attempts \
-    priority deadline model_id revision format provider url_prefix chunk_size include exclude weights base signature \
-    keep_metadata";
 const EXAMPLE: &str = "`mooncakectl apply --help` has an example";
+
+/// The options of `pin create`, whose ids are the file's keys. Lists are split before they reach it.
+static OPTIONS: LazyLock<Command> = LazyLock::new(|| {
+    let command = PinArgs::augment_args(Command::default()).no_binary_name(true);
+    command.mut_args(|arg| arg.value_delimiter(None))
+});
 
 #[derive(Default)]
 pub struct Entry {
@@ -89,15 +94,16 @@ fn pins(document: &Node) -> Result<&[Node], String> {
 fn known_key(given: &str) -> Result<&'static str, String> {
     let letters = |key: &'_ str| key.replace(['_', '-', ' '], "");
     let wanted = letters(given);
-    let known = KEYS.split(' ').find(|key| *key == given);
-    let known = known.or_else(|| {
-        KEYS.split(' ')
-            .find(|key| letters(key).eq_ignore_ascii_case(&wanted))
-    });
+    let options = OPTIONS.get_arguments().map(|arg| arg.get_id().as_str());
+    let keys = Vec::from_iter(["name", "source"].into_iter().chain(options));
+    let known = keys
+        .iter()
+        .copied()
+        .find(|key| letters(key).eq_ignore_ascii_case(&wanted));
     known.ok_or_else(|| {
-        let advice = match input::closest(given, KEYS.split(' ')) {
+        let advice = match input::closest(given, keys.iter().copied()) {
             Some(key) => format!("Did you mean `{key}`?"),
-            None => format!("The fields are: {KEYS}"),
+            None => format!("The fields are: {}", keys.join(" ")),
         };
         format!("unknown field `{}`. {advice}", cut(given))
     })
@@ -116,25 +122,25 @@ fn entry(pin: &Node, directory: &Path, number: usize) -> Result<Entry, String> {
         .and_then(|(_, name)| values::text(name).ok());
     let label = name.map_or_else(|| format!("number {number}").into(), cut);
     let at = |node: &Node, why: String| format!("pin {label}, line {}: {why}", node.line);
-    let (mut entry, mut keys, mut blank_selector) = (Entry::default(), BTreeSet::new(), None);
-    (entry.args.keep_last_copy, entry.args.min_ready) = (Some(false), Some(Default::default()));
-    entry.args.max_reloading = Some(Default::default());
+    let (mut entry, mut keys, mut words) = (Entry::default(), BTreeMap::new(), Vec::new());
     for &(key, value) in &fields {
         let key = known_key(key).map_err(|why| at(value, why))?;
-        if !keys.insert(key) {
+        if keys.insert(key, value).is_some() {
             return Err(at(value, format!("duplicate key `{key}`")));
         }
         if !value.is_null() {
-            entry
-                .set(key, value, directory)
-                .map_err(|why| at(value, format!("{key}: {why}")))?;
-        }
-        // `{}` means every node, as in the API. Other empty values come from unset variables or deleted lines.
-        if key == "selector" && entry.args.selector.is_empty() && !matches!(value.kind, Kind::Map(_)) {
-            blank_selector = Some(value);
+            let set = entry.set(key, value, directory);
+            words.extend(set.map_err(|why| at(value, format!("{key}: {why}")))?);
         }
     }
-    if let Some(selector) = blank_selector.filter(|_| entry.args.to.is_empty()) {
+    entry.args = parse_options(&words).map_err(|why| at(pin, why))?;
+    let args = &mut entry.args;
+    args.keep_last_copy.get_or_insert(false);
+    args.min_ready.get_or_insert_default();
+    args.max_reloading.get_or_insert_default();
+    // `{}` means every node, as in the API. Other empty values come from unset variables or deleted lines.
+    let selector = keys.get("selector").filter(|it| !matches!(it.kind, Kind::Map(_)));
+    if let Some(selector) = selector.filter(|_| args.selector.is_empty() && args.to.is_empty()) {
         let why = "`selector` is empty. Give labels, such as pool=a. To choose among all nodes, remove it and set `all: true` or `count`";
         return Err(at(selector, why.into()));
     }
@@ -142,51 +148,63 @@ fn entry(pin: &Node, directory: &Path, number: usize) -> Result<Entry, String> {
     Ok(entry)
 }
 
-impl Entry {
-    fn set(&mut self, key: &str, value: &Node, directory: &Path) -> Result<(), String> {
-        let args = &mut self.args;
-        let text = || values::text(value);
-        let owned = || text().map(|text| Some(text.to_owned()));
-        let path = |text: &str| input::expand_home(text.trim().into()).map(|path| directory.join(path));
-        match key {
-            "name" => self.name = parse_pin_name(text()?.trim())?,
-            "source" => {
-                self.source = match text()?.trim() {
-                    url if url.is_empty() || url.contains("://") => url.into(),
-                    local => path(local)?,
-                }
-            }
-            "to" => args.to = values::list(value, parse_node)?,
-            "all" => args.all = values::boolean(value)?,
-            "selector" => args.selector = values::labels(value)?,
-            "count" => args.count = Some(values::number(value)?),
-            "keep" => args.keep = Some(values::number(value)?),
-            "keep_last_copy" => args.keep_last_copy = Some(values::boolean(value)?),
-            "min_ready" => args.min_ready = Some(text()?.parse()?),
-            "max_reloading" => args.max_reloading = Some(text()?.parse()?),
-            "step" => args.step = Some(values::number(value)?),
-            "hold" => args.hold = values::boolean(value)?,
-            "allow_incomplete" => args.allow_incomplete = values::boolean(value)?,
-            "seed" => args.seed = Some(parse_node(text()?)?),
-            "seeds" => args.seeds = Some(values::number(value)?),
-            "max_attempts" => args.max_attempts = Some(values::number(value)?),
-            "priority" => args.priority = Some(values::number(value)?),
-            "deadline" => args.deadline = Some(units::positive_duration(text()?)?),
-            "model_id" => args.model.model_id = owned()?,
-            "revision" => args.model.revision = owned()?,
-            "format" => args.model.format = owned()?,
-            "provider" => args.model.provider = owned()?,
-            "url_prefix" => args.model.url_prefix = Some(parse_prefix(text()?)?),
-            "chunk_size" => args.model.chunk_size = Some(units::positive_size(text()?)?),
-            "include" => args.filter.include = values::patterns(value)?,
-            "exclude" => args.filter.exclude = values::patterns(value)?,
-            "keep_metadata" => args.filter.keep_metadata = values::boolean(value)?,
-            "weights" => args.weights = Some(text()?.parse()?),
-            "base" => args.base = owned()?,
-            "signature" => args.signature = Some(path(text()?)?),
-            _ => unreachable!("{key} is in KEYS"),
+fn parse_options(words: &[OsString]) -> Result<PinArgs, String> {
+    let matches = OPTIONS.clone().try_get_matches_from(words);
+    let args = matches.and_then(|matches| PinArgs::from_arg_matches(&matches));
+    args.map_err(|error| {
+        error
+            .source()
+            .map_or(error.kind().to_string(), ToString::to_string)
+    })
+}
+
+/// The option with this value, as it would be typed.
+fn typed(option: &Arg, value: &Node, directory: &Path) -> Result<Vec<OsString>, String> {
+    let flag = format!("--{}", option.get_long().unwrap_or_default());
+    let has_type = |id: TypeId| option.get_value_parser().type_id() == id;
+    let texts: Vec<OsString> = match option.get_id().as_str() {
+        _ if matches!(option.get_action(), ArgAction::SetTrue) => {
+            return Ok(Vec::from_iter(values::boolean(value)?.then(|| flag.into())));
         }
-        Ok(())
+        "to" => Vec::from_iter(
+            values::list(value, parse_node)?
+                .into_iter()
+                .map(|node| node.0.into()),
+        ),
+        "selector" => Vec::from_iter(
+            values::labels(value)?
+                .iter()
+                .map(|(k, v)| format!("{k}={v}").into()),
+        ),
+        "include" | "exclude" => Vec::from_iter(values::patterns(value)?.into_iter().map(Into::into)),
+        _ if has_type(TypeId::of::<PathBuf>()) => vec![path(value, directory)?.into()],
+        _ if has_type(TypeId::of::<bool>()) => vec![values::boolean(value)?.to_string().into()],
+        _ if option.get_value_names().is_some_and(|names| names == ["N"]) => {
+            vec![values::number(value)?.to_string().into()]
+        }
+        _ => vec![values::text(value)?.into()],
+    };
+    let word = |text: OsString| OsString::from_iter([OsString::from(format!("{flag}=")), text]);
+    Ok(texts.into_iter().map(word).collect())
+}
+
+fn path(value: &Node, directory: &Path) -> Result<PathBuf, String> {
+    Ok(directory.join(input::expand_home(values::text(value)?.trim().into())?))
+}
+
+impl Entry {
+    /// Sets the name or the source, or else checks an option and returns it as it would be typed.
+    fn set(&mut self, key: &str, value: &Node, directory: &Path) -> Result<Vec<OsString>, String> {
+        if let Some(option) = OPTIONS.get_arguments().find(|arg| arg.get_id() == key) {
+            let words = typed(option, value, directory)?;
+            return parse_options(&words).map(|_| words);
+        }
+        match values::text(value)?.trim() {
+            name if key == "name" => self.name = parse_pin_name(name)?,
+            url if url.is_empty() || url.contains("://") => self.source = url.into(),
+            _ => self.source = path(value, directory)?,
+        }
+        Ok(Vec::new())
     }
 
     fn check(&self) -> Result<(), String> {

@@ -28,16 +28,14 @@ pub fn text(node: &Node) -> Result<&str, String> {
     }
 }
 
-pub fn number<T: TryFrom<i64>>(node: &Node) -> Result<T, String> {
+pub fn number(node: &Node) -> Result<i64, String> {
     let text = text(node)?.trim();
     let prefixed = |(prefix, radix)| Some((text.strip_prefix(prefix)?, radix));
     let (digits, radix) = [("0x", 16), ("0o", 8), ("0b", 2)]
         .into_iter()
         .find_map(prefixed)
         .unwrap_or((text.strip_suffix(".0").unwrap_or(text), 10));
-    let number =
-        i64::from_str_radix(digits, radix).map_err(|_| format!("{:?} is not a whole number", cut(text)))?;
-    number.try_into().map_err(|_| format!("{number} is out of range"))
+    i64::from_str_radix(digits, radix).map_err(|_| format!("{:?} is not a whole number", cut(text)))
 }
 
 pub fn boolean(node: &Node) -> Result<bool, String> {
