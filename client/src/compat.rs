@@ -1,10 +1,10 @@
-//! Released functions that the node itself no longer calls.
+//! Released items that the node itself no longer uses.
 
 use crate::{
     budget::{Limits, MIN_CODING_BYTES, MIN_WINDOW_BYTES, MemoryBudget},
     config::{NodeConfig, Options, Settings},
     executor::{
-        Assignment, Cursor, Executor, Head, Live, Order, OrderError, Outcome, Reports, TaskKind, Transfer,
+        Assignment, Cursor, Executor, Head, Live, OrderError, Outcome, Reports, TaskKind, Transfer, What,
     },
     node::{self, Node},
     resources::Resources,
@@ -63,6 +63,27 @@ impl Reports {
     /// Sets the outcome of the task under `fence`. Does nothing if the artifact has another task by now.
     pub fn set(&self, model: &ModelRef, fence: Fence, outcome: Outcome) {
         self.record(model, fence, outcome, "");
+    }
+}
+
+/// A task assignment, as [`Executor::submit`] takes it.
+#[derive(Clone, Debug)]
+pub struct Order {
+    /// The model version.
+    pub model: ModelRef,
+    /// The artifact's generation.
+    pub generation: u64,
+    /// The attempt's fencing token.
+    pub fence: Fence,
+    /// The Raft term of the leader that sent it.
+    pub term: u64,
+    /// The payload.
+    pub what: What,
+}
+
+impl From<Order> for Assignment {
+    fn from(order: Order) -> Self {
+        Self::new(order.model, order.generation, order.fence, order.term, order.what)
     }
 }
 

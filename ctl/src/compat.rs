@@ -1,7 +1,10 @@
-//! The released form of the command line. It parses as [`Arguments`] does, and converts in both directions.
+//! The released forms of the API client and the command line. The latter parses as [`Arguments`] does, and converts in both directions.
 
 use crate::{api::Api, cli::*, error::Failure};
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use mooncake_api::{Client, Credentials};
+use reqwest::Method;
+use serde::{Serialize, de::DeserializeOwned};
 use std::time::Duration;
 use url::Url;
 
@@ -201,3 +204,90 @@ impl CommandFactory for Cli {
 }
 
 impl Parser for Cli {}
+
+impl Api {
+    /// A client that tries these endpoints in order.
+    pub fn new(endpoints: &[Url], timeout: Duration) -> Result<Self, Failure> {
+        Self::connect(endpoints, timeout, &Credentials::default())
+    }
+
+    /// Like [`Api::new`], trusting only the PEM certificates in `authorities` and sending `token`.
+    pub fn with_token(
+        endpoints: &[Url],
+        timeout: Duration,
+        authorities: &str,
+        token: &str,
+    ) -> Result<Self, Failure> {
+        Self::connect(endpoints, timeout, &Credentials::new(authorities, token)?)
+    }
+
+    /// Each endpoint's HTTP client, for single requests. It does not send the token.
+    pub fn clients(&self) -> impl Iterator<Item = (&Url, &reqwest::Client)> {
+        Client::clients(self)
+    }
+
+    /// Adds the token to a request.
+    pub fn authorize(&self, request: reqwest::RequestBuilder) -> reqwest::RequestBuilder {
+        Client::authorize(self, request)
+    }
+
+    /// GETs `path` with `query`.
+    pub async fn get<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<T, Failure> {
+        self.poll(path, query, Duration::ZERO).await
+    }
+
+    /// GETs `path`, where the master may delay its response by `wait`.
+    pub async fn poll<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+        wait: Duration,
+    ) -> Result<T, Failure> {
+        Ok(self.call(Method::GET, path, query, None::<&()>, wait).await?)
+    }
+
+    /// POSTs to `path`.
+    pub async fn post<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        body: Option<&impl Serialize>,
+    ) -> Result<T, Failure> {
+        Ok(self.call(Method::POST, path, &[], body, Duration::ZERO).await?)
+    }
+
+    /// POSTs a request that may take `extra` longer than others, and again for as long as its source is being listed.
+    pub async fn post_slow<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        body: &impl Serialize,
+        extra: Duration,
+    ) -> Result<T, Failure> {
+        Ok(self.post_listing(path, body, extra).await?)
+    }
+
+    /// DELETEs `path`.
+    pub async fn delete<T: DeserializeOwned>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+    ) -> Result<T, Failure> {
+        Ok(self
+            .call(Method::DELETE, path, query, None::<&()>, Duration::ZERO)
+            .await?)
+    }
+
+    /// GETs `path` and passes the body to `take` in pieces. `begin` is called before each attempt.
+    pub async fn download<W>(
+        &self,
+        path: &[&str],
+        query: &[(&str, String)],
+        begin: impl FnMut() -> Result<W, Failure>,
+        take: impl FnMut(&mut W, &[u8]) -> Result<(), Failure>,
+    ) -> Result<W, Failure> {
+        Client::download(self, path, query, begin, take).await
+    }
+}

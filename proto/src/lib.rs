@@ -17,6 +17,7 @@ pub mod api;
 pub mod backup;
 pub mod catalog;
 pub mod codec;
+mod compat;
 pub mod digest;
 #[cfg(feature = "net")]
 pub mod dns;

@@ -15,22 +15,7 @@ use mooncake_proto::{
 };
 use std::collections::VecDeque;
 
-/// A task assignment, as [`super::Executor::submit`] takes it.
-#[derive(Clone, Debug)]
-pub struct Order {
-    /// The model version.
-    pub model: ModelRef,
-    /// The artifact's generation.
-    pub generation: u64,
-    /// The attempt's fencing token.
-    pub fence: Fence,
-    /// The Raft term of the leader that sent it.
-    pub term: u64,
-    /// The payload.
-    pub what: What,
-}
-
-/// A task assignment from the leader: the fields of [`Order`], and those that later releases added.
+/// A task assignment from the leader.
 #[derive(Debug)]
 pub(crate) struct Assignment {
     pub(crate) model: ModelRef,
@@ -48,23 +33,6 @@ pub(crate) struct Assignment {
     pub(super) scope: Option<Scope>,
     /// The versions that may have some of the same objects.
     pub(crate) bucket_copies: Vec<pb::BucketCopy>,
-}
-
-impl From<Order> for Assignment {
-    fn from(order: Order) -> Self {
-        Self {
-            model: order.model,
-            generation: order.generation,
-            fence: order.fence,
-            term: order.term,
-            what: order.what,
-            share: None,
-            bases: Vec::new(),
-            origin: String::new(),
-            scope: None,
-            bucket_copies: Vec::new(),
-        }
-    }
 }
 
 /// The payload of an assignment.
@@ -141,6 +109,21 @@ pub enum OrderError {
 }
 
 impl Assignment {
+    pub(crate) fn new(model: ModelRef, generation: u64, fence: Fence, term: u64, what: What) -> Self {
+        Self {
+            model,
+            generation,
+            fence,
+            term,
+            what,
+            share: None,
+            bases: Vec::new(),
+            origin: String::new(),
+            scope: None,
+            bucket_copies: Vec::new(),
+        }
+    }
+
     /// Decodes the wire form. `blob` looks up a blob by its digest.
     pub(crate) fn from_wire(
         order: pb::Order,
@@ -234,6 +217,7 @@ pub(super) fn enqueue(queue: &mut VecDeque<Assignment>, new: Assignment) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::executor::Order;
     use crate::executor::tests::{fence, model};
 
     fn assignment(attempt: u64, what: What) -> Assignment {

@@ -1,6 +1,9 @@
 //! Released items that only earlier callers and log entries need.
 
-use crate::TaskKind;
+use crate::{
+    AccessChange, Author, CAUSES_CLUSTER_VERSION, Cause, Command, CreateJob, JobIntent, JobOptions, State,
+    TaskKind, format::convert::create_job, log::Mutation,
+};
 use mooncake_proto::api::PlacementState;
 
 /// The failure code with which the leader ends a stalled download, so that another job's sources get a turn.
@@ -55,4 +58,47 @@ pub fn placement_state(
         Outcome::Failed { .. } => P::Failed,
     };
     (after != before).then_some(after)
+}
+
+/// Splits a blob into the commands that store it.
+pub fn blob_parts(bytes: &[u8], now_ms: u64) -> Vec<Command> {
+    Mutation::put_blob(bytes)
+        .map(|part| part.at(now_ms).into())
+        .collect()
+}
+
+impl State {
+    /// The command that creates the job and keeps as much about it as the cluster version allows.
+    pub fn create_command(
+        &self,
+        create: Box<CreateJob>,
+        priority: i8,
+        options: JobOptions,
+        intent: JobIntent,
+    ) -> Command {
+        let (now_ms, intent) = (create.now_ms, Some(intent).filter(|_| self.has_placement()));
+        create_job(create, priority, options, intent.unwrap_or_default())
+            .at(now_ms)
+            .into()
+    }
+
+    /// The command with its author, if there is one and the cluster version can record it.
+    pub fn attributed(&self, command: Command, author: Option<&Author>) -> Command {
+        match author.filter(|_| self.has_access()).cloned() {
+            Some(author) => {
+                let (now_ms, command) = (command.now_ms(), Box::new(command));
+                AccessChange::By { author, command }.at(now_ms)
+            }
+            None => command,
+        }
+    }
+
+    /// The command with the cause of the failure that it reports, if the cluster version can record that.
+    pub fn with_cause(&self, command: Command, cause: Cause) -> Command {
+        if self.cluster_version() < CAUSES_CLUSTER_VERSION {
+            return command;
+        }
+        let (now_ms, command) = (command.now_ms(), Box::new(command));
+        AccessChange::Because { cause, command }.at(now_ms)
+    }
 }

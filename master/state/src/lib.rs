@@ -67,14 +67,13 @@ pub mod types {
 
 pub use blob::BlobRef;
 pub use bytes::Bytes;
-pub use compat::{DEFERRED, PREEMPTED, YIELDED};
+pub use compat::{DEFERRED, PREEMPTED, YIELDED, blob_parts};
 pub use deletion::{DeleteScope, Deletion, Tombstone};
 pub use format::{
     COMMAND_VERSION, CommandError, SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3,
     SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5, SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7, SNAPSHOT_VERSION_8,
     SNAPSHOT_VERSION_9, SNAPSHOT_VERSION_10,
     commands::{AccessChange, Command, MetadataChange, NameChange, Operation, PlacementChange, PolicyChange},
-    convert::blob_parts,
 };
 pub use job::{Cause, JobIntent, JobOptions, Purpose};
 pub use log::{CreateJob, MAX_AUTHORISE_NODES, MAX_BLOB_PART_BYTES};

@@ -22,6 +22,7 @@ mod views;
 mod waiting;
 mod warning;
 
+pub use crate::compat::{ApplyPin, SourceJobRequest};
 pub use access::*;
 pub use bodies::*;
 pub use cluster::*;

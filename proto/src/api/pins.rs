@@ -1,6 +1,6 @@
 //! Pins: models that the cluster keeps staged on a set of nodes.
 
-use super::{JobPolicy, ManifestSpec, ModelSpec, Warning};
+use super::{JobPolicy, Warning};
 use crate::{
     ids::{JobId, ModelRef, NodeId},
     text::cut,
@@ -26,38 +26,6 @@ pub fn parse_pin_name(text: &str) -> Result<String, String> {
         "{:?} is not a pin name. Use 1 to {MAX_PIN_NAME_BYTES} of a-z 0-9 . _ - and start with a letter or digit",
         cut(text)
     ))
-}
-
-/// Creates or updates a pin. With neither `source` nor `manifest`, only the settings of an existing pin change.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields)]
-pub struct ApplyPin {
-    /// 1 to 63 of `a-z 0-9 . _ -`, starting with a letter or digit.
-    #[schema(pattern = "^[a-z0-9][a-z0-9._-]{0,62}$")]
-    pub name: String,
-    /// Replaces all of the pin's settings.
-    pub settings: PinSpec,
-    /// A source as in a job. It is listed once, during this request.
-    pub source: Option<String>,
-    /// Glob patterns of the source's files to pin. Default: all files.
-    #[serde(default)]
-    pub include: Vec<String>,
-    /// Glob patterns of the source's files to skip.
-    #[serde(default)]
-    pub exclude: Vec<String>,
-    /// Keep the source's `.git` and `.cache/huggingface`.
-    #[serde(default)]
-    pub keep_metadata: bool,
-    /// Overrides parts of the name that is derived from the source.
-    #[serde(default)]
-    pub model: ModelSpec,
-    /// The files, instead of a source.
-    pub manifest: Option<ManifestSpec>,
-    /// Refuse a change unless the pin has this generation. 0 means that it must not exist.
-    pub if_generation: Option<u64>,
-    /// Report the outcome, and change nothing.
-    #[serde(default)]
-    pub dry_run: bool,
 }
 
 /// Where a pin applies, and the options of its jobs.
