@@ -180,7 +180,11 @@ fn typed(option: &Arg, value: &Node, directory: &Path) -> Result<Vec<OsString>, 
         _ if has_type(TypeId::of::<PathBuf>()) => vec![path(value, directory)?.into()],
         _ if has_type(TypeId::of::<bool>()) => vec![values::boolean(value)?.to_string().into()],
         _ if option.get_value_names().is_some_and(|names| names == ["N"]) => {
-            vec![values::number(value)?.to_string().into()]
+            let number = values::number(value)?;
+            if number < 0 && !option.is_allow_negative_numbers_set() {
+                return Err(format!("{number} is out of range"));
+            }
+            vec![number.to_string().into()]
         }
         _ => vec![values::text(value)?.into()],
     };
@@ -227,6 +231,16 @@ impl Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_priority_may_be_negative() {
+        let error = |key: &str| {
+            let text = format!("pins: [{{name: a, source: 'hf://a/b', all: true, {key}: -1}}]");
+            parse(&text, Path::new("/")).err().unwrap_or_default()
+        };
+        assert_eq!(error("priority"), "");
+        assert_eq!(error("step"), "pin a, line 1: step: -1 is out of range");
+    }
 
     #[test]
     fn a_file_cannot_expand_beyond_what_a_cluster_takes() {
