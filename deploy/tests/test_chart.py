@@ -540,7 +540,7 @@ def replace_authority(chart: Installation) -> None:
 
 
 def test_upgrade_from_the_previous_chart(sandbox: Sandbox) -> None:
-    client = {**CLIENT, "config": {**CLIENT.get("config", {}), "label": {"pool": "a"}}}
+    client = {**CLIENT, "config": {**CLIENT["config"], "label": {"pool": "a"}}}
     values = {"image": {"tag": VERSION}, "client": client}
     chart = Installation(Cluster(sandbox), values, WORK / "0.5.0/deploy/helm/mooncake")
     chart.wait()

@@ -166,16 +166,11 @@ impl Assignment {
             Body::Delete(d) => What::Delete(d.reason),
         };
         Ok(Self {
-            model,
-            generation: order.generation,
-            fence,
-            term: order.term,
-            what,
             share,
             bases: order.bases.into_iter().map(Into::into).collect(),
             origin: order.origin,
             scope: order.scope.map(Into::into),
-            bucket_copies: Vec::new(),
+            ..Self::new(model, order.generation, fence, order.term, what)
         })
     }
 
@@ -217,8 +212,10 @@ pub(super) fn enqueue(queue: &mut VecDeque<Assignment>, new: Assignment) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::executor::Order;
-    use crate::executor::tests::{fence, model};
+    use crate::executor::{
+        Order,
+        tests::{fence, model},
+    };
 
     fn assignment(attempt: u64, what: What) -> Assignment {
         Order {

@@ -642,8 +642,7 @@ impl<'a> Follower<'a> {
 
     /// Runs beside a reload, which can go on past `--load-timeout` in order to leave the engine with whole weights.
     async fn report_delays(&self, model: &ModelRef) -> Infallible {
-        let (mut report, limit) = (self.report.clone(), self.args.load_timeout);
-        report.ticket = report.ticket.or(self.inherited);
+        let (mut report, limit) = (self.outgoing_report(), self.args.load_timeout);
         let overdue = MIN_OVERDUE.max(self.load_time * 2).min(limit);
         sleep(overdue).await;
         if report.availability == Some(EngineAvailability::Reloading) {
@@ -673,6 +672,13 @@ impl<'a> Follower<'a> {
         self.report.detail = detail;
     }
 
+    /// The report, which also holds on to an inherited turn.
+    fn outgoing_report(&self) -> EngineReport {
+        let mut report = self.report.clone();
+        report.ticket = report.ticket.or(self.inherited);
+        report
+    }
+
     fn publish(&mut self, (status, detail): Status) {
         self.explain(detail);
         self.report.model_ref = match &self.predecessor {
@@ -690,9 +696,7 @@ impl<'a> Follower<'a> {
             EngineAvailability::Available if !self.has_weights() => EngineAvailability::Starting,
             availability => availability,
         });
-        let mut report = self.report.clone();
-        report.ticket = report.ticket.or(self.inherited);
-        let report = Some(report);
+        let report = Some(self.outgoing_report());
         self.reports
             .send_if_modified(|old| std::mem::replace(old, report) != *old);
     }

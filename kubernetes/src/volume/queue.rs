@@ -7,7 +7,6 @@ use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
 /// An unmount waits this long for anything that uses the store, whose drive may hang.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-#[derive(Clone)]
 pub struct MountQueue {
     pub mounts: Arc<Mounts>,
     /// Fair, so an unmount does not overtake a mount whose caller has given up.

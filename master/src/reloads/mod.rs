@@ -184,8 +184,12 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, PinMemory>) -> Vec<Mut
         ctx.sessions
             .resend_policy(&memory.gates.update(&state, name, pin, nodes));
         let [engines, foreign] = by_id(&state, &reports);
+        let mut effective = effective_reloads(&state, name, pin, &engines);
+        if !state.has_reload_budgets() {
+            effective.to_mut().members = std::mem::take(&mut memory.members);
+        }
         let observed = Observed {
-            reloads: &effective_reloads(&state, name, pin, &engines, &memory.members),
+            reloads: &effective,
             current: &pin.current.content.model,
             engines,
             foreign,
@@ -211,18 +215,11 @@ fn is_complete(state: &State, pin: &Pin, unreported: &BTreeSet<&NodeId>) -> bool
 
 /// The pin's reloads, with what the state cannot record before cluster version 21. Until then, only the current version's
 /// outcomes show the reloaded engines, and a switch looks like a resumption: either forgives all but the reloads that are on time.
-fn effective_reloads<'a>(
-    state: &'a State,
-    name: &str,
-    pin: &Pin,
-    engines: &Engines<'_>,
-    members: &BTreeSet<u32>,
-) -> Cow<'a, Reloads> {
+fn effective_reloads<'a>(state: &'a State, name: &str, pin: &Pin, engines: &Engines<'_>) -> Cow<'a, Reloads> {
     if state.has_reload_budgets() {
         return Cow::Borrowed(state.reloads(name));
     }
     let mut reloads = state.reloads(name).clone();
-    reloads.members.clone_from(members);
     let is_good = reloads.good.as_ref() == Some(&pin.current.content.model);
     reloads.slots.retain(|slot| {
         let report = engines.get(&holder(slot));

@@ -151,10 +151,7 @@ fn blocking_casualties(
         return BTreeSet::new();
     }
     let [engines, _] = by_id(state, reports);
-    let (mut counted, size) = budget(
-        &effective_reloads(state, name, pin, &engines, &BTreeSet::new()),
-        &engines,
-    );
+    let (mut counted, size) = budget(&effective_reloads(state, name, pin, &engines), &engines);
     let mut others = engines.iter().filter(|(id, _)| !counted.contains(id));
     let is_awaited = others.any(|(_, it)| it.ticket.is_some() && it.status != EngineStatus::Loading);
     let is_on_time =
