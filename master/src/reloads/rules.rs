@@ -74,15 +74,14 @@ pub(super) struct Memory {
 
 /// The pin's next reloads.
 pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
-    let (reloads, current) = (observed.reloads, observed.current);
-    memory.queue.observe(reloads, current, &observed.engines);
-    let mut next = reloads.clone();
+    let mut next = observed.reloads.clone();
+    memory.queue.observe(&next, observed.current, &observed.engines);
     if observed.is_complete && (1..MAX_WATCHED_ENGINES).contains(&next.members.len()) {
         replace_vanished(&observed.engines, &mut next);
     }
     judge_engines(observed, memory, &mut next);
     judge_version(observed, memory, &mut next);
-    match reloads.limit.is_limited() {
+    match next.limit.is_limited() {
         true => grant_slots(observed, memory, &mut next),
         false => next.reloaded.clear(),
     }
@@ -125,9 +124,8 @@ fn hash((node, name): &EngineId) -> u32 {
 
 /// Forgets one counted engine that has vanished for each new engine that is available.
 fn replace_vanished(engines: &Engines<'_>, next: &mut Reloads) {
-    let (mut vanished, _) = budget(next, engines);
-    vanished.retain(|id| !engines.contains_key(id));
-    for id in &vanished {
+    let (counted, _) = budget(next, engines);
+    for id in counted.iter().filter(|id| !engines.contains_key(id)) {
         let mut new = running(engines).filter(|(id, it)| it.is_serving() && !next.reloaded.contains(id));
         if !new.any(|(id, _)| next.members.insert(hash(id))) {
             break;
@@ -276,9 +274,8 @@ fn judge_version(observed: &Observed<'_>, memory: &mut Memory, next: &mut Reload
     };
     let earlier = memory.all_serve_since.take().filter(|(it, _)| it == current);
     if all_serve || next.is_finished {
-        let since = earlier.map_or(observed.now, |(_, since)| since);
-        memory.all_serve_since = Some((current.clone(), since));
-        if observed.now - since >= probation {
+        let first = earlier.unwrap_or((current.clone(), observed.now));
+        if observed.now - memory.all_serve_since.insert(first).1 >= probation {
             next.good = Some(current.clone());
         }
     }

@@ -337,6 +337,21 @@ fn a_replacement_counts_although_a_new_leader_grants_a_slot_before_all_nodes_hav
     assert_eq!(fleet.after(0), [2, 3]);
 }
 
+/// Until a killed `follow` stops showing, its replacement cannot be told from a scale-up. A grant needs a free unit of the
+/// budget, so the last unit is never lost that way.
+#[test]
+fn a_rollout_finishes_although_each_replacement_starts_while_the_killed_engine_still_shows() {
+    let mut fleet = Fleet::new("2", 4);
+    fleet.report(0, Loading);
+    fleet.join(Available);
+    assert_eq!(fleet.report(1, Loaded), [0, 2]);
+    fleet.report(2, Loading);
+    fleet.join(Available);
+    fleet.engines.remove(2);
+    fleet.silent = 1;
+    assert!(fleet.after(0).contains(&3));
+}
+
 #[test]
 fn the_only_engine_is_replaced_although_its_grant_recorded_no_members() {
     let mut fleet = Fleet::new("1", 1);

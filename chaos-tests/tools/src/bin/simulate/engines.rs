@@ -343,8 +343,8 @@ pub async fn operate(api: Api, mut manifest: Value) {
         } else if is_done {
             continue;
         }
-        // The masters refuse this unless the node is down.
-        for host in NODES.filter(|_| removes && !is_ending) {
+        // The masters refuse this unless the node is down. The first node stays, because the writer's jobs name it.
+        for host in NODES.skip(1).filter(|_| removes && !is_ending) {
             api.write(
                 Method::DELETE,
                 &format!("nodes/{}?force=true", node::id(host)),
