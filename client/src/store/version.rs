@@ -6,6 +6,7 @@
 
 use super::{
     descriptors::Descriptors,
+    published_file::PieceChecksums,
     records::FolderIdentity,
     writers::{self, WriteWatch, WriteWatches},
 };
@@ -17,7 +18,7 @@ use std::{
     ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
     path::Path,
-    sync::{Arc, OnceLock, atomic::AtomicU32},
+    sync::Arc,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -83,8 +84,7 @@ pub(super) struct Version {
     /// It was staged for a final directory that already exists, and is moved in by itself.
     pub(super) is_merged: bool,
     pub(super) blocks: Range<u32>,
-    /// For [`PublishedFile`](super::PublishedFile): of each piece that has been verified, a CRC that is not 0.
-    pub(super) checksums: OnceLock<Box<[AtomicU32]>>,
+    pub(super) checksums: PieceChecksums,
     /// Changes only under the artifact's state lock. A leaf lock.
     verified: Mutex<Bits>,
     /// Held across one `fstat`, so never taken under the state lock.
@@ -127,7 +127,7 @@ impl Version {
                 true => u64::MAX - index as u64,
                 false => descriptors.next_id(),
             },
-            checksums: OnceLock::new(),
+            checksums: PieceChecksums::default(),
             index,
             identity: stamp.identity,
             is_merged,

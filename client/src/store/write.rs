@@ -118,6 +118,7 @@ impl Artifact {
             return claimed.map(drop);
         }
         let written = self.bind(range.file).and_then(|version| {
+            self.note_checksums(&version, range.offset, &bytes);
             if self.is_adopted(range.file) {
                 self.compare_adopted(&*self.descriptor(&version, Access::Read)?, range, &bytes)?;
             } else if !self.clone_block(&version, range, recorded.digest)
@@ -263,6 +264,9 @@ impl Artifact {
             return Ok(version);
         }
         let (_directory, is_repair) = (self.directory.lock(), self.is_published());
+        let (descriptors, blocks) = (&self.plumbing.descriptors, self.blocks.of_file(index));
+        // A first copy of several blocks is watched for other writers, so this node needs a descriptor that the watch ignores.
+        let is_writable = place == Place::Staging && (is_repair || blocks.len() == 1);
         let (file, is_merged) = match (is_repair, self.version(place, index)) {
             (_, Some(version)) => return Ok(version),
             (true, None) => self.create_replacement(index)?,
@@ -272,11 +276,10 @@ impl Artifact {
                 } else {
                     self.staging_tree().0
                 };
-                let file = tree::open(dir, &self.manifest.files[index].path, false)?;
+                let file = tree::open(dir, &self.manifest.files[index].path, is_writable)?;
                 (file, place == Place::Staging && self.adoption.is_some())
             }
         };
-        let (descriptors, blocks) = (&self.plumbing.descriptors, self.blocks.of_file(index));
         let version = Version::new(descriptors, index, blocks, Stamp::of_open(&file)?, is_merged);
         if !is_repair && place == Place::Staging {
             version.watch_writers(&file, &self.plumbing.watches);
@@ -288,7 +291,6 @@ impl Artifact {
         }
         let unused = self.swap_version(&mut state, place, index, Some(version.clone()));
         drop((state, unused));
-        let is_writable = is_repair && place == Place::Staging;
         self.share_descriptor(
             &version,
             file,
