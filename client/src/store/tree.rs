@@ -16,6 +16,8 @@ const DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 const FILE_MODE: Mode = Mode::from_raw_mode(0o666);
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
+/// Preallocating a file of this size costs as much as writing it, so only the store's accounting reserves its space.
+const MAX_SPARSE_BYTES: u64 = 16 << 10;
 
 /// The operation that failed, its path and the cause.
 pub(crate) type TreeError = (&'static str, String, io::Error);
@@ -114,18 +116,28 @@ pub(crate) fn create<'a>(dir: &File, manifest: &'a Manifest) -> Result<BTreeSet<
     for file in &manifest.files {
         step("begin::before_allocate");
         let size = file.size_bytes;
-        let is_sparse = match metadata(dir, &file.path) {
-            // Opening a resumed file for writing would look like another program's write, and cost a second read.
-            Ok(meta) if meta.is_file() && meta.len() == size => meta.blocks() * STAT_BLOCK_BYTES < size,
-            _ => open_for_writing(dir, &file.path, OFlags::CREATE, FILE_MODE)
-                .and_then(|file| reserve(&file, size, sparse))
-                .map_err(|e| ("allocate", file.path.clone(), e))?,
-        };
+        let is_sparse = create_at_size(dir, &file.path, size, sparse || size <= MAX_SPARSE_BYTES)
+            .map_err(|e| ("allocate", file.path.clone(), e))?;
         unallocated.extend(is_sparse.then_some(&*file.path));
         step("begin::after_allocate");
     }
     sync_folders(dir, manifest, || (), || ())?;
     Ok(unallocated)
+}
+
+/// Returns whether the file is sparse.
+fn create_at_size(dir: &File, path: &str, size: u64, sparse: bool) -> io::Result<bool> {
+    let file = match create_new(dir, path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => match metadata(dir, path)? {
+            // Opening a resumed file for writing would look like another program's write, and cost a second read.
+            meta if meta.is_file() && meta.len() == size => {
+                return Ok(meta.blocks() * STAT_BLOCK_BYTES < size);
+            }
+            _ => open(dir, path, true)?,
+        },
+        created => created?,
+    };
+    reserve(&file, size, sparse)
 }
 
 pub(super) fn create_folders(dir: &File, manifest: &Manifest) -> Result<(), TreeError> {
