@@ -36,6 +36,9 @@ const PAUSE_FACTOR: u32 = 20;
 const CPU_SHARE_DIVISOR: u32 = 20;
 const MAX_BACKOFF: Duration = Duration::from_secs(20);
 
+/// Every job changes the names, and a node syncs each policy to its disk.
+const MIN_NAMES_PAUSE: Duration = Duration::from_millis(25);
+
 /// A session checks its policy after one to two times this, even if nothing woke it. [`announce_policy`] compares
 /// samples of the state, and so misses a change that is undone between two of them.
 const RESYNC_S: u64 = 60;
@@ -156,7 +159,7 @@ pub(super) async fn push(
 /// How long to collect changes of names. A slot wakes the session in the same way, and must not wait.
 fn names_pause(policy: &wire::Policy, names: &[pb::Repository]) -> Duration {
     match policy.reload_gates.is_empty() {
-        true => batch_interval(names.iter().map(|it| it.revisions.len()).sum()),
+        true => batch_interval(names.iter().map(|it| it.revisions.len()).sum()).max(MIN_NAMES_PAUSE),
         false => Duration::ZERO,
     }
 }
