@@ -19,6 +19,7 @@ mod hub;
 pub mod memory;
 pub mod metrics;
 pub mod node;
+mod pieces;
 mod policy;
 #[doc(hidden)]
 pub mod program;

@@ -5,6 +5,7 @@
 
 pub use crate::compat::{Block, warm};
 
+use crate::pieces::PieceCrcs;
 use bytes::{Buf, BytesMut};
 use mooncake_proto::{
     digest::{Algorithm, Digest, Hasher},
@@ -211,20 +212,26 @@ pub(crate) enum Payload<'a> {
 
 /// Only this module can make one, so it is always the true digest of the buffer that it comes with.
 #[derive(Debug)]
-pub(crate) struct KnownDigest(Algorithm, Digest);
+pub(crate) struct KnownDigest(Algorithm, Digest, PieceCrcs);
 
 impl Payload<'_> {
     pub(crate) fn known_digest(&self, algorithm: Algorithm) -> Option<Digest> {
         match self {
-            Self::Owned(_, Some(KnownDigest(used, digest))) if *used == algorithm => Some(*digest),
+            Self::Owned(_, Some(KnownDigest(used, digest, _))) if *used == algorithm => Some(*digest),
             _ => None,
         }
     }
 
     /// Hashes the bytes, unless that was done while they arrived.
-    pub(crate) fn digest(&self, algorithm: Algorithm) -> Digest {
-        self.known_digest(algorithm)
-            .unwrap_or_else(|| algorithm.digest(self))
+    pub(crate) fn hashes(&self, algorithm: Algorithm) -> (Digest, PieceCrcs) {
+        if let Self::Owned(_, Some(KnownDigest(used, digest, crcs))) = self
+            && *used == algorithm
+        {
+            return (*digest, crcs.clone());
+        }
+        let mut crcs = PieceCrcs::default();
+        crcs.update(self);
+        (algorithm.digest(self), crcs)
     }
 
     pub(crate) fn into_owned(self, pool: &Pool) -> Payload<'static> {
@@ -263,6 +270,7 @@ pub(crate) struct Incoming {
     buffer: Buffer,
     len: usize,
     hasher: Option<(Algorithm, Hasher)>,
+    crcs: PieceCrcs,
     hashed: usize,
 }
 
@@ -273,6 +281,7 @@ impl Incoming {
             buffer,
             len,
             hasher: algorithm.map(|algorithm| (algorithm, algorithm.hasher())),
+            crcs: PieceCrcs::default(),
             hashed: 0,
         }
     }
@@ -292,6 +301,7 @@ impl Incoming {
         self.buffer.len += count;
         let end = self.buffer.len / HASH_UNIT_BYTES * HASH_UNIT_BYTES;
         if let Some((_, hasher)) = &mut self.hasher {
+            self.crcs.update(&self.buffer[self.buffer.len - count..]);
             hasher.update(&self.buffer[std::mem::replace(&mut self.hashed, end)..end]);
         }
     }
@@ -299,7 +309,7 @@ impl Incoming {
     pub(crate) fn finish(self) -> Payload<'static> {
         let digest = self.hasher.map(|(algorithm, mut hasher)| {
             hasher.update(&self.buffer[self.hashed..]);
-            KnownDigest(algorithm, hasher.finish())
+            KnownDigest(algorithm, hasher.finish(), self.crcs)
         });
         Payload::Owned(self.buffer, digest)
     }
@@ -367,10 +377,12 @@ mod tests {
             }
             let payload = block.finish();
             assert_eq!(payload.known_digest(algorithm), Some(algorithm.digest(&bytes)));
-            assert_eq!(
-                payload.digest(Algorithm::Blake3),
-                Algorithm::Blake3.digest(&bytes)
-            );
+            let (digest, pieces) = payload.hashes(Algorithm::Blake3);
+            assert_eq!(digest, Algorithm::Blake3.digest(&bytes));
+            let expected = bytes
+                .chunks(crate::pieces::PIECE_BYTES as usize)
+                .map(crc32fast::hash);
+            assert_eq!(pieces.crcs, Vec::from_iter(expected));
         }
     }
 }

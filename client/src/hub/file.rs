@@ -8,7 +8,8 @@ use super::{
 };
 use crate::{
     checksum::etag,
-    store::{Artifact, PIECE_BYTES, PublishedFile},
+    pieces::PIECE_BYTES,
+    store::{Artifact, PublishedFile},
 };
 use axum::http::{HeaderMap, StatusCode, header};
 use mooncake_proto::{api::TreeFile, digest::Digest, manifest::Checksum};

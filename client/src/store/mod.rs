@@ -89,7 +89,7 @@ pub use direct::DirectIo;
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
 pub(crate) use journal::fuzz as fuzz_journal;
 pub use min_free::MinFree;
-pub(crate) use published_file::{PIECE_BYTES, PublishedFile};
+pub(crate) use published_file::PublishedFile;
 pub(crate) use recent::{Reader, ReaderGuard};
 pub use resume::Rehash;
 pub(crate) use reuse::{Reusable, Reuse};

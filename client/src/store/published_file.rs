@@ -1,8 +1,8 @@
 //! Reads a published file for a client that checks nothing itself. Every byte is verified each time it is read.
 //!
-//! A CRC of each piece is noted whenever a block that matches its digest is in memory. Comparing a piece with its CRC is many
-//! times faster than hashing, and needs no other part of the block. A piece without a matching CRC, as after a restart, has
-//! its whole block compared with the sealed digest.
+//! A piece is compared with the CRC that was noted when its block was written, which is many times faster than hashing and
+//! needs no other part of the block. If the CRC is unknown, as after a restart, or does not match, the whole block is compared
+//! with its sealed digest, and its CRCs are noted again.
 
 use super::{
     artifact::{Artifact, Place},
@@ -10,28 +10,17 @@ use super::{
     crash::broken,
     version::Version,
 };
+use crate::pieces::{PIECE_BYTES, PieceCrcs};
 use std::{
     fs::File,
     io,
     ops::Range,
     os::unix::fs::FileExt,
     sync::{
-        Arc, OnceLock,
+        Arc,
         atomic::{AtomicU32, Ordering},
     },
 };
-
-/// Fits a core's cache. Every block size is a multiple of it.
-pub(crate) const PIECE_BYTES: u64 = 256 << 10;
-const _: () = assert!(*mooncake_proto::manifest::BLOCK_SIZE_RANGE.start() as u64 >= PIECE_BYTES);
-
-/// The CRCs of one file's pieces. Zero stands for an unknown one.
-#[derive(Debug, Default)]
-pub(super) struct PieceChecksums(OnceLock<Box<[AtomicU32]>>);
-
-fn checksum(piece: &[u8]) -> u32 {
-    crc32fast::hash(piece).max(1)
-}
 
 /// Keeps one version of the file open, which also prevents eviction.
 pub(crate) struct PublishedFile {
@@ -44,20 +33,22 @@ pub(crate) struct PublishedFile {
 }
 
 impl Artifact {
-    fn piece_checksum<'a>(&self, version: &'a Version, offset: u64) -> &'a AtomicU32 {
-        let pieces = self.manifest.files[version.index]
-            .size_bytes
-            .div_ceil(PIECE_BYTES);
-        let unknown = || (0..pieces).map(|_| AtomicU32::new(0)).collect();
-        &version.checksums.0.get_or_init(unknown)[(offset / PIECE_BYTES) as usize]
+    /// The CRCs of a file's pieces, from the one at `offset`.
+    fn crcs_from<'a>(&self, version: &'a Version, offset: u64) -> &'a [AtomicU32] {
+        let size_bytes = self.manifest.files[version.index].size_bytes;
+        let unknown = || {
+            (0..size_bytes.div_ceil(PIECE_BYTES))
+                .map(|_| AtomicU32::new(0))
+                .collect()
+        };
+        &version.crcs.get_or_init(unknown)[(offset / PIECE_BYTES) as usize..]
     }
 
-    /// Notes the CRCs of a verified block that starts at `offset`.
-    pub(super) fn note_checksums(&self, version: &Version, offset: u64, block: &[u8]) {
-        let offsets = (offset..).step_by(PIECE_BYTES as usize);
-        for (piece, offset) in block.chunks(PIECE_BYTES as usize).zip(offsets) {
-            self.piece_checksum(version, offset)
-                .store(checksum(piece), Ordering::Relaxed);
+    /// Only for a block whose digest is right.
+    pub(super) fn note_crcs(&self, version: &Version, block: u32, found: &PieceCrcs) {
+        let noted = self.crcs_from(version, self.block_range(block).offset);
+        for (noted, &crc) in noted.iter().zip(&found.crcs) {
+            noted.store(crc.max(1), Ordering::Relaxed);
         }
     }
 
@@ -114,31 +105,24 @@ impl PublishedFile {
         Ok(())
     }
 
-    /// Reads a piece whose CRC is known, and returns whether it matches.
+    /// Reads a piece if its CRC is known, and returns whether it matches.
     fn read_if_noted(&mut self, offset: u64) -> io::Result<bool> {
-        let noted = self
-            .artifact
-            .piece_checksum(&self.version, offset)
-            .load(Ordering::Relaxed);
-        Ok(noted != 0 && checksum(self.read_piece(offset)?) == noted)
+        let noted = self.artifact.crcs_from(&self.version, offset)[0].load(Ordering::Relaxed);
+        Ok(noted != 0 && crc32fast::hash(self.read_piece(offset)?).max(1) == noted)
     }
 
     /// Compares a block with its sealed digest, and notes its CRCs.
     fn verify(&mut self, block: u32) -> io::Result<()> {
-        let (mut hasher, mut found) = (self.artifact.algorithm.hasher(), Vec::new());
+        let (mut hasher, mut crcs) = (self.artifact.algorithm.hasher(), PieceCrcs::default());
         for offset in bytes_of(self.artifact.block_range(block)).step_by(PIECE_BYTES as usize) {
             let piece = self.read_piece(offset)?;
-            found.push((offset, checksum(piece)));
+            crcs.update(piece);
             hasher.update(piece);
         }
         if self.artifact.sealed_digest(block) != Some(hasher.finish()) && !broken("read::skip_digest") {
             return Err(self.artifact.corrupt(block));
         }
-        for (offset, crc) in found {
-            self.artifact
-                .piece_checksum(&self.version, offset)
-                .store(crc, Ordering::Relaxed);
-        }
+        self.artifact.note_crcs(&self.version, block, &crcs);
         Ok(())
     }
 

@@ -16,8 +16,6 @@ const DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
 const FILE_MODE: Mode = Mode::from_raw_mode(0o666);
 /// The unit of `st_blocks`.
 const STAT_BLOCK_BYTES: u64 = 512;
-/// Preallocating a file of this size costs as much as writing it, so only the store's accounting reserves its space.
-const MAX_SPARSE_BYTES: u64 = 16 << 10;
 
 /// The operation that failed, its path and the cause.
 pub(crate) type TreeError = (&'static str, String, io::Error);
@@ -116,8 +114,8 @@ pub(crate) fn create<'a>(dir: &File, manifest: &'a Manifest) -> Result<BTreeSet<
     for file in &manifest.files {
         step("begin::before_allocate");
         let size = file.size_bytes;
-        let is_sparse = create_at_size(dir, &file.path, size, sparse || size <= MAX_SPARSE_BYTES)
-            .map_err(|e| ("allocate", file.path.clone(), e))?;
+        let is_sparse =
+            create_at_size(dir, &file.path, size, sparse).map_err(|e| ("allocate", file.path.clone(), e))?;
         unallocated.extend(is_sparse.then_some(&*file.path));
         step("begin::after_allocate");
     }

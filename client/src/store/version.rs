@@ -6,7 +6,6 @@
 
 use super::{
     descriptors::Descriptors,
-    published_file::PieceChecksums,
     records::FolderIdentity,
     writers::{self, WriteWatch, WriteWatches},
 };
@@ -18,7 +17,7 @@ use std::{
     ops::Range,
     os::unix::fs::{FileExt, MetadataExt},
     path::Path,
-    sync::Arc,
+    sync::{Arc, OnceLock, atomic::AtomicU32},
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -84,7 +83,8 @@ pub(super) struct Version {
     /// It was staged for a final directory that already exists, and is moved in by itself.
     pub(super) is_merged: bool,
     pub(super) blocks: Range<u32>,
-    pub(super) checksums: PieceChecksums,
+    /// For [`PublishedFile`](super::PublishedFile): the CRC of each piece that has been verified, or else 0.
+    pub(super) crcs: OnceLock<Box<[AtomicU32]>>,
     /// Changes only under the artifact's state lock. A leaf lock.
     verified: Mutex<Bits>,
     /// Held across one `fstat`, so never taken under the state lock.
@@ -127,7 +127,7 @@ impl Version {
                 true => u64::MAX - index as u64,
                 false => descriptors.next_id(),
             },
-            checksums: PieceChecksums::default(),
+            crcs: OnceLock::new(),
             index,
             identity: stamp.identity,
             is_merged,

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     memory::{Payload, is_aligned},
+    pieces::PieceCrcs,
     resources::Resources,
 };
 use mooncake_proto::{digest::Digest, manifest::BlockRange};
@@ -71,7 +72,7 @@ impl Artifact {
         expected: Option<Digest>,
     ) -> Result<Digest, WriteError> {
         let range = self.check_length(block, &bytes)?;
-        let actual = bytes.digest(self.algorithm);
+        let (actual, crcs) = bytes.hashes(self.algorithm);
         let (digest, own) = (expected.unwrap_or(actual), expected.is_none());
         if actual != digest && !broken("write::skip_digest_check") {
             return Err(WriteError::DigestMismatch {
@@ -80,7 +81,7 @@ impl Artifact {
                 actual,
             });
         }
-        self.write_verified(block, range, Recorded { digest, own }, bytes)?;
+        self.write_verified(block, range, Recorded { digest, own }, bytes, &crcs)?;
         Ok(digest)
     }
 
@@ -106,6 +107,7 @@ impl Artifact {
         range: BlockRange,
         recorded: Recorded,
         bytes: Payload<'_>,
+        crcs: &PieceCrcs,
     ) -> Result<(), WriteError> {
         let (_writing, len) = (self.activity.writing(), u64::from(range.len));
         if !self.plumbing.reserve(len) {
@@ -118,7 +120,7 @@ impl Artifact {
             return claimed.map(drop);
         }
         let written = self.bind(range.file).and_then(|version| {
-            self.note_checksums(&version, range.offset, &bytes);
+            self.note_crcs(&version, block, crcs);
             if self.is_adopted(range.file) {
                 self.compare_adopted(&*self.descriptor(&version, Access::Read)?, range, &bytes)?;
             } else if !self.clone_block(&version, range, recorded.digest)

@@ -319,8 +319,9 @@ mod tests {
     #[test]
     fn names_are_batched_only_on_nodes_without_a_reload_gate() {
         let (mut policy, mut names) = (wire::Policy::default(), [pb::Repository::default()]);
+        assert_eq!(names_pause(&policy, &names), MIN_NAMES_PAUSE);
         names[0].revisions.resize_with(1000, Default::default);
-        assert!(!names_pause(&policy, &names).is_zero());
+        assert!(names_pause(&policy, &names) > MIN_NAMES_PAUSE);
         policy.reload_gates.push(pb::ReloadGate::default());
         assert!(names_pause(&policy, &names).is_zero());
     }

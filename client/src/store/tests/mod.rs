@@ -5,6 +5,7 @@ mod direct;
 mod folder;
 mod history;
 mod model;
+mod reads;
 mod repair;
 mod resume;
 mod usage;

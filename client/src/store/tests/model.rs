@@ -7,7 +7,12 @@ use std::sync::atomic::AtomicU64;
 
 const SEEDS: u64 = 40;
 const STEPS: usize = 150;
-const FILES: [(&str, u64); 3] = [("a.bin", 600_000), ("sub/b.bin", 270_000), ("empty", 0)];
+const FILES: [(&str, u64); 4] = [
+    ("a.bin", 600_000),
+    ("sub/b.bin", 270_000),
+    ("c.bin", 1000),
+    ("empty", 0),
+];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Harm {
@@ -138,7 +143,7 @@ impl World {
         let files = if task.is_published() {
             task.damaged_files()
         } else {
-            vec![0, 1, 2]
+            vec![0, 1, 2, 3]
         };
         let blocks = AtomicU64::new(0);
         let progress = |_| {
@@ -215,7 +220,7 @@ impl World {
     }
 
     fn read(&mut self) -> Outcome {
-        let index = self.random.random_range(0..2);
+        let index = self.random.random_range(0..3);
         if self.reader.is_none() || self.random.random() {
             self.reader = self
                 .published()
@@ -267,7 +272,7 @@ impl World {
         }
         let is_staged = copy.is_some_and(|copy| matches!(copy.state(), ArtifactState::Staged { .. }));
         if is_staged {
-            self.compare("a staged copy has the true bytes", &[0, 1, 2])?;
+            self.compare("a staged copy has the true bytes", &[0, 1, 2, 3])?;
         }
         Ok(is_staged)
     }
