@@ -24,7 +24,7 @@ const MASTER: &[&str] = &[
 ];
 
 const CLIENT: &[&str] = &[
-    "activity bits progress budget checksum downlink etag memory rate",
+    "activity bits progress budget checksum downlink etag memory pieces rate",
     "resources",
     "store",
     "awaited engines policy scrub task transport",
