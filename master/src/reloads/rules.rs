@@ -274,8 +274,9 @@ fn judge_version(observed: &Observed<'_>, memory: &mut Memory, next: &mut Reload
     };
     let earlier = memory.all_serve_since.take().filter(|(it, _)| it == current);
     if all_serve || next.is_finished {
-        let first = earlier.unwrap_or((current.clone(), observed.now));
-        if observed.now - memory.all_serve_since.insert(first).1 >= probation {
+        let since = earlier.map_or(observed.now, |(_, since)| since);
+        memory.all_serve_since = Some((current.clone(), since));
+        if observed.now - since >= probation {
             next.good = Some(current.clone());
         }
     }

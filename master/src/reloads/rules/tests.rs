@@ -340,7 +340,7 @@ fn a_replacement_counts_although_a_new_leader_grants_a_slot_before_all_nodes_hav
 /// Until a killed `follow` stops showing, its replacement cannot be told from a scale-up. A grant needs a free unit of the
 /// budget, so the last unit is never lost that way.
 #[test]
-fn a_rollout_finishes_although_each_replacement_starts_while_the_killed_engine_still_shows() {
+fn a_rollout_goes_on_although_each_replacement_starts_while_the_killed_engine_still_shows() {
     let mut fleet = Fleet::new("2", 4);
     fleet.report(0, Loading);
     fleet.join(Available);
