@@ -50,7 +50,7 @@ pub(super) fn match_sources(
         if known.size_bytes != file.size_bytes {
             differences.push((&file.path, "size"));
         } else if !has_digest && known.checksum != file.checksum {
-            differences.push((&file.path, "checksum"));
+            differences.push((&file.path, checksum_difference(&known.checksum, &file.checksum)));
         } else if etag::pinned_times_differ(known, file) {
             differences.push((&file.path, "modification time"));
         } else if !has_same_objects(known, file) {
@@ -120,6 +120,15 @@ fn read(checksum: &Checksum) -> Option<(Value, Enforcement)> {
     })
 }
 
+/// Unequal checksums show that the content differs only if they use the same algorithm.
+fn checksum_difference(stored: &Checksum, requested: &Checksum) -> &'static str {
+    let algorithm = |checksum| read(checksum).map(|((algorithm, _), _)| algorithm);
+    match algorithm(stored) == algorithm(requested) {
+        true => "checksum",
+        false => "kind of checksum, so the bytes cannot be compared",
+    }
+}
+
 /// Whether a file that was staged under the `stored` checksum has the `requested` digest. A placeholder proves nothing.
 fn implies(stored: &Checksum, extra_match: Option<bool>, requested: &Checksum) -> bool {
     let Some(((stored, enforced), (requested, wanted))) = read(stored).zip(read(requested)) else {
@@ -172,7 +181,11 @@ mod tests {
             (&[a][..], r#""b" (removed)"#),
             (&[b, a, ("c", 1, &one)], r#""c" (added)"#),
             (&[("b", 3, &two), a], r#""b" (size)"#),
-            (&[placeholder, a], r#""b" (checksum)"#),
+            (&[("b", 2, &one), a], r#""b" (checksum)"#),
+            (
+                &[("b", 2, "source-version:1"), a],
+                r#""b" (kind of checksum, so the bytes cannot be compared)"#,
+            ),
         ] {
             assert_eq!(
                 compare(&[a, b], requested),
