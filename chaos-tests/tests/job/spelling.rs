@@ -218,7 +218,11 @@ async fn manifest_in_another_order_is_downloaded_from_its_own_urls() -> Result<(
     let mut reversed = bed.request("reversed", 0, &[0, 1, 2])?;
     reversed["manifest"]["files"].as_array_mut().unwrap().reverse();
     for (field, value, cause) in [
-        ("checksum", json!("dummy"), "(kind of checksum"),
+        (
+            "checksum",
+            json!("dummy"),
+            "(kind of checksum, so the bytes cannot be compared)",
+        ),
         (
             "chunk_layout",
             json!({"chunk_size_bytes": 500, "chunk_count": 2}),

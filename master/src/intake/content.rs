@@ -177,15 +177,14 @@ mod tests {
         let [one, two] = ["1", "2"].map(|digit| digit.repeat(64));
         let (a, b, placeholder) = (("a", 1, &*one), ("b", 2, &*two), ("b", 2, "dummy"));
         assert_eq!(compare(&[a, b], &[b, a]).unwrap(), ["/a", "/b"]);
+        let other_kind = r#""b" (kind of checksum, so the bytes cannot be compared)"#;
         for (requested, reason) in [
             (&[a][..], r#""b" (removed)"#),
             (&[b, a, ("c", 1, &one)], r#""c" (added)"#),
             (&[("b", 3, &two), a], r#""b" (size)"#),
             (&[("b", 2, &one), a], r#""b" (checksum)"#),
-            (
-                &[("b", 2, "source-version:1"), a],
-                r#""b" (kind of checksum, so the bytes cannot be compared)"#,
-            ),
+            (&[placeholder, a], other_kind),
+            (&[("b", 2, "source-version:1"), a], other_kind),
         ] {
             assert_eq!(
                 compare(&[a, b], requested),
