@@ -20,6 +20,7 @@ use rocksdb::{
 
 use crate::engine::{Change, Engine, Family, Records};
 use crate::error::OpenError;
+use crate::private_dir::create_private_dir;
 use crate::sabotage;
 
 /// Frozen: names of the column families.
@@ -114,7 +115,8 @@ impl Rocks {
                 error,
             }
         };
-        std::fs::create_dir_all(path).map_err(failed("creating it"))?;
+        create_private_dir(path).map_err(failed("creating it"))?;
+        create_private_dir(&folder).map_err(failed("creating the database"))?;
         let witness_path = path.join(WITNESS_FILE);
         let exists = |path: &Path| path.try_exists();
         // RocksDB names its CURRENT file last when it creates a database: before that there was nothing to lose.

@@ -30,6 +30,7 @@ mod log_store;
 mod machine;
 mod meta;
 mod offline;
+mod private_dir;
 mod probe;
 mod records;
 mod runtime;
@@ -56,6 +57,7 @@ pub use meta::Identity;
 pub use offline::{
     FORMER_MEMBERS_FILE, IDENTITY_FILE, NewLife, Offline, create_folder, create_folder_on, is_vacant,
 };
+pub use private_dir::create_private_dir;
 pub use probe::DiskProbe;
 pub use runtime::{CALL_TIMEOUT, Runtime};
 pub use snapshot::MAX_SNAPSHOT_BYTES;

@@ -15,6 +15,7 @@ use crate::database::Database;
 use crate::engine::AsyncEngine;
 use crate::error::OpenError;
 use crate::meta::{self, Identity, Meta};
+use crate::private_dir::create_private_dir;
 use crate::records;
 use crate::snapshot::Snapshots;
 use crate::store::{SNAPSHOT_FOLDER, check_whole};
@@ -294,7 +295,7 @@ pub fn create_folder_on(
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         Err(error) => return Err(failed("listing it")(error)),
     }
-    fs::create_dir_all(path).map_err(failed("creating it"))?;
+    create_private_dir(path).map_err(failed("creating it"))?;
     mark(path, RESTORE, "").map_err(failed("writing the marker of a restore"))?;
     let database = open_database(path, engine)?;
     let identity = Identity {

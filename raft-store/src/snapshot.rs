@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::OpenError;
+use crate::private_dir::create_private_dir;
 use crate::snapshot_file::{self, SnapshotData, SnapshotFileError, SnapshotReceiver};
 use crate::types::{Snapshot, SnapshotMeta};
 
@@ -88,7 +89,7 @@ impl Snapshots {
                 error,
             }
         };
-        fs::create_dir_all(folder).map_err(failed("creating the snapshot folder"))?;
+        create_private_dir(folder).map_err(failed("creating the snapshot folder"))?;
         let (mut whole, mut leftovers) = (Vec::new(), Vec::new());
         for entry in fs::read_dir(folder).map_err(failed("listing the snapshots"))? {
             let path = entry.map_err(failed("listing the snapshots"))?.path();

@@ -152,15 +152,18 @@ data:
     trap 'exit 1' TERM
     epoch=$1
     cd /var/lib/mooncake-master
+    chmod -f go= before-* || true
     [ ! -e "restored-$epoch" ] || exit 0
     backup=restore-$epoch.mcb
     echo "waiting for the backup $PWD/$backup"
     until [ -e "$backup" ]; do sleep 1; done
+    chmod -f go= "$backup" || true
     # The old state stays in place unless this succeeds.
     rm -rf data.new
     mooncake_master restore --snapshot "$backup" --data-dir data.new --recovery-epoch "$epoch" \
       --node-id "$(cat "/etc/mooncake/config/$POD_NAME.id")" --initial-cluster {{ join "," $members }} || { rm "$backup"; exit 1; }
     mkdir -p data
+    chmod go= data
     [ -e "before-$epoch" ] || mv data "before-$epoch"
     rm -rf data
     mv data.new data
