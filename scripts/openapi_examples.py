@@ -117,6 +117,7 @@ def membership() -> None:
     call("post", f"{API}/cluster/add", body=member)
     call("post", f"{API}/cluster/set-address", body=member | {"http_address": "localhost:9013"})
     call("post", f"{API}/cluster/promote", body={"id": 2})
+    call("post", f"{API}/cluster/confirm-tokens")
     call("post", f"{API}/cluster/transfer", body={"to": 1})
     call("post", f"{API}/cluster/remove", body={"id": 2})
     master.kill()

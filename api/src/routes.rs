@@ -384,6 +384,11 @@ impl Client {
         self.get(&["tokens"], &[]).await
     }
 
+    /// Confirms the tokens that a restore has brought back, and returns them.
+    pub async fn confirm_tokens(&self) -> Result<Tokens> {
+        self.post(&["cluster", "confirm-tokens"], None::<&()>).await
+    }
+
     /// Revokes a token. `None` if it is gone, as after a lost response.
     pub async fn revoke_token(&self, name: &str) -> Result<Option<TokenDetails>> {
         match self.delete(&["tokens", name], &[]).await {

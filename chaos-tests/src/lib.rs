@@ -31,3 +31,9 @@ pub use nemesis::{Filter, Injected, Nemesis, Who};
 pub use process::Process;
 pub use source::{Behaviour, HttpSource};
 pub use testbed::{Testbed, TestbedOptions};
+
+/// Asserts the status of a response, and shows its body if that differs.
+#[track_caller]
+pub fn assert_status((status, body): (u16, impl std::fmt::Display), expected: u16) {
+    assert_eq!(status, expected, "{body}");
+}

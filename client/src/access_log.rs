@@ -26,7 +26,7 @@ impl AccessLog {
         Ok(Self(log.transpose()?.map(Arc::new)))
     }
 
-    pub(crate) fn record(&self, caller: &Caller, peer: Option<SocketAddr>, download: Download<'_>) {
+    pub(crate) fn record(&self, caller: &Caller, peer: SocketAddr, download: Download<'_>) {
         let Some(log) = &self.0 else { return };
         let entry = json!({
             "caller": caller.token.as_ref().map(|(name, _)| name).filter(|name| !name.is_empty()),

@@ -19,8 +19,6 @@ pub(crate) struct FileCheck {
     /// The algorithm's prefix in messages.
     prefix: &'static str,
     expected_hex: String,
-    /// False if the checksum only looks like a digest, so that a mismatch proves no damage.
-    pub(crate) is_binding: bool,
 }
 
 #[derive(Clone)]
@@ -50,7 +48,6 @@ impl FileCheck {
             state: HashState::Sha(hasher),
             prefix,
             expected_hex,
-            is_binding: true,
         })
     }
 
@@ -68,7 +65,6 @@ impl FileCheck {
             state,
             prefix,
             expected_hex: digest.hex,
-            is_binding: digest.is_labeled,
         })
     }
 

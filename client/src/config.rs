@@ -285,6 +285,10 @@ impl Flags {
     /// [`Args::check`] with all of the program's flags.
     pub fn check(self) -> Result<Settings, String> {
         let mut settings = self.args.check()?;
+        let push_url = self.push_url.as_deref().and_then(|url| url::Url::parse(url).ok());
+        settings
+            .own_addresses
+            .extend(push_url.map(|url| url.authority().to_owned()));
         settings.allow = settings
             .allow
             .with_rules(
@@ -339,6 +343,10 @@ pub struct Settings {
     pub advertise: Option<NodeId>,
     /// Where to serve HTTP.
     pub http_listen: SocketAddr,
+    /// Where to serve the hub endpoint.
+    pub hub_listen: Option<SocketAddr>,
+    /// The node's addresses as they were typed, with their host names.
+    pub own_addresses: Vec<String>,
     /// The folder.
     pub root: PathBuf,
     /// At least one.
@@ -361,8 +369,8 @@ pub struct Settings {
     pub max_transfers: Option<u32>,
     /// Its devices; `None`: blocks go over TCP only.
     pub rdma: Option<mooncake_rdma::Config>,
-    /// Whether the node does not start without it.
-    pub rdma_required: bool,
+    /// `None` unless the operator has set it.
+    pub transport: Option<TransportChoice>,
     /// See [`crate::store::STAGING_MAX_AGE`].
     pub staging_expire: Duration,
     /// Limit on staged, staging and quarantined bytes together.
@@ -447,8 +455,13 @@ impl Args {
         check_listen("--data-address", &data_listen, secret.as_ref())?;
         check_listen("--http-address", &http_listen, secret.as_ref())?;
         let allow = allow_list(&self.allow_source)?;
-        self.serving.check(secret.as_ref(), &allow)?;
+        let hub_listen = self.serving.check(secret.as_ref(), &allow)?;
+        let mut own_addresses = vec![self.data_address, self.http_address];
+        own_addresses.extend(self.serving.hub_address.clone());
+        own_addresses.extend(node_id.iter().chain(&advertise).map(|address| address.0.clone()));
         Ok(Settings {
+            hub_listen,
+            own_addresses,
             serving: self.serving,
             node_id,
             data_listen,
@@ -465,7 +478,7 @@ impl Args {
             download_limit: self.download_limit,
             max_transfers: self.max_transfers,
             rdma: self.rdma.config(),
-            rdma_required: self.rdma.transport == TransportChoice::Rdma,
+            transport: self.rdma.transport,
             staging_expire: Duration::from_secs(self.staging_expire_s),
             max_store_size: self.max_store_size,
             evict: self.evict,

@@ -11,7 +11,7 @@ use crate::{
     access_log::{AccessLog, Download},
     engines::{Engines, Heard},
     metrics::{self, state_name},
-    policy::{Caller, Policy},
+    policy::{Caller, Denial, Policy},
     session::Status,
     source::AllowList,
     store::{Artifact, ArtifactState, Store},
@@ -28,7 +28,7 @@ use axum::{
 use bytes::Bytes;
 use mooncake_proto::{
     api::{EngineReport, Problem, ProblemCode, UPLOAD_PATH},
-    http::{Limits as PortLimits, RemoteAddress},
+    http::{Connection, Limits as PortLimits},
     ids::ModelRef,
     names::NodeCatalog,
     text::cut,
@@ -205,13 +205,19 @@ fn problem(code: ProblemCode, detail: impl Into<String>) -> Response {
     response
 }
 
-async fn authenticate(State(policy): State<Policy>, mut request: Request, next: Next) -> Response {
-    match policy.authenticate(request.headers()) {
+async fn authenticate(
+    State(policy): State<Policy>,
+    Extension(connection): Extension<Connection>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    match policy.authenticate(&connection, request.headers()) {
         Ok(caller) => {
             request.extensions_mut().insert(caller);
             next.run(request).await
         }
-        Err(cause) => (
+        Err(Denial::Forbidden(cause)) => problem(ProblemCode::Forbidden, cause),
+        Err(Denial::Unauthenticated(cause)) => (
             [(header::WWW_AUTHENTICATE, "Bearer")],
             problem(ProblemCode::Unauthenticated, cause),
         )
@@ -508,7 +514,7 @@ struct ObjectQuery {
 async fn object(
     State(http): State<Http>,
     Extension(caller): Extension<Caller>,
-    peer: Option<Extension<RemoteAddress>>,
+    Extension(connection): Extension<Connection>,
     query: Result<Query<ObjectQuery>, axum::extract::rejection::QueryRejection>,
 ) -> Response {
     let query = match query {
@@ -570,8 +576,7 @@ async fn object(
         name: &key,
         range: object.range.clone(),
     };
-    http.access_log
-        .record(&caller, peer.map(|Extension(RemoteAddress(peer))| peer), download);
+    http.access_log.record(&caller, connection.peer, download);
     let len = object.range.end - object.range.start;
     let reader = Reader {
         artifact,

@@ -8,12 +8,12 @@ use crate::{
     access_log::AccessLog,
     budget::Limits,
     catalog::{self, Publisher},
-    config::{NodeConfig, ServingArgs},
+    config::{NodeConfig, ServingArgs, TransportChoice},
     executor::{self, Executor, Reports},
     http::{self, Http},
     hub::{self, Hub},
     metrics,
-    policy::Policy,
+    policy::{Admission, Policy},
     rate::Rate,
     resources::Resources,
     scrub::{self, Scrubber},
@@ -23,7 +23,10 @@ use crate::{
     store::Store,
     swarm::{Swarm, SwarmConfig},
     transfers,
-    transport::{rdma::Fabric, told::Told},
+    transport::{
+        rdma::Fabric,
+        told::{RDMA_OFF_UNDER_TLS, Told},
+    },
 };
 use anyhow::Context;
 use mooncake_proto::{
@@ -109,7 +112,7 @@ impl Node {
         // Bind the ports first, so that a second client on the same ports fails before it touches the store.
         let data = bind("--data-address", settings.data_listen).await?;
         let http_listener = bind("--http-address", settings.http_listen).await?;
-        let hub_listener = match settings.serving.hub_address {
+        let hub_listener = match settings.hub_listen {
             Some(address) => Some(bind("--hub-address", address).await?),
             None => None,
         };
@@ -155,18 +158,7 @@ impl Node {
             tracing::info!("no --allow-source: this node reads no source, it only receives from other nodes");
         }
 
-        let devices = match settings.rdma {
-            Some(config) => Some(start_rdma(config, settings.rdma_required).await?),
-            None => None,
-        };
-        if tls.is_some()
-            && devices
-                .as_ref()
-                .is_some_and(|rdma| rdma.report().hindrance().is_none())
-        {
-            tracing::warn!("TLS does not cover blocks sent by RDMA. Set --transport tcp to encrypt them");
-        }
-        let transports = Told::new(devices.as_deref());
+        let (devices, transports) = start_rdma(settings.rdma, settings.transport, tls.is_some()).await?;
         // A missing library cannot appear before a restart, so do not advertise RDMA to other nodes.
         let rdma = devices
             .filter(|rdma| rdma.report().hindrance() != Some("library"))
@@ -205,8 +197,15 @@ impl Node {
 
         let trust = settings.allow.trust().clone();
         let verifier = Verifier::new(trust.clone());
-        let (mut leader, publisher) =
-            start_catalog(&store, &settings.serving, verifier, &stop, &mut vital).await?;
+        let (mut leader, publisher) = start_catalog(
+            &store,
+            &settings.serving,
+            settings.own_addresses,
+            verifier,
+            &stop,
+            &mut vital,
+        )
+        .await?;
         let http_url = format!(
             "{}://{}",
             if tls.is_some() { "https" } else { "http" },
@@ -451,13 +450,19 @@ impl Node {
 async fn start_catalog(
     store: &Store,
     serving: &ServingArgs,
+    own_addresses: Vec<String>,
     verifier: Option<Arc<Verifier>>,
     stop: &CancellationToken,
     vital: &mut JoinSet<anyhow::Result<()>>,
 ) -> anyhow::Result<(Leader, Arc<Publisher>)> {
     let (root, store, serving) = (store.root().to_owned(), store.clone(), serving.clone());
     let (policy, publisher) = tokio::task::spawn_blocking(move || {
-        let policy = Policy::load(store.root(), serving.require_token);
+        let admission = Admission {
+            require_token: serving.require_token,
+            anonymous: serving.anonymous,
+            own_addresses,
+        };
+        let policy = Policy::load(store.root(), admission);
         (
             policy.clone(),
             Publisher::open(store, policy, serving.hub_cache, verifier),
@@ -481,23 +486,42 @@ async fn until(stop: CancellationToken, part: impl Future<Output = ()>) -> anyho
     Ok(())
 }
 
-/// Starts the RDMA device monitor, even if there are no devices: one may be added later.
-async fn start_rdma(config: mooncake_rdma::Config, required: bool) -> anyhow::Result<Arc<Rdma>> {
+/// Starts the RDMA device monitor, even if there are no devices: one may be added later. Returns it if blocks may go by
+/// RDMA, and what the masters are told.
+async fn start_rdma(
+    config: Option<mooncake_rdma::Config>,
+    transport: Option<TransportChoice>,
+    has_tls: bool,
+) -> anyhow::Result<(Option<Arc<Rdma>>, Told)> {
+    let Some(config) = config else {
+        return Ok((None, Told::default()));
+    };
     let started = tokio::task::spawn_blocking(move || Rdma::start(config));
     let rdma = started
         .await?
         .context("cannot start the thread that looks after RDMA devices")?;
     let report = rdma.report();
+    // TLS does not cover RDMA, so only the operator can choose to send weights that way.
+    if has_tls && transport.is_none() {
+        if report.is_expected {
+            tracing::warn!("{RDMA_OFF_UNDER_TLS}");
+        }
+        return Ok((None, Told::under_tls(report.is_expected)));
+    }
     match report.hindrance() {
+        None if has_tls => {
+            tracing::warn!(rdma = %report, "blocks go by RDMA where they can, and TLS does not encrypt those")
+        }
         None => tracing::info!(rdma = %report, "blocks go by RDMA to and from nodes that can"),
-        Some(_) if required => {
+        Some(_) if transport == Some(TransportChoice::Rdma) => {
             anyhow::bail!(
                 "--transport rdma, but RDMA cannot be used here: {report} (or give --transport auto)"
             )
         }
         Some(what) => tracing::info!(what, rdma = %report, "RDMA cannot be used here; blocks go over TCP"),
     }
-    Ok(rdma)
+    let told = Told::new(&rdma);
+    Ok((Some(rdma), told))
 }
 
 /// The address at which others reach a listener. A wildcard IP is replaced by the advertised host.
@@ -584,6 +608,23 @@ mod tests {
             ("127.0.0.1:9300", "n1.example:50052", "127.0.0.1:9300"),
         ] {
             assert_eq!(reachable(listens.parse().unwrap(), advertise), want);
+        }
+    }
+
+    #[tokio::test]
+    async fn under_tls_only_the_operator_turns_rdma_on() {
+        for (transport, has_tls, uses_rdma) in [
+            (None, false, true),
+            (None, true, false),
+            (Some(TransportChoice::Auto), true, true),
+        ] {
+            // A device that is named counts as present.
+            let flags = crate::config::Flags::read(["mooncake_client", "--rdma-device=card"]).unwrap();
+            let (rdma, mut told) = start_rdma(flags.args.rdma.config(), transport, has_tls)
+                .await
+                .unwrap();
+            assert_eq!(rdma.is_some(), uses_rdma);
+            assert_eq!(told.now().problems == [RDMA_OFF_UNDER_TLS], !uses_rdma);
         }
     }
 

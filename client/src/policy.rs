@@ -5,8 +5,15 @@ use crate::store::{
     durable::{self, ANY_POINTS, Kind},
 };
 use axum::http::{HeaderMap, header::AUTHORIZATION};
+use mooncake_program::anonymous::AnonymousFlags;
 use mooncake_proto::{
-    api::bearer_hash, digest::Digest, names, pb::session as pb, scope::Scope, wire::session as wire,
+    api::{CONFIRM_TOKENS_ADVICE, bearer_hash},
+    digest::Digest,
+    http::Connection,
+    names,
+    pb::session as pb,
+    scope::Scope,
+    wire::session as wire,
 };
 use prost::Message;
 use std::{
@@ -43,18 +50,36 @@ impl Caller {
     }
 }
 
+/// Why a request is refused.
+#[derive(Debug)]
+pub(crate) enum Denial {
+    /// It needs a valid token.
+    Unauthenticated(String),
+    /// No token is required, and this caller is not served without one.
+    Forbidden(String),
+}
+
+/// What the node's own settings say about its callers.
+#[derive(Default)]
+pub(crate) struct Admission {
+    pub(crate) require_token: bool,
+    pub(crate) anonymous: AnonymousFlags,
+    /// The addresses in the node's settings. A caller without a token may use their host names.
+    pub(crate) own_addresses: Vec<String>,
+}
+
 #[derive(Clone, Default)]
 pub(crate) struct Policy {
     /// `None` until one has been loaded or received.
     current: watch::Sender<Option<Arc<wire::Policy>>>,
-    require_token: bool,
+    admission: Arc<Admission>,
     /// The stored policy could not be read. It may have required tokens.
     unreadable: bool,
 }
 
 impl Policy {
     /// Reads the stored policy. Blocking.
-    pub(crate) fn load(root: &Path, require_token: bool) -> Self {
+    pub(crate) fn load(root: &Path, admission: Admission) -> Self {
         let read = || -> anyhow::Result<_> {
             let bytes = durable::read(&root.join(PRIVATE_DIR).join(FILE), KIND)?;
             Ok(bytes.map(|bytes| wire::Policy::decode(&*bytes)).transpose()?)
@@ -65,7 +90,7 @@ impl Policy {
         Self {
             unreadable: stored.is_err(),
             current: watch::Sender::new(stored.ok().flatten().map(Arc::new)),
-            require_token,
+            admission: Arc::new(admission),
         }
     }
 
@@ -130,43 +155,30 @@ impl Policy {
     }
 
     /// The caller, or why the request is refused.
-    pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, &'static str> {
-        let policy = match self.current() {
-            Some(policy) if policy.tokens_required => policy,
-            Some(_) if self.require_token => {
-                return Err(
-                    "this node has --require-token, but the masters have no tokens. Start them with --admin-token-file",
-                );
-            }
-            None if self.require_token || self.unreadable => {
-                return Err("this node has not received the tokens yet. Check its connection to the masters");
+    pub(crate) fn authenticate(
+        &self,
+        connection: &Connection,
+        headers: &HeaderMap,
+    ) -> Result<Caller, Denial> {
+        let admission = &self.admission;
+        let caller = match self.current() {
+            Some(policy) if policy.tokens_required => identify(&policy, headers),
+            Some(_) if admission.require_token => Err(
+                "this node has --require-token, but the masters have no tokens. Start them with --admin-token-file".into(),
+            ),
+            None if admission.require_token || self.unreadable => {
+                Err("this node has not received the tokens yet. Check its connection to the masters".into())
             }
             _ => {
-                return Ok(Caller {
+                let admitted = admission.anonymous.check(connection, headers, &admission.own_addresses);
+                admitted.map_err(|refusal| Denial::Forbidden(refusal.explain("node")))?;
+                Ok(Caller {
                     may_operate: true,
                     ..Caller::default()
-                });
+                })
             }
         };
-        let hash = headers
-            .get(AUTHORIZATION)
-            .and_then(|value| bearer_hash(value.to_str().ok()?))
-            .ok_or("a token is required. Send it as 'Authorization: Bearer TOKEN'")?;
-        // Only hashes are compared, so the timing does not reveal a token.
-        let mut grants = policy.tokens.iter().chain(&policy.limited_tokens);
-        let grant = grants
-            .find(|grant| grant.sha256[..] == hash.as_bytes()[..] && grant.role() >= pb::Role::Read)
-            .ok_or("the token is unknown or was revoked. Create one with `mooncakectl token create`")?;
-        if grant.expires_ms != 0
-            && UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() >= grant.expires_ms.into()
-        {
-            return Err("the token has expired. Create another with `mooncakectl token create`");
-        }
-        Ok(Caller {
-            token: Some((grant.name.clone(), hash)),
-            may_operate: grant.role() >= pb::Role::Operate,
-            scope: grant.scope.clone().map(Scope::from),
-        })
+        caller.map_err(Denial::Unauthenticated)
     }
 
     /// Stores every policy that arrives after this call.
@@ -191,6 +203,32 @@ impl Policy {
             }
         }
     }
+}
+
+/// The caller whose token the request has, or why that opens nothing.
+fn identify(policy: &wire::Policy, headers: &HeaderMap) -> Result<Caller, String> {
+    let hash = headers
+        .get(AUTHORIZATION)
+        .and_then(|value| bearer_hash(value.to_str().ok()?))
+        .ok_or("a token is required. Send it as 'Authorization: Bearer TOKEN'")?;
+    // Only hashes are compared, so the timing does not reveal a token.
+    let mut grants = policy.tokens.iter().chain(&policy.limited_tokens);
+    let grant = grants
+        .find(|grant| grant.sha256[..] == hash.as_bytes()[..] && grant.role() >= pb::Role::Read)
+        .ok_or("the token is unknown or was revoked. Create one with `mooncakectl token create`")?;
+    if grant.is_unconfirmed {
+        return Err(format!("the token {CONFIRM_TOKENS_ADVICE}"));
+    }
+    if grant.expires_ms != 0
+        && UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() >= grant.expires_ms.into()
+    {
+        return Err("the token has expired. Create another with `mooncakectl token create`".into());
+    }
+    Ok(Caller {
+        token: Some((grant.name.clone(), hash)),
+        may_operate: grant.role() >= pb::Role::Operate,
+        scope: grant.scope.clone().map(Scope::from),
+    })
 }
 
 /// Masters that share no disk with the earlier ones may never have known a pin, so its absence is no deletion.

@@ -374,7 +374,7 @@ pub enum JobsCommand {
     },
     /// Show a job, its state on each node and what it is waiting for
     Get {
-        /// Job id, or a unique prefix
+        /// Job id, or a unique prefix of a UUID
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]
@@ -382,7 +382,7 @@ pub enum JobsCommand {
     },
     /// Show progress until a job finishes; exits with code 1 unless it completed
     Watch {
-        /// Job id, or a unique prefix
+        /// Job id, or a unique prefix of a UUID
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]
@@ -390,7 +390,7 @@ pub enum JobsCommand {
     },
     /// Start a new job that retries a failed or canceled one
     Retry {
-        /// Id of the job to retry, or a unique prefix
+        /// Id of the job to retry, or a unique prefix of a UUID
         #[arg(value_name = "JOB_ID", value_parser = JobId::parse)]
         original: JobId,
         #[command(flatten)]
@@ -400,7 +400,7 @@ pub enum JobsCommand {
     },
     /// Cancel a job. Transfers that other jobs need continue
     Cancel {
-        /// Job id, or a unique prefix
+        /// Job id, or a unique prefix of a UUID
         #[arg(value_parser = JobId::parse)]
         job_id: JobId,
         #[command(flatten)]

@@ -4,15 +4,16 @@ mod process;
 
 use crate::{atomic_file, cli::Globals, error::Failure};
 use mooncake_program::process::Signals;
-use mooncake_proto::text::escape;
+use mooncake_proto::{api::generate_token, text::escape};
 use process::{Process, Spec};
 use serde_json::json;
 use std::{
     collections::BTreeMap,
     env,
-    fs::{self, File, TryLockError},
+    fs::{self, File, Permissions, TryLockError},
     io::{self, IsTerminal},
     net::{Ipv4Addr, SocketAddr, TcpListener},
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     time::{Duration, Instant},
 };
@@ -28,6 +29,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The cluster secret, which keeps other users from joining as a node or a master.
+const SECRET_FILE: &str = "cluster.secret";
 const CLUSTER_FILE: &str = "cluster.json";
 const CONFLICT_REMEDY: &str =
     "Stop it, or use other ports (--port-offset N) and another directory (--dir DIR)";
@@ -67,7 +70,7 @@ Example:
   mooncakectl dev --allow-source ./models
   mooncakectl distribute ./models/llama --all --watch     # in another terminal
 
-The cluster listens on 127.0.0.1 without TLS or tokens, so every user of this machine can control it. Its data stays \
+The cluster listens on 127.0.0.1 without TLS or tokens, and serves only you and root. Its data stays \
 in DIR, and the next run continues with it.
 
 DIR/cluster.json lists each process with its pid, arguments and environment. Kill one to watch a failover; if you \
@@ -95,6 +98,11 @@ pub struct Args {
 }
 
 impl Args {
+    /// The membership stores the addresses, so other ports need other data.
+    fn data_dir_name(&self) -> String {
+        format!("offset-{}", self.port_offset)
+    }
+
     fn addresses(&self, ports: [u16; 3]) -> [SocketAddr; 3] {
         ports.map(|port| (Ipv4Addr::LOCALHOST, port + self.port_offset).into())
     }
@@ -108,6 +116,7 @@ pub async fn run(cli: &Globals, Command::Dev(args): &Command) -> Result<(), Fail
     check_ports(&specs)?;
     let dir = Path::new(&dir);
     let _lock = lock(dir)?;
+    keep_private(dir, args)?;
 
     let mut processes = Vec::new();
     let result = tokio::select! {
@@ -208,9 +217,16 @@ fn specs(args: &Args, dir: &str) -> Result<Vec<Spec>, Failure> {
     let spec =
         |role, program: &str, id: String, data_flag: &str, addresses: [(&'static str, SocketAddr); 2]| {
             let name = format!("{role}-{}", id.rsplit(':').next().unwrap_or(&id));
-            // The membership stores the addresses, so other ports need other data.
-            let data_dir = format!("{dir}/offset-{}/{name}", args.port_offset);
+            let data_dir = format!("{dir}/{}/{name}", args.data_dir_name());
             let mut argv = Vec::from([program, "--node-id", &id, data_flag, &data_dir].map(String::from));
+            argv.extend(
+                [
+                    "--own-user-only",
+                    "--cluster-secret-file",
+                    &format!("{dir}/{SECRET_FILE}"),
+                ]
+                .map(String::from),
+            );
             for (kind, address) in addresses {
                 argv.extend([format!("--{kind}-address"), address.to_string()]);
             }
@@ -294,7 +310,7 @@ fn check_ports(specs: &[Spec]) -> Result<(), Failure> {
 }
 
 fn lock(dir: &Path) -> Result<File, Failure> {
-    fs::create_dir_all(dir.join("logs")).map_err(cannot("create", dir))?;
+    fs::create_dir_all(dir).map_err(cannot("create", dir))?;
     let path = dir.join("dev.lock");
     let file = File::create(&path).map_err(cannot("create", &path))?;
     match file.try_lock() {
@@ -305,6 +321,15 @@ fn lock(dir: &Path) -> Result<File, Failure> {
         ))),
         Err(TryLockError::Error(e)) => Err(cannot("lock", &path)(e)),
     }
+}
+
+/// Keeps other users from the models that this user's logins have downloaded. `dir` itself may be shared.
+fn keep_private(dir: &Path, args: &Args) -> Result<(), Failure> {
+    for private in [dir.join("logs"), dir.join(args.data_dir_name())] {
+        fs::create_dir_all(&private).map_err(cannot("create", &private))?;
+        fs::set_permissions(&private, Permissions::from_mode(0o700)).map_err(cannot("protect", &private))?;
+    }
+    atomic_file::write(&dir.join(SECRET_FILE), &generate_token(), Some(0o600))
 }
 
 async fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {

@@ -15,6 +15,8 @@ use mooncake_proto::{
 
 /// Jobs that an ambiguous prefix lists.
 const MAX_CANDIDATES: u32 = 10;
+/// A pipeline's own id, such as `1`, would too easily be the start of a UUID.
+const MIN_PREFIX_CHARS: usize = 4;
 
 pub async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
     let api = &cli.api()?;
@@ -68,20 +70,22 @@ pub async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Sends `request` for the job with this id, or else for the only job whose id starts with it.
+/// Sends `request` for the job with this id, or else for the only job whose id is a UUID that starts with it. Other ids have
+/// no short form, because `run-1` is not short for `run-10`.
 async fn with_id<T>(
     api: &Api,
     given: &JobId,
     request: impl AsyncFn(&JobId) -> mooncake_api::Result<T>,
 ) -> Result<T, Failure> {
     let not_found = match request(given).await {
-        Err(error) if error.is(ProblemCode::JobNotFound) => error,
+        Err(error) if error.is(ProblemCode::JobNotFound) && given.as_str().len() >= MIN_PREFIX_CHARS => error,
         other => return Ok(other?),
     };
-    let found = api.jobs_with_prefix(given.as_str(), MAX_CANDIDATES).await?;
+    let mut found = api.jobs_with_prefix(given.as_str(), MAX_CANDIDATES).await?;
+    found.jobs.retain(|entry| entry.job.job_id.is_uuid());
     match &found.jobs[..] {
         [] => Err(not_found.into()),
-        [only] => {
+        [only] if found.next_page_token.is_none() => {
             note(format!("{given} is short for job {}", only.job.job_id));
             Ok(request(&only.job.job_id).await?)
         }

@@ -12,8 +12,8 @@ use crate::{
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mooncake_proto::{
     api::{
-        CallerDetails, CreateToken, NewToken, Role, TokenDetails, TokenLimits, TokenRequest, Tokens,
-        generate_token, hub_spelling,
+        CONFIRM_TOKENS_ADVICE, CallerDetails, CreateToken, NewToken, Role, TokenDetails, TokenLimits,
+        TokenRequest, Tokens, generate_token, hub_spelling,
     },
     digest::Digest,
     text::escape,
@@ -22,7 +22,7 @@ use std::time::Duration;
 
 #[derive(Debug, clap::Subcommand)]
 pub enum Command {
-    /// Create, list and revoke API tokens
+    /// Create, list, confirm and revoke API tokens
     #[command(alias = "tokens")]
     Token {
         #[command(subcommand)]
@@ -70,6 +70,14 @@ pub enum TokenCommand {
     Revoke {
         /// The token's name
         name: String,
+    },
+    /// After a restore, list the tokens from the backup, and make them work again with their secrets unchanged
+    ///
+    /// A backup may contain tokens that were revoked after it was taken. Revoke those again before you confirm the rest.
+    Confirm {
+        /// Do not ask
+        #[arg(long, short)]
+        yes: bool,
     },
     /// Show the name, role, scope and expiry of the token in use
     Whoami,
@@ -126,7 +134,26 @@ pub async fn run(cli: &Globals, Command::Token { command, output }: &Command) ->
                 note("tokens are not enforced until the masters run with --admin-token-file");
             }
         }
-        TokenCommand::List => output::print(format, &api.tokens().await?, token_table),
+        TokenCommand::List => {
+            let list = api.tokens().await?;
+            output::print(format, &list, token_table);
+            if list.tokens.iter().any(|token| token.limits.unconfirmed) {
+                note(format!("an unconfirmed token {CONFIRM_TOKENS_ADVICE}"));
+            }
+        }
+        TokenCommand::Confirm { yes } => {
+            if !yes {
+                ask_to_confirm(&api).await?;
+            }
+            output::print(
+                format,
+                &api.confirm_tokens().await?,
+                |confirmed| match confirmed.tokens.is_empty() {
+                    true => "no token awaits confirmation".into(),
+                    false => format!("these tokens work again:\n{}", token_table(confirmed)),
+                },
+            );
+        }
         TokenCommand::Revoke { name } => {
             output::print(format, &revoke(&api, name).await?, |token| {
                 format!("revoked {}", escape(&token.view.name))
@@ -135,6 +162,27 @@ pub async fn run(cli: &Globals, Command::Token { command, output }: &Command) ->
         TokenCommand::Whoami => output::print(format, &api.whoami().await?, caller_text),
     }
     Ok(())
+}
+
+/// Shows the unconfirmed tokens, and fails unless the user accepts them all.
+async fn ask_to_confirm(api: &Api) -> Result<(), Failure> {
+    const REVOKE: &str = "Revoke those that you no longer trust with `mooncakectl token revoke NAME`";
+    let mut list = api.tokens().await?;
+    list.tokens.retain(|token| token.limits.unconfirmed);
+    if list.tokens.is_empty() {
+        return Ok(());
+    }
+    eprintln!("{}", token_table(&list));
+    let question = "These tokens are from the backup, and some may have been revoked since. Make all of them work again?";
+    match output::confirm(
+        question,
+        &format!("{REVOKE}, then run `mooncakectl token confirm --yes`"),
+    )? {
+        true => Ok(()),
+        false => Err(Failure::usage(format!(
+            "no token was confirmed. {REVOKE}, then run this again"
+        ))),
+    }
 }
 
 async fn revoke(api: &Api, name: &str) -> Result<TokenDetails, Failure> {
@@ -195,8 +243,13 @@ fn token_table(list: &Tokens) -> String {
     }
     let mut rows = table(&["NAME", "ROLE", "CREATED", "MODELS", "SOURCES", "EXPIRES", "TEAM"]);
     for token in &list.tokens {
+        let mark = if token.limits.unconfirmed {
+            " (unconfirmed)"
+        } else {
+            ""
+        };
         let mut row = vec![
-            cell(&token.view.name),
+            cell(format!("{}{mark}", token.view.name)),
             cell(token.view.role),
             cell(&token.view.created_at),
         ];

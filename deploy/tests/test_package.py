@@ -90,7 +90,8 @@ def test_existing_settings_keep_working(boot: Boot) -> None:
         useradd --system mooncake
         mkdir /etc/mooncake; cd /etc/mooncake
         echo a-secret-of-sufficient-length >secret
-        printf '%s\\n' 'bootstrap = true' 'cluster_secret_file = "/etc/mooncake/secret"' \\
+        printf '%s\\n' 'bootstrap = true' 'allow_anonymous = true' \\
+            'cluster_secret_file = "/etc/mooncake/secret"' \\
             'rpc_address = "{old.ip}:50051"' 'http_address = "{old.ip}:9003"' >master.toml
         echo MOONCAKE_CLIENT_ARGS=--masters old:50051 --http-address {old.ip}:9300 \\
             --cluster-secret-file /etc/mooncake/secret >client.env

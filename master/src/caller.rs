@@ -2,7 +2,7 @@
 
 use crate::{context::MasterContext, problem::ApiError};
 use mooncake_proto::{
-    api::{PUSH_SOURCE, PinTeam, ProblemCode, Role},
+    api::{CONFIRM_TOKENS_ADVICE, PUSH_SOURCE, PinTeam, ProblemCode, Role},
     digest::Digest,
     ids::{JobId, ModelRef},
     scope::Scope,
@@ -19,7 +19,7 @@ use std::sync::{
 /// The caller's name for tokens in `--admin-token-file`. No stored token can have it.
 pub(crate) const ADMIN_FILE: &str = "(admin-token-file)";
 
-/// A known token, which may have expired.
+/// A known token, which may have expired or be unconfirmed.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub name: String,
@@ -28,6 +28,7 @@ pub(crate) struct Caller {
     pub created_ms: u64,
     pub restriction: Restriction,
     pub membership: Option<Membership>,
+    is_unconfirmed: bool,
 }
 
 impl Caller {
@@ -40,6 +41,7 @@ impl Caller {
             created_ms: 0,
             restriction: Restriction::default(),
             membership: None,
+            is_unconfirmed: false,
         };
         if !ctx.sessions.admin_tokens().contains(&sha256) {
             let state = ctx.consensus.state();
@@ -47,20 +49,28 @@ impl Caller {
             (caller.name, caller.role, caller.created_ms) = (name.clone(), token.role, token.created_ms);
             caller.restriction = state.restriction(name).cloned().unwrap_or_default();
             caller.membership = state.membership(name).cloned();
+            caller.is_unconfirmed = state.is_unconfirmed(token);
         }
         Some(caller)
     }
 
-    pub fn check_expiry(&self, now_ms: u64) -> Result<(), ApiError> {
-        if !self.restriction.is_expired(now_ms) {
+    pub fn check_validity(&self, now_ms: u64) -> Result<(), ApiError> {
+        let why = if self.restriction.is_expired(now_ms) {
+            let at = rfc3339(self.restriction.expires_ms.unwrap_or_default());
+            format!("expired at {at}. Ask an admin for a new one")
+        } else if self.is_unconfirmed {
+            CONFIRM_TOKENS_ADVICE.into()
+        } else {
             return Ok(());
-        }
-        let (name, at) = (
-            &self.name,
-            rfc3339(self.restriction.expires_ms.unwrap_or_default()),
-        );
-        let detail = format!("token '{name}' expired at {at}. Ask an admin for a new one");
-        Err(ApiError::new(ProblemCode::Unauthenticated, detail))
+        };
+        Err(ApiError::new(
+            ProblemCode::Unauthenticated,
+            format!("token '{}' {why}", self.name),
+        ))
+    }
+
+    pub fn is_unconfirmed(&self) -> bool {
+        self.is_unconfirmed
     }
 }
 

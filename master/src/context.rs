@@ -6,7 +6,7 @@ use crate::{
     clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
     plan::PlanConfig, waiters::JobWaiters, work::Slots,
 };
-use mooncake_program::audit_log::AuditLog;
+use mooncake_program::{anonymous::AnonymousFlags, audit_log::AuditLog};
 use mooncake_proto::digest::Algorithm;
 use mooncake_state::Limits;
 use mooncake_tls::Tls;
@@ -35,6 +35,10 @@ pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(5);
 pub struct Options {
     /// Shown by the cluster status.
     pub cluster_id: String,
+    /// Which callers are served while there are no tokens.
+    pub anonymous: AnonymousFlags,
+    /// The addresses in this master's settings. A caller without a token may use their host names.
+    pub own_addresses: Vec<String>,
     /// Refuse manifests whose checksums are not digests.
     pub require_checksums: bool,
     /// Block digest algorithm for new artifacts.
@@ -63,6 +67,8 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             cluster_id: mooncake_proto::DEFAULT_CLUSTER_ID.to_owned(),
+            anonymous: AnonymousFlags::default(),
+            own_addresses: Vec::new(),
             require_checksums: false,
             algorithm: Algorithm::default(),
             limits: Limits::default(),

@@ -157,10 +157,13 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
         listen("HTTP", "http", &config.http, secret.as_ref()).map_err(RunError::Setup)?;
     let advertised = advertised(&config, rpc_address, http_address);
     let initial_cluster = initial_cluster(&config, &advertised)?;
+    let mut own_addresses = vec![config.rpc.to_string(), config.http.to_string()];
+    own_addresses.extend([&advertised.rpc, &advertised.http].map(String::clone));
     let own = initial_cluster
         .get(&config.node_id)
         .cloned()
         .unwrap_or(advertised);
+    own_addresses.extend([&own.rpc, &own.http].map(String::clone));
     tracing::info!(
         node_id = config.node_id, cluster_id = config.cluster_id, rpc = %rpc_address, http = %http_address,
         data_dir = %config.data_dir.display(), secret = config.cluster_secret_file.is_some(), tls = tls.is_some(),
@@ -182,6 +185,8 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
     warn_if_address_changed(&consensus.handle(), &own);
     let options = context::Options {
         cluster_id: config.cluster_id.clone(),
+        anonymous: config.anonymous,
+        own_addresses,
         require_checksums: config.require_checksums,
         algorithm: config.digest_algorithm,
         limits: config.limits,
@@ -192,9 +197,11 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
     };
     let context = MasterContext::with_tls(consensus.handle(), options, tls.clone());
     if admin_file.is_none() {
-        tracing::warn!(
-            "tokens are disabled: anyone who can reach {http_address} controls the cluster. Set --admin-token-file"
-        );
+        let callers = match config.anonymous.allow_anonymous {
+            true => format!("anyone who can reach {http_address} controls the cluster"),
+            false => "callers on loopback control the cluster, and others are refused".into(),
+        };
+        tracing::warn!("tokens are disabled: {callers}. Set --admin-token-file");
     }
     let admin_file = admin_file.and_then(|file| file.enforce(&context));
     let reload = move || {

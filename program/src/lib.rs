@@ -1,5 +1,6 @@
-//! Configuration, units, logging and signals, shared by all programs.
+//! Configuration, units, logging, signals and the rules for callers without a token, shared by all programs.
 
+pub mod anonymous;
 pub mod atomic_file;
 pub mod audit_log;
 pub mod backoff;

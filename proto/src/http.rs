@@ -42,9 +42,27 @@ pub const LEAST_BYTES_PER_S: u64 = 128 << 10;
 /// After a failed accept (out of file descriptors).
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// A request extension: where the connection comes from.
+/// A request extension that describes the request's connection.
 #[derive(Clone, Copy, Debug)]
-pub struct RemoteAddress(pub SocketAddr);
+pub struct Connection {
+    /// The caller's address.
+    pub peer: SocketAddr,
+    /// The address that the caller connected to.
+    pub local: SocketAddr,
+    /// Whether the connection is encrypted.
+    pub is_tls: bool,
+}
+
+impl Connection {
+    /// Fails if the caller has already reset the connection.
+    pub fn of(stream: &Stream) -> io::Result<Self> {
+        Ok(Self {
+            peer: stream.socket().peer_addr()?,
+            local: stream.socket().local_addr()?,
+            is_tls: stream.is_tls(),
+        })
+    }
+}
 
 /// What a port bears.
 #[derive(Clone, Copy, Debug)]
@@ -110,12 +128,7 @@ pub async fn serve_with<S, B>(
         };
         // Answers are small; a socket that cannot be set so is served all the same.
         let _ = stream.set_nodelay(true);
-        let service =
-            tower::ServiceExt::map_request(service.clone(), move |mut request: Request<Incoming>| {
-                request.extensions_mut().insert(RemoteAddress(from));
-                request
-            });
-        let (tls, mut ending) = (tls.clone(), ending.clone());
+        let (service, tls, mut ending) = (service.clone(), tls.clone(), ending.clone());
         tasks.spawn(async move {
             let _slot = slot;
             let secured = tokio::select! {
@@ -123,10 +136,16 @@ pub async fn serve_with<S, B>(
                 secured = tokio::time::timeout(limits.head, secure(stream, tls)) => secured,
                 _ = ending.changed() => return,
             };
-            let stream = match secured.unwrap_or_else(|late| Err(late.into())) {
-                Ok(stream) => stream,
+            let secured = secured.unwrap_or_else(|late| Err(late.into()));
+            let (connection, stream) = match secured.and_then(|stream| Ok((Connection::of(&stream)?, stream)))
+            {
+                Ok(both) => both,
                 Err(error) => return tracing::debug!(%from, %error, "refused an HTTP connection"),
             };
+            let service = tower::ServiceExt::map_request(service, move |mut request: Request<Incoming>| {
+                request.extensions_mut().insert(connection);
+                request
+            });
             let connection = http1::Builder::new()
                 .timer(TokioTimer::new())
                 .header_read_timeout(limits.head)

@@ -103,6 +103,11 @@ impl JobId {
         Self(uuid::Uuid::now_v7().to_string())
     }
 
+    /// Whether the id is a UUID, as a generated one is.
+    pub fn is_uuid(&self) -> bool {
+        uuid::Uuid::try_parse(&self.0).is_ok()
+    }
+
     /// The id as text.
     pub fn as_str(&self) -> &str {
         &self.0

@@ -292,7 +292,7 @@ impl Fleet {
     }
 
     /// Replaces the only master's data directory with the backup's content. The master must be stopped.
-    pub(crate) async fn restore(&self, backup: &Path) -> Result<()> {
+    pub(crate) async fn restore(&self, backup: &Path) -> Result<String> {
         let cluster = &self.cluster;
         fs::remove_dir_all(&cluster.data_dirs[0])?;
         let args = [
@@ -302,9 +302,9 @@ impl Fleet {
             format!("--data-dir={}", cluster.data_dirs[0].display()),
             format!("--initial-cluster={}", cluster.member(0)),
         ];
-        let (code, _, err) = mooncake_testbed::cluster::run_to_end("mooncake_master", &args).await?;
+        let (code, out, err) = mooncake_testbed::cluster::run_to_end("mooncake_master", &args).await?;
         ensure!(code == 0, "{err}");
-        Ok(())
+        Ok(out)
     }
 }
 

@@ -2,6 +2,7 @@
 
 use crate::fleet::{EVICTS, Fleet};
 use anyhow::Result;
+use mooncake_testbed::assert_status;
 use mooncake_testing::eventually;
 use serde_json::{Value, json};
 
@@ -85,11 +86,11 @@ async fn only_its_owner_updates_a_pin() -> Result<()> {
     let source = format!("file://{}", version.folder.display());
     let request =
         |owner: &str| json!({"name": "chat", "source": source, "settings": {"selector": {}}, "owner": owner});
-    assert_eq!(send(&fleet, "POST", "pins", request("gitops")).await?.0, 201);
+    assert_status(send(&fleet, "POST", "pins", request("gitops")).await?, 201);
     fleet.wait_links(&[0], &version).await?;
     fleet.until("fleet", "/pins/0/owner", "gitops").await?;
 
-    assert_eq!(send(&fleet, "POST", "pins", request("other")).await?.0, 409);
+    assert_status(send(&fleet, "POST", "pins", request("other")).await?, 409);
     assert_eq!(
         send(&fleet, "DELETE", "pins/chat?owner=other", Value::Null)
             .await?
@@ -107,13 +108,13 @@ async fn only_its_owner_updates_a_pin() -> Result<()> {
             .await?;
     }
     let rollback = json!({"to": fleet.json("pin get chat").await?["current"]["model_ref"]});
-    assert_eq!(send(&fleet, "POST", "pins/chat/rollback", rollback).await?.0, 409);
-    assert_eq!(send(&fleet, "POST", "pins", request("gitops")).await?.0, 200);
+    assert_status(send(&fleet, "POST", "pins/chat/rollback", rollback).await?, 409);
+    assert_status(send(&fleet, "POST", "pins", request("gitops")).await?, 200);
 
     // An operator can still free the name of an owner that has gone.
     fleet.ok("pin delete chat").await?;
     fleet.pin("create --all", "m@r2", &[0]).await?;
-    assert_eq!(send(&fleet, "POST", "pins", request("gitops")).await?.0, 409);
+    assert_status(send(&fleet, "POST", "pins", request("gitops")).await?, 409);
     assert_eq!(
         send(&fleet, "DELETE", "pins/chat?owner=gitops", Value::Null)
             .await?
@@ -128,7 +129,7 @@ async fn a_dry_run_says_what_a_removal_would_lose() -> Result<()> {
     let mut fleet = Fleet::start(&[""]).await?;
     fleet.stage("m@r1", &[0]).await?;
     let path = "nodes/n0:1?force=true&dry_run=true";
-    assert_eq!(send(&fleet, "DELETE", path, Value::Null).await?.0, 409);
+    assert_status(send(&fleet, "DELETE", path, Value::Null).await?, 409);
     fleet.stop(0).await?;
     let (_, outcome) = send(&fleet, "DELETE", path, Value::Null).await?;
     assert_eq!(outcome["only_copies"][0]["model_id"], "m");

@@ -4,6 +4,7 @@ mod availability;
 mod bed;
 mod cli_workflows;
 mod compression;
+mod defaults;
 mod direct_io;
 mod doctor;
 mod drains;

@@ -3,7 +3,7 @@
 use crate::JOB;
 use anyhow::{Context, Result, ensure};
 use mooncake_proto::digest::Digest;
-use mooncake_testbed::{Cluster, ClusterOptions};
+use mooncake_testbed::{Cluster, ClusterOptions, assert_status};
 use mooncake_testing::eventually;
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
@@ -83,6 +83,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "GET /api/v1/cluster/snapshot",
             "GET /api/v1/tokens",
             "POST /api/v1/cluster/add",
+            "POST /api/v1/cluster/confirm-tokens",
             "POST /api/v1/cluster/promote",
             "POST /api/v1/cluster/remove",
             "POST /api/v1/cluster/set-address",
@@ -258,7 +259,7 @@ async fn every_route_requires_its_role_on_every_master() -> Result<()> {
         let forwarded = bed
             .request(master, CANCEL, "")
             .header("x-mooncake-forwarded-by", "1");
-        assert_eq!(send(forwarded).await?.0, 401);
+        assert_status(send(forwarded).await?, 401);
     }
     Ok(())
 }
@@ -459,6 +460,9 @@ async fn the_admin_file_is_validated_and_rotates_without_a_restart() -> Result<(
 #[tokio::test]
 async fn an_open_cluster_refuses_other_sites_and_is_closed_by_a_rolling_restart() -> Result<()> {
     let mut bed = Fixture::prepare(3).await?;
+    for master in &mut bed.cluster.masters {
+        master.args_mut().push("--allow-anonymous".into());
+    }
     bed.cluster.start_all().await?;
     bed.wait_ready().await?;
     for master in 0..3 {

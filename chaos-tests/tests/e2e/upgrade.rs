@@ -113,6 +113,14 @@ async fn resume_verify_and_delete(fleet: &mut Fleet) -> Result<()> {
 async fn check_pins_and_tokens(fleet: &mut Fleet) -> Result<()> {
     fleet.cluster.secure()?;
     resume_verify_and_delete(fleet).await?;
+    let tokens = fleet.json("token list").await?;
+    let is_restored = fleet.cluster.get("/api/v1/cluster").await?["recovery_epoch"] != 0;
+    assert_eq!(
+        tokens["tokens"][0]["unconfirmed"] == true,
+        is_restored,
+        "{tokens}"
+    );
+    fleet.ok("token confirm --yes").await?;
     for (name, status) in [("reader", 200), ("revoked", 401)] {
         let cluster = &fleet.cluster;
         let token = fs::read_to_string(cluster.dir().join(format!("{name}.token")))?;

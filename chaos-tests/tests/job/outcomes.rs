@@ -89,14 +89,8 @@ async fn every_kind_of_digest_is_verified() -> Result<()> {
             let mut request = bed.request_from(&base[number % 2], &id, 0, &[1])?;
             request["manifest"]["files"][0]["checksum"] = json!(checksum);
             let job = bed.end_of(&request).await?;
-            let expected = match (content, number) {
-                ("abc", 0) => json!(["completed", true, ["checksum_not_enforced"]]),
-                ("abc", _) => json!(["completed", true, []]),
-                (_, 0) => json!([
-                    "completed",
-                    false,
-                    ["checksum_not_enforced", "checksum_not_matched"]
-                ]),
+            let expected = match content {
+                "abc" => json!(["completed", true, []]),
                 _ => json!(["failed", false, []]),
             };
             assert_eq!(
@@ -108,11 +102,32 @@ async fn every_kind_of_digest_is_verified() -> Result<()> {
                 expected,
                 "{job:#}"
             );
-            if (content, number) == ("abd", 1) {
-                // The failed manifest does not make the same value binding without its label.
-                (request["job_id"], request["manifest"]["files"][0]["checksum"]) =
-                    (json!("bare"), json!(digests[0]));
-                bed.cluster.complete(&request, JOB).await?;
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn digest_that_no_node_can_compute_is_not_called_verified() -> Result<()> {
+    let mut bed = Bed::start("unknown", &FILES, None).await?;
+    let md5 = "900150983cd24fb0d6963f7d28e17f72";
+    for (id, checksum, is_verified) in [
+        ("a", "dummy", true),
+        ("b", md5, false),
+        ("c", "crc32:352441c2", false),
+    ] {
+        bed.model = Model::existing(&bed.model.folder, id);
+        // The second job finds one copy, and replicates another.
+        for (job, targets) in [("first", &[0][..]), ("second", &[0, 1])] {
+            let mut request = bed.request(&format!("{id}-{job}"), 0, targets)?;
+            request["manifest"]["files"][0]["checksum"] = json!(checksum);
+            let job = bed.cluster.complete(&request, JOB).await?;
+            for &node in targets {
+                assert_eq!(
+                    bed.cluster.placement(&job, node)["checksum_verified"],
+                    is_verified,
+                    "{job:#}"
+                );
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use crate::{JOB, bed::Bed};
 use anyhow::Result;
-use mooncake_testbed::{Cluster, ClusterOptions, Model};
+use mooncake_testbed::{Cluster, ClusterOptions, Model, assert_status};
 use mooncake_testing::eventually;
 use rand::{
     RngExt, SeedableRng,
@@ -214,7 +214,7 @@ async fn manifest_in_another_order_is_downloaded_from_its_own_urls() -> Result<(
     let first = bed.request_from("/forbidden", "first", 0, &[0])?;
     let pin =
         json!({"name": "p", "manifest": first["manifest"], "settings": {"selector": {"pool": "empty"}}});
-    assert_eq!(post(&bed.cluster, "pins", pin).await?.0, 201);
+    assert_status(post(&bed.cluster, "pins", pin).await?, 201);
     let mut reversed = bed.request("reversed", 0, &[0, 1, 2])?;
     reversed["manifest"]["files"].as_array_mut().unwrap().reverse();
     for (field, value, cause) in [
@@ -273,12 +273,12 @@ async fn location_has_the_prefix_once_on_every_master() -> Result<()> {
 async fn retry_does_not_adopt_a_manifest_that_has_taken_its_name() -> Result<()> {
     let mut bed = Bed::start("taken", &FILES, None).await?;
     let failed = bed.request_from("/forbidden", "failed", 0, &[0])?;
-    assert_eq!(post(&bed.cluster, JOBS, &failed).await?.0, 201);
+    assert_status(post(&bed.cluster, JOBS, &failed).await?, 201);
     bed.cluster.wait_ended("failed", JOB).await?;
     let mut manifest = failed["manifest"].clone();
     manifest["files"].as_array_mut().unwrap().reverse();
     let pin = json!({"name": "p", "manifest": manifest, "settings": {"selector": {"pool": "empty"}}});
-    assert_eq!(post(&bed.cluster, "pins", pin).await?.0, 201);
+    assert_status(post(&bed.cluster, "pins", pin).await?, 201);
     let (status, problem) = post(&bed.cluster, &format!("{JOBS}/failed/retry"), "{}").await?;
     assert_eq!(
         (status, &problem["code"]),

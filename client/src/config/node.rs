@@ -55,7 +55,7 @@ impl NodeConfig {
         let ports = [
             Some(settings.data_listen),
             Some(settings.http_listen),
-            settings.serving.hub_address,
+            settings.hub_listen,
         ];
         let mut seen = std::collections::HashSet::new();
         if let Some(twice) = ports

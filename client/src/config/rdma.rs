@@ -12,10 +12,9 @@ const MIN_MEMORY_BYTES: usize = 4 * MAX_SLAB_BYTES;
 const MAX_MEMORY_BYTES: usize = 16 << 30;
 
 /// How blocks go between this node and others.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum TransportChoice {
     /// Use RDMA with peers that support it, otherwise TCP.
-    #[default]
     Auto,
     /// Like auto, but fail to start if RDMA is unavailable.
     Rdma,
@@ -27,9 +26,10 @@ pub enum TransportChoice {
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "RDMA")]
 pub struct RdmaArgs {
-    /// Transport for blocks between nodes. If an RDMA device fails, transfers continue over TCP
-    #[arg(long, value_name = "TRANSPORT", default_value = "auto", ignore_case = true)]
-    pub transport: TransportChoice,
+    /// Transport for blocks between nodes. If an RDMA device fails, transfers continue over TCP. TLS does not encrypt
+    /// blocks sent by RDMA [default: tcp with TLS, otherwise auto]
+    #[arg(long, value_name = "TRANSPORT", ignore_case = true)]
+    pub transport: Option<TransportChoice>,
 
     /// RDMA device to use, e.g. mlx5_0; repeatable [default: all]
     #[arg(long, value_name = "NAME")]
@@ -80,7 +80,7 @@ pub struct RdmaArgs {
 impl RdmaArgs {
     /// What the transport is told; `None`: TCP only.
     pub fn config(&self) -> Option<Config> {
-        (self.transport != TransportChoice::Tcp).then(|| Config {
+        (self.transport != Some(TransportChoice::Tcp)).then(|| Config {
             devices: self.rdma_device.clone(),
             port: self.rdma_port,
             gid_index: self.rdma_gid_index.map(u32::from),

@@ -1,6 +1,7 @@
 //! Settings for the engines that read models from this node.
 
 use clap::{ArgAction, builder::BoolishValueParser};
+use mooncake_program::anonymous::AnonymousFlags;
 use std::net::SocketAddr;
 
 /// How engines get at the staged models.
@@ -11,9 +12,13 @@ pub struct ServingArgs {
     #[arg(default_value_t = false, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub require_token: bool,
 
+    #[allow(missing_docs)]
+    #[command(flatten)]
+    pub anonymous: AnonymousFlags,
+
     /// Listen address of a Hugging Face hub endpoint for the staged models, for HF_ENDPOINT [default: off]
-    #[arg(long, value_name = "HOST:PORT", value_parser = |text: &str| super::listen_address("--hub-address", text))]
-    pub hub_address: Option<SocketAddr>,
+    #[arg(long, value_name = "HOST:PORT")]
+    pub hub_address: Option<String>,
 
     /// Download models that the hub endpoint does not have, if --allow-source covers them. With tokens, the caller
     /// needs the operate role
@@ -28,19 +33,23 @@ pub struct ServingArgs {
 }
 
 impl ServingArgs {
+    /// Returns the address that the hub endpoint listens on.
     pub(super) fn check(
         &self,
         secret: Option<&super::Secret>,
         allow: &super::AllowList,
-    ) -> Result<(), String> {
+    ) -> Result<Option<SocketAddr>, String> {
         if self.hub_pull_through && (self.hub_address.is_none() || allow.is_empty()) {
             return Err(
                 "--hub-pull-through needs --hub-address and an --allow-source such as hf://ORG/".into(),
             );
         }
-        self.hub_address.map_or(Ok(()), |address| {
-            super::check_listen("--hub-address", &address, secret)
-        })
+        let Some(text) = &self.hub_address else {
+            return Ok(None);
+        };
+        let address = super::listen_address("--hub-address", text)?;
+        super::check_listen("--hub-address", &address, secret)?;
+        Ok(Some(address))
     }
 }
 

@@ -157,7 +157,7 @@ fn store_settings() {
 fn rdma_by_flag_and_file() {
     let none = read(&[]).unwrap().check().unwrap();
     assert!(
-        none.rdma.is_some() && !none.rdma_required,
+        none.rdma.is_some() && none.transport.is_none(),
         "where it is there, it is used"
     );
     assert!(
@@ -174,7 +174,7 @@ fn rdma_by_flag_and_file() {
     );
     let args = ["--config", file.path().to_str().unwrap(), "--rdma_mtu", "1024"];
     let settings = read(&args).unwrap().check().unwrap();
-    assert!(settings.rdma_required);
+    assert_eq!(settings.transport, Some(TransportChoice::Rdma));
     let config = settings.rdma.unwrap();
     assert_eq!(
         (config.devices, config.gid_index),

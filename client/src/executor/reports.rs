@@ -227,10 +227,9 @@ impl Entry {
                     .and_then(|l| l.bucket_location.get())
                     .cloned()
                     .unwrap_or_default();
-                if let Some(result) = live.and_then(|l| l.artifact.get()?.extra_digests.lock().clone()) {
-                    (report.extra_digests_checked, report.unmatched_file) =
-                        (true, result.err().unwrap_or_default());
-                }
+                let artifact = live.and_then(|l| l.artifact.get());
+                report.extra_digests_checked =
+                    artifact.is_some_and(|it| it.matches_extra_digests.load(Ordering::Relaxed));
                 // This node computed and checked every block's digest, after verifying the declared checksums.
                 report.checksum_verified = true;
                 pb::TaskOutcome::Acquired

@@ -7,6 +7,7 @@ use super::{
 use axum::http::{Method, Request, StatusCode, Version, header};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_util::FutureExt;
+use mooncake_proto::http::{Connection, secure};
 use mooncake_tls::{Stream, Tls};
 use parking_lot::Mutex;
 use std::{
@@ -135,12 +136,13 @@ impl Hub {
     /// Keeps the client waiting until the response is ready. `buffer` takes what it sends meanwhile.
     async fn respond(
         self: &Arc<Self>,
+        connection: &Connection,
         request: &Request<Bytes>,
         stream: &mut Stream,
         buffer: &mut BytesMut,
     ) -> io::Result<Reply> {
         let (started, (takes_keepalives, limit)) = (Instant::now(), patience(request));
-        let mut reply = std::pin::pin!(self.handle(request));
+        let mut reply = std::pin::pin!(self.handle(connection, request));
         while started.elapsed() < limit {
             if let Ok(Ok(reply) | Err(reply)) = timeout(KEEPALIVE_INTERVAL, &mut reply).await {
                 return Ok(reply);
@@ -178,21 +180,21 @@ impl Hub {
         idle: Arc<Idle>,
     ) -> io::Result<()> {
         socket.set_nodelay(true)?;
-        let peer = socket.peer_addr()?;
-        let mut stream = idle.during(mooncake_proto::http::secure(socket, tls)).await?;
+        let mut stream = idle.during(secure(socket, tls)).await?;
+        let connection = Connection::of(&stream)?;
         let mut buffer = BytesMut::new();
         let mut close = false;
         while !close {
             let (reply, head_only) = match idle.during(read(&mut stream, &mut buffer)).await? {
-                Ok(mut request) => {
-                    request.extensions_mut().insert(peer);
+                Ok(request) => {
                     close = request.version() == Version::HTTP_10
                         || request
                             .headers()
                             .get(header::CONNECTION)
                             .is_some_and(|v| v.as_bytes().eq_ignore_ascii_case(b"close"));
                     (
-                        self.respond(&request, &mut stream, &mut buffer).await?,
+                        self.respond(&connection, &request, &mut stream, &mut buffer)
+                            .await?,
                         request.method() == Method::HEAD,
                     )
                 }

@@ -15,7 +15,13 @@ mod route;
 
 pub(crate) use connection::fuzz as fuzz_requests;
 
-use crate::{access_log::AccessLog, catalog::Publisher, policy::Caller, session::Leader, store::Store};
+use crate::{
+    access_log::AccessLog,
+    catalog::Publisher,
+    policy::{Caller, Denial},
+    session::Leader,
+    store::Store,
+};
 use axum::http::{Method, Request, StatusCode};
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -23,6 +29,7 @@ use hashes::{Hashes, Pending};
 use listing::{Listing, Part};
 use mooncake_proto::{
     api::{CommitTree, TreeFile},
+    http::Connection,
     manifest::SIGNATURE_FILE,
     names::Entry,
     pb::session::PullKind,
@@ -86,8 +93,12 @@ impl Hub {
         })
     }
 
-    async fn handle(self: &Arc<Self>, request: &Request<Bytes>) -> Result<Reply, Reply> {
-        let caller = self.authenticate(request)?;
+    async fn handle(
+        self: &Arc<Self>,
+        connection: &Connection,
+        request: &Request<Bytes>,
+    ) -> Result<Reply, Reply> {
+        let caller = self.authenticate(connection, request)?;
         let route = Route::parse(request)?;
         if matches!(route.resource, Resource::WhoAmI) {
             let token = json!({"displayName": "mooncake", "role": "read"});
@@ -109,10 +120,9 @@ impl Hub {
             }
         };
         // The token may have been revoked during a pull, and the repository renamed.
-        self.check_scope(&self.authenticate(request)?, &route.repo)?;
+        self.check_scope(&self.authenticate(connection, request)?, &route.repo)?;
         if let (reply::Body::File(file), &Method::GET) = (&reply.body, request.method()) {
-            self.access_log
-                .record(&caller, request.extensions().get().copied(), file.download());
+            self.access_log.record(&caller, connection.peer, file.download());
         }
         Ok(reply)
     }
@@ -135,14 +145,15 @@ impl Hub {
         }
     }
 
-    fn authenticate(&self, request: &Request<Bytes>) -> Result<Caller, Reply> {
-        self.leader
-            .policy
-            .authenticate(request.headers())
-            .map_err(|cause| {
+    fn authenticate(&self, connection: &Connection, request: &Request<Bytes>) -> Result<Caller, Reply> {
+        let caller = self.leader.policy.authenticate(connection, request.headers());
+        caller.map_err(|denial| match denial {
+            Denial::Forbidden(cause) => Reply::denied(StatusCode::FORBIDDEN, cause),
+            Denial::Unauthenticated(cause) => {
                 let message = format!("{cause}. HF_TOKEN must be a Mooncake token");
                 Reply::denied(StatusCode::UNAUTHORIZED, message).header("www-authenticate", "Bearer")
-            })
+            }
+        })
     }
 
     /// The routes that name no revision. They work for a repository that has no `main` here.

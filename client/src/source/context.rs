@@ -184,8 +184,6 @@ pub(super) struct Context {
     pub(super) provenance_writer: Mutex<()>,
     /// Validator changes that were left to the checksum to judge, by the file's first block. A leaf lock.
     pub(super) validator_changes: Mutex<HashMap<u32, String>>,
-    /// The first file whose unlabeled checksum is not its SHA-256.
-    pub(super) unmatched_file: OnceLock<String>,
     /// Created on first use.
     fetcher: OnceLock<Result<Fetcher, TaskFailure>>,
     /// Files whose blocks proved wrong and may not have been forgotten yet. A leaf lock.
@@ -217,7 +215,6 @@ impl Context {
             provenance: Mutex::default(),
             provenance_writer: Mutex::default(),
             validator_changes: Mutex::default(),
-            unmatched_file: OnceLock::new(),
             fetcher: OnceLock::new(),
             condemned: Mutex::default(),
             tracker: TaskTracker::new(),
@@ -233,17 +230,6 @@ impl Context {
     pub(super) fn file_check(&self, checksum: &Checksum, size_bytes: u64) -> Option<FileCheck> {
         FileCheck::declared(checksum, size_bytes)
             .or_else(|| FileCheck::extra(checksum).filter(|_| !self.sealed))
-    }
-
-    /// Ends the check of a whole file. The error gives the expected and the actual digest.
-    pub(super) fn conclude(&self, path: &str, check: FileCheck) -> Result<(), String> {
-        match (check.is_binding, check.finish()) {
-            (false, Err(_)) => {
-                self.unmatched_file.get_or_init(|| path.to_owned());
-                Ok(())
-            }
-            (_, result) => result,
-        }
     }
 
     /// Whether only a provenance record can tell which version the downloaded blocks belong to.

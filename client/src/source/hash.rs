@@ -150,7 +150,7 @@ impl Check {
                 }
             }
         };
-        let Err(difference) = context.conclude(&file.path, hasher) else {
+        let Err(difference) = hasher.finish() else {
             return Ok(());
         };
         Err(
@@ -168,8 +168,8 @@ pub(super) fn check_bytes(context: &Context, file: &SourceFile, bytes: &[u8]) ->
         return Ok(());
     };
     hasher.update(bytes);
-    context
-        .conclude(&file.path, hasher)
+    hasher
+        .finish()
         .map_err(|difference| mismatch(file, &difference))?;
     context.counters.add_checked(file.size_bytes);
     Ok(())

@@ -118,8 +118,10 @@ pub(crate) async fn download(
         }
         let carried_over = run(&context, &sources, &mut files).await?;
         if !context.sealed && context.artifact.manifest().has_extra_digests() {
-            *context.artifact.extra_digests.lock() =
-                Some(context.unmatched_file.get().cloned().map_or(Ok(()), Err));
+            context
+                .artifact
+                .matches_extra_digests
+                .store(true, std::sync::atomic::Ordering::Relaxed);
         }
         seal(&context, expected_seal, carried_over).await
     };
@@ -282,7 +284,7 @@ fn no_bytes(context: &Context, path: &str, checksum: &Checksum) -> Result<(), Ta
     let Some(check) = context.file_check(checksum, 0).filter(|_| !context.sealed) else {
         return Ok(());
     };
-    context.conclude(path, check).map_err(|difference| {
+    check.finish().map_err(|difference| {
         let message = format!(
             "'{path}' is empty, but its declared checksum is not the one of an empty file ({difference}): \
              correct the size or the checksum in the manifest"
@@ -341,8 +343,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
         quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
         context.forget_condemned(&file.blocks).await?;
     }
-    // A checksum that only looks like a digest may have failed without an error.
-    if result.is_ok() && is_checked && (file.checksum.is_digest() || context.unmatched_file.get().is_none()) {
+    if result.is_ok() && is_checked {
         checked::mark(context, file).await?;
     }
     result

@@ -59,8 +59,8 @@ pub struct Artifact {
     pub(super) adoption: Option<Adoption>,
     /// Whether this process has verified every file against the digests in the model's signature.
     pub(crate) matches_signature: AtomicBool,
-    /// Set once a download has computed the extra digests. The error is the path of a file that does not match.
-    pub(crate) extra_digests: Mutex<Option<Result<(), String>>>,
+    /// Set once a download has verified the extra digests.
+    pub(crate) matches_extra_digests: AtomicBool,
     /// The cached summary, with the value of [`Self::replacements`] when it was computed.
     pub(super) summary: Mutex<Option<(u64, mooncake_proto::api::ModelSummary)>>,
     pub(crate) activity: Arc<crate::activity::Activity>,
@@ -220,7 +220,7 @@ impl Artifact {
             dir: parts.dir,
             adoption: None,
             matches_signature: false.into(),
-            extra_digests: Mutex::default(),
+            matches_extra_digests: AtomicBool::default(),
             summary: Mutex::default(),
             activity: Arc::default(),
             committing: Mutex::default(),

@@ -1,4 +1,4 @@
-//! What this node tells the masters of its transports, for people to see.
+//! What this node tells the masters about its transports, which they show to operators.
 
 use super::{RDMA, TCP};
 use mooncake_proto::pb::session as pb;
@@ -6,43 +6,64 @@ use mooncake_rdma::{Rdma, preflight::Report};
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// As it is now and will be. What keeps a device from being used is said, too; a node without any has nothing to speak of.
+/// Why a node with TLS leaves its cards unused, and the remedy.
+pub(crate) const RDMA_OFF_UNDER_TLS: &str = "RDMA is off, because TLS would not encrypt the blocks; set --transport auto to use \
+    the cards on a trusted fabric, or --transport tcp to keep them unused";
+
+/// The node's transports, and why it does not use a device that it has.
 #[derive(Clone, Debug, Default)]
-pub struct Told(Option<watch::Receiver<Arc<Report>>>);
+pub enum Told {
+    /// It uses only TCP, and nobody expects otherwise.
+    #[default]
+    Tcp,
+    /// It has devices, and uses only TCP because it has TLS.
+    RdmaOffUnderTls,
+    /// It uses RDMA whenever these reports allow.
+    Rdma(watch::Receiver<Arc<Report>>),
+}
 
 impl Told {
-    /// Of a node that looks after its devices; none: it is to use TCP only.
-    pub fn new(rdma: Option<&Rdma>) -> Self {
-        Self(rdma.map(Rdma::reports))
+    /// For a node that may use RDMA.
+    pub fn new(rdma: &Rdma) -> Self {
+        Self::Rdma(rdma.reports())
     }
 
-    /// As it is now.
+    /// For a node that does not, because it has TLS.
+    pub fn under_tls(has_devices: bool) -> Self {
+        if has_devices {
+            Self::RdmaOffUnderTls
+        } else {
+            Self::Tcp
+        }
+    }
+
+    /// The current transports and problems.
     pub fn now(&mut self) -> pb::Transports {
-        let report = self.0.as_mut().map(|reports| reports.borrow_and_update().clone());
-        let mut told = pb::Transports {
-            names: vec![TCP.to_owned()],
-            problems: Vec::new(),
-        };
-        if let Some(report) = report {
-            match report.hindrance() {
-                None => told.names.push(RDMA.to_owned()),
-                Some(what) if report.is_expected => told.names.push(format!("{RDMA}-off:{what}")),
-                Some(_) => {}
+        let off = |cause: &str| format!("{RDMA}-off:{cause}");
+        let (rdma, problems) = match self {
+            Self::Tcp => (None, Vec::new()),
+            Self::RdmaOffUnderTls => (Some(off("tls")), vec![RDMA_OFF_UNDER_TLS.to_owned()]),
+            Self::Rdma(reports) => {
+                let report = reports.borrow_and_update();
+                let rdma = match report.hindrance() {
+                    None => Some(RDMA.to_owned()),
+                    Some(cause) => report.is_expected.then(|| off(cause)),
+                };
+                (rdma, report.problems())
             }
-            told.problems = report.problems();
-        }
-        told
+        };
+        let names = [TCP.to_owned()].into_iter().chain(rdma).collect();
+        pb::Transports { names, problems }
     }
 
-    /// Waits until it may be something else than [`Told::now`] said last.
+    /// Waits until [`Told::now`] may have changed.
     pub async fn changed(&mut self) {
-        let changed = match &mut self.0 {
-            Some(reports) => reports.changed().await.is_ok(),
-            None => false,
-        };
-        if !changed {
-            std::future::pending().await
+        if let Self::Rdma(reports) = self
+            && reports.changed().await.is_ok()
+        {
+            return;
         }
+        std::future::pending().await
     }
 }
 
@@ -57,7 +78,7 @@ mod tests {
         assert_eq!(Told::default().now().names, [TCP]);
         let device = FakeDevice::new();
         let node = device.start();
-        let mut transports = Told::new(Some(&node));
+        let mut transports = Told::new(&node);
         assert_eq!(transports.now().names, [TCP, RDMA]);
         let mut next = async || {
             let changed = tokio::time::timeout(Duration::from_secs(30), transports.changed());

@@ -501,7 +501,7 @@ pub async fn get(address: impl std::fmt::Display, path: &str) -> (u16, Vec<u8>) 
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let fetch = async {
         let mut stream = tokio::net::TcpStream::connect(address.to_string()).await.unwrap();
-        let request = format!("GET {path} HTTP/1.0\r\nHost: test\r\n\r\n");
+        let request = format!("GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n");
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = Vec::new();
         stream.read_to_end(&mut answer).await.unwrap();

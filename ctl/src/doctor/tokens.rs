@@ -1,4 +1,4 @@
-//! The check of token expiry.
+//! Finds the tokens that expire soon, or await confirmation after a restore.
 
 use super::{report::Check, survey::Survey};
 
@@ -10,6 +10,14 @@ pub(super) fn expiry(survey: &Survey, check: &mut Check) {
     let expired = tokens.iter().filter(|(_, limits)| limits.expired).count();
     if expired > 0 {
         check.summary += &format!("; {expired} expired, see `mooncakectl token list`");
+    }
+    let unconfirmed = tokens.iter().filter(|(_, limits)| limits.unconfirmed).count();
+    if unconfirmed > 0 {
+        check.warn(
+            "tokens_unconfirmed",
+            format!("{unconfirmed} of the tokens were restored from a backup, and open nothing yet"),
+            "Revoke those that were revoked after the backup, then run `mooncakectl token confirm`",
+        );
     }
     for (name, limits) in tokens
         .iter()

@@ -331,7 +331,7 @@ async fn refusals_and_bad_usage_are_two() {
             };
             refuse(&Problem::new(ProblemCode::InvalidRequest, "1 fault").with_errors(vec![fault]))
         }
-        line if line.ends_with("/jobs/j") => problem(ProblemCode::JobNotFound, "there is no job 'j'"),
+        line if line.ends_with("/jobs/01a2") => problem(ProblemCode::JobNotFound, "there is no job"),
         _ => (
             axum::http::StatusCode::IM_A_TEAPOT,
             r#"{"code":"new_code","detail":"from the future"}"#,
@@ -348,9 +348,9 @@ async fn refusals_and_bad_usage_are_two() {
         &["/seed_node_id: there is no n1:1", "unknown_node"],
     );
     exits(
-        &ctl(&[&fake.url], &["jobs", "get", "j"]).await,
+        &ctl(&[&fake.url], &["jobs", "get", "01a2"]).await,
         2,
-        &["404", "there is no job 'j'"],
+        &["404", "there is no job"],
     );
     exits(
         &ctl(&[&fake.url], &["models"]).await,

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Parser, ValueEnum, builder::BoolishValueParser};
-use mooncake_program::{input, logging::LogFormat, tls::TlsFlags, units};
+use mooncake_program::{anonymous::AnonymousFlags, input, logging::LogFormat, tls::TlsFlags, units};
 
 use super::address::{InitialCluster, ListenAddress, dialled};
 use crate::consensus::Timers;
@@ -73,6 +73,8 @@ pub(super) struct Flags {
     /// File with the admin token. Makes the API require bearer tokens; must be the same on every master
     #[arg(long, value_name = "FILE", help_heading = "Access", value_parser = input::path())]
     pub(super) admin_token_file: Option<PathBuf>,
+    #[command(flatten, next_help_heading = "Access")]
+    pub(super) anonymous: AnonymousFlags,
     /// Append a JSON line to this file for each change requested through the API
     #[arg(long, value_name = "FILE", help_heading = "Access", value_parser = input::path())]
     pub(super) audit_log: Option<PathBuf>,

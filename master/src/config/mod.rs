@@ -13,7 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mooncake_program::{config, tls::TlsFlags};
+use mooncake_program::{anonymous::AnonymousFlags, config, tls::TlsFlags};
 use mooncake_proto::digest::Algorithm;
 use mooncake_raft_store::NodeId;
 use mooncake_state::Limits;
@@ -51,6 +51,8 @@ pub struct Config {
     pub tls: TlsFlags,
     /// Enables bearer tokens.
     pub admin_token_file: Option<PathBuf>,
+    /// Which callers are served while there are no tokens.
+    pub anonymous: AnonymousFlags,
     /// Where API changes are recorded.
     pub audit_log: Option<PathBuf>,
     /// RPC: Raft and node sessions.
@@ -168,6 +170,7 @@ impl Config {
             cluster_secret_file: flags.cluster_secret_file,
             tls: flags.tls,
             admin_token_file: flags.admin_token_file,
+            anonymous: flags.anonymous,
             audit_log: flags.audit_log,
             rpc: listen(flags.rpc_address, flags.rpc_port, DEFAULT_RPC_PORT),
             http: listen(flags.http_address, flags.http_port, DEFAULT_HTTP_PORT),

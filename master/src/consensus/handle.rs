@@ -63,6 +63,7 @@ pub(crate) struct Inner {
     pub(crate) changes: broadcast::Sender<Change>,
     pub(crate) election_timeout: Duration,
     pub(crate) peers: Arc<Peers>,
+    pub(crate) inbound: super::inbound::Inbound,
     /// Held while the membership is changed.
     pub(crate) changing: Arc<tokio::sync::Mutex<()>>,
     /// Shared by the proposals in progress. A leadership transfer takes it to pause them.
@@ -396,6 +397,22 @@ impl Handle {
     /// The membership in force here, committed or not.
     pub(crate) fn stored_membership(&self) -> Arc<mooncake_raft_store::StoredMembership> {
         Arc::clone(&self.inner.raft.metrics().borrow_watched().membership_config)
+    }
+
+    /// Whether a master's connections can come from this address: that of its Raft connections, which may be a NAT
+    /// gateway's, or that of its HTTP port, which may be in another network.
+    pub(crate) async fn is_master_address(&self, address: std::net::IpAddr) -> bool {
+        let address = address.to_canonical();
+        if self.inner.inbound.has_address(address) {
+            return true;
+        }
+        for (_, member) in self.stored_membership().nodes() {
+            let resolved = mooncake_proto::dns::resolve(&member.http_address).await;
+            if resolved.is_ok_and(|all| all.iter().any(|one| one.ip() == address)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Whether the state is at least what it was before this process was started (stale reads before that

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
@@ -17,49 +18,64 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tonic::transport::server::Connected;
 
-/// Open Raft connections per master. Cheap to clone.
-#[derive(Clone)]
-pub(crate) struct Inbound(watch::Sender<BTreeMap<NodeId, usize>>);
+/// How many connections are open for each key. A key without any is absent.
+type Counts<K> = watch::Sender<BTreeMap<K, usize>>;
+
+/// The open Raft connections. Cheap to clone.
+#[derive(Clone, Default)]
+pub(crate) struct Inbound {
+    by_master: Counts<NodeId>,
+    by_address: Counts<IpAddr>,
+}
 
 impl Inbound {
-    pub(crate) fn new() -> Self {
-        Self(watch::Sender::new(BTreeMap::new()))
+    /// Whether a master is connected from this address.
+    pub(crate) fn has_address(&self, address: IpAddr) -> bool {
+        self.by_address.borrow().contains_key(&address)
     }
 
     /// Changes with every connection that opens or closes.
     pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<NodeId, usize>> {
-        self.0.subscribe()
+        self.by_master.subscribe()
     }
 
     /// Counts `stream` for its sender. If the handshake had no master id, it is not counted and its calls are refused.
     pub(crate) fn track(&self, stream: HelloStream) -> TrackedStream {
         let from = stream.connect_info().node_id.parse().ok();
-        if let Some(from) = from {
-            self.0.send_modify(|counts| *counts.entry(from).or_insert(0) += 1);
-        }
-        TrackedStream {
-            inner: stream,
-            open: from.map(|from| Open {
-                from,
-                counts: self.0.clone(),
-            }),
-        }
+        let open = from.zip(stream.peer_addr().ok()).map(|(from, address)| {
+            let address = address.ip().to_canonical();
+            (
+                Open::new(&self.by_master, from),
+                Open::new(&self.by_address, address),
+            )
+        });
+        TrackedStream { inner: stream, open }
     }
 }
 
 /// Counts one connection until dropped.
-struct Open {
-    from: NodeId,
-    counts: watch::Sender<BTreeMap<NodeId, usize>>,
+struct Open<K: Ord + Copy> {
+    key: K,
+    counts: Counts<K>,
 }
 
-impl Drop for Open {
+impl<K: Ord + Copy> Open<K> {
+    fn new(counts: &Counts<K>, key: K) -> Self {
+        counts.send_modify(|counts| *counts.entry(key).or_insert(0) += 1);
+        Self {
+            key,
+            counts: counts.clone(),
+        }
+    }
+}
+
+impl<K: Ord + Copy> Drop for Open<K> {
     fn drop(&mut self) {
         self.counts.send_modify(|counts| {
-            if let Some(count) = counts.get_mut(&self.from) {
+            if let Some(count) = counts.get_mut(&self.key) {
                 *count -= 1;
                 if *count == 0 {
-                    counts.remove(&self.from);
+                    counts.remove(&self.key);
                 }
             }
         });
@@ -69,7 +85,7 @@ impl Drop for Open {
 /// See [`Inbound::track`].
 pub(crate) struct TrackedStream {
     inner: HelloStream,
-    open: Option<Open>,
+    open: Option<(Open<NodeId>, Open<IpAddr>)>,
 }
 
 impl Connected for TrackedStream {

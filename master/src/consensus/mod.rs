@@ -478,7 +478,7 @@ async fn start_on_runtime(
             too_old.map_or_else(|| StartError::Raft(error.to_string()), StartError::TooOld)
         })?;
 
-    let inbound = inbound::Inbound::new();
+    let inbound = inbound::Inbound::default();
     let monitor = early_election::LeaderMonitor {
         raft: raft.clone(),
         inbound: inbound.clone(),
@@ -495,11 +495,16 @@ async fn start_on_runtime(
         Arc::clone(&peers),
     );
     let stop_serving = watch::Sender::new(false);
-    let sessions = serve(listener, hello, service, inbound, stop_serving.subscribe()).map_err(|error| {
-        StartError::Io {
-            what: "listening on the RPC port",
-            error,
-        }
+    let sessions = serve(
+        listener,
+        hello,
+        service,
+        inbound.clone(),
+        stop_serving.subscribe(),
+    )
+    .map_err(|error| StartError::Io {
+        what: "listening on the RPC port",
+        error,
     })?;
 
     early_election::spawn(monitor.clone(), Arc::clone(&peers));
@@ -517,6 +522,7 @@ async fn start_on_runtime(
             recovered: watch_recovery(&raft),
             failed: watch_failure(store.fatal(), watches.stopped),
             changes,
+            inbound,
             election_timeout: Duration::from_millis(options.timers.election_max_ms),
             peers: Arc::clone(&peers),
             changing: Arc::default(),

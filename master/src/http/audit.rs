@@ -19,7 +19,7 @@ use mooncake_program::audit_log::AuditLog;
 use mooncake_proto::{
     api::{HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
     digest::Digest,
-    http::RemoteAddress,
+    http::Connection,
     ids::JobId,
     text::cut,
 };
@@ -101,7 +101,7 @@ impl<'a> Entry<'a> {
             "master": ctx.consensus.identity().node_id,
             "caller": caller.map(|caller| &caller.name),
             "role": caller.map(|caller| caller.role),
-            "peer": parts.extensions.get().map(|RemoteAddress(peer)| peer),
+            "peer": parts.extensions.get().map(|Connection { peer, .. }| peer),
             "forwarded_for": forwarded_for(&parts.headers),
             "method": parts.method.as_str(),
             "path": path.join("/"),
@@ -148,7 +148,8 @@ impl<'a> Entry<'a> {
         for (name, value) in self.target(response) {
             fields["target"][name] = summarize(self.ctx, &value);
         }
-        let is_anonymous = fields["caller"].is_null() && !self.ctx.sessions.admin_tokens().is_empty();
+        let has_tokens = !self.ctx.sessions.admin_tokens().is_empty();
+        let is_anonymous = fields["caller"].is_null() && (has_tokens || fields["result"] == "denied");
         self.log.append(fields, is_anonymous)
     }
 

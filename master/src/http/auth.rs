@@ -1,5 +1,6 @@
 //! Decides who may call a route.
 //!
+//! - Without tokens, the receiving master applies the rules of [`mooncake_program::anonymous`], and the leader trusts it.
 //! - The receiving master checks the token before it buffers the body.
 //! - The leader checks it again after a quorum has confirmed its state, so a revocation applies to every later
 //!   write and linearizable read. A master that has not applied a revocation can only show state from before it.
@@ -11,7 +12,7 @@ use super::{
     audit::Entry,
     body,
     error::ApiError,
-    forward::{Forwarding, catch_up},
+    forward::{Forwarding, catch_up, is_from_master},
     ui::is_member_origin,
 };
 use crate::{
@@ -25,8 +26,10 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
+use mooncake_program::anonymous::Refusal;
 use mooncake_proto::{
     api::{ProblemCode, Role, bearer_hash},
+    http::Connection,
     text::cut,
 };
 use std::sync::Arc;
@@ -97,6 +100,7 @@ async fn admit(forwarding: &Arc<Forwarding>, rule: Rule, parts: &mut Parts) -> R
     // Forwarding replaces `Host`, so only this master can judge the origin.
     let origin = parts.headers.remove(header::ORIGIN);
     if ctx.sessions.admin_tokens().is_empty() {
+        admit_anonymous(ctx, parts).await?;
         return match origin {
             Some(origin) if required > Role::Read => check_origin(ctx, &origin, &parts.headers),
             _ => Ok(()),
@@ -104,7 +108,7 @@ async fn admit(forwarding: &Arc<Forwarding>, rule: Rule, parts: &mut Parts) -> R
     }
     let caller = authenticate(forwarding, &parts.headers).await?;
     parts.extensions.insert(caller.clone());
-    caller.check_expiry(ctx.now_ms())?;
+    caller.check_validity(ctx.now_ms())?;
     if caller.role < required {
         let Caller { name, role, .. } = caller;
         let detail = format!(
@@ -121,6 +125,26 @@ async fn admit(forwarding: &Arc<Forwarding>, rule: Rule, parts: &mut Parts) -> R
     Ok(())
 }
 
+async fn admit_anonymous(ctx: &MasterContext, parts: &Parts) -> Result<(), ApiError> {
+    let connection: &Connection = parts.extensions.get().expect("set by the listener");
+    let membership = ctx.consensus.stored_membership();
+    let members = membership.nodes().map(|(_, member)| &member.http_address);
+    let own_addresses = ctx.options.own_addresses.iter().chain(members);
+    match ctx
+        .options
+        .anonymous
+        .check(connection, &parts.headers, own_addresses)
+    {
+        Ok(()) => Ok(()),
+        Err(Refusal::OtherMachine(_) | Refusal::OtherHost(_))
+            if is_from_master(ctx, connection.peer.ip(), &parts.headers).await =>
+        {
+            Ok(())
+        }
+        Err(refusal) => Err(ApiError::new(ProblemCode::Forbidden, refusal.explain("master"))),
+    }
+}
+
 async fn authenticate(forwarding: &Arc<Forwarding>, headers: &HeaderMap) -> Result<Caller, ApiError> {
     let ctx = &forwarding.ctx;
     let sha256 = headers
@@ -130,7 +154,8 @@ async fn authenticate(forwarding: &Arc<Forwarding>, headers: &HeaderMap) -> Resu
             let detail = "the request has no 'Authorization: Bearer TOKEN' header";
             ApiError::new(ProblemCode::Unauthenticated, detail)
         })?;
-    if let Some(caller) = Caller::identify(ctx, sha256) {
+    // An unconfirmed token may have just been confirmed.
+    if let Some(caller) = Caller::identify(ctx, sha256).filter(|caller| !caller.is_unconfirmed()) {
         return Ok(caller);
     }
     let _slot = ctx.slots.unknown_tokens.try_acquire().map_err(|_| {
@@ -156,7 +181,7 @@ pub(super) fn recheck(ctx: &MasterContext, parts: &Parts) -> Result<(), ApiError
                 && now.restriction.scope == caller.restriction.scope
                 && now.membership == caller.membership =>
         {
-            now.check_expiry(ctx.now_ms())
+            now.check_validity(ctx.now_ms())
         }
         _ => Err(unknown_token()),
     }
@@ -169,7 +194,7 @@ fn unknown_token() -> ApiError {
     )
 }
 
-/// Keeps other web sites from changing a cluster that has no tokens. Browsers send `Origin` with every write.
+/// Keeps other web sites from changing a cluster that has no tokens, even under `--allow-anonymous`. Browsers send `Origin` with every write.
 fn check_origin(ctx: &MasterContext, origin: &HeaderValue, headers: &HeaderMap) -> Result<(), ApiError> {
     let origin = origin.to_str().unwrap_or_default();
     let has = |name: &str, value: &str| headers.get(name).is_some_and(|given| given == value);

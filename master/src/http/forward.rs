@@ -371,6 +371,14 @@ pub(super) fn check_recipient(ctx: &MasterContext, headers: &HeaderMap) -> Resul
     }
 }
 
+/// Whether another master has forwarded the request. Anyone can set a header, and the handshake reveals a disk id, so the
+/// request must both name this master's disk and come from a master's address.
+pub(super) async fn is_from_master(ctx: &MasterContext, peer: IpAddr, headers: &HeaderMap) -> bool {
+    let recipient = headers.get(HEADER_FORWARDED_TO);
+    recipient.is_some_and(|disk_id| *disk_id == ctx.consensus.identity().disk_id)
+        && ctx.consensus.is_master_address(peer).await
+}
+
 pub(super) fn refuse_if_superseded(ctx: &MasterContext) -> Result<(), ApiError> {
     ctx.consensus.superseded().map(unavailable).map_or(Ok(()), Err)
 }

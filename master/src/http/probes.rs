@@ -219,7 +219,7 @@ async fn metrics(State(ctx): State<Arc<MasterContext>>, headers: HeaderMap) -> R
             .get(header::AUTHORIZATION)
             .and_then(|value| bearer_hash(value.to_str().ok()?));
         let caller = hash.and_then(|hash| Caller::identify(&ctx, hash));
-        let access = match caller.filter(|caller| caller.check_expiry(now_ms).is_ok()) {
+        let access = match caller.filter(|caller| caller.check_validity(now_ms).is_ok()) {
             Some(caller) => Some(Access::from(&caller)),
             None => ctx.sessions.admin_tokens().is_empty().then(Access::default),
         };

@@ -1,4 +1,4 @@
-//! Routes that create, list and revoke tokens. Errors do not quote an unknown name, which may be a pasted secret.
+//! Routes that create, list, confirm and revoke tokens. Errors do not quote an unknown name, which may be a pasted secret.
 
 use super::{
     auth::scoped,
@@ -18,8 +18,8 @@ use axum::{
 };
 use mooncake_proto::{
     api::{
-        CallerDetails, NewToken, PUSH_SOURCE, ProblemCode, Role, TokenDetails, TokenLimits, TokenRequest,
-        TokenView, Tokens, WhoAmI, generate_token, parse_pin_name,
+        CONFIRM_TOKENS_ADVICE, CallerDetails, NewToken, PUSH_SOURCE, ProblemCode, Role, TokenDetails,
+        TokenLimits, TokenRequest, TokenView, Tokens, WhoAmI, generate_token, parse_pin_name,
     },
     digest::Digest,
     scope::Scope,
@@ -36,6 +36,7 @@ pub(super) fn register(api: &mut Routes) {
     api.leader(Role::Admin, Kind::Read, routes!(list_tokens));
     api.leader(Role::Admin, Kind::Token, routes!(create_token));
     api.leader(Role::Admin, Kind::Token, routes!(revoke_token));
+    api.leader(Role::Admin, Kind::Token, routes!(confirm_tokens));
 }
 
 /// Get the name, role and limits of the caller's token.
@@ -189,6 +190,11 @@ async fn store(
         && known.expires_ms.is_some() == restriction.expires_ms.is_some()
         && state.membership(name) == membership.as_ref();
     match state.token(name) {
+        Some(token) if state.is_unconfirmed(token) => {
+            return conflict(format!(
+                "token '{name}' exists. It {CONFIRM_TOKENS_ADVICE}. To replace it, revoke it first"
+            ));
+        }
         Some(token) if (token.role, token.sha256) == (role, sha256) && has_same_limits => return Ok(false),
         Some(_) => {
             return conflict(format!(
@@ -246,6 +252,30 @@ async fn revoke_token(
     }
 }
 
+/// Confirm the tokens that a restore has brought back.
+///
+/// They then work again, with their secrets unchanged. First revoke those that were revoked after the backup.
+#[utoipa::path(
+    post, path = "/api/v1/cluster/confirm-tokens",
+    responses((status = 200, description = "The tokens that this request has confirmed", body = Tokens))
+)]
+async fn confirm_tokens(State(ctx): Context) -> Result<Json<Tokens>, ApiError> {
+    let (before, mut confirmed) = (ctx.consensus.state().state, Tokens::default());
+    match ctx
+        .consensus
+        .commit(&Mutation::confirm_tokens().at(ctx.now_ms()))
+        .await?
+    {
+        Reply::Done | Reply::NotFound => {}
+        other => return Err(ApiError::refused(other)),
+    }
+    let names = before.tokens().filter(|(_, token)| before.is_unconfirmed(token));
+    confirmed
+        .tokens
+        .extend(names.filter_map(|(name, _)| find(&ctx, name).ok()));
+    Ok(Json(confirmed))
+}
+
 fn check_name(ctx: &MasterContext, name: &str) -> Result<(), ApiError> {
     if Caller::identify(ctx, Digest::sha256(name.as_bytes())).is_some() {
         return Err(ApiError::invalid(
@@ -286,7 +316,9 @@ fn details(state: &mooncake_state::State, name: &str, now_ms: u64) -> Option<Tok
     let limits = state
         .restriction(name)
         .map(|restriction| limits(restriction, state.membership(name), token.created_ms, now_ms));
-    Some(TokenDetails::new(view, limits.unwrap_or_default()))
+    let mut limits = limits.unwrap_or_default();
+    limits.unconfirmed = state.is_unconfirmed(token);
+    Some(TokenDetails::new(view, limits))
 }
 
 fn limits(

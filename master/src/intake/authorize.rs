@@ -60,6 +60,7 @@ impl Authorized {
         }
         access.check_model(&state, &version.model)?;
         version.differences = version.adopt_stored(ctx).await?;
+        refuse_contradicted(&state, &version, used_for)?;
         if let Some(scope) = access.scope() {
             confine_name(&state, access, &mut version)?;
             let (encoded, is_allowed) = (version.sources.bytes.clone(), scope.source_test());
@@ -93,6 +94,27 @@ fn check_earlier(state: &State, access: &Access, model: &ModelRef) -> Result<(),
         return Err(access.shared_denied(&model.model_id, "Create a new job for its hub repository"));
     }
     Ok(())
+}
+
+/// Refuses a manifest that the stored files are known to contradict. Up to 0.6.0 such a version could be sealed, so a pin
+/// that has it can still be applied.
+fn refuse_contradicted(state: &State, version: &Resolved, used_for: Use) -> Result<(), ApiError> {
+    let model = &version.model;
+    let is_exempt =
+        version.origin == Origin::Staged || (used_for == Use::Pin && state.pins_of(model).next().is_some());
+    let is_stored = state
+        .artifact(model)
+        .is_some_and(|stored| stored.manifest == version.manifest.digest);
+    match state.contradicted_file(model).filter(|_| is_stored && !is_exempt) {
+        None => Ok(()),
+        Some(path) => Err(ApiError::refused(Reply::ArtifactConflict {
+            detail: format!(
+                "{model} is stored with a file '{}' that does not have the declared checksum. Use another revision, or delete \
+                 the model first. If the checksum is no SHA-256, put its algorithm before it, as in blake3:",
+                cut(path)
+            ),
+        })),
+    }
 }
 
 /// Keeps a scoped caller from changing what other teams' names mean. Of a model that it only uses, it can ask for the hub's

@@ -92,37 +92,20 @@ pub(super) fn rewritten(stored: &Manifest, requested: &Manifest) -> Option<Warni
     Some(Warning::new(WarningCode::SourceUnversioned, detail))
 }
 
-/// What a download does about a digest, from the least to the most.
-#[derive(Clone, Copy, PartialEq, PartialOrd)]
-enum Enforcement {
-    /// It may be something else, so a mismatch is only reported.
-    Reported,
-    /// A mismatch fails the job, unless the seed is too old to check it.
-    NewSeeds,
-    Always,
-}
-
 /// A checksum's algorithm, which is `None` for a git blob id, and its value in hex.
 type Value = (Option<FileHash>, String);
 
-fn read(checksum: &Checksum) -> Option<(Value, Enforcement)> {
+fn read(checksum: &Checksum) -> Option<Value> {
     Some(match (checksum.sha256(), checksum.git_blob_id()) {
-        (Some(digest), _) => ((Some(FileHash::Sha256), digest.to_string()), Enforcement::Always),
-        (_, Some(id)) => ((None, id.to_ascii_lowercase()), Enforcement::Always),
-        _ => {
-            let digest = ExtraDigest::of(checksum)?;
-            let enforcement = match digest.is_labeled {
-                true => Enforcement::NewSeeds,
-                false => Enforcement::Reported,
-            };
-            ((Some(digest.hash), digest.hex), enforcement)
-        }
+        (Some(digest), _) => (Some(FileHash::Sha256), digest.to_string()),
+        (_, Some(id)) => (None, id.to_ascii_lowercase()),
+        _ => ExtraDigest::of(checksum).map(|digest| (Some(digest.hash), digest.hex))?,
     })
 }
 
 /// Unequal checksums show that the content differs only if they use the same algorithm.
 fn checksum_difference(stored: &Checksum, requested: &Checksum) -> &'static str {
-    let algorithm = |checksum| read(checksum).map(|((algorithm, _), _)| algorithm);
+    let algorithm = |checksum| read(checksum).map(|(algorithm, _)| algorithm);
     match algorithm(stored) == algorithm(requested) {
         true => "checksum",
         false => "kind of checksum, so the bytes cannot be compared",
@@ -131,15 +114,9 @@ fn checksum_difference(stored: &Checksum, requested: &Checksum) -> &'static str 
 
 /// Whether a file that was staged under the `stored` checksum has the `requested` digest. A placeholder proves nothing.
 fn implies(stored: &Checksum, extra_match: Option<bool>, requested: &Checksum) -> bool {
-    let Some(((stored, enforced), (requested, wanted))) = read(stored).zip(read(requested)) else {
-        return false;
-    };
-    stored == requested
-        && match extra_match {
-            Some(true) => true,
-            Some(false) => enforced >= wanted && enforced != Enforcement::Reported,
-            None => enforced >= wanted,
-        }
+    // An earlier release may not have checked an extra digest, so that stands only for another extra digest.
+    let is_enforced = stored.is_digest() || extra_match.unwrap_or(!requested.is_digest());
+    is_enforced && read(stored).is_some_and(|value| read(requested) == Some(value))
 }
 
 fn has_same_objects(a: &ManifestFile, b: &ManifestFile) -> bool {

@@ -9,7 +9,7 @@ use mooncake_proto::backup::{self, Backup};
 use mooncake_proto::digest::Digest;
 use mooncake_raft_store::{
     Membership, NewLife, Node, NodeId, SnapshotMeta, StoredMembership, Vote, create_folder_on,
-    decode_snapshot_meta, is_vacant, log_id,
+    create_private_dir, decode_snapshot_meta, is_vacant, log_id,
 };
 use mooncake_state::State;
 
@@ -49,6 +49,13 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
     }
     let epoch = next_epoch(&flags.epoch, state.recovery_epoch(), now_s())?;
     let (term, index) = (info.term + 1, info.index + 1);
+    let tokens = match state.distrust_tokens() {
+        0 => String::new(),
+        count => format!(
+            "  tokens          {count} stored, and some may have been revoked since the backup. They open nothing until an admin\n\
+             \x20                 runs `mooncakectl token confirm`, with a token from --admin-token-file\n"
+        ),
+    };
     // The time of the backup, not of now: every master must make the same state of it.
     let time_ms = state.time_ms();
     raise_epoch(&mut state, index, epoch, time_ms)?;
@@ -62,7 +69,7 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
     // First, so that no finished directory can lack it.
     if is_vacant(&flags.data_dir) {
         let former = decode_snapshot_meta(&backup.meta).map_err(|error| error.to_string())?;
-        std::fs::create_dir_all(&flags.data_dir)
+        create_private_dir(&flags.data_dir)
             .map_err(|error| format!("cannot create {}: {error}", flags.data_dir.display()))?;
         FormerMembers::write(&flags.data_dir, former.last_membership.membership())?;
         Lineage::inherit(&flags.data_dir, former.last_membership.membership())?;
@@ -95,7 +102,7 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
          \x20 from            {} of {}, log index {}: {}\n\
          \x20 members         {members}\n\
          \x20 recovery epoch  {} -> {epoch}: {effect}\n\
-         {next}",
+         {tokens}{next}",
         flags.data_dir.display(),
         flags.snapshot.display(),
         info.taken_at,

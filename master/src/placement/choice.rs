@@ -1,6 +1,7 @@
 //! Chooses the nodes of a pin with a count, and releases the nodes that a pin has left.
 //!
-//! A node that is no longer selected is *leaving*. It keeps its link for as long as a selected node lacks one.
+//! A node that is no longer selected is *leaving*. All leaving nodes keep their links until a selected node has one, and
+//! then as many as there are selected nodes that lack one.
 
 use super::{
     Round, has_fault,
@@ -14,7 +15,7 @@ use mooncake_proto::{
 };
 use mooncake_state::{
     Node, Pin, PinVersion,
-    log::{Entry, Mutation},
+    log::{Entry, MAX_AUTHORISE_NODES, Mutation},
 };
 use std::collections::BTreeSet;
 
@@ -327,10 +328,11 @@ impl<'a> Round<'a> {
             }
         }
         // Links also stay for nodes that the pin wants and does not have, but a drain cannot wait for those.
-        let wanted = pin
-            .settings
-            .count
-            .map_or(pin.settings.nodes.len().max(1), |count| count as usize);
+        let wanted = match pin.settings.count {
+            _ if linked == 0 => usize::MAX,
+            Some(count) => count as usize,
+            None => pin.settings.nodes.len(),
+        };
         let (awaited, needed) = (errors.len(), errors.len().max(wanted.saturating_sub(linked)));
         let nodes = rollout
             .leaving
@@ -372,6 +374,6 @@ impl<'a> Round<'a> {
             return BTreeSet::new();
         }
         self.memory.replaced_since_ms.remove(name);
-        spare.into_iter().cloned().collect()
+        spare.into_iter().take(MAX_AUTHORISE_NODES).cloned().collect()
     }
 }

@@ -260,20 +260,21 @@ fn grants(state: &State, admin_tokens: &[Digest], now_ms: u64) -> (Vec<pb::Token
     let (mut plain, mut limited) = (Vec::new(), Vec::new());
     for (name, token) in state.tokens() {
         let mut grant = grant(name, token.sha256, token.role);
-        let Some(restriction) = state.restriction(name) else {
-            plain.push(grant);
-            continue;
-        };
+        grant.is_unconfirmed = state.is_unconfirmed(token);
+        let restriction = state.restriction(name).cloned().unwrap_or_default();
         grant.scope = restriction.scope.as_ref().map(|scope| pb::Scope {
             models: scope.models.clone(),
             sources: Vec::new(),
         });
-        grant.expires_ms = match restriction.is_expired(now_ms) {
+        grant.expires_ms = match restriction.is_expired(now_ms) || grant.is_unconfirmed {
             // Also on a node whose clock is behind.
             true => 1,
             false => restriction.expires_ms.unwrap_or(0),
         };
-        limited.push(grant);
+        match grant.scope.is_some() || grant.expires_ms != 0 {
+            true => limited.push(grant),
+            false => plain.push(grant),
+        }
     }
     plain.extend(
         admin_tokens

@@ -16,7 +16,7 @@ pub use crate::format::EncodeError;
 
 /// The largest blob part in one entry. It leaves space for the entry's other fields.
 pub const MAX_BLOB_PART_BYTES: usize = mooncake_proto::MAX_COMMAND_BYTES - 4096;
-/// The most nodes that one entry authorizes to replicate. With the longest ids they fill half of an entry.
+/// The most nodes that one entry authorizes to replicate, or releases from a pin. With the longest ids they fill half of an entry.
 pub const MAX_AUTHORISE_NODES: usize = 512;
 
 record! {
@@ -438,12 +438,12 @@ record! {
 pub enum ExtraDigests {
     /// The download has not ended, an earlier release did it, or the masters have adopted the model from a node.
     Unchecked {
-        /// Only without a label can a download have found a mismatch, and sealed the model anyway.
+        /// Before cluster version 22, jobs then count the files as verified.
         all_labeled: bool,
     },
     /// Every file has its digest.
     Matched,
-    /// The checksum of the file at this path looks like a SHA-256 in base64, but is not the file's.
+    /// The checksum of the file at this path is a SHA-256 in base64, but not the file's. Only 0.6.0 and earlier sealed such a model.
     Unmatched(String),
 }
 
@@ -455,11 +455,6 @@ impl ExtraDigests {
             "the checksum of '{}' looks like a SHA-256 in base64, but the file has another. If the file is wrong, delete the model. Prefix the checksum with sha256: to make such a job fail",
             mooncake_proto::text::cut(path)
         ))
-    }
-
-    /// Whether a download has found a mismatch, or may have.
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        matches!(self, Self::Unmatched(_) | Self::Unchecked { all_labeled: false })
     }
 }
 

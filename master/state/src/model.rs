@@ -28,6 +28,8 @@ record! {
             8 => bucket_location: Option<String>,
             /// Set if its manifest has extra digests.
             9 => extra_digests: Option<ExtraDigests>,
+            /// A checksum in its manifest looks like a digest that no node can compute. Set by its first job at version 22.
+            10 => has_unknown_digest: bool,
         }
     }
 }
@@ -179,7 +181,15 @@ impl State {
         }
     }
 
-    /// Says which of the model's files differs from its unlabeled checksum, if the download found one.
+    /// The path of a file that contradicts its base64 SHA-256, if 0.6.0 or earlier has sealed the model anyway.
+    pub fn contradicted_file(&self, model: &ModelRef) -> Option<&str> {
+        match self.data.models.get(model)?.extra_digests.as_ref()? {
+            ExtraDigests::Unmatched(path) => Some(path),
+            _ => None,
+        }
+    }
+
+    /// Describes the [`Self::contradicted_file`].
     pub fn checksum_mismatch(&self, model: &ModelRef) -> Option<String> {
         self.data.models.get(model)?.extra_digests.as_ref()?.mismatch()
     }

@@ -11,7 +11,7 @@ use std::{
     sync::LazyLock,
 };
 
-/// The most nodes per pin that wait for their replacements. Their ids must fit into a log entry with the chosen ones.
+/// Before cluster version 22, the most nodes per pin that wait for their replacements.
 pub(crate) const MAX_LEAVING: usize = 512;
 
 /// When a pin's update becomes current.

@@ -1,6 +1,10 @@
 //! API tokens.
+//!
+//! A backup may contain tokens that have been revoked since, so after a restore all of them are **unconfirmed**. A restore
+//! must keep the backup's cluster version, and therefore cannot add a field. It records its time as a token with a
+//! reserved name instead, which every version can store and revoke.
 
-use crate::{Membership, State};
+use crate::{Membership, State, bytes::Shared, log::Mutation};
 use mooncake_proto::{digest::Digest, scope::Scope};
 use serde::{Deserialize, Serialize};
 
@@ -10,6 +14,8 @@ pub use mooncake_proto::api::Role;
 pub const MAX_TOKENS: usize = 1024;
 /// The longest that a token counts as expiring soon.
 const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;
+/// The name of the record of a restore. No caller can give a token this name.
+const RESTORE_MARK: &str = "(restored)";
 
 record! {
     /// All that is stored about a token.
@@ -73,18 +79,52 @@ pub struct Author {
     pub scope: Option<Scope>,
 }
 
+impl Mutation {
+    /// Makes the unconfirmed tokens work again.
+    pub fn confirm_tokens() -> Self {
+        Self::RevokeToken {
+            name: RESTORE_MARK.into(),
+        }
+    }
+}
+
 impl State {
     /// All tokens, by name.
     pub fn tokens(&self) -> impl Iterator<Item = (&String, &Token)> {
-        self.data
-            .tokens
-            .iter()
-            .map(|(name, record)| (name, &record.token))
+        let records = self.data.tokens.iter().filter(|(name, _)| *name != RESTORE_MARK);
+        records.map(|(name, record)| (name, &record.token))
     }
 
     /// The token with this name.
     pub fn token(&self, name: &str) -> Option<&Token> {
-        self.data.tokens.get(name).map(|record| &record.token)
+        let record = self.data.tokens.get(name).filter(|_| name != RESTORE_MARK)?;
+        Some(&record.token)
+    }
+
+    /// Whether the token comes from a backup, and awaits [`Mutation::confirm_tokens`].
+    pub fn is_unconfirmed(&self, token: &Token) -> bool {
+        let restore = self.data.tokens.get(RESTORE_MARK);
+        restore.is_some_and(|restore| token.created_ms <= restore.token.created_ms)
+    }
+
+    /// Makes all tokens unconfirmed, and returns their number. Only a restore calls this, before the state has a log.
+    pub fn distrust_tokens(&mut self) -> usize {
+        let count = self.tokens().count();
+        if count > 0 {
+            let mark = Token {
+                role: Role::Read,
+                // No known text has this hash.
+                sha256: Digest::new([0; 32]),
+                created_ms: self.data.time_ms,
+            };
+            self.data
+                .tokens
+                .insert(RESTORE_MARK.into(), Shared::new(TokenRecord::new(mark)));
+            self.data.policy_revision += 1;
+            // The state's time never goes back, so a new token is later than the mark, whatever the clocks say.
+            self.data.time_ms += 1;
+        }
+        count
     }
 
     /// The token whose secret has this hash.

@@ -42,10 +42,17 @@ pub(crate) const IDENTITY_CLUSTER_VERSION: u32 = 19;
 pub(crate) const SCHEDULING_CLUSTER_VERSION: u32 = 20;
 /// The cluster version from which the engines that reloads have made unavailable are remembered across switches.
 pub(crate) const BUDGET_CLUSTER_VERSION: u32 = 21;
+/// The cluster version from which an unchecked digest is never called verified, and a pin can leave any number of nodes.
+pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = BUDGET_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = SAFE_DEFAULTS_CLUSTER_VERSION;
 
 impl State {
+    /// Whether the cluster version is at least [`SAFE_DEFAULTS_CLUSTER_VERSION`].
+    pub(crate) fn has_safe_defaults(&self) -> bool {
+        self.cluster_version() >= SAFE_DEFAULTS_CLUSTER_VERSION
+    }
+
     /// Whether pins record their [reloaded engines](crate::Reloads::reloaded).
     #[doc(hidden)]
     pub fn has_reload_budgets(&self) -> bool {

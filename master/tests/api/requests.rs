@@ -412,7 +412,7 @@ async fn large_uploads_do_not_hold_up_small_requests() -> Result<()> {
     for _ in 0..3 {
         let mut stream = tokio::net::TcpStream::connect(&cluster.masters[0].http).await?;
         let head = format!(
-            "POST {JOBS} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
+            "POST {JOBS} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nexpect: 100-continue\r\ncontent-length: {}\r\n\r\n",
             64 << 20
         );
         stream.write_all(head.as_bytes()).await?;
@@ -446,7 +446,7 @@ async fn reads_are_served_while_writes_are_refused() -> Result<()> {
     mooncake_program::process::raise_open_files();
     let cluster = TestCluster::start(1).await?;
     let head = format!(
-        "POST {JOBS} HTTP/1.1\r\nhost: x\r\ncontent-type: application/json\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n"
+        "POST {JOBS} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n"
     );
     let mut writes = Vec::new();
     for _ in 0..mooncake_master::context::MAX_REQUESTS {

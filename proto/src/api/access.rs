@@ -72,6 +72,9 @@ pub struct TokenLimits {
     /// It no longer works. It is listed until it is revoked.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub expired: bool,
+    /// It was restored from a backup, and does not work until an admin confirms it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub unconfirmed: bool,
     /// Its team.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub team: Option<String>,

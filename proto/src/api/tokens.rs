@@ -10,6 +10,10 @@ const TOKEN_PREFIX: &str = "mct_";
 /// Replaces it in a token's other spelling. llama.cpp sends only tokens of `hf_` and letters or digits.
 const HUB_TOKEN_PREFIX: &str = "hf_mct";
 
+/// Continues a sentence about a token that a restore has brought back.
+pub const CONFIRM_TOKENS_ADVICE: &str =
+    "was restored from a backup, and opens nothing until an admin runs `mooncakectl token confirm`";
+
 /// A generated token, spelled like one of the Hugging Face hub. Every port accepts both spellings.
 pub fn hub_spelling(token: &str) -> String {
     token.replacen(TOKEN_PREFIX, HUB_TOKEN_PREFIX, 1)

@@ -93,8 +93,8 @@ codes! {
     SourceUnreadable = "source_unreadable", Run;
     Superseded = "superseded", Run;
     UpdateQueued = "update_queued", Run;
-    // New codes go last, so that the released ones keep their discriminants.
-    ChecksumNotEnforced = "checksum_not_enforced", Request;
+    // Only 0.6.0 and earlier gave this. It no longer holds when such a job is retried.
+    ChecksumNotEnforced = "checksum_not_enforced", Run;
 }
 
 impl Warning {

@@ -41,6 +41,13 @@ pub struct HelloStream {
     peer: PeerInfo,
 }
 
+impl HelloStream {
+    /// The address that the connection comes from.
+    pub fn peer_addr(&self) -> io::Result<std::net::SocketAddr> {
+        self.inner.socket().peer_addr()
+    }
+}
+
 impl Connected for HelloStream {
     type ConnectInfo = PeerInfo;
     fn connect_info(&self) -> PeerInfo {

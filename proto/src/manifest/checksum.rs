@@ -4,6 +4,7 @@
 //! the model version that it named in earlier releases. Further spellings are stored verbatim and interpreted by
 //! the accessors. Use those instead of matching on the variants.
 
+use super::ExtraDigest;
 use crate::{digest::Digest, source::Scheme};
 use serde::{Deserialize, Serialize};
 
@@ -34,6 +35,26 @@ impl Checksum {
     /// Whether this is a digest of the content, which the seed verifies.
     pub fn is_digest(&self) -> bool {
         self.sha256().is_some() || self.git_blob_id().is_some()
+    }
+
+    /// Whether this has a label or the length of a digest, although no node can compare a file with it. The state machine
+    /// uses this, so the result must be the same on every master of a cluster version.
+    pub fn is_unknown_digest(&self) -> bool {
+        /// An MD5 in hex.
+        const SHORTEST_DIGEST_CHARS: usize = 32;
+        let is_known = self.is_digest() || self.source_version().is_some() || ExtraDigest::of(self).is_some();
+        let Some(text) = self.after("").filter(|_| !is_known).map(str::trim) else {
+            return false;
+        };
+        // `crc32-…` has a label, and `not-set` has none. A final `=` is the padding of base64.
+        let names_algorithm = |word: &str| {
+            word.starts_with(|c: char| c.is_ascii_alphabetic()) && word.contains(|c: char| c.is_ascii_digit())
+        };
+        text.trim_end_matches('=').contains([':', '='])
+            || text
+                .split_once('-')
+                .is_some_and(|(word, _)| names_algorithm(word))
+            || text.chars().count() >= SHORTEST_DIGEST_CHARS
     }
 
     /// The declared SHA-256, in any supported spelling.
@@ -160,6 +181,36 @@ mod tests {
                 "{form}"
             );
             assert_eq!(checksum, Checksum::Opaque(text));
+        }
+    }
+
+    #[test]
+    fn label_or_length_makes_an_unchecked_text_an_unknown_digest() {
+        let is_unknown =
+            |form: &str| Checksum::parse(&form.replace('@', &"a".repeat(32))).is_unknown_digest();
+        for form in [
+            "@",
+            "@@@@",
+            "\"@-3\"",
+            "crc32:1a",
+            "crc32c=n03x6A==",
+            "xxh64-1a",
+            "md5:1a",
+            "CRC32 (w.bin) = 1a",
+        ] {
+            assert!(is_unknown(form), "{form}");
+        }
+        for form in [
+            "",
+            "dummy",
+            " not-set ",
+            "n03x6A==",
+            "@@",
+            "SHA256: @@",
+            "md5:@",
+            "source-version:@",
+        ] {
+            assert!(!is_unknown(form), "{form}");
         }
     }
 

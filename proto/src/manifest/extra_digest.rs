@@ -43,7 +43,7 @@ pub struct ExtraDigest {
     pub hash: FileHash,
     /// The value in lower-case hex.
     pub hex: String,
-    /// The text names the algorithm. Otherwise it may be something else, and a mismatch must not fail the job.
+    /// The text names the algorithm. Up to 0.6.0, a file could be sealed although it contradicted one that does not.
     pub is_labeled: bool,
 }
 

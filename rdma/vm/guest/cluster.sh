@@ -9,6 +9,8 @@ MASTER_HOST=${MASTER_HOST:-$HOST}
 work=/tmp/work
 mkdir -p "$work"
 endpoint=http://$MASTER_HOST:9003
+# The tests call from the other virtual machine too, without a token.
+export MOONCAKE_MASTER_ALLOW_ANONYMOUS=true MOONCAKE_CLIENT_ALLOW_ANONYMOUS=true
 secret=()
 [ -z "$SECRET" ] || secret=(--cluster-secret-file "$SECRET")
 export RUST_BACKTRACE=0 NO_COLOR=1

@@ -3,7 +3,7 @@
 use super::{leader_among, masters_only, term, whole, write, write_sized};
 use crate::LONG;
 use anyhow::{Context, Result};
-use mooncake_testbed::{Model, Nemesis, Testbed, TestbedOptions, Who};
+use mooncake_testbed::{Model, Nemesis, Testbed, TestbedOptions, Who, assert_status};
 use mooncake_testing::eventually;
 use std::time::Instant;
 
@@ -92,7 +92,7 @@ async fn power_loss_on_a_client_costs_no_more_than_a_repeat() -> Result<()> {
     let nodes = bed.cluster.nodes.clone();
     let targets: Vec<&str> = nodes.iter().map(String::as_str).collect();
     let request = model.request("power", &bed.source()?.url.clone(), &nodes[0], &targets)?;
-    assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
+    assert_status(bed.cluster.post_job(&request).await?, 201);
     eventually("the transfer has begun", async || {
         Ok(bed.source()?.bytes_served() > 3 << 20)
     })
@@ -125,7 +125,7 @@ async fn a_client_whose_disk_is_full_says_so_and_succeeds_with_space() -> Result
     let url = bed.source()?.url.clone();
     let mut request = model.request("full-1", &url, &nodes[0], &targets)?;
     request["policy"] = serde_json::json!({"max_attempts": 1});
-    assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
+    assert_status(bed.cluster.post_job(&request).await?, 201);
     let ended = bed.cluster.wait_ended("full-1", LONG).await?;
     assert_eq!(ended["status"], "failed", "{ended:#}");
     let error = bed.cluster.placement(&ended, 1)["last_error"].to_string();

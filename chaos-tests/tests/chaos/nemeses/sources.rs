@@ -3,7 +3,7 @@
 use super::BLOCK_BYTES;
 use crate::LONG;
 use anyhow::{Context, Result};
-use mooncake_testbed::{Behaviour, Model, Nemesis, Testbed, TestbedOptions};
+use mooncake_testbed::{Behaviour, Model, Nemesis, Testbed, TestbedOptions, assert_status};
 use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -62,7 +62,7 @@ async fn throughout(
 ) -> Result<Value> {
     let (request, model) = job(bed, folder, id, attempts)?;
     let fault = Nemesis::Source(behaviour).inject(bed).await?;
-    assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
+    assert_status(bed.cluster.post_job(&request).await?, 201);
     let ended = ends(bed, id, status, &model).await?;
     fault.heal(bed).await?;
     Ok(ended)
@@ -73,7 +73,7 @@ async fn a_source_that_is_out_of_order_or_stalls_is_waited_for() -> Result<()> {
     let (mut bed, folder) = bed().await?;
     let (request, model) = job(&bed, &folder, "out-of-order", 5)?;
     let fault = Nemesis::Source(Behaviour::ServerError).inject(&mut bed).await?;
-    assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
+    assert_status(bed.cluster.post_job(&request).await?, 201);
     eventually("it was asked", async || Ok(bed.source()?.requests() > 1)).await?;
     assert_eq!(bed.source()?.bytes_served(), 0);
     fault.heal(&mut bed).await?;
@@ -85,7 +85,7 @@ async fn a_source_that_is_out_of_order_or_stalls_is_waited_for() -> Result<()> {
         after_bytes: 256 << 10,
     };
     let fault = Nemesis::Source(stall).inject(&mut bed).await?;
-    assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
+    assert_status(bed.cluster.post_job(&request).await?, 201);
     eventually("something came", async || Ok(bed.source()?.bytes_served() > 0)).await?;
     let (mut served, mut since) = (0, Instant::now());
     eventually("nothing comes any more", async || {
@@ -127,7 +127,7 @@ async fn without_ranges_a_cut_body_begins_again() -> Result<()> {
     let after_bytes = BYTES / 4;
     let cut = Nemesis::Source(Behaviour::CutWithoutRanges { after_bytes });
     let fault = cut.inject(&mut bed).await?;
-    assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
+    assert_status(bed.cluster.post_job(&request).await?, 201);
     eventually("a cut body was asked for again", async || {
         Ok(bed.source()?.bytes_served_again() > 0)
     })
@@ -177,7 +177,7 @@ async fn an_object_that_changes_half_way_is_never_published() -> Result<()> {
     let (mut bed, folder) = bed().await?;
     let (request, model) = job(&bed, &folder, "changes", 1)?;
     bed.source()?.hold_at(BYTES / 2);
-    assert_eq!(bed.cluster.post_job(&request).await?.0, 201);
+    assert_status(bed.cluster.post_job(&request).await?, 201);
     eventually("some of it came", async || {
         Ok(bed.source()?.bytes_served() > BYTES / 8)
     })

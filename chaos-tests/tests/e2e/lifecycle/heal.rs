@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::bed::BLOCK_BYTES;
-use mooncake_testbed::disk::Disk;
+use mooncake_testbed::{assert_status, disk::Disk};
 use std::os::unix::fs::{MetadataExt, symlink};
 
 #[tokio::test]
@@ -71,7 +71,7 @@ async fn verify_replaces_only_the_damaged_file_across_a_failover() -> Result<()>
     assert!(has_warning(&job, "copy_damaged"), "{job:#}");
     assert_eq!(fetched_bytes(&bed.cluster, 1).await?, BLOCK_BYTES);
     assert!(inodes()[0] != before[0] && inodes()[1] == before[1]);
-    assert_eq!(bed.call("POST", "models/verify", request).await?.0, 200);
+    assert_status(bed.call("POST", "models/verify", request).await?, 200);
     fs::remove_file(folder.join("engine.cache"))?;
     bed.assert_intact(1)
 }

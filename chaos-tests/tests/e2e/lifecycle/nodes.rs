@@ -2,6 +2,7 @@
 
 use super::*;
 use mooncake_testbed::{
+    assert_status,
     disk::Disk,
     process::{Process, binary_path},
 };
@@ -38,7 +39,7 @@ async fn a_drained_node_hands_over_its_only_copies_and_can_be_removed() -> Resul
     bed.assert_refused("DELETE", &format!("{node}?force=true"), json!({}), "node_in_use")
         .await?;
     bed.stop_client(0).await?;
-    assert_eq!(bed.call("DELETE", &node, json!({})).await?.0, 200);
+    assert_status(bed.call("DELETE", &node, json!({})).await?, 200);
     bed.assert_refused("GET", &node, json!({}), "node_not_found")
         .await?;
     bed.assert_served_once()

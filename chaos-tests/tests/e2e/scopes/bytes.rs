@@ -3,6 +3,7 @@
 use super::*;
 use crate::sources::serve;
 use axum::response::Redirect;
+use mooncake_testbed::assert_status;
 
 #[tokio::test]
 async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Result<()> {
@@ -186,6 +187,6 @@ async fn a_pin_cannot_shadow_a_foreign_model() -> Result<()> {
     let teams = Teams::start(1, &[""], &[]).await?;
     teams.stage(&teams.admin, "base", &[0]).await?;
     let pin = teams.pin_request("base", "own/m")?;
-    assert_eq!(teams.send(&teams.token, "POST /api/v1/pins", &pin).await?.0, 403);
+    assert_status(teams.send(&teams.token, "POST /api/v1/pins", &pin).await?, 403);
     Ok(())
 }

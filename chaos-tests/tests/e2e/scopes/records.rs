@@ -5,6 +5,7 @@ use crate::{
     names::upstream::{REPO, Upstream, respond},
     sources::serve,
 };
+use mooncake_testbed::assert_status;
 
 #[tokio::test]
 async fn jobs_and_pins_say_who_did_what_also_after_a_failover() -> Result<()> {
@@ -283,7 +284,7 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
         assert_eq!(teams.send(&b, route, body).await?.0, 403, "{route}");
     }
     let of_admin = teams.pin_request("of-admin", "own/next")?;
-    assert_eq!(teams.send(&b, "POST /api/v1/pins", &of_admin).await?.0, 403);
+    assert_status(teams.send(&b, "POST /api/v1/pins", &of_admin).await?, 403);
     teams.ok(&rotated, "POST /api/v1/pins", &update).await?;
 
     let (file, token_file) = (teams.folder("pins.yaml"), teams.folder("b.token"));

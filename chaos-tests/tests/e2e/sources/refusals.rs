@@ -106,7 +106,7 @@ async fn response_says_who_refused_in_which_words_and_when_to_come_back() -> Res
 }
 
 #[tokio::test]
-async fn mismatch_with_an_unlabeled_checksum_shows_wherever_its_version_does() -> Result<()> {
+async fn pin_never_links_a_file_that_contradicts_its_base64_checksum() -> Result<()> {
     let (url, _server) = serve(Router::new().fallback(respond).with_state(Arc::default())).await?;
     let mut cluster = cluster_of(1, &[&url], &[]).await?;
     let entry = mooncake_files::Entry {
@@ -124,23 +124,18 @@ async fn mismatch_with_an_unlabeled_checksum_shows_wherever_its_version_does() -
     );
     let pin = json!({"name": "chat", "manifest": manifest, "settings": {"selector": {}}});
     let pins = format!("{}/api/v1/pins", cluster.endpoints[0]);
-    let created: Value = cluster.http.post(pins).json(&pin).send().await?.json().await?;
-    assert_eq!(
-        created["warnings"][0]["code"], "checksum_not_enforced",
-        "{created:#}"
-    );
-    assert_pinned(&cluster, 0, "chat", directory(&[("w.dat", b"abc")])?.path()).await?;
-    cluster.wait_ready().await?;
-    for command in [
-        &["pin", "get", "chat"][..],
-        &["models", "get", "m@r1"],
-        &["doctor"],
-    ] {
-        let (_, out, errors) = cluster.ctl(&[0, 1, 2], command).await?;
-        assert!(
-            out.contains("the checksum of 'w.dat'"),
-            "{command:?}: {out} {errors}"
-        );
-    }
+    cluster
+        .http
+        .post(pins)
+        .json(&pin)
+        .send()
+        .await?
+        .error_for_status()?;
+    mooncake_testing::eventually("the pin fails", async || {
+        let pin = cluster.get("/api/v1/pins/chat").await?;
+        Ok(pin.to_string().contains("does not have the declared checksum"))
+    })
+    .await?;
+    assert!(!cluster.roots[0].join("pins/chat/current").exists());
     Ok(())
 }

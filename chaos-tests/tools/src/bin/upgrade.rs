@@ -7,7 +7,7 @@
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use mooncake_chaos::{
-    Cluster, ClusterOptions, HttpSource, Model, Process,
+    Cluster, ClusterOptions, HttpSource, Model, Process, Testbed, TestbedOptions,
     cluster::{MASTER, READY_DEADLINE as DEADLINE, Security},
     model::{Prepared, journaled_blocks},
     process::{binary_path, build_product},
@@ -66,6 +66,8 @@ async fn main() -> Result<()> {
         result.inspect_err(|_| eprintln!("{}", bed.cluster.log_tails()))?;
         println!("passed: the return under --max-cluster-version");
     }
+    roll_without_tokens(&args.old).await?;
+    println!("passed: a cluster without tokens, under traffic from another host");
     Ok(())
 }
 
@@ -531,6 +533,66 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         })
         .await?;
     }
+    Ok(())
+}
+
+/// Upgrades a cluster whose processes have had the `ALLOW_ANONYMOUS` variables all along. No request may fail.
+async fn roll_without_tokens(old: &Path) -> Result<()> {
+    let mut bed = Testbed::start_with(TestbedOptions::default(), |bed| {
+        bed.cluster
+            .masters
+            .iter_mut()
+            .for_each(|master| master.set_program(old.join(MASTER)));
+        bed.cluster
+            .clients
+            .iter_mut()
+            .for_each(|client| client.set_program(old.join(CLIENT)));
+        Ok(())
+    })
+    .await?;
+    let model = Model::create(&bed.dir().join("model"), "m", &[(WEIGHTS, BLOCK_BYTES)])?;
+    let source = bed.serve(&model.folder).await?.url.clone();
+    let (http, node) = (bed.cluster.http.clone(), bed.cluster.nodes[0].clone());
+    let jobs = format!("{}/api/v1/model-distribution/jobs", bed.url());
+    let is_done = std::cell::Cell::new(false);
+    let traffic = async {
+        let mut created = 0;
+        while !is_done.get() {
+            let id = format!("job-{created}");
+            let create = http
+                .post(&jobs)
+                .json(&model.request(&id, &source, &node, &[&node])?);
+            for request in [create, http.get(format!("{jobs}/{id}"))] {
+                let response = request.send().await?;
+                ensure!(response.status().is_success(), "{id}: {}", response.text().await?);
+            }
+            created += 1;
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+        Ok(created)
+    };
+    let upgrade = async {
+        for index in 0..3 {
+            for program in [MASTER, CLIENT] {
+                let process = match program {
+                    MASTER => &mut bed.cluster.masters[index],
+                    _ => &mut bed.cluster.clients[index],
+                };
+                process.terminate(DEADLINE).await?;
+                process.set_program(binary_path(program)?);
+                process.start()?;
+                bed.cluster.wait_ready().await?;
+            }
+            bed.cluster.wait_client_ready(index).await?;
+            let holdings = format!("{}/api/v1/holdings", bed.cluster.client_endpoints[index]);
+            http.get(holdings).send().await?.error_for_status()?;
+        }
+        is_done.set(true);
+        anyhow::Ok(())
+    };
+    let (created, ()) = tokio::try_join!(traffic, upgrade)?;
+    println!("{created} jobs were created and read");
+    bed.finish();
     Ok(())
 }
 

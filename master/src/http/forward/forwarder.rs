@@ -13,7 +13,7 @@ use hyper_util::{
     client::legacy::Client,
     rt::{TokioExecutor, TokioTimer},
 };
-use mooncake_proto::{api::HEADER_FORWARDED_BY, http::RemoteAddress, text::chain};
+use mooncake_proto::{api::HEADER_FORWARDED_BY, http::Connection, text::chain};
 use std::time::Duration;
 
 /// Idle connections kept per master. Responses come in bursts of one commit, and a smaller pool would close the
@@ -69,7 +69,7 @@ impl Forwarder {
             Err(e) => return Sent::NotDone(format!("cannot address the leader at {address}: {e}")),
         };
         copy_headers(&parts.headers, request.headers_mut());
-        if let Some(RemoteAddress(peer)) = parts.extensions.get()
+        if let Some(Connection { peer, .. }) = parts.extensions.get()
             && let Ok(address) = HeaderValue::from_str(&peer.ip().to_string())
         {
             request.headers_mut().append(HEADER_FORWARDED_FOR, address);

@@ -7,9 +7,11 @@ use crate::{
 };
 use mooncake_proto::{
     MAX_SOURCE_PAUSE,
+    failure::Code,
     ids::{ModelRef, NodeId},
     manifest::MAX_URL_BYTES,
     pb::session as pb,
+    text::cut,
     wire::session as wire,
 };
 use mooncake_state::{
@@ -27,6 +29,17 @@ pub(super) const MAX_HOLDINGS: usize = 100_000;
 pub(super) const MAX_TASKS: usize = 100_000;
 /// Bad sources of one report that are logged.
 const MAX_BAD_SOURCES: usize = 16;
+
+fn contradiction(path: &str) -> wire::Failure {
+    wire::Failure {
+        code: Code::ChecksumMismatch.name().into(),
+        message: format!(
+            "'{}' does not have the declared checksum. Restore the file, or correct the manifest",
+            cut(path)
+        ),
+        ..wire::Failure::default()
+    }
+}
 
 impl Facts {
     /// What the node holds.
@@ -208,6 +221,15 @@ impl Facts {
             }
         }
 
+        // A seed of 0.6.0 only mentions a file that contradicts its base64 SHA-256.
+        let is_contradicted = !report.unmatched_file.is_empty() && artifact.is_some_and(|a| a.seal.is_none());
+        let (outcome, failure) = match is_contradicted {
+            true => (
+                pb::TaskOutcome::Failed,
+                Some(contradiction(&report.unmatched_file)),
+            ),
+            false => (outcome, report.failure),
+        };
         let missing = |what: &str| Violation(format!("a report of {outcome:?} without {what}"));
         let command = match outcome {
             pb::TaskOutcome::Running => return Ok(()),
@@ -224,13 +246,7 @@ impl Facts {
                 session.acquired(&model, seal);
                 let bucket_location =
                     Some(report.bucket_location).filter(|text| (1..=MAX_URL_BYTES).contains(&text.len()));
-                let extra_digests =
-                    report
-                        .extra_digests_checked
-                        .then(|| match report.unmatched_file.is_empty() {
-                            true => ExtraDigests::Matched,
-                            false => ExtraDigests::Unmatched(convert::bounded(report.unmatched_file)),
-                        });
+                let extra_digests = report.extra_digests_checked.then_some(ExtraDigests::Matched);
                 Mutation::Seal {
                     report: id,
                     seal,
@@ -263,7 +279,7 @@ impl Facts {
                 .at(now_ms)
             }
             pb::TaskOutcome::Failed => {
-                let failure = report.failure.ok_or_else(|| missing("a reason"))?;
+                let failure = failure.ok_or_else(|| missing("a reason"))?;
                 session.task_ended(&model, fence, None);
                 if !is_overtaken {
                     tasks.remove(&model);

@@ -75,10 +75,11 @@ impl Apply<'_> {
             record.artifact.placements[node].clone(),
         );
         let doubt = record.extra_digests.as_ref().and_then(checksum_warning);
-        let is_in_doubt = record
-            .extra_digests
-            .as_ref()
-            .is_some_and(ExtraDigests::is_in_doubt);
+        let is_in_doubt = match record.extra_digests {
+            None | Some(ExtraDigests::Matched) => record.has_unknown_digest,
+            Some(ExtraDigests::Unchecked { all_labeled: true }) => self.state.has_safe_defaults(),
+            Some(_) => true,
+        };
         let counted = self.finish_view(id, node, PlacementState::Staged, |view| {
             view.attempt = view.attempt.max(placement.fence.attempt);
             view.staged_bytes = total;

@@ -119,6 +119,11 @@ impl Apply<'_> {
                     Some(ExtraDigests::Unchecked { all_labeled });
             }
         }
+        self.model_record(&create.model).has_unknown_digest = self.state.has_safe_defaults()
+            && manifest
+                .files
+                .iter()
+                .any(|file| file.checksum.is_unknown_digest());
         self.refer(sources, &sources_bytes);
         if options.generation.is_none() {
             self.break_promises(&create.model);

@@ -286,7 +286,12 @@ impl State {
                     .versions()
                     .any(|version| self.is_staged(&version.content.model, node))
         });
-        leaving.take(MAX_LEAVING).cloned().collect()
+        let limit = if self.has_safe_defaults() {
+            usize::MAX
+        } else {
+            MAX_LEAVING
+        };
+        leaving.take(limit).cloned().collect()
     }
 
     /// `in_use` without unknown nodes, and with the current version in the place of those that the pin does not keep.

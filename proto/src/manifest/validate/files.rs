@@ -225,8 +225,7 @@ impl Validator {
         let checksum = Checksum::parse(&text);
         let shown = cut(&text);
         let shown = shown.escape_debug();
-        let extra = ExtraDigest::of(&checksum);
-        let is_extra = extra.is_some();
+        let is_extra = ExtraDigest::of(&checksum).is_some();
         if let Some(why) = checksum.near_miss().filter(|_| !is_extra) {
             // Applies to new jobs only: a job that an earlier release accepted can still be retried.
             let detail = format!("'{shown}' is malformed: {why}. Correct it or leave it out");
@@ -247,12 +246,6 @@ impl Validator {
             if self.options.require_checksums {
                 let detail = format!("{what}, and this cluster requires one");
                 self.policy.push(pointer, "checksum_required", detail);
-            } else if extra.is_some_and(|digest| !digest.is_labeled) {
-                const CODE: WarningCode = WarningCode::ChecksumNotEnforced;
-                if !self.warnings.iter().any(|warning| warning.is(CODE)) {
-                    let detail = "a base64 checksum without a label is not enforced, so a mismatch is only reported. If it is a SHA-256, write sha256: before it";
-                    self.warn(pointer, CODE, detail);
-                }
             } else if size != Some(0) && !is_extra {
                 self.warn(
                     pointer,

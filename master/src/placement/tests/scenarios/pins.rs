@@ -361,3 +361,17 @@ fn main_moves_when_an_update_becomes_current_and_back_with_a_rollback() {
         assert_eq!(main(sim), "r1");
     });
 }
+
+#[test]
+fn every_node_keeps_its_link_until_a_new_target_has_one() {
+    on_fleet(4, |sim, nodes: &[_; 3]| {
+        update(sim, 1);
+        sim.pin("chat", &model("chat", 1), on_pool("typo"), false);
+        sim.run(HOUR_MS);
+        assert!(nodes.iter().all(|node| link(sim, node).is_some()));
+        let new = NodeId("new".into());
+        sim.join(&new, "typo", 4, Access::Real);
+        sim.run(5 * MINUTE_MS);
+        assert!(link(sim, &new).is_some() && nodes.iter().all(|node| link(sim, node).is_none()));
+    });
+}

@@ -219,18 +219,23 @@ fn every_seed_leaves_a_source_whose_jobs_have_all_ended() {
 
 #[test]
 fn job_reports_what_the_download_found_out_about_extra_digests() {
-    for (label, extra_digests, is_verified, warning) in [
-        ("", Some(ExtraDigests::Matched), true, None),
+    // The third field is the result before and from cluster version 22.
+    let cases = [
+        ("", Some(ExtraDigests::Matched), [true; 2], None),
+        ("blake3:", None, [true, false], None),
         (
             "",
             Some(ExtraDigests::Unmatched("model.bin".into())),
-            false,
+            [false; 2],
             Some("checksum_not_matched"),
         ),
-        ("", None, false, Some("checksum_not_checked")),
-        ("sha256-", None, true, Some("checksum_not_checked")),
-    ] {
-        let (mut w, mut manifest) = (World::at_version(OUTCOMES_CLUSTER_VERSION), manifest(0, 0));
+        ("", None, [false; 2], Some("checksum_not_checked")),
+        ("sha256-", None, [true, false], Some("checksum_not_checked")),
+    ];
+    let at_both_versions = cases.into_iter().flat_map(|case| [(0, case.clone()), (1, case)]);
+    for (at, (label, extra_digests, is_verified, warning)) in at_both_versions {
+        let (version, is_verified) = ([21, 22][at], is_verified[at]);
+        let (mut w, mut manifest) = (World::at_version(version), manifest(0, 0));
         manifest.files[0].checksum = Checksum::parse(&format!("{label}{}=", "A".repeat(43)));
         w.create_with(0, 0, 0, 0, &[0, 1], |job| {
             job.manifest = BlobRef::Inline(manifest.encode().into())
