@@ -174,7 +174,7 @@ start simulation when_idle nextest simulation "$cores"
 start crash nextest crash 1
 step shellcheck shellcheck -x scripts/test-{compat,deploy,docker,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
     scripts/{bench-hub,bench-push,bench-sources,build,env,fuzz,lint,prerequisites,release-bin,rocksdb,training-tools}.sh \
-    .cargo/rustc.sh .ci/{directory,run,test-directory} scripts/clients/test.sh fuzz/instrument.sh \
+    .cargo/rustc.sh .ci/{directory,run,test-directory} scripts/clients/test.sh chaos-tests/fuzz/instrument.sh \
     deploy/{build-portable.sh,helm/mooncake/upgrade-check.sh,package.sh,quickstart*.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 step deny cargo deny --locked check licenses sources
@@ -186,14 +186,14 @@ step simulator built simulator
 step e2e built nextest e2e $((3 * cores))
 step chaos built nextest chaos $((cores + 1))
 # In virtual machines; where this host cannot run any it says so, loudly.
-start rdma built env RDMA_TEST_BIN_DIR="$bin" nice rdma/vm/test.sh
+start rdma built env RDMA_TEST_BIN_DIR="$bin" nice crates/rdma/vm/test.sh
 step quickstart built scripts/test-quickstart.sh
 step readme built scripts/test-manual.py "$bin"
 collect rdma
 collect simulation
 step workflows actionlint
 step load built nextest load 1
-step rdma-all built env RDMA_TEST_BIN_DIR="$bin" RDMA_TEST_KERNELS="${RDMA_TEST_KERNELS:-stock}" rdma/vm/test.sh --all
+step rdma-all built env RDMA_TEST_BIN_DIR="$bin" RDMA_TEST_KERNELS="${RDMA_TEST_KERNELS:-stock}" crates/rdma/vm/test.sh --all
 ! is_selected year || year --no-run || true
 start year when_idle years
 step engines built scripts/test-engines.sh "$bin"

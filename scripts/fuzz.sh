@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 scripts/setup.sh openssl
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
-RUSTC_WORKSPACE_WRAPPER=$PWD/fuzz/instrument.sh cargo build --quiet --workspace --features mooncake-fuzz/libfuzzer --bin fuzz
+RUSTC_WORKSPACE_WRAPPER=$PWD/chaos-tests/fuzz/instrument.sh cargo build --quiet --workspace --features mooncake-fuzz/libfuzzer --bin fuzz
 
 corpus=$CARGO_TARGET_DIR/fuzz
 mkdir -p "$corpus"/{request,wire,stored,text,config,block,weights,journal,hub,oci,signature}

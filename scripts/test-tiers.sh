@@ -7,11 +7,11 @@ cd "$(dirname "$0")/.."
 written=$(find . -name target -prune -o -name node_modules -prune -o -name '*.rs' -exec awk '
     /^ *#\[(tokio::)?test[](]/ { is_test = 1 }
     is_test && !/^ *\/\// && match($0, /fn [A-Za-z0-9_]+/) { print substr($0, RSTART + 3, RLENGTH - 3); is_test = 0 }' {} +
-    sed -n 's/^test_\(\w*\) *().*/rdma:\1/p' rdma/vm/guest/*.sh)
+    sed -n 's/^test_\(\w*\) *().*/rdma:\1/p' crates/rdma/vm/guest/*.sh)
 listed=$(for arguments; do
     # shellcheck disable=SC2086 # a list of arguments
     cargo nextest list --cargo-quiet --message-format oneline --workspace $arguments || exit
-done | sed -nE 's/.*[ :]//p' && rdma/vm/test.sh --list | sort -u | sed 's/^/rdma:/')
+done | sed -nE 's/.*[ :]//p' && crates/rdma/vm/test.sh --list | sort -u | sed 's/^/rdma:/')
 
 diff --unchanged-line-format= --old-line-format='runs in no step: %L' --new-line-format='runs more often than it is written: %L' \
     <(sort <<<"$written") <(sort <<<"$listed")

@@ -1,8 +1,8 @@
 //! `--access-log`: who downloaded which file from this node.
 
 use crate::policy::Caller;
-use mooncake_program::audit_log::AuditLog;
 use mooncake_proto::ids::ModelRef;
+use mooncake_runtime::audit_log::AuditLog;
 use serde_json::json;
 use std::{net::SocketAddr, ops::Range, path::Path, sync::Arc};
 

@@ -1,7 +1,7 @@
 //! Collects the names that engines on this node wait for, so that the leader ranks those models first.
 
 use crate::policy::{Caller, Policy};
-use mooncake_files::awaited::{self, Key, MAX_KEYS, Waiter};
+use mooncake_model_files::awaited::{self, Key, MAX_KEYS, Waiter};
 use mooncake_proto::names::Reading;
 use parking_lot::Mutex;
 use std::{

@@ -3,8 +3,8 @@
 //! Every share assumes blocks of the largest size. The budget is a ceiling: buffers are allocated when needed. It
 //! does not cover the page cache, socket buffers or registered RDMA memory.
 
-use mooncake_program::units;
 use mooncake_proto::manifest::BLOCK_SIZE_RANGE;
+use mooncake_runtime::units;
 use std::{fs, path::Path, str::FromStr};
 
 const BLOCK_BYTES: u64 = *BLOCK_SIZE_RANGE.end() as u64;

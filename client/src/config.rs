@@ -1,4 +1,4 @@
-//! The client's settings, validated before anything starts. [`mooncake_program::config`] loads them.
+//! The client's settings, validated before anything starts. [`mooncake_runtime::config`] loads them.
 
 mod auto;
 mod node;
@@ -6,7 +6,7 @@ mod rdma;
 mod serving;
 
 pub(crate) use auto::LEAST_AUTO_UPLOADS;
-pub use mooncake_program::logging::LogFormat;
+pub use mooncake_runtime::logging::LogFormat;
 pub use node::NodeConfig;
 pub use rdma::{RdmaArgs, TransportChoice};
 pub use serving::ServingArgs;
@@ -22,12 +22,12 @@ use clap::{
     ArgAction, Parser,
     builder::{BoolishValueParser, RangedU64ValueParser},
 };
-use mooncake_program::{config, input, units};
 use mooncake_proto::{
     DEFAULT_CLUSTER_ID,
     hello::{Secret, check_listen},
     ids::NodeId,
 };
+use mooncake_runtime::{config, input, units};
 use std::{
     collections::BTreeMap,
     ffi::OsString,
@@ -66,7 +66,7 @@ List them with: curl http://127.0.0.1:9300/api/v1/holdings";
 
 /// Mooncake distribution node: stages models on the local disk and serves them to other nodes.
 #[derive(Clone, Debug, Parser)]
-#[command(name = "mooncake_client", version = mooncake_program::version(), after_help = EXAMPLES, max_term_width = 110, args_override_self = true)]
+#[command(name = "mooncake_client", version = mooncake_runtime::version(), after_help = EXAMPLES, max_term_width = 110, args_override_self = true)]
 pub struct Args {
     /// TOML or YAML configuration file; its keys are the flag names
     #[arg(long, value_name = "FILE", value_parser = input::path())]
@@ -111,7 +111,7 @@ pub struct Args {
 
     #[allow(missing_docs)]
     #[command(flatten)]
-    pub tls: mooncake_program::tls::TlsFlags,
+    pub tls: mooncake_runtime::tls::TlsFlags,
 
     /// Directory or URL prefix that models may be read from, e.g. /models, hf:// or s3://bucket/; repeatable. push://
     /// accepts `mooncakectl push` on the HTTP port [default: none]
@@ -267,7 +267,7 @@ pub struct Flags {
     push_url: Option<String>,
 
     /// Append a JSON line to this file for each download from the hub endpoint or the HTTP port [default: off]
-    #[arg(long, value_name = "FILE", value_parser = mooncake_program::input::path(), help_heading = None::<&str>)]
+    #[arg(long, value_name = "FILE", value_parser = mooncake_runtime::input::path(), help_heading = None::<&str>)]
     pub access_log: Option<PathBuf>,
 
     /// Check the settings and the files that they name, and exit. Opens no port and leaves the store alone

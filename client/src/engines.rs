@@ -1,6 +1,6 @@
 //! The engines that `mooncakectl follow` reports to this node. Each has a lease on the version that it has loaded.
 
-use mooncake_files::lease::{ENGINE_PREFIX, Leases};
+use mooncake_model_files::lease::{ENGINE_PREFIX, Leases};
 use mooncake_proto::{
     api::{ENGINE_REPORT_INTERVAL, EngineReport, MAX_NODE_ENGINES},
     digest::Digest,

@@ -85,17 +85,17 @@ pub(crate) fn render_with(
     registry.register(
         "build",
         "The running program",
-        Info::new(vec![("version", mooncake_program::version().to_owned())]),
+        Info::new(vec![("version", mooncake_runtime::version().to_owned())]),
     );
     registry.register(
         "log_dropped_lines",
         "Log lines that standard error did not accept",
-        ConstCounter::new(mooncake_program::logging::dropped_lines()),
+        ConstCounter::new(mooncake_runtime::logging::dropped_lines()),
     );
     registry.register(
         "access_log_lost_entries",
         "Entries that could not be written to the access log",
-        ConstCounter::new(mooncake_program::audit_log::lost_entries()),
+        ConstCounter::new(mooncake_runtime::audit_log::lost_entries()),
     );
     let Totals {
         moved,

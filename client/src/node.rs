@@ -269,7 +269,7 @@ impl Node {
             serves_requests: true,
             requires_signatures: trust.is_required(),
             compresses: options.compression != crate::swarm::Compression::Off,
-            version: mooncake_program::version().to_owned(),
+            version: mooncake_runtime::version().to_owned(),
             obeys_scopes: true,
             upload_limit: settings.upload_limit.map_or(0, |limit| limit.0),
             ..Default::default()

@@ -5,7 +5,6 @@ use crate::store::{
     durable::{self, ANY_POINTS, Kind},
 };
 use axum::http::{HeaderMap, header::AUTHORIZATION};
-use mooncake_program::anonymous::AnonymousFlags;
 use mooncake_proto::{
     api::{CONFIRM_TOKENS_ADVICE, bearer_hash},
     digest::Digest,
@@ -15,6 +14,7 @@ use mooncake_proto::{
     scope::Scope,
     wire::session as wire,
 };
+use mooncake_runtime::anonymous::AnonymousFlags;
 use prost::Message;
 use std::{
     fs::{DirBuilder, File},

@@ -2,12 +2,12 @@
 
 use crate::{config::Flags, node::Node};
 use anyhow::Context;
-use mooncake_program::{
+use mooncake_proto::text::escape;
+use mooncake_runtime::{
     listen::wait_for_host,
     logging,
     process::{self, Signals, raise_open_files},
 };
-use mooncake_proto::text::escape;
 use std::{convert::Infallible, process::ExitCode};
 
 /// Exit code for faults of the command line or the configuration, as `clap` has it.
@@ -74,7 +74,7 @@ pub fn main() -> ExitCode {
     let ended: anyhow::Result<Infallible> = runtime.block_on(async {
         let mut signals = Signals::new().context("cannot wait for signals")?;
         let tls = config.tls().cloned();
-        process::reload_on_hangup(move || mooncake_program::tls::reload(tls.as_ref()))?;
+        process::reload_on_hangup(move || mooncake_runtime::tls::reload(tls.as_ref()))?;
         let mut node = Node::new(config).await?;
         process::notify_ready();
         let fault = tokio::select! {

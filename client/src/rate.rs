@@ -50,9 +50,9 @@ impl std::fmt::Display for Limit {
 impl FromStr for Limit {
     type Err = String;
 
-    /// See [`mooncake_program::units::rate`].
+    /// See [`mooncake_runtime::units::rate`].
     fn from_str(text: &str) -> Result<Self, String> {
-        let limit = Limit(mooncake_program::units::rate(text)?);
+        let limit = Limit(mooncake_runtime::units::rate(text)?);
         match (LEAST..=MOST).contains(&limit) {
             true => Ok(limit),
             false => Err(format!(

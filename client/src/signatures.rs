@@ -19,7 +19,7 @@ use crate::{
     task::{TaskFailure, blocking},
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
-use mooncake_files::signature::{self, Error, Signature, known_digest};
+use mooncake_model_files::signature::{self, Error, Signature, known_digest};
 use mooncake_proto::{
     api::{CommitTree, TreeFile},
     digest::Digest,

@@ -1,7 +1,7 @@
 //! The API client with `--max-wait`. Commands use the typed methods of [`Client`], to which it dereferences.
 
 use crate::error::Failure;
-use mooncake_api::{Client, Credentials};
+use mooncake_api_client::{Client, Credentials};
 use std::{ops::Deref, time::Duration};
 use url::Url;
 

@@ -7,8 +7,8 @@ use crate::{
     error::Failure,
 };
 use clap::{Args, Subcommand};
-use mooncake_program::{input, units};
 use mooncake_proto::text::escape;
+use mooncake_runtime::{input, units};
 use mooncake_tls::{ANY_NODE, Identity, read_certificates, read_pem};
 use rcgen::KeyPair;
 use rustls::pki_types::ServerName;

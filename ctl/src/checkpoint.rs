@@ -1,9 +1,9 @@
 //! The directories that the `Trainer` of `transformers` writes.
 
 use crate::{output::note, safetensors};
-use mooncake_files::LocalFile;
-use mooncake_program::input;
+use mooncake_model_files::LocalFile;
 use mooncake_proto::text::cut;
+use mooncake_runtime::input;
 use std::{collections::BTreeMap, path::Path};
 
 /// It is in every checkpoint.
@@ -61,7 +61,7 @@ pub(crate) fn beside_final_model(path: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
     let names = Vec::from_iter(entries.filter_map(|entry| entry.file_name().into_string().ok()));
     let last = names.iter().filter_map(|name| step_in_name(name)).max();
-    if !names.iter().any(|name| mooncake_files::is_weights(name)) {
+    if !names.iter().any(|name| mooncake_model_files::is_weights(name)) {
         if let Some(step) = last {
             note(format!(
                 "warning: there is no final model here, so no engine can load this. Did you mean its {PREFIX}{step}?"
@@ -163,7 +163,7 @@ mod tests {
                 format!(r#"{{"weight_map": {{"a": "{shard}"}}}}"#),
             )
             .unwrap();
-            let files = mooncake_files::walk(dir.path(), Default::default(), |_| true)
+            let files = mooncake_model_files::walk(dir.path(), Default::default(), |_| true)
                 .unwrap()
                 .files;
             let found = mistake(&files.into_iter().map(|file| (file.path.clone(), file)).collect());

@@ -14,12 +14,12 @@ pub use lifecycle::{
 
 use crate::{api::Api, credentials::CredentialFlags, error::Failure};
 use clap::{Args, Parser, Subcommand, ValueEnum};
-use mooncake_files::Weights;
-use mooncake_program::units::{positive_duration as parse_duration, positive_size as parse_size};
+use mooncake_model_files::Weights;
 use mooncake_proto::{
     api::{JobStatus, ModelSpec},
     ids::{JobId, NodeId},
 };
+use mooncake_runtime::units::{positive_duration as parse_duration, positive_size as parse_size};
 use std::{path::PathBuf, time::Duration};
 use url::Url;
 
@@ -41,7 +41,7 @@ Failed requests are retried at the other endpoints. Retries never create a secon
 
 /// Puts models on a fleet of nodes, and keeps them there.
 #[derive(Debug, Parser)]
-#[command(name = "mooncakectl", version = mooncake_program::version(), after_help = EXAMPLES, after_long_help = EXAMPLES)]
+#[command(name = "mooncakectl", version = mooncake_runtime::version(), after_help = EXAMPLES, after_long_help = EXAMPLES)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     pub globals: Globals,
@@ -66,7 +66,7 @@ pub(crate) struct Globals {
     pub timeout: Duration,
     /// Longest wait for work to finish, as with --watch. The work itself continues [default: no limit; 1h for nodes, 10s for
     /// models delete]
-    #[arg(long, value_name = "DURATION", value_parser = mooncake_program::units::duration, global = true, display_order = 100)]
+    #[arg(long, value_name = "DURATION", value_parser = mooncake_runtime::units::duration, global = true, display_order = 100)]
     pub max_wait: Option<Duration>,
     /// Short for --output json. Errors become JSON lines on standard error
     #[arg(long, global = true, display_order = 100)]
@@ -297,7 +297,7 @@ pub struct WithWeights<A: Args> {
     #[arg(long, value_name = "MODEL")]
     pub(crate) base: Option<String>,
     /// Detached OpenSSF signature of the source, staged as model.sig
-    #[arg(long, value_name = "PATH", value_parser = mooncake_program::input::path())]
+    #[arg(long, value_name = "PATH", value_parser = mooncake_runtime::input::path())]
     pub(crate) signature: Option<PathBuf>,
 }
 

@@ -6,8 +6,7 @@ use crate::{
     error::Failure,
     output,
 };
-use mooncake_api::Error;
-use mooncake_program::process::Signals;
+use mooncake_api_client::Error;
 use mooncake_proto::{
     api::{
         ALIVE_WITHIN, AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberView, MembershipAnswer,
@@ -15,6 +14,7 @@ use mooncake_proto::{
     },
     backup::{self, BackupInfo},
 };
+use mooncake_runtime::process::Signals;
 use std::{
     fs::File,
     io::{BufReader, Write},

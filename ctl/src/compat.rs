@@ -2,7 +2,7 @@
 
 use crate::{api::Api, cli::*, error::Failure};
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use mooncake_api::{Client, Credentials};
+use mooncake_api_client::{Client, Credentials};
 use reqwest::Method;
 use serde::{Serialize, de::DeserializeOwned};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The authority that `mooncakectl` trusts and the token that it sends.
 
 use crate::error::Failure;
-use mooncake_api::Credentials;
-use mooncake_program::input;
+use mooncake_api_client::Credentials;
+use mooncake_runtime::input;
 use std::{path::PathBuf, sync::OnceLock};
 
 const TOKEN_VARIABLE: &str = "MOONCAKE_TOKEN";

@@ -3,8 +3,8 @@
 mod process;
 
 use crate::{atomic_file, cli::Globals, error::Failure};
-use mooncake_program::process::Signals;
 use mooncake_proto::{api::generate_token, text::escape};
+use mooncake_runtime::process::Signals;
 use process::{Process, Spec};
 use serde_json::json;
 use std::{

@@ -41,7 +41,8 @@ impl DigestCache {
 
     fn entry(&self, file: &Path, meta: &Metadata) -> Option<PathBuf> {
         let name = || Digest::sha256(file.as_os_str().as_encoded_bytes()).to_string();
-        (meta.len() >= MIN_BYTES && mooncake_files::times_show_changes(file)).then(|| self.0.join(name()))
+        (meta.len() >= MIN_BYTES && mooncake_model_files::times_show_changes(file))
+            .then(|| self.0.join(name()))
     }
 
     pub(crate) fn get(&self, file: &Path, meta: &Metadata) -> Option<Digest> {

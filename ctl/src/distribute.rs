@@ -12,7 +12,7 @@ use crate::{
     signature::{self, Detached},
     watch,
 };
-use mooncake_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
+use mooncake_model_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
 use mooncake_proto::{
     api::{
         ChosenBy, CreateJobRequest, JobPolicy, MODEL_SCHEME, ManifestJob, ManifestSpec, ProblemCode,
@@ -187,7 +187,10 @@ async fn from_path(
     }
     let mut request = ManifestJob::from(request);
     request.chosen_by = Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default());
-    request.incomplete = warnings.iter().any(mooncake_files::is_broken).then_some(true);
+    request.incomplete = warnings
+        .iter()
+        .any(mooncake_model_files::is_broken)
+        .then_some(true);
     (request.seeds, request.base, request.dry_run) = (args.seeds, base, args.dry_run.then_some(true));
     if args.dry_run {
         let preview: mooncake_proto::api::JobPreview = create(api, request).await?;
@@ -293,7 +296,7 @@ async fn existing_with_metadata(
 async fn create<T: serde::de::DeserializeOwned>(
     api: &Api,
     mut request: ManifestJob,
-) -> mooncake_api::Result<T> {
+) -> mooncake_api_client::Result<T> {
     let first_target = request.target_nodes.iter().flatten().next().cloned();
     let is_any_seed = request
         .chosen_by

@@ -15,8 +15,8 @@ use crate::{
     output::{self, note},
 };
 use fault::Fault;
-use mooncake_program::{process::Signals, units::positive_duration};
 use mooncake_proto::api::{ClusterReport, MemberView, NodeStatus, Role, TransferLeadership};
+use mooncake_runtime::{process::Signals, units::positive_duration};
 use staging::Staging;
 use std::{
     cell::Cell,

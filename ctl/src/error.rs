@@ -1,7 +1,7 @@
 //! How a command fails, and with which exit code. The codes are part of the interface: never renumber.
 
 use crate::output;
-use mooncake_api::{Error, describe_faults, describe_problem};
+use mooncake_api_client::{Error, describe_faults, describe_problem};
 use mooncake_proto::{
     api::{Problem, ProblemCode},
     manifest::Fault,
@@ -59,8 +59,8 @@ impl From<Error> for Failure {
     }
 }
 
-impl From<mooncake_files::Error> for Failure {
-    fn from(error: mooncake_files::Error) -> Self {
+impl From<mooncake_model_files::Error> for Failure {
+    fn from(error: mooncake_model_files::Error) -> Self {
         Self::usage(error)
     }
 }

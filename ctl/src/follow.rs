@@ -21,14 +21,14 @@ use crate::{
 };
 use engine::Engine;
 use follower::Follower;
-use mooncake_api::Error;
-use mooncake_program::{input, process::Signals, units};
+use mooncake_api_client::Error;
 use mooncake_proto::{
     api::{ENGINE_REPORT_INTERVAL, EngineReport, EngineStatus, parse_pin_name},
     catalog,
     ids::NodeId,
     text::escape,
 };
+use mooncake_runtime::{input, process::Signals, units};
 use std::{
     convert::Infallible,
     os::unix::fs::MetadataExt,

@@ -7,7 +7,7 @@ use crate::{
     output::{self, names, note},
     watch,
 };
-use mooncake_api::JobFilter;
+use mooncake_api_client::JobFilter;
 use mooncake_proto::{
     api::{ProblemCode, RetryJob},
     ids::JobId,
@@ -75,7 +75,7 @@ pub async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
 async fn with_id<T>(
     api: &Api,
     given: &JobId,
-    request: impl AsyncFn(&JobId) -> mooncake_api::Result<T>,
+    request: impl AsyncFn(&JobId) -> mooncake_api_client::Result<T>,
 ) -> Result<T, Failure> {
     let not_found = match request(given).await {
         Err(error) if error.is(ProblemCode::JobNotFound) && given.as_str().len() >= MIN_PREFIX_CHARS => error,

@@ -47,4 +47,4 @@ pub use mooncake_tls::authority;
 pub use pins::wanted;
 
 /// How much longer a request may take if a node must first list its source.
-pub const LISTING_TIME: std::time::Duration = mooncake_api::LISTING_TIME;
+pub const LISTING_TIME: std::time::Duration = mooncake_api_client::LISTING_TIME;

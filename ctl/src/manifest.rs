@@ -8,7 +8,7 @@ use crate::{
     error::Failure,
     output,
 };
-use mooncake_files::{Entry, Filter, LocalFile, Tree, derive_revision};
+use mooncake_model_files::{Entry, Filter, LocalFile, Tree, derive_revision};
 use mooncake_proto::{
     api::{CreateJobRequest, ManifestSpec, ModelSpec},
     digest::Digest,
@@ -43,7 +43,7 @@ pub(crate) fn filter(args: &FilterArgs) -> Result<Filter, Failure> {
 }
 
 pub(crate) fn list(path: &Path, filter: Filter, args: &ModelArgs) -> Result<Tree, Failure> {
-    let mut tree = mooncake_files::walk(path, filter, |_| true)?;
+    let mut tree = mooncake_model_files::walk(path, filter, |_| true)?;
     tree.warnings.extend(tree.hub_cache_warning(&args.name()));
     Ok(tree)
 }
@@ -90,7 +90,7 @@ pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, F
             url: url_of(file, args.url_prefix.as_ref())?,
         });
     }
-    let spec = mooncake_files::manifest(&args.name(), derived, entries, args.chunk_size);
+    let spec = mooncake_model_files::manifest(&args.name(), derived, entries, args.chunk_size);
     check(&spec)?;
     Ok(spec)
 }

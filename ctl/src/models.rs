@@ -109,7 +109,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
         dry_run: true,
     };
     let plan = match api.delete_model(&request).await {
-        Err(mooncake_api::Error::Refused(mut problem)) if problem.code == ProblemCode::ModelInUse => {
+        Err(mooncake_api_client::Error::Refused(mut problem)) if problem.code == ProblemCode::ModelInUse => {
             problem.detail += &release_advice(api, model).await;
             return Err(Failure::Refused(problem));
         }

@@ -26,7 +26,7 @@ use crate::{
 };
 use args::{ChangeArgs, PinCommand};
 use engines::Engines;
-use mooncake_files::{check_model, is_incomplete};
+use mooncake_model_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
         ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinList, PinOutcome, PinRequest, PinSpec,
@@ -329,7 +329,7 @@ async fn reasons(api: &Api, pin: &PinView) -> Vec<Wait> {
     {
         match api.job(id).await {
             Ok(job) => waits.extend(job.waiting),
-            Err(mooncake_api::Error::Unreachable(_)) => break,
+            Err(mooncake_api_client::Error::Unreachable(_)) => break,
             Err(_) => {}
         }
     }

@@ -17,7 +17,6 @@ use crate::{
     watch,
 };
 use files::{Base, Files};
-use mooncake_program::{backoff, input};
 use mooncake_proto::{
     api::{
         JobPreview, JobSnapshot, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason, WarningCode,
@@ -26,6 +25,7 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     text::escape,
 };
+use mooncake_runtime::{backoff, input};
 use std::{
     path::PathBuf,
     sync::Arc,
@@ -149,7 +149,7 @@ pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed
     let (mut manifest, warnings) = distribute::hash_local(api, &input).await?;
     let incomplete = warnings
         .iter()
-        .find(|warning| mooncake_files::is_incomplete(warning));
+        .find(|warning| mooncake_model_files::is_incomplete(warning));
     if let Some(warning) = incomplete.filter(|_| !options.allow_incomplete) {
         return Err(Failure::usage(format!(
             "the model is incomplete: {}. To push it anyway, pass --allow-incomplete",

@@ -1,16 +1,16 @@
 //! `verify-signature`, and the signature of a model that is distributed from a local path or a manifest.
 
 use crate::{cli::Globals, error::Failure, manifest, output};
-use mooncake_files::{
+use mooncake_model_files::{
     Filter, LocalFile, Tree,
     signature::{self, Error, Key, REFUSAL, Signature},
 };
-use mooncake_program::input;
 use mooncake_proto::{
     api::{ChunkLayout, FileSpec, ManifestSpec, WarningCode},
     manifest::{Checksum, MAX_DETACHED_SIGNATURE_BYTES, SIGNATURE_FILE},
     text::escape,
 };
+use mooncake_runtime::input;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, clap::Subcommand)]
@@ -46,7 +46,7 @@ pub fn run(cli: &Globals, Command::VerifySignature { dir, key, signature }: &Com
             found.map_err(|why| Failure::usage(format!("cannot use the key {}: {why}", file.display())))?,
         );
     }
-    let mut tree = mooncake_files::walk(dir, Filter::default(), |_| true)?;
+    let mut tree = mooncake_model_files::walk(dir, Filter::default(), |_| true)?;
     let refused = |why: Error| {
         Failure::Job(escape(&format!("{} fails the signature check: {why}", dir.display())).into())
     };

@@ -39,7 +39,7 @@ pub enum TeamCommand {
 fn parse_quota(text: &str) -> Result<SetQuota, String> {
     let mut quota = SetQuota::default();
     if !text.trim().eq_ignore_ascii_case("none") {
-        quota.quota_bytes = Some(mooncake_program::units::size(text)?);
+        quota.quota_bytes = Some(mooncake_runtime::units::size(text)?);
     }
     Ok(quota)
 }

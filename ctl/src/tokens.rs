@@ -88,7 +88,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     match text.ends_with(|c: char| c == 'M' || c.is_ascii_digit()) {
         true => Err("give a unit of s, min, h, d or w, such as 180d".into()),
-        false => mooncake_program::units::positive_duration(text),
+        false => mooncake_runtime::units::positive_duration(text),
     }
 }
 

@@ -9,13 +9,13 @@ use crate::{
     models,
     output::{meter::Meter, waiting::without_digits},
 };
-use mooncake_program::{input, units};
 use mooncake_proto::{
     api::PIN_SCHEME,
     catalog,
     names::{Entry, NodeCatalog, Reading},
     text::escape,
 };
+use mooncake_runtime::{input, units};
 use std::{
     collections::HashSet,
     convert::Infallible,
@@ -171,7 +171,7 @@ impl Source {
         let mut _lock = None;
         loop {
             match self {
-                Self::Root(root) => _lock = mooncake_files::awaited::announce(root, name).ok(),
+                Self::Root(root) => _lock = mooncake_model_files::awaited::announce(root, name).ok(),
                 Self::Node(_, api) => drop(api.announce_wait(name).await),
             }
             tokio::time::sleep(ANNOUNCE_INTERVAL).await;
@@ -211,7 +211,7 @@ async fn ask(url: &Url, api: &Api, limit: Duration) -> Result<Read, Failure> {
             let root = PathBuf::from(&catalog.root);
             return Ok(Ok((catalog, root)));
         }
-        Ok(Err(mooncake_api::Error::Unreachable(errors))) => {
+        Ok(Err(mooncake_api_client::Error::Unreachable(errors))) => {
             let cause = errors.join("; ");
             if api.is_untrusted() {
                 return Err(Failure::Unreachable(format!("cannot trust the node at {cause}")));

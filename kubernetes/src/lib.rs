@@ -11,12 +11,12 @@ mod volume;
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 use health::Health;
-use mooncake_program::{logging, process::Signals};
+use mooncake_runtime::{logging, process::Signals};
 use std::{net::SocketAddr, process::ExitCode, sync::Arc};
 
 /// Connects Mooncake distribution to Kubernetes. The Helm chart runs it
 #[derive(Parser)]
-#[command(version = mooncake_program::version(), name = "mooncake_kubernetes")]
+#[command(version = mooncake_runtime::version(), name = "mooncake_kubernetes")]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -44,7 +44,7 @@ enum Command {
 /// Runs the program.
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 pub async fn main() -> ExitCode {
-    mooncake_program::process::ignore_hangups();
+    mooncake_runtime::process::ignore_hangups();
     let cli = Cli::parse();
     if let Err(error) = logging::init(cli.log_format, &cli.log_level, "info") {
         eprintln!("{error}");

@@ -1,6 +1,6 @@
 //! `mooncake_kubernetes`. Every commit recompiles this file, so the code is in the library.
 
 fn main() -> std::process::ExitCode {
-    mooncake_program::set_version(mooncake_program::build_version!());
+    mooncake_runtime::set_version(mooncake_runtime::build_version!());
     mooncake_kubernetes::main()
 }

@@ -4,7 +4,7 @@ use crate::secrets::{self, text};
 use anyhow::Context;
 use k8s_openapi::api::core::v1::Secret;
 use kube::Client;
-use mooncake_program::atomic_file;
+use mooncake_runtime::atomic_file;
 use std::{
     fs,
     path::{Path, PathBuf},

@@ -1,7 +1,7 @@
 //! Conversions to and from what earlier releases define, store or send.
 
 use axum::{body::to_bytes, http::header, response::Response};
-use mooncake_files::signature;
+use mooncake_model_files::signature;
 use mooncake_proto::{failure::Code, scope};
 use mooncake_state::Cause;
 use serde_json::Value;

@@ -6,8 +6,8 @@ use crate::{
     clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
     plan::PlanConfig, waiters::JobWaiters, work::Slots,
 };
-use mooncake_program::{anonymous::AnonymousFlags, audit_log::AuditLog};
 use mooncake_proto::digest::Algorithm;
+use mooncake_runtime::{anonymous::AnonymousFlags, audit_log::AuditLog};
 use mooncake_state::Limits;
 use mooncake_tls::Tls;
 use std::{

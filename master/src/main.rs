@@ -5,6 +5,6 @@
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    mooncake_program::set_version(mooncake_program::build_version!());
+    mooncake_runtime::set_version(mooncake_runtime::build_version!());
     mooncake_master::program::main(mooncake_state::SUPPORTED_CLUSTER_VERSION)
 }

@@ -91,7 +91,7 @@ impl Metrics {
     pub(crate) fn register(versions: Versions) -> Self {
         let mut registry = Registry::default();
         let build = Info::new(vec![
-            ("version", mooncake_program::version()),
+            ("version", mooncake_runtime::version()),
             ("component", "master"),
         ]);
         registry.register("mooncake_build", "The software", build);

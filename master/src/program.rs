@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use crate::config::{ConfigError, Settings};
 use crate::{offline, resources::Resources, server};
-use mooncake_program::{
+use mooncake_runtime::{
     listen::wait_for_host,
     logging,
     process::{ignore_hangups, raise_open_files},

@@ -10,10 +10,10 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream::BoxStream};
-use mooncake_program::input::{PathKind, check_writable};
-use mooncake_program::process::{Signals, Stop, notify_ready, reload_on_hangup};
 use mooncake_proto::hello::{Secret, check_listen};
 use mooncake_raft_store::OpenError;
+use mooncake_runtime::input::{PathKind, check_writable};
+use mooncake_runtime::process::{Signals, Stop, notify_ready, reload_on_hangup};
 use mooncake_tls::Identity;
 
 use crate::config::{Config, Listen, MemberAddress};
@@ -21,7 +21,7 @@ use crate::consensus::{BootstrapError, Consensus, Handle, Options, StartError, T
 use crate::context::{self, MasterContext, Serving};
 use crate::http::admin_file::AdminFile;
 use crate::resources::Resources;
-use mooncake_program::audit_log::AuditLog;
+use mooncake_runtime::audit_log::AuditLog;
 
 /// Leadership transfer attempts at shutdown; after that the others hold an election.
 const TRANSFER_ATTEMPTS: u32 = 3;
@@ -167,7 +167,7 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
     tracing::info!(
         node_id = config.node_id, cluster_id = config.cluster_id, rpc = %rpc_address, http = %http_address,
         data_dir = %config.data_dir.display(), secret = config.cluster_secret_file.is_some(), tls = tls.is_some(),
-        "mooncake_master {} starts", mooncake_program::version()
+        "mooncake_master {} starts", mooncake_runtime::version()
     );
     let options = Options {
         cluster_id: config.cluster_id.clone(),
@@ -205,7 +205,7 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
     }
     let admin_file = admin_file.and_then(|file| file.enforce(&context));
     let reload = move || {
-        mooncake_program::tls::reload(tls.as_ref());
+        mooncake_runtime::tls::reload(tls.as_ref());
         admin_file.iter().for_each(|file| file.reload());
     };
     reload_on_hangup(reload).map_err(|error| RunError::Setup(format!("waiting for signals: {error}")))?;

@@ -455,7 +455,7 @@ fn burst_bytes(bits_per_second: u64) -> u64 {
 
 /// `400mbit`, `1gbit`, `800kbit`, `1000000` (bits) as bits per second, in `tc`'s units.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
-    let with_unit = || mooncake_program::units::rate(text).ok()?.checked_mul(8);
+    let with_unit = || mooncake_runtime::units::rate(text).ok()?.checked_mul(8);
     match text.parse().ok().or_else(with_unit) {
         Some(rate) if rate >= 8_000 => Ok(rate),
         _ => Err(format!("'{text}' is no rate of at least 8kbit, such as 400mbit")),

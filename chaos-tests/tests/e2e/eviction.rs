@@ -2,7 +2,7 @@
 
 use crate::fleet::{EVICTS, Fleet};
 use anyhow::Result;
-use mooncake_files::lease::Leases;
+use mooncake_model_files::lease::Leases;
 use mooncake_testing::eventually;
 use std::fs::File;
 

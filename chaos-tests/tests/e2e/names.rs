@@ -475,7 +475,7 @@ async fn duplicate_formats_and_dropped_filters_give_warnings() -> Result<()> {
 #[tokio::test]
 async fn idle_connections_make_way_for_a_new_one() -> Result<()> {
     let hubs = Hubs::start(1, &[""]).await?;
-    mooncake_program::process::raise_open_files();
+    mooncake_runtime::process::raise_open_files();
     let mut idle = Vec::new();
     for _ in 0..1100 {
         idle.push(tokio::net::TcpStream::connect(&hubs.urls[0]["http://".len()..]).await?);

@@ -6,7 +6,7 @@
 use super::{Trees, links};
 use crate::store::{Artifact, Store};
 use anyhow::Context;
-use mooncake_files::{
+use mooncake_model_files::{
     Declarations, broken_file, is_only_configuration, lacks_shards, may_be_weights, missing_part,
 };
 use mooncake_proto::{
@@ -189,7 +189,7 @@ impl Finding {
                         .is_none(),
                 },
                 has_all,
-                has_external_data: mooncake_files::onnx_with_external_data(&own).contains(&true),
+                has_external_data: mooncake_model_files::onnx_with_external_data(&own).contains(&true),
             }
         };
         Self {

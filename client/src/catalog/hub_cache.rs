@@ -167,7 +167,7 @@ impl<'a> Repository<'a> {
                 let Some(seal) = artifact.published_seal() else {
                     continue;
                 };
-                let onnx = mooncake_files::onnx_with_external_data(&artifact.sizes());
+                let onnx = mooncake_model_files::onnx_with_external_data(&artifact.sizes());
                 for (file, is_onnx) in artifact.manifest().files.iter().zip(onnx) {
                     let blob =
                         Path::new("blobs").join(etag(&file.checksum, &file.path, &seal.root.to_string()));

@@ -1,8 +1,8 @@
 //! Keeps a pin's link from moving to a copy that the node's trusted keys refuse, such as one from before it had them.
 
 use crate::{signatures::Verifier, store::Artifact};
-use mooncake_program::backoff;
 use mooncake_proto::pb::session as pb;
+use mooncake_runtime::backoff;
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,

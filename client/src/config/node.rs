@@ -6,7 +6,7 @@ use crate::{
     source::limits::DEFAULT_MAX_CONNECTIONS,
     store::{SpacePolicy, StoreConfig, StoreOptions},
 };
-use mooncake_program::input::{PathKind, check_writable};
+use mooncake_runtime::input::{PathKind, check_writable};
 use mooncake_tls::{Identity, Tls};
 use std::path::PathBuf;
 

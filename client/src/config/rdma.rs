@@ -123,7 +123,7 @@ fn mtu(text: &str) -> Result<u32, String> {
 }
 
 fn memory(text: &str) -> Result<usize, String> {
-    match usize::try_from(mooncake_program::units::size(text)?).ok() {
+    match usize::try_from(mooncake_runtime::units::size(text)?).ok() {
         Some(bytes) if (MIN_MEMORY_BYTES..=MAX_MEMORY_BYTES).contains(&bytes) => Ok(bytes),
         _ => Err(format!(
             "give {} MiB to {} GiB",

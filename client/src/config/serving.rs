@@ -1,7 +1,7 @@
 //! Settings for the engines that read models from this node.
 
 use clap::{ArgAction, builder::BoolishValueParser};
-use mooncake_program::anonymous::AnonymousFlags;
+use mooncake_runtime::anonymous::AnonymousFlags;
 use std::net::SocketAddr;
 
 /// How engines get at the staged models.

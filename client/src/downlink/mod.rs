@@ -6,7 +6,7 @@
 mod allowance;
 
 use allowance::Allowance;
-use mooncake_files::awaited::Key;
+use mooncake_model_files::awaited::Key;
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
 use std::{

@@ -49,8 +49,8 @@ impl Pull {
         kind: PullKind,
         file: Option<&TreeFile>,
     ) -> Self {
-        let large = file.filter(|file| !mooncake_files::is_small(&file.path, file.size_bytes));
-        let set = large.map_or(String::new(), |file| mooncake_files::weight_set(&file.path));
+        let large = file.filter(|file| !mooncake_model_files::is_small(&file.path, file.size_bytes));
+        let set = large.map_or(String::new(), |file| mooncake_model_files::weight_set(&file.path));
         let token = caller.token.as_ref().map(|(_, sha256)| *sha256);
         let request = pb::Pull {
             token_sha256: token

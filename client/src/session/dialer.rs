@@ -4,7 +4,7 @@
 //! masters are tried in turn without a pause, the lost one last. A failed round or a short-lived session is followed by
 //! a growing pause, with jitter so that a thousand nodes do not reconnect together.
 
-use mooncake_program::backoff;
+use mooncake_runtime::backoff;
 use std::time::Duration;
 
 const FIRST_PAUSE: Duration = Duration::from_millis(50);

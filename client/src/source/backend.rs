@@ -15,7 +15,7 @@ use super::{
 use crate::task::{SourceFailure, TaskFailure};
 use async_trait::async_trait;
 use bytes::Bytes;
-use mooncake_files::{Entry, Filter};
+use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     api::{CommitTree, ModelSpec, Warning},
     etag::ListedTime,
@@ -134,9 +134,9 @@ impl From<Invalid> for SourceFailure {
     }
 }
 
-impl From<mooncake_files::Error> for SourceFailure {
-    fn from(error: mooncake_files::Error) -> Self {
-        use mooncake_files::Error;
+impl From<mooncake_model_files::Error> for SourceFailure {
+    fn from(error: mooncake_model_files::Error) -> Self {
+        use mooncake_model_files::Error;
         let code = match &error {
             Error::NotAllowed(_) => Code::SourceNotAllowed,
             Error::Empty => Code::SourceNotFound,

@@ -14,7 +14,7 @@ use crate::{
     store::{Artifact, WriteError},
     task::{TaskFailure, TransferCounters, quiet},
 };
-use mooncake_files::Entry;
+use mooncake_model_files::Entry;
 use mooncake_proto::{failure::Code, manifest::Checksum};
 use parking_lot::Mutex;
 use std::{

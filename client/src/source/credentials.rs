@@ -8,11 +8,11 @@ use super::{
     http::{Trouble, basic, bearer},
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
-use mooncake_program::input;
 use mooncake_proto::{
     failure::Code,
     source::{Cloud, Scheme},
 };
+use mooncake_runtime::input;
 use object_store::{aws::AmazonS3ConfigKey, azure::AzureConfigKey, gcp::GoogleConfigKey};
 use parking_lot::Mutex;
 use reqwest::header::HeaderValue;

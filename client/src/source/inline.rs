@@ -7,7 +7,7 @@ use super::{
 use crate::task::{SourceFailure, TaskFailure};
 use async_trait::async_trait;
 use bytes::Bytes;
-use mooncake_files::{Filter, signature::inline_bytes};
+use mooncake_model_files::{Filter, signature::inline_bytes};
 use std::{ops::Range, sync::Arc};
 use url::Url;
 

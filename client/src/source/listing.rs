@@ -11,7 +11,7 @@ use super::{
 use crate::task::{SourceFailure, TaskFailure};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
-use mooncake_files::{Declarations, Entry, Filter, Read, fingerprint, hub_revision};
+use mooncake_model_files::{Declarations, Entry, Filter, Read, fingerprint, hub_revision};
 use mooncake_proto::{
     LISTING_TIMEOUT,
     api::{ArtifactSpec, ListSource, ModelSpec, SourceListing, Warning, WarningCode},
@@ -91,7 +91,7 @@ pub(crate) async fn list_source(
         provider: Some(tree.provider.into()),
     };
     let mut listing = SourceListing::default();
-    listing.manifest = mooncake_files::manifest(&request.model, derived, tree.entries, None);
+    listing.manifest = mooncake_model_files::manifest(&request.model, derived, tree.entries, None);
     for file in listing.manifest.files.iter_mut().flatten() {
         let time = file.path.as_ref().and_then(|path| tree.times.get(path));
         // A signature gives the file a digest.

@@ -17,7 +17,7 @@ use super::{
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
-use mooncake_files::{Entry, Filter};
+use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::failure::Code;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::{
@@ -50,13 +50,15 @@ impl backend::Backend for Local {
                     && allow.allows_resolved(&path, real)
                     && allow.check_scope("", &real.to_string_lossy()).is_ok()
             };
-            let mut tree = mooncake_files::walk(&path, filter, allowed)?;
+            let mut tree = mooncake_model_files::walk(&path, filter, allowed)?;
             // Reproducible builds of container images set every modification time to 0 or 1.
-            let is_fixed = |file: &mooncake_files::LocalFile| {
+            let is_fixed = |file: &mooncake_model_files::LocalFile| {
                 file.modified <= Some(SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1))
             };
             let largest = tree.files.iter().max_by_key(|file| file.size_bytes);
-            if largest.is_some_and(|file| is_fixed(file) || !mooncake_files::times_show_changes(&file.real)) {
+            if largest
+                .is_some_and(|file| is_fixed(file) || !mooncake_model_files::times_show_changes(&file.real))
+            {
                 tree.warnings.push(listing::unversioned(
                     "the files' times may not change with their content",
                 ));

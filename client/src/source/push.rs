@@ -16,7 +16,7 @@ use crate::{
 use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_codec::{Decoder, Location};
-use mooncake_files::Filter;
+use mooncake_model_files::Filter;
 use mooncake_proto::{
     api::{BlockHeader, MissingBlocks, UploadPlan, WaitReason, upload_key},
     digest::Digest,

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::task::TaskFailure;
 use bytes::Bytes;
-use mooncake_files::{
+use mooncake_model_files::{
     Filter,
     signature::{self, Error, Signature},
 };

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::task::SourceFailure;
 use futures_util::future::join_all;
-use mooncake_files::{Entry, Filter};
+use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     api::{Warning, WarningCode},
     etag::MODIFIED,

@@ -2,9 +2,9 @@
 
 use super::{AllowList, Location, allow::ALLOW_FLAG, hub};
 use crate::task::TaskFailure;
-use mooncake_files::signature::{Key, MAX_KEY_FILE_BYTES, REFUSAL, Signature};
-use mooncake_program::input;
+use mooncake_model_files::signature::{Key, MAX_KEY_FILE_BYTES, REFUSAL, Signature};
 use mooncake_proto::failure::Code;
+use mooncake_runtime::input;
 use std::{fmt::Display, path::Path};
 
 /// Each key, and the sources that it is limited to.

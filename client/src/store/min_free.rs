@@ -1,6 +1,6 @@
 //! `--min-free`: the part of the filesystem that the store leaves free.
 
-use mooncake_program::units;
+use mooncake_runtime::units;
 use std::str::FromStr;
 
 /// Space to keep free: a size such as `200GB`, or a share of the filesystem such as `15%`. The default is none.

@@ -10,7 +10,7 @@ use super::{
     version::{Stamp, Version},
 };
 use bytes::Bytes;
-use mooncake_files::Declarations;
+use mooncake_model_files::Declarations;
 use mooncake_proto::{api::ModelSummary, digest::Hasher, manifest::BlockRange};
 use rustix::fs::{Advice, OFlags};
 use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc, time::Instant};
@@ -235,7 +235,7 @@ impl Artifact {
                     .serve(reads, |index, offset, bytes| self.read_at(index, offset, bytes))
                     .then_some(())?;
             }
-            *known = Some((replacements, mooncake_files::summarize(&files, &declared)));
+            *known = Some((replacements, mooncake_model_files::summarize(&files, &declared)));
         }
         known.clone().map(|(_, summary)| summary)
     }

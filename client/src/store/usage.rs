@@ -4,7 +4,7 @@
 //! file open while a probe runs.
 
 use super::{Artifact, Store, StoreError, naming, tree, version::Version};
-use mooncake_files::lease::{Exclusion, Leases};
+use mooncake_model_files::lease::{Exclusion, Leases};
 use mooncake_proto::{ids::ModelRef, manifest::ManifestFile};
 use rustix::fs::OFlags;
 use std::{

@@ -2,8 +2,8 @@
 
 use super::OutputArgs;
 use clap::{Args, Subcommand};
-use mooncake_program::units::{duration, positive_duration};
 use mooncake_proto::ids::{JobId, ModelRef, NodeId};
+use mooncake_runtime::units::{duration, positive_duration};
 use std::time::Duration;
 
 /// A command group that lists its objects when it has no subcommand.

@@ -2,7 +2,7 @@
 
 use super::{POLL_INTERVAL, cannot};
 use crate::error::Failure;
-use mooncake_program::process::Signals;
+use mooncake_runtime::process::Signals;
 use rustix::process::{Pid, Signal, getpid, getppid, kill_process, set_parent_process_death_signal};
 use serde::Serialize;
 use std::{

@@ -7,14 +7,14 @@ use crate::{
     error::Failure,
     output::{self, note},
 };
-use mooncake_files::Filter;
-use mooncake_program::input;
+use mooncake_model_files::Filter;
 use mooncake_proto::manifest::SIGNATURE_FILE;
 use mooncake_proto::{
     api::{CreateJobRequest, FileSpec, ManifestSpec},
     lenient::Lenient,
     text::cut,
 };
+use mooncake_runtime::input;
 use serde::{
     Deserialize,
     de::{DeserializeOwned, IgnoredAny},
@@ -47,7 +47,7 @@ pub fn is_document(path: &Path) -> Result<bool, Failure> {
         // A pipe can be read only once.
         return Ok(!metadata.is_dir());
     }
-    if mooncake_files::guess_format([(&*path.to_string_lossy(), 0)]) != "files" {
+    if mooncake_model_files::guess_format([(&*path.to_string_lossy(), 0)]) != "files" {
         return Ok(false);
     }
     let mut head = Vec::new();
@@ -111,7 +111,7 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
             .iter()
             .flatten()
             .filter_map(|f| Some((f.path.as_deref()?, f.size_bytes?)));
-        output::warn(&mooncake_files::check_model(files, |_| None));
+        output::warn(&mooncake_model_files::check_model(files, |_| None));
     }
     Ok(request)
 }

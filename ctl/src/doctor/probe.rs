@@ -77,7 +77,7 @@ impl Target {
     }
 
     async fn request(&self, path: &str) -> Result<RequestBuilder, ProbeError> {
-        let resolved = mooncake_api::http::resolve(&self.url).await;
+        let resolved = mooncake_api_client::http::resolve(&self.url).await;
         resolved.map_err(|error| ProbeError::Unreachable(error.to_string()))?;
         let url = format!("{}/{path}", self.url.as_str().trim_end_matches('/'));
         // Idle connections to a whole fleet would exhaust the file descriptors.

@@ -2,7 +2,7 @@
 
 use super::probe::{ProbeError, Scrape, Target};
 use crate::{api::Api, cli::Globals, error::Failure, output::name};
-use mooncake_api::UNFINISHED;
+use mooncake_api_client::UNFINISHED;
 use mooncake_proto::api::{
     CallerDetails, ClusterReport, ClusterStatus, CutOffNode, DeletionList, Fleet, JobEntry, JobPage,
     MasterProblem, MemberView, NodeList, NodeStatus, NodeView, PinList, Role, TokenLimits, Tokens,

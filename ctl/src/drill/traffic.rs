@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{api::Api, cli::Globals, error::Failure};
 use futures_util::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
-use mooncake_api::http;
+use mooncake_api_client::http;
 use mooncake_proto::{
     api::{
         CreateToken, HEADER_APPLIED_INDEX, HEADER_SERVED_BY, HEADER_TERM, Problem, ProblemCode, Role,

@@ -12,12 +12,12 @@ use super::{
     version::{Store, Version},
 };
 use crate::{api::Api, output::note};
-use mooncake_program::backoff;
 use mooncake_proto::{
     api::{EngineAvailability, EngineReport, EngineStatus, ReloadGate},
     ids::ModelRef,
     text::cut,
 };
+use mooncake_runtime::backoff;
 use std::{
     convert::Infallible,
     future::pending,
@@ -339,7 +339,7 @@ impl<'a> Follower<'a> {
         };
         self.predecessor = match version {
             Ok(version) => version.map_or(Predecessor::None, Predecessor::Loaded),
-            Err(mooncake_api::Error::Unreachable(_)) => {
+            Err(mooncake_api_client::Error::Unreachable(_)) => {
                 return Err(
                     "waiting for the node's HTTP port, which --max-reloading needs. Check --node-url".into(),
                 );

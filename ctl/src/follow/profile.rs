@@ -6,7 +6,7 @@
 mod tests;
 
 use crate::safetensors::{Tensor, header};
-use mooncake_files::{Filter, is_incomplete, walk};
+use mooncake_model_files::{Filter, is_incomplete, walk};
 use mooncake_proto::{digest::Digest, text::cut};
 use serde_json::{Value, json};
 use std::{

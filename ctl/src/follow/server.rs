@@ -8,9 +8,9 @@ use super::{
     version::label,
 };
 use crate::error::Failure;
-use mooncake_api::{Credentials, http};
-use mooncake_program::input;
+use mooncake_api_client::{Credentials, http};
 use mooncake_proto::text::cut;
+use mooncake_runtime::input;
 use reqwest::{Client, RequestBuilder, Response};
 use serde_json::{Value, json};
 use std::{path::Path, time::Duration};

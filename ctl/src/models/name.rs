@@ -49,7 +49,7 @@ pub(crate) fn pin_name(text: &str) -> Result<String, String> {
 async fn named_pin(api: &Api, text: &str) -> Result<Option<PinDetails>, Failure> {
     let Ok(name) = pin_name(text) else { return Ok(None) };
     match api.find_pin(&name).await {
-        Err(mooncake_api::Error::Refused(_)) => Ok(None),
+        Err(mooncake_api_client::Error::Refused(_)) => Ok(None),
         other => Ok(other?),
     }
 }

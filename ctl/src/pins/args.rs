@@ -7,12 +7,12 @@ use crate::{
     models::pin_name,
 };
 use clap::{Args, Subcommand};
-use mooncake_files::Weights;
-use mooncake_program::units::positive_duration;
+use mooncake_model_files::Weights;
 use mooncake_proto::{
     api::{MaxReloading, MinReady, PinSpec, parse_pin_name},
     ids::NodeId,
 };
+use mooncake_runtime::units::positive_duration;
 use std::{path::PathBuf, time::Duration};
 
 #[derive(Debug, Subcommand)]
@@ -250,7 +250,7 @@ pub struct PinArgs {
     #[arg(long, value_name = "MODEL")]
     pub(crate) base: Option<String>,
     /// Detached OpenSSF signature of the source, staged as model.sig
-    #[arg(long, value_name = "PATH", value_parser = mooncake_program::input::path())]
+    #[arg(long, value_name = "PATH", value_parser = mooncake_runtime::input::path())]
     pub(crate) signature: Option<PathBuf>,
 }
 

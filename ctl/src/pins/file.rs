@@ -3,13 +3,13 @@
 use super::{args::PinArgs, values};
 use crate::{cli::parse_node, error::Failure};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches};
-use mooncake_program::{
-    input,
-    yaml::{self, Kind, Node},
-};
 use mooncake_proto::{
     api::{PinSpec, parse_pin_name},
     text::cut,
+};
+use mooncake_runtime::{
+    input,
+    yaml::{self, Kind, Node},
 };
 use std::{
     any::TypeId,

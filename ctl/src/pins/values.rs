@@ -2,8 +2,8 @@
 
 use crate::cli::parse_label;
 use clap::builder::{BoolishValueParser, TypedValueParser};
-use mooncake_program::yaml::{Kind, Node};
 use mooncake_proto::text::cut;
+use mooncake_runtime::yaml::{Kind, Node};
 use std::collections::BTreeSet;
 
 /// The masters accept no more nodes or labels. YAML's own limits count comma-separated text as one value.

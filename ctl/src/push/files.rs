@@ -10,7 +10,7 @@ use crate::{
     output::note,
 };
 use mooncake_codec::{Format, Tensors};
-use mooncake_files::{Filter, LocalFile, Weights};
+use mooncake_model_files::{Filter, LocalFile, Weights};
 use mooncake_proto::{
     api::{HUB_PROVIDER, MAX_BASE_FILES, ManifestSpec, PUSH_SOURCE, PinView},
     digest::Digest,
@@ -102,7 +102,7 @@ impl Files {
 
     /// The files in `--base-dir`. Blocking.
     pub(super) fn of_base(path: &Path) -> Result<Self, Failure> {
-        let tree = mooncake_files::walk(path, Filter::default(), |_| true)
+        let tree = mooncake_model_files::walk(path, Filter::default(), |_| true)
             .map_err(|why| Failure::usage(format!("cannot use --base-dir: {why}")))?;
         Ok(Self(
             tree.files

@@ -7,9 +7,9 @@ use super::{
 use crate::{cli::Globals, error::Failure, output};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
-use mooncake_api::{Credentials, http};
+use mooncake_api_client::{Credentials, http};
 use mooncake_codec::{BaseIndex, Encoder, Location, Tensors};
-use mooncake_files::LocalFile;
+use mooncake_model_files::LocalFile;
 use mooncake_proto::{
     api::{BlockHeader, Problem, ProblemCode, UploadOffer, UploadPlan},
     manifest::BLOCK_SIZE_RANGE,

@@ -25,7 +25,7 @@ use kube::{
         watcher,
     },
 };
-use mooncake_api::{Client as Masters, Credentials};
+use mooncake_api_client::{Client as Masters, Credentials};
 use mooncake_proto::{api::Fleet, text::escape};
 use prometheus_client::metrics::gauge::Gauge;
 use serde::de::DeserializeOwned;

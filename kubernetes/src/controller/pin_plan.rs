@@ -3,14 +3,14 @@
 use super::{message, nodes::node_id, sources};
 use crate::pin::{self, Applied, Pin, Spec, digest};
 use kube::ResourceExt;
-use mooncake_files::Weights;
-use mooncake_program::units;
+use mooncake_model_files::Weights;
 use mooncake_proto::source::{HubPath, Source};
 use mooncake_proto::{
     api::{JobPolicy, MODEL_SCHEME, MinReady, ModelSpec, PIN_SCHEME, PinDetails, PinRequest, PinSpec},
     catalog::is_commit,
     ids::ModelRef,
 };
+use mooncake_runtime::units;
 use serde::Deserialize;
 use serde_json::json;
 use std::fmt;

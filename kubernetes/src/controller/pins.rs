@@ -14,7 +14,7 @@ use kube::{
     api::{Patch, PatchParams, PostParams},
     runtime::events::EventType,
 };
-use mooncake_api::Error;
+use mooncake_api_client::Error;
 use mooncake_proto::api::{Fleet, Labels, NodeStatus, PinApplied, PinDetails, ProblemCode, WarningCode};
 use serde_json::json;
 use std::{

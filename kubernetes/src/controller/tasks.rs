@@ -1,7 +1,7 @@
 //! Background work that each round of the controller asks for again, for as long as it is needed.
 
 use futures_util::FutureExt;
-use mooncake_program::backoff;
+use mooncake_runtime::backoff;
 use std::{
     collections::HashMap,
     hash::{DefaultHasher, Hash, Hasher},

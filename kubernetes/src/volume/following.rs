@@ -2,7 +2,7 @@
 //! each version is mounted at the path that it has on the node. All calls block.
 
 use super::mounts::{Mounts, Target, attach, ignore, is_mounted_below};
-use mooncake_files::lease::{ENGINE_PREFIX, Leases};
+use mooncake_model_files::lease::{ENGINE_PREFIX, Leases};
 use mooncake_proto::{
     api::ReloadGate,
     catalog,

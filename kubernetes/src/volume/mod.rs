@@ -348,7 +348,7 @@ impl csi::node_server::Node for Driver {
             Wanted::Model(name) => {
                 let name = name.clone();
                 self.queue
-                    .run(move |mounts| mooncake_files::awaited::announce(&mounts.root, &name))
+                    .run(move |mounts| mooncake_model_files::awaited::announce(&mounts.root, &name))
                     .await
                     .ok()
             }

@@ -2,7 +2,7 @@
 //!
 //! A lease is taken before its mount and released after it, so a crash can leave only a lease without a mount.
 
-use mooncake_files::lease::Leases;
+use mooncake_model_files::lease::Leases;
 use rustix::{
     fs::{CWD, Mode, OFlags, ResolveFlags, openat2},
     io::Errno,

@@ -48,7 +48,7 @@ impl MountQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mooncake_files::lease::Leases;
+    use mooncake_model_files::lease::Leases;
     use std::{fs, path::Path};
 
     fn with_volume(dir: &Path) -> (MountQueue, Target) {

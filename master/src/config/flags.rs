@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Parser, ValueEnum, builder::BoolishValueParser};
-use mooncake_program::{anonymous::AnonymousFlags, input, logging::LogFormat, tls::TlsFlags, units};
+use mooncake_runtime::{anonymous::AnonymousFlags, input, logging::LogFormat, tls::TlsFlags, units};
 
 use super::address::{InitialCluster, ListenAddress, dialled};
 use crate::consensus::Timers;
@@ -17,7 +17,7 @@ pub(super) enum DigestAlgorithm {
 #[derive(Parser, Debug)]
 #[command(
     name = "mooncake_master",
-    version = mooncake_program::version(),
+    version = mooncake_runtime::version(),
     about = "Mooncake distribution master: accepts jobs and assigns transfers to nodes.",
     long_about = "Mooncake distribution master: accepts jobs and assigns transfers to nodes. A cluster of three \
         tolerates the loss of one.\n\n\

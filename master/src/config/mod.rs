@@ -13,9 +13,9 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use mooncake_program::{anonymous::AnonymousFlags, config, tls::TlsFlags};
 use mooncake_proto::digest::Algorithm;
 use mooncake_raft_store::NodeId;
+use mooncake_runtime::{anonymous::AnonymousFlags, config, tls::TlsFlags};
 use mooncake_state::Limits;
 
 use crate::consensus::Timers;
@@ -23,8 +23,8 @@ use crate::consensus::Timers;
 pub use address::{InitialCluster, Listen, ListenAddress, MemberAddress};
 pub(crate) use address::{MAX_MEMBERS, check_address, dialled};
 use flags::{DigestAlgorithm, Flags};
-pub(crate) use mooncake_program::config::{MAX_CLUSTER_ID_BYTES, hyphens};
-pub use mooncake_program::logging::LogFormat;
+pub(crate) use mooncake_runtime::config::{MAX_CLUSTER_ID_BYTES, hyphens};
+pub use mooncake_runtime::logging::LogFormat;
 
 /// Default port of the RPC address.
 pub const DEFAULT_RPC_PORT: u16 = 50051;

@@ -74,7 +74,7 @@ impl Lineage {
     pub(crate) fn inherit(data_dir: &Path, membership: &Membership) -> Result<(), String> {
         let earlier = Self::load(data_dir).map_err(|error| format!("{IDENTITY_FILE}: {error}"))?;
         let lines = earlier.with_members(membership).join("\n");
-        mooncake_program::atomic_file::write(&data_dir.join(IDENTITY_FILE), &lines, None)
+        mooncake_runtime::atomic_file::write(&data_dir.join(IDENTITY_FILE), &lines, None)
     }
 
     /// Starts with the inherited identity, if there is one. The state's replaces it.

@@ -72,7 +72,7 @@ impl FormerMembers {
         let lines = membership
             .nodes()
             .map(|(_, node)| format!("{}\n", node.rpc_address));
-        mooncake_program::atomic_file::write(
+        mooncake_runtime::atomic_file::write(
             &data_dir.join(FORMER_MEMBERS_FILE),
             &String::from_iter(lines),
             None,

@@ -59,7 +59,7 @@ impl Stats {
         let now_s = crate::clock::wall_ms() / 1000;
         self.last_backup.set(now_s as i64);
         let path = self.data_dir.join(BACKUP_FILE);
-        if let Err(error) = mooncake_program::atomic_file::write(&path, &format!("{now_s}\n"), None) {
+        if let Err(error) = mooncake_runtime::atomic_file::write(&path, &format!("{now_s}\n"), None) {
             tracing::warn!("{error}");
         }
     }

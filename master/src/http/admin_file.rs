@@ -1,8 +1,8 @@
 //! Reads and reloads `--admin-token-file`.
 
 use crate::context::MasterContext;
-use mooncake_program::input::read_text;
 use mooncake_proto::digest::Digest;
+use mooncake_runtime::input::read_text;
 use parking_lot::Mutex;
 use std::{
     ops::RangeInclusive,

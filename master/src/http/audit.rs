@@ -15,7 +15,6 @@ use axum::{
     response::Response,
 };
 use bytes::Bytes;
-use mooncake_program::audit_log::AuditLog;
 use mooncake_proto::{
     api::{HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
     digest::Digest,
@@ -23,6 +22,7 @@ use mooncake_proto::{
     ids::JobId,
     text::cut,
 };
+use mooncake_runtime::audit_log::AuditLog;
 use percent_encoding::percent_decode_str;
 use serde_json::{Map, Value, json};
 use std::{

@@ -1,6 +1,6 @@
 //! Decides who may call a route.
 //!
-//! - Without tokens, the receiving master applies the rules of [`mooncake_program::anonymous`], and the leader trusts it.
+//! - Without tokens, the receiving master applies the rules of [`mooncake_runtime::anonymous`], and the leader trusts it.
 //! - The receiving master checks the token before it buffers the body.
 //! - The leader checks it again after a quorum has confirmed its state, so a revocation applies to every later
 //!   write and linearizable read. A master that has not applied a revocation can only show state from before it.
@@ -26,12 +26,12 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use mooncake_program::anonymous::Refusal;
 use mooncake_proto::{
     api::{ProblemCode, Role, bearer_hash},
     http::Connection,
     text::cut,
 };
+use mooncake_runtime::anonymous::Refusal;
 use std::sync::Arc;
 use url::{Host, Url};
 

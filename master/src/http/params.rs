@@ -156,7 +156,7 @@ impl Params {
         let Some(text) = self.get("wait") else {
             return Ok(None);
         };
-        match mooncake_program::units::duration(text) {
+        match mooncake_runtime::units::duration(text) {
             Ok(wait) => Ok(Some(wait.min(MAX_WAIT))),
             _ => Err(ApiError::parameter(format!(
                 "wait: '{}' is not a duration such as 20s, 1500ms or 20",

@@ -4,7 +4,7 @@
 
 use super::Resolved;
 use crate::{context::MasterContext, problem::ApiError};
-use mooncake_files::{Declarations, is_broken, is_only_configuration, lacks_shards, may_be_weights};
+use mooncake_model_files::{Declarations, is_broken, is_only_configuration, lacks_shards, may_be_weights};
 use mooncake_proto::{
     api::{ModelSummary, Warning, WarningCode},
     catalog::MAIN,

@@ -20,7 +20,7 @@ use crate::{
     proposals::put_blob,
     work::at_most,
 };
-use mooncake_files::awaited::{Key, Waiter};
+use mooncake_model_files::awaited::{Key, Waiter};
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     api::{CommitTree, ListSource, PlacementState, ProblemCode, Role},

@@ -61,7 +61,7 @@ fn with_times(revision: &str, files: &[FileSpec]) -> String {
         return revision.into();
     }
     times.insert("", revision);
-    mooncake_files::derive_revision(times)
+    mooncake_model_files::derive_revision(times)
 }
 
 /// Returns whether any checksum was replaced.

@@ -11,7 +11,7 @@ pub(crate) use waits::Waits;
 
 use super::{Fallbacks, Inquiry, SpaceRequest, calls::Calls, convert, meter::Meter};
 use crate::plan::{Carried, HeldState, Level, Levels, Observed, Order, PlanConfig, ReportedWait, Space};
-use mooncake_files::awaited::{Key, MAX_KEYS, Waiter};
+use mooncake_model_files::awaited::{Key, MAX_KEYS, Waiter};
 use mooncake_proto::{
     api::{EngineReport, NodeStatus},
     ids::{ModelRef, NodeId},

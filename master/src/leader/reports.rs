@@ -32,7 +32,7 @@ pub(crate) struct NodeReport {
     pub compresses: bool,
     pub inbound: Inbound,
     pub dials_peers: bool,
-    pub waiters: Vec<mooncake_files::awaited::Waiter>,
+    pub waiters: Vec<mooncake_model_files::awaited::Waiter>,
     pub free_bytes: u64,
     pub max_transfers: Option<std::num::NonZeroU32>,
     /// The policy revision that its links follow.

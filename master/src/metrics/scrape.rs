@@ -151,10 +151,10 @@ impl Scrape {
         let offset = ctx.consensus.clock().now_ms().map(offset);
         let help = "How far this master's wall clock is ahead of cluster time";
         self.optional("master_clock_offset_seconds", help, offset);
-        let dropped = ConstCounter::new(mooncake_program::logging::dropped_lines());
+        let dropped = ConstCounter::new(mooncake_runtime::logging::dropped_lines());
         let help = "Log lines that standard error did not accept";
         self.0.register("master_log_dropped_lines", help, dropped);
-        let lost = ConstCounter::new(mooncake_program::audit_log::lost_entries());
+        let lost = ConstCounter::new(mooncake_runtime::audit_log::lost_entries());
         let help = "Entries that could not be written to the audit log";
         self.0.register("master_audit_log_lost_entries", help, lost);
         self.optional(

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
-use mooncake_program::input;
+use mooncake_runtime::input;
 
 use crate::config::{InitialCluster, dialled, hyphens};
 

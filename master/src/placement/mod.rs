@@ -40,13 +40,13 @@ pub(crate) use rank::{Download, Ranking, evictable_bytes, is_path, loads};
 
 use crate::leader::{Departure, Fallbacks, Reports};
 use action::{Action, Call, Lane, Outcome};
-use mooncake_program::backoff;
 use mooncake_proto::{
     MAX_NODE_REQUESTS,
     api::NodeStatus,
     digest::Algorithm,
     ids::{JobId, ModelRef, NodeId},
 };
+use mooncake_runtime::backoff;
 use mooncake_state::{Node, State};
 use std::{
     collections::{BTreeMap, BTreeSet},

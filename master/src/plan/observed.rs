@@ -8,7 +8,7 @@ use super::{
     routes::{Inbound, Route},
     stalls::{Reported, ReportedWait, StallTimer},
 };
-use mooncake_files::awaited::Waiter;
+use mooncake_model_files::awaited::Waiter;
 use mooncake_proto::{
     digest::Digest,
     ids::{ModelRef, NodeId},

@@ -1,7 +1,7 @@
 //! The rank of a model version on a node: first a drain's only copy, then what an engine there waits for, then priority,
 //! then age. It decides who gets the node's link, its transfer slots and its free space.
 
-use mooncake_files::awaited::{Key, Waiter};
+use mooncake_model_files::awaited::{Key, Waiter};
 use mooncake_proto::{
     catalog::MAIN,
     ids::{ModelRef, NodeId},

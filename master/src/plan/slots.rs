@@ -12,7 +12,7 @@ use super::{
     ranks::{Level, Rank, Ranks},
     stalls::{IDLE_MS, StallTimer},
 };
-use mooncake_files::awaited::Key;
+use mooncake_model_files::awaited::Key;
 use mooncake_proto::{
     MAX_ACQUISITIONS,
     api::PlacementState,

@@ -443,7 +443,7 @@ async fn large_uploads_do_not_hold_up_small_requests() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_are_served_while_writes_are_refused() -> Result<()> {
-    mooncake_program::process::raise_open_files();
+    mooncake_runtime::process::raise_open_files();
     let cluster = TestCluster::start(1).await?;
     let head = format!(
         "POST {JOBS} HTTP/1.1\r\nhost: localhost\r\ncontent-type: application/json\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n"

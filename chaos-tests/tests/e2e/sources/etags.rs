@@ -2,7 +2,7 @@
 
 use super::*;
 use axum::{Router, body::HttpBody, extract::State};
-use mooncake_files::Entry;
+use mooncake_model_files::Entry;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -224,7 +224,7 @@ async fn node_keeps_its_copy_when_masters_that_never_saw_it_list_it_with_other_t
         checksum: Some(format!("source-version:{MD5}")),
         url: format!("{source}a.dat"),
     };
-    let manifest = mooncake_files::manifest(&name, Default::default(), vec![entry], None);
+    let manifest = mooncake_model_files::manifest(&name, Default::default(), vec![entry], None);
     let node = cluster.nodes[0].clone();
     let stored = json!({"model": name, "manifest": manifest, "seed_node_id": node, "target_nodes": [node]});
     let first = cluster.complete(&stored, JOB).await?;
@@ -307,7 +307,7 @@ async fn a_revision_that_was_stored_without_an_etag_keeps_its_identity() -> Resu
             url: source.into(),
         };
         let name = serde_json::from_value(model(revision))?;
-        let manifest = mooncake_files::manifest(&name, Default::default(), vec![entry], None);
+        let manifest = mooncake_model_files::manifest(&name, Default::default(), vec![entry], None);
         let seed = &cluster.nodes[0];
         let stored =
             json!({"model": name, "manifest": manifest, "seed_node_id": seed, "target_nodes": [seed]});

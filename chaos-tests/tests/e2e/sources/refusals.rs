@@ -109,14 +109,14 @@ async fn response_says_who_refused_in_which_words_and_when_to_come_back() -> Res
 async fn pin_never_links_a_file_that_contradicts_its_base64_checksum() -> Result<()> {
     let (url, _server) = serve(Router::new().fallback(respond).with_state(Arc::default())).await?;
     let mut cluster = cluster_of(1, &[&url], &[]).await?;
-    let entry = mooncake_files::Entry {
+    let entry = mooncake_model_files::Entry {
         path: "w.dat".into(),
         size_bytes: 3,
         checksum: Some(format!("{}=", "A".repeat(43))),
         url: format!("{url}/w.dat"),
     };
     let name = json!({"model_id": "m", "revision": "r1", "format": "files", "provider": "test"});
-    let manifest = mooncake_files::manifest(
+    let manifest = mooncake_model_files::manifest(
         &serde_json::from_value(name)?,
         Default::default(),
         vec![entry],

@@ -18,7 +18,7 @@ use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use mooncake_files::{Entry, Filter};
+use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     digest::Digest,
     etag::{self, ListedTime, MODIFIED},

@@ -69,7 +69,7 @@ impl Client {
     pub(in crate::source) fn trusting(&self, variable: &str, path: &str) -> Self {
         let build = || -> Result<Self, Box<dyn Error>> {
             let authorities =
-                mooncake_tls::read_certificates(&mooncake_program::input::expand_home(path.into())?)?;
+                mooncake_tls::read_certificates(&mooncake_runtime::input::expand_home(path.into())?)?;
             Ok(Self::build(
                 self.settings.clone(),
                 Some(tls_config(authorities)?),

@@ -15,7 +15,7 @@ use crate::{
 };
 use async_trait::async_trait;
 use bytes::Bytes;
-use mooncake_files::{Entry, Filter};
+use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     api::{Warning, WarningCode},
     etag::{self, ListedTime},

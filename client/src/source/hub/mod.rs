@@ -13,7 +13,7 @@ use crate::task::{SourceFailure, TaskFailure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::{FutureExt, future::join_all};
-use mooncake_files::{Declarations, Entry, Filter, signature::Signature};
+use mooncake_model_files::{Declarations, Entry, Filter, signature::Signature};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, NO_ORGANIZATION, TreeFile},
     failure::Code,
@@ -52,7 +52,7 @@ async fn saved_token() -> Option<(String, PathBuf)> {
     }
     let cache = || environment("XDG_CACHE_HOME").or_else(|| Some(environment("HOME")? + "/.cache"));
     let home = environment("HF_HOME").or_else(|| Some(cache()? + "/huggingface"))?;
-    let home = mooncake_program::input::expand_home(home.into()).ok()?;
+    let home = mooncake_runtime::input::expand_home(home.into()).ok()?;
     let path = home.join("token");
     let token = tokio::fs::read_to_string(&path).await.ok()?;
     (!token.trim().is_empty()).then_some((token, path))

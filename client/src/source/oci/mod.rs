@@ -19,7 +19,7 @@ use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
 use manifest::{Document, Layer};
-use mooncake_files::{Entry, Filter};
+use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     api::{Warning, WarningCode},
     digest::Digest,

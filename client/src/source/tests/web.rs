@@ -36,7 +36,7 @@ async fn ranges_fetch_every_byte_once() {
 fn urgent_flow(node: &Node) -> crate::downlink::Flow {
     let (link, mut urgent) = (&node.artifact.resources().downlink, node.artifact.model().clone());
     urgent.revision = "urgent".into();
-    link.set_levels(vec![(mooncake_files::awaited::Key::of_version(&urgent), 1)]);
+    link.set_levels(vec![(mooncake_model_files::awaited::Key::of_version(&urgent), 1)]);
     link.open(&urgent)
 }
 

@@ -10,11 +10,11 @@ use crate::{
     },
     transport::{ConnectError, PeerAddress},
 };
-use mooncake_program::backoff;
 use mooncake_proto::{
     api::WaitReason,
     labels::{Distance, Location},
 };
+use mooncake_runtime::backoff;
 use std::{
     collections::{BTreeMap, HashMap},
     sync::{Arc, atomic::AtomicU64},

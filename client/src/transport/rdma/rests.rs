@@ -1,6 +1,6 @@
 //! Per-peer back-off after RDMA failures. No I/O and no clock.
 
-use mooncake_program::backoff;
+use mooncake_runtime::backoff;
 use std::{
     collections::HashMap,
     time::{Duration, Instant},

@@ -9,7 +9,7 @@ use crate::{
     request::{MAX_SOURCE_REQUEST_BYTES, json::read_json},
 };
 use bytes::Bytes;
-use mooncake_files::lost_in_update;
+use mooncake_model_files::lost_in_update;
 use mooncake_proto::{
     api::{
         ListRequest, MODEL_SCHEME, OptionKind, PIN_SCHEME, PinRequest, PinSpec, SourceOptions, Warning,
@@ -161,10 +161,10 @@ impl ResolvedPin {
                 let check = move || {
                     let files = manifest.files.iter().flatten();
                     let files = files.filter_map(|file| file.path.as_deref().zip(file.size_bytes));
-                    (mooncake_files::check_model(files, |_| None), manifest)
+                    (mooncake_model_files::check_model(files, |_| None), manifest)
                 };
                 let (mut warnings, manifest) = ctx.slots.parse(body_bytes, check).await?;
-                warnings.retain(mooncake_files::is_incomplete);
+                warnings.retain(mooncake_model_files::is_incomplete);
                 let mut version = Resolved::from_manifest(ctx, manifest).await?;
                 version.warnings.extend(warnings);
                 // Before it uploads, a push makes a dry run with `push://` URLs, which are otherwise refused.
@@ -278,7 +278,10 @@ impl ResolvedPin {
         let known = state
             .pin(&self.body.name)
             .and_then(|pin| pin.version(&content.model));
-        let defects = self.warnings.iter().filter(|w| mooncake_files::is_incomplete(w));
+        let defects = self
+            .warnings
+            .iter()
+            .filter(|w| mooncake_model_files::is_incomplete(w));
         let defects = Vec::from_iter(defects.map(|warning| warning.detail.as_str()));
         if defects.is_empty() || known.is_some_and(|known| known.content.manifest == content.manifest) {
             return Ok(());

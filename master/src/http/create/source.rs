@@ -12,7 +12,7 @@ use crate::{
     placement::{is_available, is_path},
 };
 use axum::response::Response;
-use mooncake_files::{
+use mooncake_model_files::{
     Weights,
     signature::{REFUSAL, Signature},
 };

@@ -2,7 +2,7 @@
 
 use super::failure;
 use crate::intake::model_of;
-use mooncake_files::{
+use mooncake_model_files::{
     Declarations, Entry, hub_revision, is_small, may_be_weights, missing_part, pull_set,
     signature::is_git_path, weight_set,
 };
@@ -409,7 +409,7 @@ impl Found {
             format: None,
             provider: Some(HUB_PROVIDER.into()),
         };
-        mooncake_files::manifest(&ModelSpec::default(), name, entries, None)
+        mooncake_model_files::manifest(&ModelSpec::default(), name, entries, None)
     }
 }
 

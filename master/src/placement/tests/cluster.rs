@@ -11,7 +11,7 @@ use crate::{
     },
     plan::{self, Inbound, Observed, Obstacle, PlanConfig},
 };
-use mooncake_files::awaited::{Key, Waiter};
+use mooncake_model_files::awaited::{Key, Waiter};
 use mooncake_proto::{
     catalog::{MAIN, Version},
     digest::{Algorithm, Digest},

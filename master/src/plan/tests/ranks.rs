@@ -1,7 +1,7 @@
 //! Which transfer gets a node's link, slots and space.
 
 use super::*;
-use mooncake_files::awaited::{Key, Waiter};
+use mooncake_model_files::awaited::{Key, Waiter};
 use mooncake_state::{Operation, SUPPORTED_CLUSTER_VERSION};
 
 /// Node 0 has models 0 and 1, and the other nodes make no progress.

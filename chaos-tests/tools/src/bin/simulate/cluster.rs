@@ -9,7 +9,7 @@ use crate::{
 };
 use futures_util::StreamExt;
 use mooncake_master::{config::Config, resources::Resources, server};
-use mooncake_program::process::Stop;
+use mooncake_runtime::process::Stop;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
 use tokio::sync::mpsc;

@@ -81,7 +81,7 @@ fn address(master: Host) -> String {
 }
 
 pub fn run(seed: u64, log_filter: Option<&str>) -> Result<Outcome> {
-    mooncake_program::process::raise_open_files();
+    mooncake_runtime::process::raise_open_files();
     timeline::capture(log_filter);
     interpose::activate(seed);
     let simulate = move || {

@@ -4,12 +4,12 @@ use crate::{
     Credentials, Error, Result,
     http::{clients, describe, is_loopback, is_untrusted, resolve},
 };
-use mooncake_program::backoff;
 use mooncake_proto::{
     LISTING_TIMEOUT,
     api::{Problem, ProblemCode, STILL_LISTING},
     text::{chain, escape},
 };
+use mooncake_runtime::backoff;
 use reqwest::{Method, StatusCode};
 use serde::{Serialize, de::DeserializeOwned};
 use std::{

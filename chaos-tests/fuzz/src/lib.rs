@@ -5,8 +5,7 @@ use mooncake_client::{
     transport::frame::Header,
 };
 use mooncake_codec::{BaseIndex, Decoder, Encoder, Location as BaseLocation, Tensors};
-use mooncake_files::signature::{Key, Signature, detached};
-use mooncake_program::units;
+use mooncake_model_files::signature::{Key, Signature, detached};
 use mooncake_proto::{
     backup,
     hello::{self, HelloConfig, Purpose, Secret},
@@ -14,6 +13,7 @@ use mooncake_proto::{
     manifest::{Checksum, INLINE_SOURCE, Manifest, ValidateOptions, validate},
     text::escape,
 };
+use mooncake_runtime::units;
 use mooncake_state::{Command, State};
 use std::path::{Component, Path};
 
@@ -115,16 +115,16 @@ fn text(data: &[u8]) {
     let _ = text.parse::<mooncake_master::config::InitialCluster>();
     let _ = (Location::parse(text), AllowList::parse(&[text]));
     let (first, rest) = text.split_once('\n').unwrap_or((text, text));
-    if let Ok(mut filter) = mooncake_files::Filter::new(&[first.into()], &[], false) {
+    if let Ok(mut filter) = mooncake_model_files::Filter::new(&[first.into()], &[], false) {
         let _ = filter.accept(rest);
     }
-    mooncake_files::check_model([(first, 1)], |_| Some(rest.into()));
-    let mut filter = mooncake_files::Filter::default().with_weights("auto".parse().ok());
+    mooncake_model_files::check_model([(first, 1)], |_| Some(rest.into()));
+    let mut filter = mooncake_model_files::Filter::default().with_weights("auto".parse().ok());
     let _ = filter.choose_weights(&mut Vec::from_iter(text.lines()), |path| (path, 1));
     let files = Vec::from_iter(text.lines().map(|path| (path, 1 << (path.len() % 40))));
     if let Some((path, _)) = files.first() {
-        assert!(mooncake_files::pull_set(&files, path)[0]);
-        mooncake_files::missing_part(&files[1..], &files, &Default::default());
+        assert!(mooncake_model_files::pull_set(&files, path)[0]);
+        mooncake_model_files::missing_part(&files[1..], &files, &Default::default());
     }
 }
 
@@ -188,15 +188,19 @@ fn weights(data: &[u8]) {
     ];
     let (files, mut declared) = (
         paths.map(|path| (path, data.len() as u64)),
-        mooncake_files::Declarations::default(),
+        mooncake_model_files::Declarations::default(),
     );
     let reads = [declared.headers(&files), declared.documents(&files)].concat();
     declared.serve(reads, |_, offset, bytes| {
         bytes.copy_from_slice(&data[offset as usize..][..bytes.len()]);
         true
     });
-    assert!(!mooncake_files::summarize(&files, &declared).components.is_empty());
-    let mut filter = mooncake_files::Filter::default();
+    assert!(
+        !mooncake_model_files::summarize(&files, &declared)
+            .components
+            .is_empty()
+    );
+    let mut filter = mooncake_model_files::Filter::default();
     filter.accept(paths[0]).unwrap();
     assert!(
         filter

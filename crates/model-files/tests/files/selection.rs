@@ -73,7 +73,7 @@ fn one_format_of_weights_stays_with_every_other_file() {
         assert!(error.contains(says), "{error}");
     }
     for text in ["", "safetensor", "gguf:", "onnx:Q4", "gguf:a/b"] {
-        assert!(text.parse::<mooncake_files::Weights>().is_err(), "{text}");
+        assert!(text.parse::<mooncake_model_files::Weights>().is_err(), "{text}");
     }
 }
 
@@ -116,7 +116,9 @@ fn a_pull_takes_the_small_files_and_one_set() {
             .chain(large.map(|path| (path, 1 << 30))),
     );
     let pulled = |files: &[(&str, u64)], wanted| {
-        let kept = mooncake_files::pull_set(files, wanted).into_iter().enumerate();
+        let kept = mooncake_model_files::pull_set(files, wanted)
+            .into_iter()
+            .enumerate();
         Vec::from_iter(kept.filter(|(_, keep)| *keep).map(|(at, _)| at))
     };
     assert_eq!(pulled(&files, "config.json"), [0]);
@@ -286,7 +288,7 @@ fn a_part_of_a_commit_is_a_model_only_with_all_that_it_needs() {
         let file = |path: &'static str| {
             (
                 path.trim_start_matches('-'),
-                if mooncake_files::may_be_weights(path, 1) {
+                if mooncake_model_files::may_be_weights(path, 1) {
                     1 << 30
                 } else {
                     99
@@ -295,7 +297,7 @@ fn a_part_of_a_commit_is_a_model_only_with_all_that_it_needs() {
         };
         let commit = Vec::from_iter(layout.split(' ').map(file));
         let here = Vec::from_iter(layout.split(' ').filter(|path| !path.starts_with('-')).map(file));
-        let missing = mooncake_files::missing_part(&here, &commit, &Default::default());
+        let missing = mooncake_model_files::missing_part(&here, &commit, &Default::default());
         assert_eq!(missing.is_none(), is_model, "{layout}: {missing:?}");
     }
 }
@@ -305,7 +307,7 @@ fn small_files_can_be_the_model_and_large_ones_need_not_be() {
     let (small, large) = (14 << 20, 4 << 30);
     let lacks = |here: &[(&'static str, u64)], absent: &[(&'static str, u64)]| {
         let commit = [here, absent].concat();
-        mooncake_files::missing_part(here, &commit, &Default::default()).is_some()
+        mooncake_model_files::missing_part(here, &commit, &Default::default()).is_some()
     };
     let adapter = [("adapter_config.json", 99), ("adapter_model.safetensors", small)];
     assert!(!lacks(&adapter, &[("merged.gguf", large)]));
@@ -325,7 +327,9 @@ fn small_files_can_be_the_model_and_large_ones_need_not_be() {
             "{head}"
         );
     }
-    assert!(mooncake_files::missing_part(&[("mmproj-f16.gguf", large)], &[], &Default::default()).is_some());
+    assert!(
+        mooncake_model_files::missing_part(&[("mmproj-f16.gguf", large)], &[], &Default::default()).is_some()
+    );
 }
 
 #[test]

@@ -11,7 +11,7 @@ fn a_checkout_never_runs_the_build_of_another() {
         fs::create_dir(checkout.join(".cargo")).unwrap();
         // Not `fs::copy`: a process that another test forks meanwhile would keep the script open for writing.
         let mut copy = Command::new("cp");
-        copy.args(["../.cargo/config.toml", "../.cargo/rustc.sh"]);
+        copy.args(["../../.cargo/config.toml", "../../.cargo/rustc.sh"]);
         assert!(copy.arg(checkout.join(".cargo")).status().unwrap().success());
         let manifest = "[package]\nname = 'demo'\nedition = '2021'\n[workspace]";
         fs::write(checkout.join("Cargo.toml"), manifest).unwrap();

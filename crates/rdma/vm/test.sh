@@ -15,7 +15,7 @@
 #                        fast as what else the host does lets it be, that is only judged if this is set
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-cd "$here/../.."
+cd "$here/../../.."
 . scripts/env.sh
 
 SHORT=(job_over_rdma two_devices device_removed_and_back no_device no_library memlock)

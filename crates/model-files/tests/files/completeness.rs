@@ -414,7 +414,7 @@ fn conversions_may_keep_the_index_of_their_original() {
             ("model.safetensors.index.json", index.len() as u64),
             (weights, 9000),
         ];
-        let warnings = mooncake_files::check_model(files, |_| Some(index.to_vec()));
+        let warnings = mooncake_model_files::check_model(files, |_| Some(index.to_vec()));
         assert_eq!(warnings.is_empty(), is_complete, "{weights}: {warnings:?}");
     }
 }
@@ -429,7 +429,7 @@ fn a_web_page_is_no_file_of_weights() {
     .unwrap();
     let tree = list(&dir, "", "").unwrap();
     assert_warns(&tree, "web_page", r#""m.gguf""#);
-    assert!(tree.warnings.iter().any(mooncake_files::is_incomplete));
+    assert!(tree.warnings.iter().any(mooncake_model_files::is_incomplete));
 }
 
 #[test]
@@ -477,7 +477,7 @@ fn data_leftovers_and_unknown_formats_are_no_gaps_but_blank_shards_and_modules_a
         }
         let warnings = list(&dir, "", "").unwrap().warnings;
         assert_eq!(
-            !warnings.iter().any(mooncake_files::is_incomplete),
+            !warnings.iter().any(mooncake_model_files::is_incomplete),
             is_complete,
             "{warnings:?}"
         );
@@ -494,7 +494,7 @@ fn lost(old: &str, new: &str) -> String {
         }
     };
     let [old, new] = [old, new].map(|paths| Vec::from_iter(paths.split(' ').map(|path| (path, size(path)))));
-    mooncake_files::lost_in_update(&old, &new).unwrap_or_default()
+    mooncake_model_files::lost_in_update(&old, &new).unwrap_or_default()
 }
 
 #[test]
@@ -587,11 +587,11 @@ fn weights_that_a_trainer_has_not_gathered_are_missing() {
             tensor(other_shape)
         );
         let bytes = [&(header.len() as u64).to_le_bytes(), header.as_bytes(), &[1; 8]].concat();
-        let warnings = mooncake_files::check_model([("model.safetensors", bytes.len() as u64)], |_| {
+        let warnings = mooncake_model_files::check_model([("model.safetensors", bytes.len() as u64)], |_| {
             Some(bytes.clone())
         });
         assert_eq!(
-            warnings.iter().any(mooncake_files::is_incomplete),
+            warnings.iter().any(mooncake_model_files::is_incomplete),
             !is_whole,
             "{name}: {warnings:?}"
         );

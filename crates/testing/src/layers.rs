@@ -97,8 +97,8 @@ fn upward_imports(sources: &str, layers: &[&str]) -> Vec<String> {
 
 #[test]
 fn imports_run_one_way() {
-    assert_eq!(upward_imports("../master/src", MASTER), [""; 0]);
-    assert_eq!(upward_imports("../client/src", CLIENT), [""; 0]);
+    assert_eq!(upward_imports("../../master/src", MASTER), [""; 0]);
+    assert_eq!(upward_imports("../../client/src", CLIENT), [""; 0]);
 }
 
 #[test]

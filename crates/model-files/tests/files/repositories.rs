@@ -1,7 +1,7 @@
 //! Selection and completeness on the layouts of real repositories, which `repositories.txt` lists.
 
 use super::*;
-use mooncake_files::Declarations;
+use mooncake_model_files::Declarations;
 use std::collections::BTreeMap;
 
 type Files = Vec<(&'static str, u64)>;

@@ -23,7 +23,7 @@ work=$(mktemp -d "$cache/work.XXXXXX")
 trap 'rm -rf "$work"' EXIT
 
 packages=(qemu-system-x86 busybox-static cpio kmod xz-utils zstd binutils iproute2 ibverbs-utils ibverbs-providers perftest bash ca-certificates)
-"$here/../../scripts/setup.sh" "${packages[@]}" >&2
+"$here/../../../scripts/setup.sh" "${packages[@]}" >&2
 
 # ---- the kernel ----------------------------------------------------------------------------------------
 

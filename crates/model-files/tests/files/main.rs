@@ -4,7 +4,9 @@ mod completeness;
 mod repositories;
 mod selection;
 
-use mooncake_files::{Entry, Error, Filter, Tree, check_model, is_incomplete, lease::Leases, manifest, walk};
+use mooncake_model_files::{
+    Entry, Error, Filter, Tree, check_model, is_incomplete, lease::Leases, manifest, walk,
+};
 use mooncake_proto::api::ModelSpec;
 use std::{
     fs,
