@@ -120,6 +120,7 @@ impl NodeSession {
                 code: "source_unreachable".into(),
                 message: "the source does not answer".into(),
                 retryable: true,
+                ..Default::default()
             }),
             ..Default::default()
         };

@@ -24,7 +24,6 @@ use mooncake_proto::{
     ids::ModelRef,
     manifest::Seal,
     pb::session as pb,
-    wire,
 };
 use std::{
     io,
@@ -39,7 +38,7 @@ impl Reports {
     /// The outcomes and progress that have changed since `cursor`, and whether any task is still running.
     pub fn due(&self, cursor: &mut Cursor) -> (Vec<pb::TaskReport>, bool) {
         let (reports, any_live) = self.take_due(cursor);
-        (reports.iter().map(wire::convert).collect(), any_live)
+        (reports, any_live)
     }
 }
 

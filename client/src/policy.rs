@@ -12,7 +12,6 @@ use mooncake_proto::{
     names,
     pb::session as pb,
     scope::Scope,
-    wire::session as wire,
 };
 use mooncake_runtime::anonymous::AnonymousFlags;
 use prost::Message;
@@ -71,7 +70,7 @@ pub(crate) struct Admission {
 #[derive(Clone, Default)]
 pub(crate) struct Policy {
     /// `None` until one has been loaded or received.
-    current: watch::Sender<Option<Arc<wire::Policy>>>,
+    current: watch::Sender<Option<Arc<pb::Policy>>>,
     admission: Arc<Admission>,
     /// The stored policy could not be read. It may have required tokens.
     unreadable: bool,
@@ -82,7 +81,7 @@ impl Policy {
     pub(crate) fn load(root: &Path, admission: Admission) -> Self {
         let read = || -> anyhow::Result<_> {
             let bytes = durable::read(&root.join(PRIVATE_DIR).join(FILE), KIND)?;
-            Ok(bytes.map(|bytes| wire::Policy::decode(&*bytes)).transpose()?)
+            Ok(bytes.map(|bytes| pb::Policy::decode(&*bytes)).transpose()?)
         };
         let stored = read().inspect_err(|error| {
             tracing::warn!(%error, "cannot read the stored policy. Requests for models are refused until a leader sends it again");
@@ -94,16 +93,16 @@ impl Policy {
         }
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<wire::Policy>>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Arc<pb::Policy>>> {
         self.current.subscribe()
     }
 
-    pub(crate) fn current(&self) -> Option<Arc<wire::Policy>> {
+    pub(crate) fn current(&self) -> Option<Arc<pb::Policy>> {
         self.current.borrow().clone()
     }
 
     /// Takes effect immediately. Never waits for the disk.
-    pub(crate) fn replace(&self, mut policy: wire::Policy, store: &Store) {
+    pub(crate) fn replace(&self, mut policy: pb::Policy, store: &Store) {
         if let Some(earlier) = self.current().filter(|_| policy.has_names) {
             let artifacts = store.artifacts();
             let models = artifacts.iter().filter(|a| a.is_published()).map(|a| a.model());
@@ -120,7 +119,7 @@ impl Policy {
         }
     }
 
-    pub(crate) fn set_known_addresses(&self, known: Vec<wire::KnownAddress>) {
+    pub(crate) fn set_known_addresses(&self, known: Vec<pb::KnownAddress>) {
         self.current.send_if_modified(|policy| {
             let outdated = policy.as_mut().filter(|policy| policy.known_addresses != known);
             outdated
@@ -206,7 +205,7 @@ impl Policy {
 }
 
 /// The caller whose token the request has, or why that opens nothing.
-fn identify(policy: &wire::Policy, headers: &HeaderMap) -> Result<Caller, String> {
+fn identify(policy: &pb::Policy, headers: &HeaderMap) -> Result<Caller, String> {
     let hash = headers
         .get(AUTHORIZATION)
         .and_then(|value| bearer_hash(value.to_str().ok()?))
@@ -232,7 +231,7 @@ fn identify(policy: &wire::Policy, headers: &HeaderMap) -> Result<Caller, String
 }
 
 /// Masters that share no disk with the earlier ones may never have known a pin, so its absence is no deletion.
-fn inherit(policy: &mut wire::Policy, earlier: &wire::Policy) {
+fn inherit(policy: &mut pb::Policy, earlier: &pb::Policy) {
     // From an older leader.
     if policy.masters.is_empty() {
         policy.masters.clone_from(&earlier.masters);
@@ -251,7 +250,7 @@ fn inherit(policy: &mut wire::Policy, earlier: &wire::Policy) {
         .collect();
 }
 
-fn save(root: &Path, policy: &wire::Policy) -> anyhow::Result<()> {
+fn save(root: &Path, policy: &pb::Policy) -> anyhow::Result<()> {
     let dir = root.join(PRIVATE_DIR);
     if !dir.exists() {
         DirBuilder::new().mode(0o700).create(&dir)?;
@@ -271,7 +270,7 @@ mod tests {
 
     #[test]
     fn only_masters_that_knew_a_pin_can_delete_it() {
-        let mut earlier = wire::Policy::default();
+        let mut earlier = pb::Policy::default();
         // One letter for each disk or pin.
         for (disks, pins, inherited) in [
             ("", "pqrs", ""),
@@ -290,7 +289,7 @@ mod tests {
                 name: name.into(),
                 ..Default::default()
             };
-            let mut policy = wire::Policy {
+            let mut policy = pb::Policy {
                 masters: disks.chars().map(master).collect(),
                 pins: pins.chars().map(pin).collect(),
                 ..Default::default()

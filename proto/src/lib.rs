@@ -41,8 +41,6 @@ pub mod scope;
 pub mod source;
 pub mod text;
 pub mod time;
-#[doc(hidden)]
-pub mod wire;
 
 /// The protocol version that this build speaks; it also speaks [`PROTOCOL_VERSION_MIN`].
 pub const PROTOCOL_VERSION: u32 = 1;

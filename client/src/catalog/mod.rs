@@ -28,8 +28,8 @@ use mooncake_proto::{
     digest::Algorithm,
     ids::ModelRef,
     names::{self, Entry, NodeCatalog},
+    pb::session as pb,
     time::batch_interval,
-    wire::session as wire,
 };
 use parking_lot::Mutex;
 use signed_links::SignedLinks;
@@ -80,7 +80,7 @@ struct State {
     /// The store's change counter at the last update.
     store_changes: u64,
     /// The policy at the last update.
-    policy: Option<Arc<wire::Policy>>,
+    policy: Option<Arc<pb::Policy>>,
     hub_cache: hub_cache::HubCache,
     commits: commits::Commits,
     deleting: Vec<ModelRef>,

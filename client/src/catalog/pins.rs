@@ -3,7 +3,7 @@
 use super::{links, signed_links::SignedLinks};
 use crate::store::{Artifact, Store};
 use anyhow::Context;
-use mooncake_proto::{ids::ModelRef, names::Entry, pb::session as pb, wire::session as wire};
+use mooncake_proto::{ids::ModelRef, names::Entry, pb::session as pb};
 use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
 
 const DIR: &str = "pins";
@@ -18,7 +18,7 @@ pub(crate) fn is_reserved(model: &ModelRef) -> bool {
 /// Updates the links and records them in `versions`. Without a policy, only dangling links are removed.
 pub(super) fn update(
     store: &Store,
-    policy: Option<&wire::Policy>,
+    policy: Option<&pb::Policy>,
     signed: Option<&SignedLinks>,
     versions: &mut [Entry],
 ) -> Vec<anyhow::Error> {

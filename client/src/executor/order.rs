@@ -282,6 +282,7 @@ mod tests {
             }),
             term: 3,
             body,
+            ..pb::Order::default()
         };
         let known = |digest: &[u8]| (digest == b"known").then(|| Bytes::from_static(b"blob"));
         let acquire = |manifest: &'static [u8], algorithm: i32| {

@@ -18,7 +18,6 @@ use mooncake_proto::{
     manifest::Seal,
     pb::session as pb,
     scope::Scope,
-    wire::session as wire,
 };
 use parking_lot::Mutex;
 use std::{
@@ -138,7 +137,7 @@ struct Entry {
     /// Dropped when the task ends, so that a report does not keep the artifact open.
     live: Option<Arc<Live>>,
     /// The final report, once `live` is gone.
-    final_report: Option<Box<wire::TaskReport>>,
+    final_report: Option<Box<pb::TaskReport>>,
     /// [`Inner::version`] at the last change of outcome. See [`Cursor`].
     version: u64,
 }
@@ -182,13 +181,13 @@ impl Entry {
         }))
     }
 
-    fn report(&self, model: &ModelRef, private_detail: &str) -> wire::TaskReport {
+    fn report(&self, model: &ModelRef, private_detail: &str) -> pb::TaskReport {
         if let Some(final_report) = &self.final_report {
             return (**final_report).clone();
         }
         let live = self.live.as_deref();
         let (fetched_bytes, refetched_bytes) = live.map_or((0, 0), |l| l.counters.load());
-        let mut report = wire::TaskReport {
+        let mut report = pb::TaskReport {
             model: Some(model.clone().into()),
             generation: self.generation,
             fence: Some(self.fence.into()),
@@ -241,7 +240,7 @@ impl Entry {
                 pb::TaskOutcome::Staged
             }
             Outcome::Failed(failure) => {
-                report.failure = Some(wire::Failure {
+                report.failure = Some(pb::Failure {
                     private_detail: private_detail.to_owned(),
                     ..wire_failure(failure)
                 });
@@ -256,7 +255,7 @@ impl Entry {
 /// Longest message of a failure, in bytes: a report must fit a frame with many others.
 const MAX_FAILURE_MESSAGE_BYTES: usize = 4096;
 
-pub(crate) fn wire_failure(failure: &TaskFailure) -> wire::Failure {
+pub(crate) fn wire_failure(failure: &TaskFailure) -> pb::Failure {
     let mut message = failure.message.clone();
     if message.len() > MAX_FAILURE_MESSAGE_BYTES {
         let end = (0..=MAX_FAILURE_MESSAGE_BYTES)
@@ -266,7 +265,7 @@ pub(crate) fn wire_failure(failure: &TaskFailure) -> wire::Failure {
         message.truncate(end);
         message.push('…');
     }
-    wire::Failure {
+    pb::Failure {
         code: failure.code.clone(),
         message,
         retryable: failure.retryable,
@@ -277,7 +276,7 @@ pub(crate) fn wire_failure(failure: &TaskFailure) -> wire::Failure {
 #[derive(Debug, Default)]
 struct Inner {
     entries: BTreeMap<ModelRef, Entry>,
-    refusals: VecDeque<wire::TaskReport>,
+    refusals: VecDeque<pb::TaskReport>,
     /// Revoked attempts, which must not start again. The lowest version is the oldest.
     revoked: HashMap<ModelRef, (u64, Current)>,
     version: u64,
@@ -348,7 +347,7 @@ impl Default for Reports {
 #[derive(Debug, Default)]
 pub struct Cursor {
     version: u64,
-    sent: HashMap<ModelRef, wire::TaskReport>,
+    sent: HashMap<ModelRef, pb::TaskReport>,
 }
 
 impl Reports {
@@ -538,7 +537,7 @@ impl Reports {
 
     /// The outcomes and progress that have changed since `cursor`, and whether any task is still running, in which
     /// case the caller should poll again soon.
-    pub(crate) fn take_due(&self, cursor: &mut Cursor) -> (Vec<wire::TaskReport>, bool) {
+    pub(crate) fn take_due(&self, cursor: &mut Cursor) -> (Vec<pb::TaskReport>, bool) {
         let mut inner = self.inner.lock();
         let mut out: Vec<_> = inner.refusals.drain(..).collect();
         let mut any_live = false;

@@ -6,7 +6,7 @@ use crate::{
     store::{Artifact, Depth, Fence, StoreError},
     task::{SourceFailure, TaskFailure, blocking},
 };
-use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, wire::session::request::Body};
+use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, pb::session::request::Body};
 use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
@@ -135,7 +135,7 @@ impl Executor {
     async fn inspect(
         &self,
         inspect: pb::Inspect,
-    ) -> Result<mooncake_proto::wire::session::CopyInfo, TaskFailure> {
+    ) -> Result<mooncake_proto::pb::session::CopyInfo, TaskFailure> {
         let shared = self.shared.clone();
         let artifact = shared.store.find(&inspect.model.unwrap_or_default().into());
         let artifact = artifact.filter(|artifact| artifact.is_published());
@@ -169,7 +169,7 @@ impl Executor {
         blocking(move || {
             let _slot = slot;
             let manifest = inspect.with_manifest.then(|| artifact.manifest().encode());
-            Ok(mooncake_proto::wire::session::CopyInfo {
+            Ok(mooncake_proto::pb::session::CopyInfo {
                 manifest: manifest.unwrap_or_default().into(),
                 seal: artifact.published_seal().map(Into::into),
                 holds: shared.holds(&artifact).map(Into::into).collect(),

@@ -7,7 +7,7 @@
 
 use mooncake_proto::{
     pb::session::Master,
-    wire::session::{AddressRole, KnownAddress, MasterIdentity, Policy},
+    pb::session::{AddressRole, KnownAddress, MasterIdentity, Policy},
 };
 use std::collections::{BTreeMap, BTreeSet};
 

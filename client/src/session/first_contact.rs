@@ -7,7 +7,7 @@ use super::{
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{
     hello::{self, HelloConfig, Purpose},
-    wire::session::MasterIdentity,
+    pb::session::MasterIdentity,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{

@@ -16,8 +16,8 @@ use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     hello::{HelloConfig, HelloError},
     pb::session as pb,
-    wire::session::{
-        self as wire, master_frame::Body as MasterBody, node_frame::Body as NodeBody,
+    pb::session::{
+        master_frame::Body as MasterBody, node_frame::Body as NodeBody,
         node_session_client::NodeSessionClient,
     },
 };
@@ -105,7 +105,7 @@ pub(super) async fn run(
     masters: &mut Masters,
     address: &str,
     blobs: &mut Blobs,
-    registered: impl FnOnce(&wire::Welcome),
+    registered: impl FnOnce(&pb::Welcome),
 ) -> LinkEnd {
     let (data, data_rx) = mpsc::channel(OUTBOUND_FRAMES);
     let (beats, beats_rx) = mpsc::channel(1);
@@ -215,17 +215,17 @@ pub(super) async fn run(
     );
     let engines = super::pump::list(
         fixed.leader.engines.shown.subscribe(),
-        wire::node_frame::Body::Engines,
+        pb::node_frame::Body::Engines,
         data.downgrade(),
     );
     let passed_over = super::pump::list(
         fixed.leader.passed_over.subscribe(),
-        wire::node_frame::Body::PassedOver,
+        pb::node_frame::Body::PassedOver,
         data.downgrade(),
     );
     let awaited = super::pump::list(
         fixed.leader.awaited.all.subscribe(),
-        wire::node_frame::Body::Awaited,
+        pb::node_frame::Body::Awaited,
         data.downgrade(),
     );
     let downlink = &fixed.facts.store.resources().downlink;
@@ -314,8 +314,8 @@ pub(super) async fn run(
 }
 
 /// Passes a task assignment to the executor. On `Err` the session must reconnect, so that the master resends everything.
-fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, order: wire::Order) -> Result<(), String> {
-    let (order, bucket_copies): (pb::Order, _) = (mooncake_proto::wire::convert(&order), order.bucket_copies);
+fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Result<(), String> {
+    let bucket_copies = std::mem::take(&mut order.bucket_copies);
     let model = order.model.clone().map(mooncake_proto::ids::ModelRef::from);
     match &order.body {
         Some(pb::order::Body::Acquire(a)) => {
@@ -409,7 +409,7 @@ fn describe(status: &tonic::Status) -> String {
 }
 
 async fn heart(
-    beats: mpsc::Sender<wire::NodeFrame>,
+    beats: mpsc::Sender<pb::NodeFrame>,
     interval: Duration,
     free_bytes: Arc<AtomicU64>,
     round_trips: super::RoundTrips,
@@ -433,7 +433,7 @@ async fn heart(
     }
 }
 
-async fn goodbye(data: mpsc::Sender<wire::NodeFrame>, inbound: &mut tonic::Streaming<wire::MasterFrame>) {
+async fn goodbye(data: mpsc::Sender<pb::NodeFrame>, inbound: &mut tonic::Streaming<pb::MasterFrame>) {
     let farewell = async {
         let bye = pb::Goodbye {
             reason: "the process stops".into(),
@@ -446,12 +446,12 @@ async fn goodbye(data: mpsc::Sender<wire::NodeFrame>, inbound: &mut tonic::Strea
     let _ = tokio::time::timeout(GOODBYE_TIMEOUT, farewell).await;
 }
 
-fn node_frame(body: NodeBody) -> wire::NodeFrame {
-    wire::NodeFrame { body: Some(body) }
+fn node_frame(body: NodeBody) -> pb::NodeFrame {
+    pb::NodeFrame { body: Some(body) }
 }
 
 impl Fixed {
-    async fn register_now(&self) -> Option<wire::Register> {
+    async fn register_now(&self) -> Option<pb::Register> {
         let (store, free, capacity) = (
             self.facts.store.clone(),
             self.free_bytes.clone(),
@@ -468,7 +468,7 @@ impl Fixed {
         let store = self.facts.store.clone();
         let fence = ask(&self.fence_slot, FACTS_TIMEOUT, move || store.highest_fence());
         let (_, highest_fence) = tokio::join!(space, fence);
-        Some(wire::Register {
+        Some(pb::Register {
             reports_progress: true,
             dials_peers: true,
             master_disk_ids: self.leader.policy.master_disk_ids(),
@@ -478,7 +478,7 @@ impl Fixed {
             free_bytes: self.free_bytes.load(Ordering::Relaxed),
             highest_fence: Some(highest_fence?.into()),
             transports: self.facts.transports.clone().now().names,
-            ..mooncake_proto::wire::convert(&self.register)
+            ..self.register.clone()
         })
     }
 }
@@ -513,14 +513,14 @@ impl Drop for AbortOnDrop {
 
 /// Heartbeats first, then everything else. Ends with the data; heartbeats alone do not keep it open.
 struct Outbound {
-    beats: mpsc::Receiver<wire::NodeFrame>,
-    data: mpsc::Receiver<wire::NodeFrame>,
+    beats: mpsc::Receiver<pb::NodeFrame>,
+    data: mpsc::Receiver<pb::NodeFrame>,
     beats_end: bool,
 }
 
 impl Stream for Outbound {
-    type Item = wire::NodeFrame;
-    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<wire::NodeFrame>> {
+    type Item = pb::NodeFrame;
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<pb::NodeFrame>> {
         if !self.beats_end {
             match self.beats.poll_recv(cx) {
                 Poll::Ready(Some(beat)) => return Poll::Ready(Some(beat)),

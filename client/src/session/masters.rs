@@ -9,7 +9,7 @@ use super::{
 use mooncake_proto::{
     dns,
     hello::{self, HelloConfig, Purpose},
-    wire::session::{IdentifyRequest, MasterIdentity, Policy, Welcome, identity_client::IdentityClient},
+    pb::session::{IdentifyRequest, MasterIdentity, Policy, Welcome, identity_client::IdentityClient},
 };
 use rand::seq::IndexedRandom;
 use std::{sync::Arc, time::Duration};

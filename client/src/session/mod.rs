@@ -282,7 +282,7 @@ impl Log {
         }
     }
 
-    fn registered(&mut self, address: &str, welcome: &mooncake_proto::wire::session::Welcome) {
+    fn registered(&mut self, address: &str, welcome: &mooncake_proto::pb::session::Welcome) {
         tracing::info!(
             node = %self.node_id, master = %welcome.master_id, %address, term = welcome.term,
             incarnation = welcome.incarnation, after_ms = self.since.elapsed().as_millis() as u64,

@@ -2,11 +2,7 @@
 
 use crate::task::TaskFailure;
 use mooncake_proto::{
-    MAX_PULLS,
-    failure::Code,
-    ids::ModelRef,
-    pb::session as pb,
-    wire::session::{self as wire, node_frame::Body},
+    MAX_PULLS, failure::Code, ids::ModelRef, pb::session as pb, pb::session::node_frame::Body,
 };
 use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
@@ -20,7 +16,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 pub(crate) struct Pulls {
     /// The latest session whose leader supports pulls. It is closed when that session ends.
     session: watch::Sender<Option<mpsc::Sender<Body>>>,
-    responses: broadcast::Sender<wire::Pulled>,
+    responses: broadcast::Sender<pb::Pulled>,
 }
 
 impl Default for Pulls {
@@ -37,7 +33,7 @@ impl Pulls {
         self.session.send_replace(Some(session));
     }
 
-    pub(super) fn deliver(&self, response: wire::Pulled) {
+    pub(super) fn deliver(&self, response: pb::Pulled) {
         let _ = self.responses.send(response);
     }
 

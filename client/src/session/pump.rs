@@ -10,12 +10,7 @@ use crate::{
     transport::told::Told,
 };
 use bytes::Bytes;
-use mooncake_proto::{
-    failure::Code,
-    ids::ModelRef,
-    pb::session as pb,
-    wire::session::{self as wire, node_frame::Body},
-};
+use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, pb::session::node_frame::Body};
 use prost::Message;
 use serde::Serialize;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -45,7 +40,7 @@ pub struct Facts {
 }
 
 /// Sends until the session ends (`out` closes). A frame from `responses` follows the inventory changes before it.
-pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::Sender<wire::NodeFrame>) {
+pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::Sender<pb::NodeFrame>) {
     let mut holdings_changed = facts.store.changed();
     let mut reports_changed = facts.reports.changed();
     let mut said = BTreeMap::new();
@@ -58,7 +53,7 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
     loop {
         let now = transports.now();
         if told.as_ref() != Some(&now) {
-            let frame = wire::NodeFrame {
+            let frame = pb::NodeFrame {
                 body: Some(Body::Transports(now.clone())),
             };
             if out.send(frame).await.is_err() {
@@ -102,9 +97,9 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
             }
         }
         for reports in batches(due, BATCH_BYTES) {
-            let batch = wire::ReportBatch { reports };
+            let batch = pb::ReportBatch { reports };
             if out
-                .send(wire::NodeFrame {
+                .send(pb::NodeFrame {
                     body: Some(Body::Reports(batch)),
                 })
                 .await
@@ -114,7 +109,7 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
             }
         }
         if let Some(body) = response.take()
-            && out.send(wire::NodeFrame { body: Some(body) }).await.is_err()
+            && out.send(pb::NodeFrame { body: Some(body) }).await.is_err()
         {
             return;
         }
@@ -155,7 +150,7 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
 pub(super) async fn list<T: Serialize>(
     mut list: watch::Receiver<Vec<T>>,
     body: fn(Bytes) -> Body,
-    out: mpsc::WeakSender<wire::NodeFrame>,
+    out: mpsc::WeakSender<pb::NodeFrame>,
 ) {
     if !list.borrow_and_update().is_empty() {
         list.mark_changed();
@@ -165,14 +160,14 @@ pub(super) async fn list<T: Serialize>(
     {
         let json = serde_json::to_vec(&*list.borrow_and_update()).expect("plain data");
         let body = Some(body(json.into()));
-        let _ = out.send(wire::NodeFrame { body }).await;
+        let _ = out.send(pb::NodeFrame { body }).await;
         drop(out);
         tokio::time::sleep(LIST_INTERVAL).await;
     }
 }
 
 async fn send_holdings(
-    out: &mpsc::Sender<wire::NodeFrame>,
+    out: &mpsc::Sender<pb::NodeFrame>,
     changed: Vec<pb::Holding>,
     inventory: bool,
 ) -> bool {
@@ -190,7 +185,7 @@ async fn send_holdings(
             inventory_complete: inventory && n == last,
         };
         if out
-            .send(wire::NodeFrame {
+            .send(pb::NodeFrame {
                 body: Some(Body::Holdings(frame)),
             })
             .await

@@ -4,10 +4,8 @@ use crate::{executor::Executor, task::TaskFailure};
 use bytes::Bytes;
 use futures_util::FutureExt;
 use mooncake_proto::{
-    MAX_NODE_REQUESTS, MAX_SESSION_FRAME_BYTES,
-    failure::Code,
-    pb::session as pb,
-    wire::session::{self as wire, node_frame::Body},
+    MAX_NODE_REQUESTS, MAX_SESSION_FRAME_BYTES, failure::Code, pb::session as pb,
+    pb::session::node_frame::Body,
 };
 use std::{collections::HashMap, panic::AssertUnwindSafe, time::Duration};
 use tokio::{
@@ -48,10 +46,10 @@ impl Requests {
         )
     }
 
-    pub(super) fn accept(&mut self, wire::Request { id, body }: wire::Request) {
+    pub(super) fn accept(&mut self, pb::Request { id, body }: pb::Request) {
         self.running
             .retain(|other, task| *other != id && !task.is_finished());
-        if matches!(body, Some(wire::request::Body::Cancel(_))) {
+        if matches!(body, Some(pb::request::Body::Cancel(_))) {
             return;
         }
         if self.running.len() >= MAX_NODE_REQUESTS {
@@ -62,7 +60,7 @@ impl Requests {
         }
         let (executor, out) = (self.executor.clone(), self.out.clone());
         let task = self.runtime.spawn(async move {
-            let is_check = matches!(body, Some(wire::request::Body::Check(_)));
+            let is_check = matches!(body, Some(pb::request::Body::Check(_)));
             let progress = watch::Sender::new(());
             let result = tokio::select! {
                 result = AssertUnwindSafe(executor.handle(body, progress.clone())).catch_unwind() => {
@@ -77,7 +75,7 @@ impl Requests {
             loop {
                 let data = rest.split_to(rest.len().min(MAX_SESSION_FRAME_BYTES / 4));
                 let more = !rest.is_empty();
-                let response = wire::Response {
+                let response = pb::Response {
                     id,
                     failure: None,
                     data,
@@ -96,7 +94,7 @@ impl Requests {
 async fn report_progress(mut progress: watch::Receiver<()>, id: u64, out: &mpsc::Sender<Body>) {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
-        let response = wire::Response {
+        let response = pb::Response {
             id,
             more: true,
             ..Default::default()
@@ -112,9 +110,9 @@ fn failed(executor: &Executor, id: u64, failure: &crate::task::SourceFailure) ->
         .refusal
         .as_ref()
         .and_then(|refusal| serde_json::to_vec(refusal).ok());
-    Body::Response(wire::Response {
+    Body::Response(pb::Response {
         id,
-        failure: Some(wire::Failure {
+        failure: Some(pb::Failure {
             private_detail: executor.private_detail(failure).unwrap_or_default(),
             refusal: refusal.unwrap_or_default().into(),
             ..crate::executor::wire_failure(failure)

@@ -13,7 +13,7 @@ use mooncake_proto::{
     hello::{self, HelloConfig, Purpose},
     ids::NodeId,
     pb::session::{Master, TakeoverRequest, standby_client::StandbyClient},
-    wire::session::{MasterIdentity, Welcome},
+    pb::session::{MasterIdentity, Welcome},
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{

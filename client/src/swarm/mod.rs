@@ -72,7 +72,7 @@ use mooncake_proto::{
     hello::HelloConfig,
     labels::{Distance, Location},
     manifest::{BLOCK_SIZE_RANGE, Seal},
-    wire::session::Policy,
+    pb::session::Policy,
 };
 use serve::Server;
 use std::{

@@ -15,7 +15,7 @@ use mooncake_proto::{
         node_session_server::{NodeSession, NodeSessionServer},
         order::Body as OrderBody,
     },
-    wire::session::{
+    pb::session::{
         IdentifyRequest, MasterIdentity,
         identity_server::{Identity, IdentityServer},
     },

@@ -7,7 +7,7 @@
 //! cannot see a successor on other machines, or one that was rebuilt empty, so a master is also superseded for as long as
 //! most of its running nodes report one. Nothing is stored, so restarting the masters undoes this if the successor has stopped.
 
-use mooncake_proto::{api::NodeStatus, ids::NodeId, wire::raft::LinkResponse};
+use mooncake_proto::{api::NodeStatus, ids::NodeId, pb::raft::LinkResponse};
 use mooncake_raft_store::{IDENTITY_FILE, Membership};
 use mooncake_state::State;
 use parking_lot::Mutex;

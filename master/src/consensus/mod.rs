@@ -51,7 +51,7 @@ use futures_util::StreamExt as _;
 use mooncake_proto::hello::{self, HelloConfig, HelloStream, Purpose, Secret};
 use mooncake_proto::pb::raft as pb;
 use mooncake_proto::pb::raft::raft_server::RaftServer;
-use mooncake_proto::wire::raft::{health_server::HealthServer, link_server::LinkServer};
+use mooncake_proto::pb::raft::{health_server::HealthServer, link_server::LinkServer};
 use mooncake_raft_store::{NodeId, OpenError, OpenOptions, StateMachineStore, Store, TypeConfig};
 use mooncake_runtime::input::{PathKind, check_writable};
 use openraft::{Config, SnapshotPolicy};

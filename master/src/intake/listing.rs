@@ -18,7 +18,7 @@ use mooncake_proto::{
     failure::Code,
     ids::{ModelRef, NodeId},
     manifest::INLINE_SOURCE,
-    wire::session::request::Body,
+    pb::session::request::Body,
 };
 use std::{sync::Arc, time::Duration};
 use tokio::{

@@ -29,7 +29,7 @@ use mooncake_proto::{
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
     names::{abbreviates, short_ref},
     pb::session::{self as pb, PullKind},
-    wire::session::{self as wire, master_frame, request},
+    pb::session::{master_frame, request},
 };
 use mooncake_state::{Cause, Purpose, log::Mutation};
 use parking_lot::Mutex;
@@ -48,7 +48,7 @@ use tokio::{
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 const PROBE_TTL: Duration = Duration::from_secs(15);
 
-type SharedListing = OnceCell<Result<Arc<CommitTree>, wire::Failure>>;
+type SharedListing = OnceCell<Result<Arc<CommitTree>, pb::Failure>>;
 
 /// Requests to the hub that pulls share, by source.
 #[derive(Default)]
@@ -126,7 +126,7 @@ pub(crate) async fn serve(
     }) {
         crate::audit::pull_denied(&pull.ctx, pull.access.name(), &pull.request.repo, &pull.node);
     }
-    let response = wire::Pulled {
+    let response = pb::Pulled {
         finished: true,
         failure: result.as_ref().err().cloned(),
         model: result.ok().flatten().map(Into::into),
@@ -137,7 +137,7 @@ pub(crate) async fn serve(
 
 impl Pull {
     /// Returns the version that it staged, as [`Pull::stage`] does.
-    async fn run(&mut self) -> Result<Option<ModelRef>, wire::Failure> {
+    async fn run(&mut self) -> Result<Option<ModelRef>, pb::Failure> {
         self.authenticate()?;
         let has_names = self.ctx.consensus.state().has_placement();
         let kind = Some(self.request.kind())
@@ -183,7 +183,7 @@ impl Pull {
     }
 
     /// Checks the token again, because the node's copy of the tokens may be out of date.
-    fn authenticate(&mut self) -> Result<(), wire::Failure> {
+    fn authenticate(&mut self) -> Result<(), pb::Failure> {
         let Ok(sha256) = self.request.token_sha256[..].try_into() else {
             return Ok(());
         };
@@ -198,7 +198,7 @@ impl Pull {
         self.check_name(&self.request.repo)
     }
 
-    fn check_name(&self, repo: &str) -> Result<(), wire::Failure> {
+    fn check_name(&self, repo: &str) -> Result<(), pb::Failure> {
         match self.access.has_name(&self.ctx.consensus.state(), repo) {
             true => Ok(()),
             false => Err(failure(
@@ -212,7 +212,7 @@ impl Pull {
         let json = serde_json::to_vec(tree).expect("plain data");
         for part in json.chunks(MAX_SESSION_FRAME_BYTES / 2) {
             let tree = part.to_vec().into();
-            self.send(wire::Pulled {
+            self.send(pb::Pulled {
                 tree,
                 ..Default::default()
             })
@@ -247,11 +247,11 @@ impl Pull {
         *probe.get_or_init(list).await
     }
 
-    async fn send(&self, response: wire::Pulled) {
+    async fn send(&self, response: pb::Pulled) {
         let id = self.request.id;
         let _ = self
             .frames
-            .send(master_frame::Body::Pulled(wire::Pulled { id, ..response }))
+            .send(master_frame::Body::Pulled(pb::Pulled { id, ..response }))
             .await;
     }
 
@@ -263,7 +263,7 @@ impl Pull {
     }
 
     /// Completes the cluster's listing from the hub. While the hub is down, falls back to the files that are staged.
-    async fn ask_hub(&mut self, known: Option<Found>) -> Result<Found, wire::Failure> {
+    async fn ask_hub(&mut self, known: Option<Found>) -> Result<Found, pb::Failure> {
         let (repo, revision) = match &known {
             Some(found) => (&found.tree.repo, &found.tree.commit),
             None => (&self.request.repo, &self.request.revision),
@@ -299,13 +299,13 @@ impl Pull {
     }
 
     /// Lists the commit and records it, with the requested name if `is_new`.
-    async fn list(&self, source: String, is_new: bool) -> Result<Arc<CommitTree>, wire::Failure> {
+    async fn list(&self, source: String, is_new: bool) -> Result<Arc<CommitTree>, pb::Failure> {
         let (ctx, mut request) = (&self.ctx, ListSource::default());
         (request.request.source, request.names_only) = (source, true);
         let (listing, _, _permit) = listing::list(ctx, &request, &self.seeding())
             .await
             .map_err(|error| match error {
-                ListError::Node(_, error) => wire::Failure::from(error),
+                ListError::Node(_, error) => pb::Failure::from(error),
                 ListError::Other(error) => error.into(),
             })?;
         let current_id = listing.tree.as_ref().map(|tree| tree.repo.clone());
@@ -345,7 +345,7 @@ impl Pull {
     /// Stages a version that has the file, or the whole commit. If one supply fails, the next is tried.
     ///
     /// Returns the version, unless a caller's job was already staging it: the node must not treat that copy as a cache.
-    async fn stage(&self, found: &Found, path: Option<&str>) -> Result<Option<ModelRef>, wire::Failure> {
+    async fn stage(&self, found: &Found, path: Option<&str>) -> Result<Option<ModelRef>, pb::Failure> {
         let mut last = failure(Code::SourceNotFound, "the commit has no such file");
         let mut supplies = found.supplies(path);
         if matches!(supplies[..], [plan::Supply::Hub(_), _]) && !self.is_hub_up(found).await {
@@ -367,7 +367,7 @@ impl Pull {
                     .job_intent(&job)
                     .map(|intent| intent.purpose);
                 let model = Some(model).filter(|_| path.is_none() || purpose == Some(Purpose::Pull));
-                let response = wire::Pulled {
+                let response = pb::Pulled {
                     model: model.clone().map(Into::into),
                     job_id: job.to_string(),
                     ..Default::default()
@@ -422,7 +422,7 @@ impl Pull {
 }
 
 /// Waits until the job has ended on the node. The planner fails a job that stalls.
-async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), wire::Failure> {
+async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), pb::Failure> {
     loop {
         tokio::time::sleep(ctx.options.tick).await;
         let state = ctx.consensus.state();
@@ -441,7 +441,7 @@ async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), wire
                 true => Code::SignatureRefused,
                 false => Code::JobFailed,
             };
-            return Err(wire::Failure {
+            return Err(pb::Failure {
                 private_detail: cause.map_or(String::new(), |cause| cause.private_detail.clone()),
                 ..failure(code, format!("job {id}: {error}"))
             });
@@ -474,8 +474,8 @@ impl Drop for Awaited<'_> {
     }
 }
 
-pub(crate) fn failure(code: Code, message: impl Into<String>) -> wire::Failure {
-    wire::Failure {
+pub(crate) fn failure(code: Code, message: impl Into<String>) -> pb::Failure {
+    pb::Failure {
         code: code.name().into(),
         message: message.into(),
         retryable: is_retryable(code),
@@ -490,7 +490,7 @@ fn is_retryable(code: Code) -> bool {
     )
 }
 
-impl From<CallError> for wire::Failure {
+impl From<CallError> for pb::Failure {
     fn from(error: CallError) -> Self {
         match error {
             CallError::Failed { message, cause, .. } => Self {
@@ -505,7 +505,7 @@ impl From<CallError> for wire::Failure {
     }
 }
 
-impl From<ApiError> for wire::Failure {
+impl From<ApiError> for pb::Failure {
     fn from(error: ApiError) -> Self {
         let problem = error.problem();
         let code = match problem.code {

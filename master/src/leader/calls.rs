@@ -8,7 +8,7 @@ use mooncake_proto::{
     api::Refusal,
     failure::Code,
     manifest::MAX_BODY_BYTES,
-    wire::session::{self as wire, master_frame::Body, request::Body as Request},
+    pb::session::{self as pb, master_frame::Body, request::Body as Request},
 };
 use mooncake_state::Cause;
 use parking_lot::Mutex;
@@ -99,14 +99,14 @@ impl Drop for CancelOnDrop<'_> {
             && let Some(frames) = calls.frames.upgrade()
         {
             let body = Some(Request::Cancel(true));
-            let _ = frames.try_send(Body::Request(wire::Request { id, body }));
+            let _ = frames.try_send(Body::Request(pb::Request { id, body }));
         }
     }
 }
 
 impl Calls {
     /// `no_progress` is `--no-progress-s`.
-    pub(crate) fn new(frames: &mpsc::Sender<Body>, node: &wire::Register, no_progress: Duration) -> Self {
+    pub(crate) fn new(frames: &mpsc::Sender<Body>, node: &pb::Register, no_progress: Duration) -> Self {
         Self {
             frames: frames.downgrade(),
             supported: node.serves_requests,
@@ -141,7 +141,7 @@ impl Calls {
         };
         let _cancel = CancelOnDrop(self, id);
         let exchange = async {
-            let request = Body::Request(wire::Request { id, body: Some(body) });
+            let request = Body::Request(pb::Request { id, body: Some(body) });
             self.frames.upgrade()?.send(request).await.ok()?;
             response.await.ok()
         };
@@ -173,7 +173,7 @@ impl Calls {
         }
     }
 
-    pub(crate) fn receive(&self, response: wire::Response) {
+    pub(crate) fn receive(&self, response: pb::Response) {
         let calls = &mut self.pending.lock().calls;
         let Some((mut data, _, caller)) = calls.remove(&response.id) else {
             return;
@@ -206,7 +206,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_call_lasts_only_as_long_as_it_makes_progress() {
         let (frames, mut sent) = mpsc::channel(2);
-        let node = wire::Register {
+        let node = pb::Register {
             serves_requests: true,
             reports_progress: true,
             ..Default::default()
@@ -223,7 +223,7 @@ mod tests {
             let (result, ()) = tokio::join!(calls.call(request), async {
                 for _ in 0..reports {
                     tokio::time::sleep(Duration::from_secs(50)).await;
-                    calls.receive(wire::Response {
+                    calls.receive(pb::Response {
                         id,
                         more: true,
                         ..Default::default()
@@ -234,7 +234,7 @@ mod tests {
             assert_eq!(started.elapsed().as_secs(), seconds);
             sent.try_recv().unwrap();
             let body = Some(Request::Cancel(true));
-            assert_eq!(sent.try_recv(), Ok(Body::Request(wire::Request { id, body })));
+            assert_eq!(sent.try_recv(), Ok(Body::Request(pb::Request { id, body })));
         }
     }
 }

@@ -21,7 +21,7 @@ use mooncake_proto::{
     digest::Digest,
     ids::{ModelRef, NodeId},
     pb::session as pb,
-    wire::session::{master_frame, request},
+    pb::session::{master_frame, request},
 };
 use mooncake_state::{PinContent, State};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -137,12 +137,12 @@ impl Sessions {
         node: &NodeId,
         model: &ModelRef,
         with_manifest: bool,
-    ) -> Result<mooncake_proto::wire::session::CopyInfo, CallError> {
+    ) -> Result<mooncake_proto::pb::session::CopyInfo, CallError> {
         let model = Some(model.clone().into());
         let data = self
             .call(node, request::Body::Inspect(pb::Inspect { model, with_manifest }))
             .await?;
-        mooncake_proto::wire::session::CopyInfo::decode(&*data).map_err(|_| CallError::Unsupported)
+        mooncake_proto::pb::session::CopyInfo::decode(&*data).map_err(|_| CallError::Unsupported)
     }
 
     /// Responds to the node's request for space.

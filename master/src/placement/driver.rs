@@ -17,7 +17,7 @@ use mooncake_proto::{
     failure::Code,
     ids::{ModelRef, NodeId},
     pb::session as pb,
-    wire::session::request::Body,
+    pb::session::request::Body,
 };
 use mooncake_state::{
     Cause, State,

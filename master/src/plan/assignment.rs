@@ -146,15 +146,12 @@ impl Order {
             }),
         };
         pb::Order {
-            bases: Vec::new(),
-            origin: String::new(),
-            scope: None,
             model: Some(self.model.clone().into()),
             generation: self.generation,
             fence: Some(self.fence.into()),
             term,
             body: Some(body),
-            share: None,
+            ..pb::Order::default()
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::context::MasterContext;
 use mooncake_proto::{
     hello::PeerInfo,
     ids::NodeId,
-    wire::session::{IdentifyRequest, MasterIdentity, identity_server},
+    pb::session::{IdentifyRequest, MasterIdentity, identity_server},
 };
 use std::sync::Arc;
 use tonic::{Request, Response, Status};

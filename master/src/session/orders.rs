@@ -9,8 +9,7 @@ use mooncake_proto::{
     digest::Digest,
     failure::Code,
     ids::NodeId,
-    pb::session as pb,
-    wire::{self, session::master_frame::Body},
+    pb::session::{self as pb, master_frame::Body},
 };
 use mooncake_state::{Failure, log::Mutation};
 use std::{collections::HashSet, sync::Arc, time::Duration};
@@ -59,13 +58,13 @@ impl OrderSender {
             }
             tracing::debug!(node = %self.node, model = %order.model, fence = ?order.fence, "sending a task assignment");
             self.ctx.metrics.orders.inc();
-            let frame = Body::Order(wire::session::Order {
+            let frame = Body::Order(pb::Order {
                 share,
                 scope,
                 bases: self.bases(&order),
                 origin: self.origin(&order),
                 bucket_copies: self.bucket_copies(&order),
-                ..wire::convert(&order.to_wire(self.term, self.ctx.options.require_checksums))
+                ..order.to_wire(self.term, self.ctx.options.require_checksums)
             });
             if self.frames.send(frame).await.is_err() {
                 return;

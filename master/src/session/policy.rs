@@ -9,8 +9,8 @@ use mooncake_proto::{
     labels::Location,
     mesh::hash_id,
     pb::session as pb,
+    pb::session::master_frame::Body,
     time::batch_interval,
-    wire::session::{self as wire, master_frame::Body},
 };
 use mooncake_state::{Pin, PinContent, Role, State};
 use prost::Message;
@@ -157,7 +157,7 @@ pub(super) async fn push(
 }
 
 /// How long to collect changes of names. A slot wakes the session in the same way, and must not wait.
-fn names_pause(policy: &wire::Policy, names: &[pb::Repository]) -> Duration {
+fn names_pause(policy: &pb::Policy, names: &[pb::Repository]) -> Duration {
     match policy.reload_gates.is_empty() {
         true => batch_interval(names.iter().map(|it| it.revisions.len()).sum()).max(MIN_NAMES_PAUSE),
         false => Duration::ZERO,
@@ -185,14 +185,14 @@ fn policy(
     node: &NodeId,
     fallbacks: &BTreeMap<String, PinContent>,
     has_keys: bool,
-) -> wire::Policy {
+) -> pb::Policy {
     let labels = state.node(node).map(|node| &node.about.labels);
     let pins = state
         .pins()
         .filter(|(name, pin)| labels.is_some_and(|labels| state.rollout(name).links(pin, node, labels)));
     let location = labels.map(Location::of).unwrap_or_default();
     let (pins, mut spare_bytes) = (Vec::from_iter(pins), MAX_LAGGING_BYTES);
-    wire::Policy {
+    pb::Policy {
         reload_gates: Vec::from_iter(
             pins.iter()
                 .filter_map(|(name, pin)| reload_gate(state, name, pin, node, &mut spare_bytes)),
@@ -217,7 +217,7 @@ fn policy(
                 }
             })
             .collect(),
-        ..wire::Policy::default()
+        ..pb::Policy::default()
     }
 }
 
@@ -319,7 +319,7 @@ mod tests {
 
     #[test]
     fn names_are_batched_only_on_nodes_without_a_reload_gate() {
-        let (mut policy, mut names) = (wire::Policy::default(), [pb::Repository::default()]);
+        let (mut policy, mut names) = (pb::Policy::default(), [pb::Repository::default()]);
         assert_eq!(names_pause(&policy, &names), MIN_NAMES_PAUSE);
         names[0].revisions.resize_with(1000, Default::default);
         assert!(names_pause(&policy, &names) > MIN_NAMES_PAUSE);

@@ -20,7 +20,7 @@ use mooncake_proto::{
     hello::{HelloStream, PeerInfo, Purpose},
     ids::NodeId,
     pb::session as pb,
-    wire::session::{self as wire, master_frame, node_frame, node_session_server as server},
+    pb::session::{master_frame, node_frame, node_session_server as server},
 };
 use registration::NoSession;
 use std::{
@@ -65,7 +65,7 @@ pub async fn serve<S>(
 where
     S: Stream<Item = io::Result<HelloStream>> + Send + 'static,
 {
-    let identity = wire::identity_server::IdentityServer::new(Identity(ctx.clone()));
+    let identity = pb::identity_server::IdentityServer::new(Identity(ctx.clone()));
     let standby = Standby {
         ctx: ctx.clone(),
         cancel: cancel.clone(),
@@ -97,13 +97,13 @@ struct Service {
     names: Arc<Mutex<RecentNames>>,
 }
 
-type Frames = Pin<Box<dyn Stream<Item = Result<wire::MasterFrame, Status>> + Send>>;
+type Frames = Pin<Box<dyn Stream<Item = Result<pb::MasterFrame, Status>> + Send>>;
 
 #[tonic::async_trait]
 impl server::NodeSession for Service {
     type OpenStream = Frames;
 
-    async fn open(&self, request: Request<Streaming<wire::NodeFrame>>) -> Result<Response<Frames>, Status> {
+    async fn open(&self, request: Request<Streaming<pb::NodeFrame>>) -> Result<Response<Frames>, Status> {
         let peer = match request.extensions().get::<PeerInfo>() {
             Some(peer) if peer.purpose == Purpose::Session => peer.clone(),
             _ => {
@@ -139,7 +139,7 @@ impl server::NodeSession for Service {
             ReceiverStream::new(frame_queue),
             |(): &mut ()| PollNext::Left,
         );
-        let frames = frames.map(|body| Ok(wire::MasterFrame { body: Some(body) }));
+        let frames = frames.map(|body| Ok(pb::MasterFrame { body: Some(body) }));
         Ok(Response::new(Box::pin(frames)))
     }
 }
@@ -149,7 +149,7 @@ type Body = master_frame::Body;
 struct Opening {
     ctx: Arc<MasterContext>,
     peer: PeerInfo,
-    inbound: Streaming<wire::NodeFrame>,
+    inbound: Streaming<pb::NodeFrame>,
     frames: mpsc::Sender<Body>,
     heartbeats: mpsc::Sender<Body>,
     cancel: CancellationToken,
@@ -166,7 +166,7 @@ impl Opening {
             .heard_node(&self.peer.node_id, Contact::Search);
         let first = tokio::time::timeout(REGISTER_TIMEOUT, self.inbound.message()).await;
         let register = match first {
-            Ok(Ok(Some(wire::NodeFrame {
+            Ok(Ok(Some(pb::NodeFrame {
                 body: Some(node_frame::Body::Register(register)),
             }))) => register,
             Ok(Ok(Some(_))) => {
@@ -180,7 +180,6 @@ impl Opening {
         let push_address = (register.push_url.clone(), register.push_secret.clone());
         let dials_peers = register.dials_peers;
         let last_masters = register.master_disk_ids.clone();
-        let register: pb::Register = mooncake_proto::wire::convert(&register);
         let (node, about) = match convert::register(&register) {
             Ok(checked) => checked,
             Err(why) => return self.refuse("invalid_register", &why).await,
@@ -309,9 +308,9 @@ impl Opening {
         drop(guard);
     }
 
-    fn welcome(&self, leadership: &Leadership, incarnation: u64) -> wire::Welcome {
+    fn welcome(&self, leadership: &Leadership, incarnation: u64) -> pb::Welcome {
         let cluster = self.ctx.consensus.cluster();
-        wire::Welcome {
+        pb::Welcome {
             term: leadership.term,
             recovery_epoch: self.ctx.consensus.state().recovery_epoch(),
             incarnation,
@@ -413,7 +412,7 @@ impl Opening {
             return;
         }
         let message = format!("this node is already pulling {MAX_PULLS} models. Try again later");
-        let _ = self.frames.try_send(Body::Pulled(wire::Pulled {
+        let _ = self.frames.try_send(Body::Pulled(pb::Pulled {
             id: request.id,
             finished: true,
             failure: Some(pull::failure(Code::Overloaded, message)),
@@ -421,7 +420,7 @@ impl Opening {
         }));
     }
 
-    fn take(&mut self, session: &Session, frame: wire::NodeFrame) -> Result<Option<End>, Violation> {
+    fn take(&mut self, session: &Session, frame: pb::NodeFrame) -> Result<Option<End>, Violation> {
         let Session { node, number, .. } = session;
         let (ctx, number) = (&self.ctx, *number);
         match frame.body {

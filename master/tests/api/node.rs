@@ -4,9 +4,8 @@ use anyhow::{Context as _, Result, bail};
 use mooncake_proto::{
     hello::{HelloConfig, Purpose, channel},
     pb::session as pb,
-    wire::session::{
-        self as wire, master_frame::Body as Down, node_frame::Body as Up,
-        node_session_client::NodeSessionClient,
+    pb::session::{
+        master_frame::Body as Down, node_frame::Body as Up, node_session_client::NodeSessionClient,
     },
 };
 use std::{collections::HashMap, sync::Arc};
@@ -30,7 +29,7 @@ pub enum Manner {
 
 pub struct FakeNode {
     pub id: String,
-    frames: mpsc::Sender<wire::NodeFrame>,
+    frames: mpsc::Sender<pb::NodeFrame>,
     /// What came from the master, as names.
     pub log: watch::Receiver<Vec<String>>,
     task: tokio::task::JoinHandle<()>,
@@ -45,14 +44,14 @@ impl Drop for FakeNode {
 /// How a master answered a registration.
 #[derive(Debug)]
 pub enum Opened {
-    Welcome(wire::Welcome),
+    Welcome(pb::Welcome),
     Redirect(String),
     Refused(pb::Refused),
 }
 
 pub struct Stream {
-    frames: mpsc::Sender<wire::NodeFrame>,
-    inbound: tonic::Streaming<wire::MasterFrame>,
+    frames: mpsc::Sender<pb::NodeFrame>,
+    inbound: tonic::Streaming<pb::MasterFrame>,
 }
 
 pub fn register(id: &str, store_id: &str) -> pb::Register {
@@ -81,8 +80,8 @@ pub async fn open(master: &str, hello_id: &str, register: pb::Register) -> Resul
     let mut client = NodeSessionClient::new(channel(master, Arc::new(hello), Purpose::Session));
     let (frames, queue) = mpsc::channel(64);
     frames
-        .send(wire::NodeFrame {
-            body: Some(Up::Register(mooncake_proto::wire::convert(&register))),
+        .send(pb::NodeFrame {
+            body: Some(Up::Register(register)),
         })
         .await?;
     let opened = tokio::time::timeout(PATIENCE, client.open(ReceiverStream::new(queue)));
@@ -121,7 +120,7 @@ impl FakeNode {
         };
         stream
             .frames
-            .send(wire::NodeFrame {
+            .send(pb::NodeFrame {
                 body: Some(Up::Holdings(complete)),
             })
             .await?;
@@ -149,7 +148,7 @@ impl FakeNode {
 
     pub async fn send(&self, body: Up) -> Result<()> {
         self.frames
-            .send(wire::NodeFrame { body: Some(body) })
+            .send(pb::NodeFrame { body: Some(body) })
             .await
             .context("the session is gone")
     }
@@ -173,12 +172,12 @@ struct Actor {
     stream: Stream,
     blobs: HashMap<Vec<u8>, Vec<u8>>,
     /// Order by model.
-    running: HashMap<String, wire::TaskReport>,
+    running: HashMap<String, pb::TaskReport>,
 }
 
 /// What a digest list of this artifact would give: any 32 bytes will do.
-fn refusal(message: &str, detail: &str) -> wire::Failure {
-    wire::Failure {
+fn refusal(message: &str, detail: &str) -> pb::Failure {
+    pb::Failure {
         code: "source_not_allowed".into(),
         message: message.into(),
         retryable: false,
@@ -204,8 +203,8 @@ impl Actor {
                     blob.extend_from_slice(&part.data);
                     self.note(format!("blob {}/{}", part.index + 1, part.count));
                 }
-                Some(Down::Order(order)) => self.obey(mooncake_proto::wire::convert(&order)).await?,
-                Some(Down::Request(request)) => self.respond(mooncake_proto::wire::convert(&request)).await?,
+                Some(Down::Order(order)) => self.obey(order).await?,
+                Some(Down::Request(request)) => self.respond(request).await?,
                 Some(Down::Heartbeat(beat)) if beat.answers != 0 => {
                     self.note(format!("heartbeat {} answered", beat.answers));
                 }
@@ -230,13 +229,13 @@ impl Actor {
 
     /// Only for a node that registered with `serves_requests`. Every source is the RFC's example.
     async fn respond(&mut self, request: pb::Request) -> Result<()> {
-        let mut response = wire::Response {
+        let mut response = pb::Response {
             id: request.id,
             ..Default::default()
         };
         match (request.body, self.manner) {
             (Some(pb::request::Body::List(_)), Manner::Fails) => {
-                response.failure = Some(wire::Failure {
+                response.failure = Some(pb::Failure {
                     code: "source_forbidden".into(),
                     message: "no credentials".into(),
                     retryable: false,
@@ -253,13 +252,13 @@ impl Actor {
             _ => {}
         }
         let body = Some(Up::Response(response));
-        Ok(self.stream.frames.send(wire::NodeFrame { body }).await?)
+        Ok(self.stream.frames.send(pb::NodeFrame { body }).await?)
     }
 
     async fn obey(&mut self, order: pb::Order) -> Result<()> {
         use pb::order::Body;
         let model = order.model.clone().context("an order without a model")?;
-        let mut report = wire::TaskReport {
+        let mut report = pb::TaskReport {
             model: order.model.clone(),
             generation: order.generation,
             fence: order.fence,
@@ -295,7 +294,7 @@ impl Actor {
                         self.report(pb::TaskOutcome::Failed, &report).await?;
                     }
                     Manner::Fails => {
-                        report.failure = Some(wire::Failure {
+                        report.failure = Some(pb::Failure {
                             code: "checksum_mismatch".into(),
                             message: "model.bin has another checksum than declared".into(),
                             retryable: false,
@@ -339,25 +338,25 @@ impl Actor {
         Ok(())
     }
 
-    async fn stage(&self, mut report: wire::TaskReport) -> Result<()> {
+    async fn stage(&self, mut report: pb::TaskReport) -> Result<()> {
         report.local_path = format!("/models/{}", self.id);
         report.checksum_verified = true;
         self.report(pb::TaskOutcome::Staged, &report).await
     }
 
-    async fn report(&self, outcome: pb::TaskOutcome, report: &wire::TaskReport) -> Result<()> {
+    async fn report(&self, outcome: pb::TaskOutcome, report: &pb::TaskReport) -> Result<()> {
         let proven = matches!(outcome, pb::TaskOutcome::Acquired | pb::TaskOutcome::Staged);
-        let report = wire::TaskReport {
+        let report = pb::TaskReport {
             outcome: outcome as i32,
             seal: proven.then(|| seal(report.verified_bytes)),
             ..report.clone()
         };
-        let batch = wire::ReportBatch {
+        let batch = pb::ReportBatch {
             reports: vec![report],
         };
         self.stream
             .frames
-            .send(wire::NodeFrame {
+            .send(pb::NodeFrame {
                 body: Some(Up::Reports(batch)),
             })
             .await?;

@@ -5,10 +5,7 @@ use super::{
     node::{FakeNode, Manner, Opened, open, register},
 };
 use anyhow::Result;
-use mooncake_proto::{
-    pb::session as pb,
-    wire::session::{self as wire, node_frame::Body as Up},
-};
+use mooncake_proto::{pb::session as pb, pb::session::node_frame::Body as Up};
 use serde_json::json;
 
 const NODE: &str = "127.0.0.1:25001";
@@ -131,11 +128,11 @@ async fn a_goodbye_needs_no_grace() -> Result<()> {
 async fn a_node_that_breaks_the_protocol_is_told_so() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let node = FakeNode::start(&cluster.masters[0].rpc, NODE, Manner::Works).await?;
-    let report = wire::TaskReport {
+    let report = pb::TaskReport {
         outcome: pb::TaskOutcome::Staged as i32,
         ..Default::default()
     };
-    node.send(Up::Reports(wire::ReportBatch {
+    node.send(Up::Reports(pb::ReportBatch {
         reports: vec![report],
     }))
     .await?;

@@ -416,7 +416,7 @@ async fn the_rack_follows_the_leaders_policy() {
     let policy = crate::policy::Policy::default();
     let mut follow = Box::pin(node.swarm.clone().follow_location(policy.clone()));
     for (rack, near) in [("assigned", [true, false]), ("", [false, true])] {
-        let update = mooncake_proto::wire::session::Policy {
+        let update = mooncake_proto::pb::session::Policy {
             rack: rack.into(),
             ..Default::default()
         };

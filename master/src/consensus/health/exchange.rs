@@ -7,10 +7,7 @@ use crate::consensus::{
     service::{Caller, Service},
     version, wire,
 };
-use mooncake_proto::wire::{
-    convert,
-    raft::{HealthReport, HealthRequest, health_client::HealthClient, health_server},
-};
+use mooncake_proto::pb::raft::{HealthReport, HealthRequest, health_client::HealthClient, health_server};
 use mooncake_raft_store::{Node, NodeId};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use std::{
@@ -153,7 +150,7 @@ impl health_server::Health for Service {
             has_resigned: state.has_resigned(),
             node_count: if is_unfit { 0 } else { reach.count as u32 },
             searching_nodes: reach.searching,
-            ..convert(&state.own)
+            ..state.own.clone()
         }))
     }
 }

@@ -17,7 +17,7 @@ use mooncake_proto::{
     api::{ALIVE_WITHIN, MasterProblem, MasterProblemCode as Code, VersionHold},
     ids,
     pb::raft::HealthReport,
-    wire::raft::LinkResponse,
+    pb::raft::LinkResponse,
 };
 use mooncake_raft_store::{LogId, Node, NodeId};
 use parking_lot::Mutex;
@@ -173,7 +173,7 @@ impl State {
     fn inability_to_serve(&self, me: NodeId) -> Option<MasterProblem> {
         let report = HealthReport {
             disk_stall_ms: self.write_stall_ms,
-            ..self.own
+            ..self.own.clone()
         };
         rules::sickness(me, &report)
     }
@@ -206,6 +206,7 @@ impl Peer {
 
     fn current_report(&self) -> Option<HealthReport> {
         self.report
+            .clone()
             .filter(|(_, at)| at.elapsed() < REPORT_TTL)
             .map(|(report, _)| report)
     }
@@ -600,7 +601,7 @@ mod tests {
         let tolerance = |change: fn(&mut State, &mut Peer)| {
             let (health, report) = (Health::default(), Some((HealthReport::default(), Instant::now())));
             let [mut second, third] = [(); 2].map(|()| Peer {
-                report,
+                report: report.clone(),
                 ..Peer::default()
             });
             health.record_http_reached();

@@ -7,7 +7,7 @@ use crate::consensus::{
     Handle,
     service::{Service, purpose_is_raft},
 };
-use mooncake_proto::wire::raft::{LinkRequest, LinkResponse, link_client::LinkClient, link_server};
+use mooncake_proto::pb::raft::{LinkRequest, LinkResponse, link_client::LinkClient, link_server};
 use mooncake_raft_store::{Node, NodeId, sabotage};
 use mooncake_runtime::backoff;
 use openraft::async_runtime::watch::WatchReceiver as _;

@@ -3,7 +3,7 @@
 //! A leader is **bypassed** if clearly more nodes reach another voter. A node is **cut off** if it reaches another master but
 //! not the leader.
 
-use mooncake_proto::wire::raft::HealthReport;
+use mooncake_proto::pb::raft::HealthReport;
 use std::{
     collections::HashMap,
     time::{Duration, Instant},

@@ -117,12 +117,12 @@ impl Watchdog {
             disk_stall_ms,
             apply_stall_ms,
             work_stall_ms,
-            http_failing_ms: 0,
             recent_stall_ms: state.own.recent_stall_ms,
             node_silence_ms: state
                 .nodes
                 .expire(Instant::now())
                 .map(|silence| silence.as_millis() as u64),
+            ..HealthReport::default()
         };
         state.own.recent_stall_ms =
             rules::fade(state.own.recent_stall_ms, rules::longest_stall_ms(&state.own));
@@ -185,7 +185,7 @@ impl Watchdog {
             commit_stall_ms: 0,
             down_links: state.down_links(metrics.id),
             reached_by_others: membership.voter_ids().filter(is_reached).collect(),
-            own: state.own,
+            own: state.own.clone(),
             log_stall_ms: self.log.ms(),
             reaches_http: state.peers.values().all(|peer| peer.http_failing.is_none()),
             others: membership.voter_ids().filter_map(report).collect(),

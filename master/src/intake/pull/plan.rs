@@ -13,8 +13,8 @@ use mooncake_proto::{
     ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
     manifest::{Checksum, ManifestFile, SIGNATURE_FILE},
     names::{self, NodeCatalog, abbreviates, hub_commit, short_ref},
+    pb::session as pb,
     source::HubPath,
-    wire::session as wire,
 };
 use mooncake_state::State;
 use std::{
@@ -435,7 +435,7 @@ pub(super) fn tree_of(manifest: ManifestSpec) -> CommitTree {
     tree
 }
 
-pub(super) fn source(repo: &str, revision: &str) -> Result<String, wire::Failure> {
+pub(super) fn source(repo: &str, revision: &str) -> Result<String, pb::Failure> {
     let (org, name) = repo.split_once('/').unwrap_or((NO_ORGANIZATION, repo));
     match HubPath::new(org, name, revision.into(), String::new()) {
         Ok(hub) if repo.len().max(revision.len()) <= MAX_MODEL_COMPONENT_BYTES => Ok(hub.url().into()),

@@ -12,7 +12,6 @@ use mooncake_proto::{
     manifest::MAX_URL_BYTES,
     pb::session as pb,
     text::cut,
-    wire::session as wire,
 };
 use mooncake_state::{
     Cause, Failure, Fence, ReportId, State,
@@ -30,14 +29,14 @@ pub(super) const MAX_TASKS: usize = 100_000;
 /// Bad sources of one report that are logged.
 const MAX_BAD_SOURCES: usize = 16;
 
-fn contradiction(path: &str) -> wire::Failure {
-    wire::Failure {
+fn contradiction(path: &str) -> pb::Failure {
+    pb::Failure {
         code: Code::ChecksumMismatch.name().into(),
         message: format!(
             "'{}' does not have the declared checksum. Restore the file, or correct the manifest",
             cut(path)
         ),
-        ..wire::Failure::default()
+        ..pb::Failure::default()
     }
 }
 
@@ -104,7 +103,7 @@ impl Facts {
         metrics: &Metrics,
         node: &NodeId,
         number: u64,
-        report: wire::TaskReport,
+        report: pb::TaskReport,
         (now, now_ms): (Instant, u64),
     ) -> Result<(), Violation> {
         if !self.is_current(node, number) {

@@ -3,7 +3,7 @@ use super::{
     *,
 };
 use crate::metrics::Metrics;
-use mooncake_proto::wire::session as wire;
+use mooncake_proto::pb::session as pb;
 use mooncake_state::Command;
 
 fn node() -> NodeId {
@@ -257,7 +257,7 @@ fn what_a_node_names_is_bounded() {
 
     let (metrics, state) = (Metrics::new(), State::new());
     let mut report = |model: pb::ModelRef| {
-        let report = wire::TaskReport {
+        let report = pb::TaskReport {
             model: Some(model),
             fence: Some(pb::Fence::default()),
             outcome: pb::TaskOutcome::Running as i32,
@@ -282,7 +282,7 @@ fn a_refusal_of_what_was_overtaken_leaves_the_running_task_alone() {
     let metrics = Metrics::new();
     let model = state.wanted_models().next().unwrap().clone();
     let mut report = |attempt: u64, outcome: pb::TaskOutcome, verified_bytes: u64| {
-        let report = wire::TaskReport {
+        let report = pb::TaskReport {
             model: Some(model.clone().into()),
             generation: 1,
             fence: Some(pb::Fence {
@@ -292,7 +292,7 @@ fn a_refusal_of_what_was_overtaken_leaves_the_running_task_alone() {
             outcome: outcome as i32,
             verified_bytes,
             objects_done: 3,
-            failure: Some(wire::Failure::default()),
+            failure: Some(pb::Failure::default()),
             ..Default::default()
         };
         let heard = (Instant::now(), 5);
@@ -328,7 +328,7 @@ fn reports_are_checked_and_ends_wait_for_the_log_in_order() {
         format: "f".into(),
         provider: "p".into(),
     };
-    let base = wire::TaskReport {
+    let base = pb::TaskReport {
         model: Some(model.clone()),
         generation: 1,
         fence: Some(pb::Fence {
@@ -342,32 +342,32 @@ fn reports_are_checked_and_ends_wait_for_the_log_in_order() {
         ..Default::default()
     };
     let now = (Instant::now(), 5);
-    let mut report = |r: wire::TaskReport| facts.report(&state, &metrics, &node(), number, r, now);
+    let mut report = |r: pb::TaskReport| facts.report(&state, &metrics, &node(), number, r, now);
     report(base.clone()).unwrap();
     let seal = pb::Seal {
         block_size_bytes: 1 << 18,
         algorithm: 1,
         root: vec![1; 32].into(),
     };
-    let with = |outcome: pb::TaskOutcome| wire::TaskReport {
+    let with = |outcome: pb::TaskOutcome| pb::TaskReport {
         outcome: outcome as i32,
         ..base.clone()
     };
     assert!(report(with(pb::TaskOutcome::Acquired)).is_err(), "no seal");
     assert!(report(with(pb::TaskOutcome::Failed)).is_err(), "no reason");
     assert!(
-        report(wire::TaskReport {
+        report(pb::TaskReport {
             model: None,
             ..base.clone()
         })
         .is_err()
     );
-    report(wire::TaskReport {
+    report(pb::TaskReport {
         seal: Some(seal.clone()),
         ..with(pb::TaskOutcome::Acquired)
     })
     .unwrap();
-    report(wire::TaskReport {
+    report(pb::TaskReport {
         seal: Some(seal),
         local_path: "/x".into(),
         ..with(pb::TaskOutcome::Staged)

@@ -14,7 +14,7 @@ use mooncake_proto::{
         EngineReport, EngineStatus, ReloadGate,
     },
     ids::ModelRef,
-    wire::session::Policy,
+    pb::session::Policy,
 };
 use parking_lot::Mutex;
 use rand::{random_bool, random_range};

@@ -17,12 +17,9 @@ use mooncake_proto::{
     hello::{HelloConfig, Secret},
     manifest::block_size_for,
     pb::session as pb,
-    wire::{
-        convert,
-        session::{
-            MasterFrame, NodeFrame, Policy, master_frame::Body, node_frame,
-            node_session_client::NodeSessionClient,
-        },
+    pb::session::{
+        MasterFrame, NodeFrame, Policy, master_frame::Body, node_frame,
+        node_session_client::NodeSessionClient,
     },
 };
 use parking_lot::Mutex;
@@ -172,7 +169,7 @@ impl Client<'_> {
         }
         self.stored.lock().epoch = welcome.recovery_epoch;
         let takeover = self.masters.registered(address, &welcome);
-        let session = NodeSession::new(convert(&welcome), up, Box::pin(ReceiverStream::new(relayed)));
+        let session = NodeSession::new(welcome.clone(), up, Box::pin(ReceiverStream::new(relayed)));
         let node = match &mut self.node {
             Some(node) => {
                 node.reconnect(session);
@@ -202,7 +199,7 @@ impl Client<'_> {
                     self.masters.adopt(policy);
                     self.stored.lock().policy = policy.clone();
                 }
-                let _ = down.send(Ok(convert(&MasterFrame { body: Some(body) }))).await;
+                let _ = down.send(Ok(MasterFrame { body: Some(body) })).await;
             }
         };
         let work = async {

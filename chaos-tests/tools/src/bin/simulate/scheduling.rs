@@ -8,7 +8,7 @@ use mooncake_proto::{
     api::{NodeStatus, PlacementState, WaitReason},
     ids::{ModelRef, NodeId},
     pb::session as pb,
-    wire::session::{NodeFrame, node_frame::Body},
+    pb::session::{NodeFrame, node_frame::Body},
 };
 use mooncake_state::{
     Fence, Job, State, YIELDED,
