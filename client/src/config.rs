@@ -45,7 +45,7 @@ Examples:
         --root /srv/models --masters 127.0.0.1:50051,127.0.0.1:50061,127.0.0.1:50071 \\
         --allow-source /srv/incoming
 
-  A node in a fleet (non-loopback addresses require a cluster secret):
+  A node in a fleet (non-loopback addresses require a cluster secret, and other machines need a token to call it):
     mooncake_client --data-address 10.0.0.7:50052 --root /nvme/models \\
         --masters m1:50051,m2:50051,m3:50051 --cluster-secret-file /etc/mooncake/secret \\
         --allow-source https://models.example.com/ --label rack=r12

@@ -31,6 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The cluster secret, which keeps other users from joining as a node or a master.
 const SECRET_FILE: &str = "cluster.secret";
+const DATA_DIR_PREFIX: &str = "offset-";
 const CLUSTER_FILE: &str = "cluster.json";
 const CONFLICT_REMEDY: &str =
     "Stop it, or use other ports (--port-offset N) and another directory (--dir DIR)";
@@ -100,7 +101,7 @@ pub struct Args {
 impl Args {
     /// The membership stores the addresses, so other ports need other data.
     fn data_dir_name(&self) -> String {
-        format!("offset-{}", self.port_offset)
+        format!("{DATA_DIR_PREFIX}{}", self.port_offset)
     }
 
     fn addresses(&self, ports: [u16; 3]) -> [SocketAddr; 3] {
@@ -223,7 +224,7 @@ fn specs(args: &Args, dir: &str) -> Result<Vec<Spec>, Failure> {
                 [
                     "--own-user-only",
                     "--cluster-secret-file",
-                    &format!("{dir}/{SECRET_FILE}"),
+                    &format!("{dir}/{}/{SECRET_FILE}", args.data_dir_name()),
                 ]
                 .map(String::from),
             );
@@ -325,11 +326,18 @@ fn lock(dir: &Path) -> Result<File, Failure> {
 
 /// Keeps other users from the models that this user's logins have downloaded. `dir` itself may be shared.
 fn keep_private(dir: &Path, args: &Args) -> Result<(), Failure> {
-    for private in [dir.join("logs"), dir.join(args.data_dir_name())] {
+    let (logs, data) = (dir.join("logs"), dir.join(args.data_dir_name()));
+    let entries = fs::read_dir(dir).map_err(cannot("list", dir))?.flatten();
+    let earlier_runs =
+        entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(DATA_DIR_PREFIX));
+    for private in earlier_runs.map(|entry| entry.path()).chain([logs, data.clone()]) {
         fs::create_dir_all(&private).map_err(cannot("create", &private))?;
         fs::set_permissions(&private, Permissions::from_mode(0o700)).map_err(cannot("protect", &private))?;
     }
-    atomic_file::write(&dir.join(SECRET_FILE), &generate_token(), Some(0o600))
+    match data.join(SECRET_FILE) {
+        secret if secret.exists() => Ok(()),
+        secret => atomic_file::write(&secret, &generate_token(), Some(0o600)),
+    }
 }
 
 async fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {

@@ -14,7 +14,9 @@ use mooncake_proto::{
 };
 
 /// Jobs that an ambiguous prefix lists.
-const MAX_CANDIDATES: u32 = 10;
+const MAX_CANDIDATES: usize = 10;
+/// Jobs with the prefix among which UUIDs are sought.
+const MAX_SEARCHED: u32 = 1000;
 /// A pipeline's own id, such as `1`, would too easily be the start of a UUID.
 const MIN_PREFIX_CHARS: usize = 4;
 
@@ -81,7 +83,7 @@ async fn with_id<T>(
         Err(error) if error.is(ProblemCode::JobNotFound) && given.as_str().len() >= MIN_PREFIX_CHARS => error,
         other => return Ok(other?),
     };
-    let mut found = api.jobs_with_prefix(given.as_str(), MAX_CANDIDATES).await?;
+    let mut found = api.jobs_with_prefix(given.as_str(), MAX_SEARCHED).await?;
     found.jobs.retain(|entry| entry.job.job_id.is_uuid());
     match &found.jobs[..] {
         [] => Err(not_found.into()),
@@ -91,8 +93,12 @@ async fn with_id<T>(
         }
         several => Err(Failure::usage(format!(
             "several job ids start with {given}: {}{}. Give more of the id",
-            names(several.iter().map(|entry| &entry.job.job_id)),
-            found.next_page_token.map_or("", |_| ", ...")
+            names(several.iter().take(MAX_CANDIDATES).map(|entry| &entry.job.job_id)),
+            if several.len() > MAX_CANDIDATES {
+                ", ..."
+            } else {
+                ""
+            }
         ))),
     }
 }

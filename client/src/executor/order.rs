@@ -270,10 +270,6 @@ mod tests {
             root: Algorithm::Blake3.digest(b""),
         };
         let wire = |body| pb::Order {
-            share: None,
-            bases: Vec::new(),
-            origin: String::new(),
-            scope: None,
             model: Some(model("m").into()),
             generation: 7,
             fence: Some(pb::Fence {

@@ -122,6 +122,7 @@ impl NodeSession for Service {
         let answer = self.answer.lock().unwrap().clone();
         let first = match answer {
             Answer::Welcome => MasterBody::Welcome(pb::Welcome {
+                node_count: 0,
                 serves_reclaim: false,
                 term: 1,
                 recovery_epoch: 0,
@@ -293,6 +294,7 @@ impl FakeSession {
 
     pub async fn order(&self, model: &ModelRef, attempt: u64, body: OrderBody) {
         let order = pb::Order {
+            bucket_copies: Vec::new(),
             bases: Vec::new(),
             origin: String::new(),
             scope: None,

@@ -13,9 +13,10 @@ use std::ops::Deref;
 
 /// What a version is requested for.
 #[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Use {
+pub(crate) enum Use<'a> {
     Job,
-    Pin,
+    /// For the pin with this name.
+    Pin(&'a str),
     /// An engine asked for a repository in its token's scope, and the cluster chose the version.
     Pull,
 }
@@ -36,7 +37,7 @@ impl Authorized {
         ctx: &MasterContext,
         access: &Access,
         mut version: Resolved,
-        used_for: Use,
+        used_for: Use<'_>,
         base: Option<ModelRef>,
     ) -> Result<Self, ApiError> {
         let state = ctx.consensus.state().state;
@@ -75,7 +76,7 @@ impl Authorized {
         if let Some(base) = base {
             set_base(&state, access, &mut version, base);
         }
-        parts::decide_name(ctx, &mut version, used_for == Use::Pin).await?;
+        parts::decide_name(ctx, &mut version, matches!(used_for, Use::Pin(_))).await?;
         Ok(Self(version))
     }
 
@@ -98,10 +99,10 @@ fn check_earlier(state: &State, access: &Access, model: &ModelRef) -> Result<(),
 
 /// Refuses a manifest that the stored files are known to contradict. Up to 0.6.0 such a version could be sealed, so a pin
 /// that has it can still be applied.
-fn refuse_contradicted(state: &State, version: &Resolved, used_for: Use) -> Result<(), ApiError> {
+fn refuse_contradicted(state: &State, version: &Resolved, used_for: Use<'_>) -> Result<(), ApiError> {
     let model = &version.model;
     let is_exempt =
-        version.origin == Origin::Staged || (used_for == Use::Pin && state.pins_of(model).next().is_some());
+        version.origin == Origin::Staged || state.pins_of(model).any(|(name, _)| used_for == Use::Pin(name));
     let is_stored = state
         .artifact(model)
         .is_some_and(|stored| stored.manifest == version.manifest.digest);

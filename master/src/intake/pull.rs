@@ -188,13 +188,12 @@ impl Pull {
             return Ok(());
         };
         let (ctx, is_read) = (&self.ctx, self.request.kind() == PullKind::StoredTree);
-        let caller = Caller::identify(ctx, Digest::new(sha256)).filter(|caller| {
-            !caller.restriction.is_expired(ctx.now_ms()) && (is_read || caller.role >= Role::Operate)
-        });
-        self.access = Access::from(&caller.ok_or(failure(
-            Code::SourceForbidden,
-            "the token was revoked or has expired",
-        ))?);
+        let caller = Caller::identify(ctx, Digest::new(sha256))
+            .filter(|caller| is_read || caller.role >= Role::Operate);
+        let caller = caller.ok_or(failure(Code::SourceForbidden, "the token was revoked"))?;
+        let validity = caller.check_validity(ctx.now_ms());
+        validity.map_err(|error| failure(Code::SourceForbidden, &error.problem.detail))?;
+        self.access = Access::from(&caller);
         self.check_name(&self.request.repo)
     }
 

@@ -28,7 +28,7 @@ record! {
             8 => bucket_location: Option<String>,
             /// Set if its manifest has extra digests.
             9 => extra_digests: Option<ExtraDigests>,
-            /// A checksum in its manifest looks like a digest that no node can compute. Set by its first job at version 22.
+            /// A checksum in its manifest looks like a digest that no node can compute. Set once it has a job at version 22.
             10 => has_unknown_digest: bool,
         }
     }

@@ -46,14 +46,14 @@ impl Checksum {
         let Some(text) = self.after("").filter(|_| !is_known).map(str::trim) else {
             return false;
         };
-        // `crc32-…` has a label, and `not-set` has none. A final `=` is the padding of base64.
-        let names_algorithm = |word: &str| {
-            word.starts_with(|c: char| c.is_ascii_alphabetic()) && word.contains(|c: char| c.is_ascii_digit())
+        // `crc32-…` and `crc-1a2b3c4d` have a label, and `not-set` has none. A final `=` is the padding of base64.
+        let is_labeled = |(word, value): (&str, &str)| {
+            let is_hex = value.len() >= 8 && value.bytes().all(|byte| byte.is_ascii_hexdigit());
+            word.starts_with(|c: char| c.is_ascii_alphabetic())
+                && (is_hex || word.contains(|c: char| c.is_ascii_digit()))
         };
         text.trim_end_matches('=').contains([':', '='])
-            || text
-                .split_once('-')
-                .is_some_and(|(word, _)| names_algorithm(word))
+            || text.split_once('-').is_some_and(is_labeled)
             || text.chars().count() >= SHORTEST_DIGEST_CHARS
     }
 
@@ -195,6 +195,7 @@ mod tests {
             "crc32:1a",
             "crc32c=n03x6A==",
             "xxh64-1a",
+            "crc-1a2b3c4d",
             "md5:1a",
             "CRC32 (w.bin) = 1a",
         ] {

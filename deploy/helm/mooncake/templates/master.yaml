@@ -75,6 +75,8 @@ spec:
         - {name: MOONCAKE_ENDPOINTS, value: "https://127.0.0.1:9003"}
         - {name: MOONCAKE_CA_FILE, value: /etc/mooncake/tls/ca.crt}
         - {name: MOONCAKE_TOKEN_FILE, value: /etc/mooncake/admin/token}
+      # The master closes its own directory to other users. A restore leaves the earlier ones beside it.
+      lifecycle: {postStart: {exec: {command: [sh, -c, "chmod -f go= /var/lib/mooncake-master/before-* || true"]}}}
       ports:
         - {name: rpc, containerPort: 50051}
         - {name: https, containerPort: 9003}
@@ -152,7 +154,6 @@ data:
     trap 'exit 1' TERM
     epoch=$1
     cd /var/lib/mooncake-master
-    chmod -f go= before-* || true
     [ ! -e "restored-$epoch" ] || exit 0
     backup=restore-$epoch.mcb
     echo "waiting for the backup $PWD/$backup"
@@ -163,7 +164,6 @@ data:
     mooncake_master restore --snapshot "$backup" --data-dir data.new --recovery-epoch "$epoch" \
       --node-id "$(cat "/etc/mooncake/config/$POD_NAME.id")" --initial-cluster {{ join "," $members }} || { rm "$backup"; exit 1; }
     mkdir -p data
-    chmod go= data
     [ -e "before-$epoch" ] || mv data "before-$epoch"
     rm -rf data
     mv data.new data

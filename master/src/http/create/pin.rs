@@ -69,7 +69,14 @@ impl ResolvedPin {
         };
         pin.check_access(&ctx.consensus.state(), access)?;
         if let Some((version, listed_by)) = pin.resolve(ctx, listings, access, size).await? {
-            let version = Authorized::new(ctx, access, version, Use::Pin, pin.body.base.take()).await?;
+            let version = Authorized::new(
+                ctx,
+                access,
+                version,
+                Use::Pin(&pin.body.name),
+                pin.body.base.take(),
+            )
+            .await?;
             pin.set_version(ctx, version, listed_by).await?;
         }
         // The warnings describe the pin as it is now, and it may have been created during the listing.

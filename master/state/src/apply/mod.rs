@@ -314,6 +314,16 @@ impl Apply<'_> {
                 self.release_downloads(&model);
             }
         }
+        if current < crate::version::SAFE_DEFAULTS_CLUSTER_VERSION && self.state.has_safe_defaults() {
+            for model in Vec::from_iter(self.state.wanted_models().cloned()) {
+                if let Some(manifest) = self
+                    .state
+                    .manifest(&self.state.data.models[&model].artifact.manifest)
+                {
+                    self.note_unknown_digests(&model, &manifest);
+                }
+            }
+        }
         Reply::Done
     }
 

@@ -119,11 +119,7 @@ impl Apply<'_> {
                     Some(ExtraDigests::Unchecked { all_labeled });
             }
         }
-        self.model_record(&create.model).has_unknown_digest = self.state.has_safe_defaults()
-            && manifest
-                .files
-                .iter()
-                .any(|file| file.checksum.is_unknown_digest());
+        self.note_unknown_digests(&create.model, &manifest);
         self.refer(sources, &sources_bytes);
         if options.generation.is_none() {
             self.break_promises(&create.model);
@@ -358,6 +354,18 @@ impl Apply<'_> {
             _ => {}
         }
         self.model_record(&model).source_scopes = scopes;
+    }
+
+    pub(super) fn note_unknown_digests(
+        &mut self,
+        model: &mooncake_proto::ids::ModelRef,
+        manifest: &Manifest,
+    ) {
+        let has_any = manifest
+            .files
+            .iter()
+            .any(|file| file.checksum.is_unknown_digest());
+        self.model_record(model).has_unknown_digest = has_any && self.state.has_safe_defaults();
     }
 
     /// Records a new job's source as the model's origin, or warns that the job reuses another download.
