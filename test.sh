@@ -12,7 +12,7 @@ cd "$(dirname "$0")"
 
 default=(fmt core)
 ci=(clippy shellcheck lint deny reuse testbed crash sabotage simulation tiers simulator e2e chaos quickstart readme rdma)
-long=(workflows load rdma-all engines ui monitoring openapi deploy docker kubernetes portable upgrade replay compat fuzz year)
+long=(workflows load rdma-all engines ui monitoring openapi deploy docker kubernetes portable upgrade replay fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
 for name in "${@:-default}"; do
@@ -172,7 +172,7 @@ step testbed testbed
 ! is_selected simulation || cargo test --quiet --workspace --lib --no-run || true
 start simulation when_idle nextest simulation "$cores"
 start crash nextest crash 1
-step shellcheck shellcheck -x scripts/test-{compat,deploy,docker,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
+step shellcheck shellcheck -x scripts/test-{deploy,docker,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
     scripts/{bench-hub,bench-push,bench-sources,build,env,fuzz,lint,prerequisites,release-bin,rocksdb,training-tools}.sh \
     .cargo/rustc.sh .ci/{directory,run,test-directory} scripts/clients/test.sh chaos-tests/fuzz/instrument.sh \
     deploy/{build-portable.sh,helm/mooncake/upgrade-check.sh,package.sh,quickstart*.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
@@ -206,7 +206,6 @@ step kubernetes scripts/test-deploy.sh kubernetes
 step portable scripts/test-portable.sh
 step upgrade scripts/test-upgrade.sh
 step replay scripts/test-replay.sh
-step compat scripts/test-compat.sh
 step fuzz scripts/fuzz.sh
 collect year
 

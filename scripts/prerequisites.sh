@@ -23,7 +23,7 @@ need "command -v micromamba" "micromamba, which installs servers and clients fro
 need "command -v npm && node -e 'process.exit(+(parseInt(process.versions.node) < 20))'" "Node.js 20 or newer, and npm" \
     lint engines ui monitoring openapi
 need "grep -qx ID=debian /etc/os-release && [ $(uname -m) = x86_64 ]" "Debian on amd64, whose kernel the virtual machine boots" rdma rdma-all
-need "git cat-file -e 228eae4" "the releases' commits. Run 'git fetch --unshallow'" upgrade replay compat rdma-all
+need "git cat-file -e 228eae4" "the releases' commits. Run 'git fetch --unshallow'" upgrade replay rdma-all
 [ $status = 0 ] || exit $status
 
 # add PACKAGES STEP...

@@ -28,7 +28,6 @@ pub struct NodeSession {
 
 impl NodeSession {
     /// A session that the caller has opened.
-    #[doc(hidden)]
     pub fn new(welcome: pb::Welcome, frames: mpsc::Sender<pb::NodeFrame>, inbound: Inbound) -> Self {
         Self {
             welcome,
@@ -48,7 +47,6 @@ impl NodeSession {
     }
 
     /// The default registration: an empty 1 TiB store, and no support for requests.
-    #[doc(hidden)]
     pub fn registration(id: &str) -> pb::Register {
         pb::Register {
             node_id: id.into(),
@@ -63,7 +61,6 @@ impl NodeSession {
     }
 
     /// Like [`NodeSession::join_with`], with another registration.
-    #[doc(hidden)]
     pub async fn join_as(master: &str, register: pb::Register, secret: Option<Secret>) -> Result<Self> {
         let id = register.node_id.clone();
         let hello = HelloConfig {

@@ -203,7 +203,6 @@ pub struct Args {
 // `Args` and `Settings` can be written as literals by other crates, so new flags go here.
 #[allow(missing_docs)]
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
-#[non_exhaustive]
 pub struct Options {
     /// Space to keep free on the store's filesystem, e.g. 15% or 200GB. A new model that would take it frees space
     /// first, or fails
@@ -239,7 +238,6 @@ pub struct Options {
 #[allow(missing_docs)]
 #[derive(Clone, Debug, Parser)]
 #[command(name = "mooncake_client")]
-#[non_exhaustive]
 pub struct Flags {
     #[command(flatten)]
     pub options: Options,

@@ -12,7 +12,6 @@ pub mod config;
 mod downlink;
 mod engines;
 pub mod executor;
-#[doc(hidden)]
 pub mod fuzzing;
 pub mod http;
 mod hub;
@@ -21,7 +20,6 @@ pub mod metrics;
 pub mod node;
 mod pieces;
 mod policy;
-#[doc(hidden)]
 pub mod program;
 mod progress;
 pub mod rate;

@@ -286,7 +286,6 @@ pub struct FilterArgs {
 
 /// A command's arguments, and its options for weights.
 #[derive(Debug, Args)]
-#[non_exhaustive]
 pub struct WithWeights<A: Args> {
     #[command(flatten)]
     pub(crate) args: A,

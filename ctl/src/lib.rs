@@ -32,7 +32,6 @@ mod models;
 mod nodes;
 pub mod output;
 mod pins;
-#[doc(hidden)]
 pub mod program;
 mod push;
 mod safetensors;

@@ -25,7 +25,6 @@ mod proposals;
 pub(crate) mod reconciler;
 mod reloads;
 mod request;
-#[doc(hidden)]
 pub mod resources;
 pub mod server;
 mod serving;

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 /// The default is that of `mooncake_master`.
 #[derive(Clone, Default)]
-#[non_exhaustive]
 pub struct Resources {
     /// Stores the Raft log. Default: RocksDB in the data directory.
     pub engine: Option<Arc<dyn AsyncEngine>>,

@@ -81,7 +81,6 @@ pub(crate) fn signals() -> Result<BoxStream<'static, Stop>, RunError> {
 }
 
 /// Builds a master, and runs it until it fails or `signals` stops it.
-#[doc(hidden)]
 pub async fn serve(
     config: Config,
     resources: Resources,

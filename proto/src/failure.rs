@@ -6,7 +6,6 @@ macro_rules! codes {
         ///
         /// It is sent and stored by name, so that a code from a later release survives.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        #[non_exhaustive]
         pub enum Code {
             $(#[doc = concat!("`", $name, "`")] $variant,)*
         }

@@ -13,7 +13,6 @@ const MAX_VALUES: usize = 6;
 
 /// Where a node is. An empty name means that the node lacks the label.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Location {
     /// The label `zone`, or else Kubernetes' own.
     pub zone: String,
@@ -23,7 +22,6 @@ pub struct Location {
 
 /// How far two nodes are apart, nearest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Distance {
     /// In one zone, and not known to be in different racks.
     Rack,

@@ -21,7 +21,6 @@ mod compat;
 pub mod digest;
 #[cfg(feature = "net")]
 pub mod dns;
-#[doc(hidden)]
 pub mod etag;
 pub mod failure;
 #[cfg(feature = "net")]
@@ -30,14 +29,12 @@ pub mod hello;
 pub mod http;
 pub mod ids;
 pub mod labels;
-#[doc(hidden)]
 pub mod lenient;
 pub mod manifest;
 pub mod mesh;
 pub mod names;
 pub mod pb;
 pub mod scope;
-#[doc(hidden)]
 pub mod source;
 pub mod text;
 pub mod time;
@@ -52,10 +49,8 @@ pub const DEFAULT_CLUSTER_ID: &str = "mooncake_cluster";
 /// disk or a link busy; each more only holds buffers.
 pub const MAX_ACQUISITIONS: usize = 8;
 /// How long a request to a source may receive nothing before it times out.
-#[doc(hidden)]
 pub const SOURCE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(30);
 /// The longest pause that a source can impose on a job.
-#[doc(hidden)]
 pub const MAX_SOURCE_PAUSE: std::time::Duration = std::time::Duration::from_secs(24 * 3600);
 /// Largest frame of a node session, in bytes.
 pub const MAX_SESSION_FRAME_BYTES: usize = 1 << 20;

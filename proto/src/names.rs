@@ -212,7 +212,6 @@ pub fn keep_forgotten<'a>(
 
 /// A [`crate::catalog::Catalog`] with the cluster's names. Each type can read the other's JSON.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeCatalog {
     /// The store root as the node sees it.
     pub root: String,
@@ -234,7 +233,6 @@ pub struct NodeCatalog {
 
 /// One published model version.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Entry {
     /// Its name and directory.
     #[serde(flatten)]
@@ -296,7 +294,6 @@ impl Entry {
 
 /// What a name resolves to on one node.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Commit<'a> {
     /// 40 hex digits.
     pub id: &'a str,
@@ -604,7 +601,6 @@ pub fn abbreviates_subset(text: &str, revision: &str) -> bool {
 
 /// One way to read a model's name: `[PROVIDER/|hf://]ID[@REVISION][ (FORMAT)]`, or with ` (PROVIDER, FORMAT)`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 #[allow(missing_docs)]
 pub struct Reading<'a> {
     pub id: &'a str,

@@ -18,7 +18,6 @@ pub const ALLOWED_NOW: &str = " (allowed now: ";
 /// The models that a token is limited to, and the sources that it may download them from.
 // The order of the fields is part of the stored format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Scope {
     /// Model ids in any letter case. A final `*` stands for any text.
     pub models: Vec<String>,

@@ -22,7 +22,6 @@
 
 mod codec;
 mod database;
-#[doc(hidden)]
 pub mod engine;
 mod error;
 mod frame;

@@ -62,7 +62,6 @@ impl Offline {
     }
 
     /// Like [`Self::open`], with the log in `engine` instead of RocksDB.
-    #[doc(hidden)]
     pub fn open_on(path: &Path, engine: Option<Arc<dyn AsyncEngine>>) -> Result<Self, OpenError> {
         let unfit = |detail: &str| OpenError::Unfit {
             path: path.to_owned(),
@@ -248,7 +247,6 @@ pub(crate) fn cut_off_after(
 /// The caller's file in a restored or recovered directory. It may be written before [`create_folder`].
 pub const FORMER_MEMBERS_FILE: &str = "former-members";
 /// Another such file, with the disk ids of the former members.
-#[doc(hidden)]
 pub const IDENTITY_FILE: &str = "identity";
 
 /// Makes the folder of a master that begins with a snapshot. `path` must not exist, or be empty but for the
@@ -271,7 +269,6 @@ fn open_database(path: &Path, engine: Option<Arc<dyn AsyncEngine>>) -> Result<Da
 }
 
 /// Like [`create_folder`], with the log in `engine` instead of RocksDB.
-#[doc(hidden)]
 pub fn create_folder_on(
     path: &Path,
     engine: Option<Arc<dyn AsyncEngine>>,

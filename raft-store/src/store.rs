@@ -97,7 +97,6 @@ impl Store {
     }
 
     /// Opens a store whose log is in `engine`. Its snapshots are in `path`. Needs a Tokio runtime.
-    #[doc(hidden)]
     pub fn on_engine(
         path: &Path,
         options: OpenOptions,

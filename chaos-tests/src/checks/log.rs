@@ -34,7 +34,6 @@ pub struct LogEntry {
 
 impl LogEntry {
     /// Decodes the command in a Raft entry.
-    #[doc(hidden)]
     pub fn decode(entry: &Entry) -> Result<Self> {
         let command = match &entry.payload {
             EntryPayload::Normal(command) => Some(Command::decode(&command.0)?),

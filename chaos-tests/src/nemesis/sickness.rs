@@ -20,7 +20,6 @@ const POLL: Duration = Duration::from_millis(50);
 
 /// The process that a [`Sickness`] affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Patient {
     /// The current leader.
     Leader,
@@ -32,7 +31,6 @@ pub enum Patient {
 
 /// Needs disks, and [`Testbed::allow_sickness`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Sickness {
     /// A master's filesystem is frozen. On a node only syncs hang, because workloads write to its store.
     HungDisk,

@@ -4,7 +4,6 @@ use super::Testbed;
 
 /// Whether nodes write models with direct I/O.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-#[non_exhaustive]
 pub enum DirectIo {
     /// The node decides.
     #[default]

@@ -27,7 +27,6 @@ mod namespace;
 pub mod network;
 pub mod run;
 mod slow_sync;
-#[doc(hidden)]
 pub mod thin_disk;
 pub mod tool;
 pub mod wire;

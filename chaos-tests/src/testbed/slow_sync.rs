@@ -13,7 +13,7 @@ const DELAY_PREFIX: &str = "sync-delay-";
 const WRITE_COUNTER: &str = "delayed-write-bytes";
 
 /// The directory that has the library and the delays.
-pub struct SlowSyncs(#[doc(hidden)] pub PathBuf);
+pub struct SlowSyncs(pub PathBuf);
 
 impl SlowSyncs {
     /// Needs `cc`.
@@ -35,7 +35,6 @@ impl SlowSyncs {
     }
 
     /// Delays each of the process's positioned writes. Call it after [`Self::preload`], before starting the process.
-    #[doc(hidden)]
     pub fn delay_writes(&self, process: &mut Process, delay: Duration) -> Result<()> {
         let counter = self.0.join(WRITE_COUNTER);
         std::fs::write(&counter, 0u64.to_ne_bytes())?;
@@ -45,7 +44,6 @@ impl SlowSyncs {
     }
 
     /// The bytes written since [`Self::delay_writes`]. Writes that bypass the C library are neither delayed nor counted.
-    #[doc(hidden)]
     pub fn delayed_bytes(&self) -> Result<u64> {
         let counter = std::fs::read(self.0.join(WRITE_COUNTER))?;
         Ok(u64::from_ne_bytes(counter[..].try_into()?))

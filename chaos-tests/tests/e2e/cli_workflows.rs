@@ -94,14 +94,20 @@ async fn a_dry_run_counts_its_own_pins_against_the_limit() -> Result<()> {
 async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
     let fleet = Fleet::start(&["--label=pool=a", ""]).await?;
     let (version, other) = (fleet.version("m@r1")?, fleet.version("m@r2")?);
-    for id in ["run", "run-1a", "run-2"] {
+    let uuids = [
+        "abcd1000-0000-4000-8000-000000000000",
+        "abcd2000-0000-4000-8000-000000000000",
+    ];
+    for id in ["run", uuids[0], uuids[1]] {
         fleet
             .ok(&format!("distribute {version} --to=n0:1 --job-id={id} --watch"))
             .await?;
     }
     assert_eq!(fleet.json("jobs get run").await?["job_id"], "run");
-    assert_eq!(fleet.json("jobs watch run-1").await?["job_id"], "run-1a");
-    fleet.fails("jobs cancel run-", 2, "run-2, run-1a").await?;
+    assert_eq!(fleet.json("jobs watch abcd1").await?["job_id"], uuids[0]);
+    fleet
+        .fails("jobs cancel abcd", 2, &format!("{}, {}", uuids[1], uuids[0]))
+        .await?;
     fleet.fails("jobs get none", 2, "`mooncakectl jobs list`").await?;
     fleet.fails("nodes get none:1", 2, "`mooncakectl nodes`").await?;
     fleet.fails("nodes get n0:1", 0, "test/m@r1").await?;

@@ -62,17 +62,14 @@ pub trait Transfer: Send + Sync + 'static {
         no_sources()
     }
     /// Identifies the bucket directory that has the manifest's objects, if there is one. Blocking.
-    #[doc(hidden)]
     fn bucket_location(&self, _manifest: &Manifest, _sources: &Sources) -> Option<String> {
         None
     }
     /// Succeeds if this node can connect to the peer.
-    #[doc(hidden)]
     fn dial(&self, _peer: PeerAddress) -> Boxed<Result<(), TaskFailure>> {
         Box::pin(async { Err(super::run::undecodable("request")) })
     }
     /// The sources that the node may read, as text to append to a refusal.
-    #[doc(hidden)]
     fn allowed_sources(&self) -> String {
         String::new()
     }
@@ -94,7 +91,6 @@ pub trait Transfer: Send + Sync + 'static {
         })
     }
     /// [`Transfer::list_source`] with the source's own refusal.
-    #[doc(hidden)]
     fn list_or_refusal(&self, source: ListSource) -> Boxed<Result<SourceListing, SourceFailure>> {
         let listed = self.list_source(source);
         Box::pin(async move { Ok(listed.await?) })

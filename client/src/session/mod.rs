@@ -24,7 +24,6 @@ mod requests;
 mod standby;
 
 pub use blobs::MAX_BLOBS_BYTES;
-#[doc(hidden)]
 pub use masters::Masters;
 pub use meter::RoundTrips;
 pub use pump::{Facts, PROGRESS_INTERVAL, wire_holding};

@@ -7,7 +7,6 @@ use std::fs::File;
 
 /// The value of `--direct-io`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-#[non_exhaustive]
 pub enum DirectIo {
     /// For models that are larger than the available memory
     #[default]

@@ -5,7 +5,6 @@ use std::str::FromStr;
 
 /// Space to keep free: a size such as `200GB`, or a share of the filesystem such as `15%`. The default is none.
 #[derive(Clone, Copy, Debug, PartialEq)]
-#[non_exhaustive]
 pub enum MinFree {
     /// A fixed size.
     Bytes(u64),

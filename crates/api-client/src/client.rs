@@ -108,7 +108,6 @@ impl Client {
     }
 
     /// Like [`Self::call`] for a POST that lists a source. It is retried for as long as the listing continues.
-    #[doc(hidden)]
     pub async fn post_listing<T: DeserializeOwned>(
         &self,
         path: &[&str],
@@ -126,7 +125,6 @@ impl Client {
     }
 
     /// GETs `path` and passes the body to `take` in pieces. `begin` is called before each attempt.
-    #[doc(hidden)]
     pub async fn download<W, E: From<Error>>(
         &self,
         path: &[&str],
@@ -162,7 +160,6 @@ impl Client {
     }
 
     /// Sends a request to any route. It may take `extra` longer than the client's timeout.
-    #[doc(hidden)]
     pub async fn call<T: DeserializeOwned>(
         &self,
         method: Method,

@@ -11,7 +11,6 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a request failed. Outside text in its messages is escaped.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum Error {
     /// The server refused it.
     #[error("{}", describe_problem(.0, ""))]

@@ -23,7 +23,6 @@ const NO_BODY: Option<&()> = None;
 
 /// Which jobs to list.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct JobFilter {
     /// Their status.
     pub status: Option<JobStatus>,

@@ -14,7 +14,6 @@ pub use tensors::{BaseIndex, Format, GgufHeader, Tensors, gguf_length};
 
 /// How the numbers of a tensor are stored. All are little-endian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Element {
     /// 8-bit numbers, quantized blocks and anything unknown.
     Byte,
@@ -44,7 +43,6 @@ impl Element {
 
 /// A position in a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub struct Location {
     /// The index of the file in the model's manifest.
     pub file: u32,
@@ -65,7 +63,6 @@ impl Location {
 
 /// A run of bytes of one tensor within a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Span {
     /// Its bytes.
     pub len: usize,

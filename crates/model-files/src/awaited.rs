@@ -57,7 +57,6 @@ impl Key {
 
 /// One awaited name, as a node reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Waiter {
     /// The name.
     pub key: Key,

@@ -42,7 +42,6 @@ impl PortPair {
 
 /// What earlier connections showed about a [`PortPair`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PairState {
     /// No recent result.
     Untried,

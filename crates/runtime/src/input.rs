@@ -38,7 +38,6 @@ pub fn read_text(path: &Path, max_bytes: u64) -> Result<String, String> {
 
 /// What a program writes at a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum PathKind {
     /// Created with its parents.
     Directory,

@@ -78,7 +78,6 @@ impl TlsFlags {
     }
 
     /// Whether [`Self::credentials`] fails because of the files that it reads, and not because of a missing option.
-    #[doc(hidden)]
     pub fn has_unusable_files(&self, secret_file: Option<&Path>) -> bool {
         let paths = self
             .tls_cert_file

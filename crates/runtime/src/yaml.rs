@@ -24,7 +24,6 @@ const MAX_TAG_DIRECTIVES: usize = 100;
 
 /// A value and its position.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct Node {
     /// Counts from 1.
     pub line: u64,
@@ -36,7 +35,6 @@ pub struct Node {
 
 /// The content of a [`Node`].
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub enum Kind {
     /// As written: `1.10` is not a number.
     Scalar(Rc<str>),

@@ -40,7 +40,6 @@ impl fmt::Display for Identity {
 
 /// The parts of an X.509 certificate that the cluster uses.
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Certificate {
     /// The members that may use it.
     pub identities: Vec<Identity>,

@@ -31,7 +31,6 @@ pub fn run(arguments: Vec<OsString>) -> ExitCode {
 }
 
 /// Runs the command, and returns its report or its error.
-#[doc(hidden)]
 pub fn perform(arguments: Vec<OsString>, resources: Resources) -> Result<String, String> {
     match cli::parse(arguments) {
         Offline::Recover(flags) => recover::run(&flags, resources),

@@ -7,13 +7,10 @@ use crate::{
 use mooncake_proto::api::PlacementState;
 
 /// The failure code with which the leader ends a stalled download, so that another job's sources get a turn.
-#[doc(hidden)]
 pub const YIELDED: &str = "yielded";
 /// The failure code with which it gives a task's slot to a higher rank.
-#[doc(hidden)]
 pub const PREEMPTED: &str = "preempted";
 /// The failure code with which it gives a blocked task's slot to a lower rank for a while.
-#[doc(hidden)]
 pub const DEFERRED: &str = "deferred";
 
 /// The progress or result of an attempt.

@@ -250,7 +250,6 @@ pub struct JobOptions {
 
 /// Why a job exists and how its nodes were chosen. Kept until the job is pruned.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct JobIntent {
     /// Who requested the job.
     pub purpose: Purpose,
@@ -275,7 +274,6 @@ impl From<Purpose> for JobIntent {
 
 /// Who requested a job. Limits on new jobs do not apply to repairs and drains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Purpose {
     /// A caller or a pin.
     #[default]
@@ -307,7 +305,6 @@ pub(crate) enum Owner {
 
 /// What is known about an error besides its message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Cause {
     /// The name of a [`Code`], which may be from a later release.
     pub code: String,
@@ -472,7 +469,6 @@ impl State {
 
     /// Whether a pause of one source list applies to the other: their first URLs differ at most in the query, which holds a
     /// URL's signature.
-    #[doc(hidden)]
     pub fn share_pauses(&self, a: &Digest, b: &Digest) -> bool {
         let place = |sources| Sources::first(self.blob(sources)?)?.split('?').next();
         place(a) == place(b)
@@ -484,7 +480,6 @@ impl State {
     }
 
     /// The end of the latest pause that the job's sources have asked for, or 0.
-    #[doc(hidden)]
     pub fn source_paused_until_ms(&self, id: &JobId) -> u64 {
         self.data
             .jobs

@@ -35,7 +35,7 @@ mod deletion;
 mod index;
 pub mod invariants;
 mod job;
-#[doc(hidden)]
+#[allow(missing_docs, reason = "the records describe their fields")]
 pub mod log;
 mod model;
 mod names;

@@ -88,7 +88,6 @@ pub(crate) struct Origin {
 
 /// How a model came into the cluster, unless a caller's job asked for it or an earlier release stored it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum Provenance {
     /// Only pins have asked for it.
     Pinned,
@@ -102,7 +101,6 @@ pub enum Provenance {
 
 /// A model's latest download that failed because of its source, rather than its seed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SourceFault {
     /// The source list that was read.
     pub sources: Digest,

@@ -20,7 +20,6 @@ pub(crate) const MAX_NAMES: usize = 256;
 
 /// How a caller named a model version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Naming {
     /// The branch or tag.
     pub name: RefName,
@@ -34,7 +33,6 @@ pub struct Naming {
 
 /// The name that a request moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum RefName {
     /// `main`, because the source has no branches.
     #[default]
@@ -47,7 +45,6 @@ pub enum RefName {
 
 /// A hub's description of a commit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct HubFacts {
     /// The repository's current id.
     pub repo: String,

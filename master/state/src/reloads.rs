@@ -16,7 +16,6 @@ use std::{
 record! {
     /// The reloads of one pin.
     #[derive(Default)]
-    #[non_exhaustive]
     pub struct Reloads {
         default {
             /// The pin's `max_reloading`.

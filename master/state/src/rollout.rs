@@ -16,7 +16,6 @@ pub(crate) const MAX_LEAVING: usize = 512;
 
 /// When a pin's update becomes current.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct PinTerms {
     /// How many of the nodes that had the pin before the update must stage it first.
     pub min_ready: MinReady,
@@ -33,7 +32,6 @@ impl PinTerms {
 
 /// The progress of a pin's update, and of its moves between nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Rollout {
     /// The terms as the caller set them.
     pub terms: PinTerms,

@@ -20,7 +20,6 @@ record! {
 
 /// What a team's token has beyond its scope.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Membership {
     /// The team's name.
     pub team: String,

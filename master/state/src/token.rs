@@ -47,7 +47,6 @@ pub struct Token {
 
 /// What a token is limited to. The default is no limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Restriction {
     /// The models and sources that the token may use.
     pub scope: Option<Scope>,
@@ -71,7 +70,6 @@ impl Restriction {
 
 /// A caller's token. It is copied, so that it outlives a revocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct Author {
     /// The token's name.
     pub name: String,

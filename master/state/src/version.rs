@@ -54,13 +54,11 @@ impl State {
     }
 
     /// Whether pins record their [reloaded engines](crate::Reloads::reloaded).
-    #[doc(hidden)]
     pub fn has_reload_budgets(&self) -> bool {
         self.cluster_version() >= BUDGET_CLUSTER_VERSION
     }
 
     /// Whether the log can record the pauses of sources, and the progress of a node that has disconnected.
-    #[doc(hidden)]
     pub fn has_scheduling(&self) -> bool {
         self.cluster_version() >= SCHEDULING_CLUSTER_VERSION
     }

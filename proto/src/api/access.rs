@@ -9,7 +9,6 @@ use utoipa::ToSchema;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = CreateToken)]
-#[non_exhaustive]
 pub struct TokenRequest {
     /// Identifies the token in lists and in the audit log.
     #[schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._@-]{0,63}$")]
@@ -58,7 +57,6 @@ impl From<CreateToken> for TokenRequest {
 /// What a token is limited to. Fields that do not apply are absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct TokenLimits {
     /// Its models and sources.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -85,7 +83,6 @@ pub struct TokenLimits {
 
 /// A stored token and its limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TokenDetails {
     /// Its name, role and creation time.
     #[serde(flatten)]
@@ -105,7 +102,6 @@ impl TokenDetails {
 /// A newly created token and its limits.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[schema(as = TokenCreated)]
-#[non_exhaustive]
 pub struct NewToken {
     /// What is stored.
     #[serde(flatten)]
@@ -124,7 +120,6 @@ impl NewToken {
 /// The stored tokens. Those in `--admin-token-file` are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = TokenList)]
-#[non_exhaustive]
 pub struct Tokens {
     /// Sorted by name.
     pub tokens: Vec<TokenDetails>,
@@ -132,7 +127,6 @@ pub struct Tokens {
 
 /// The caller's identity and limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct CallerDetails {
     /// Its name and role.
     #[serde(flatten)]
@@ -152,7 +146,6 @@ impl CallerDetails {
 /// Why a job exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum JobKind {
     /// A caller asked for copies, or retried such a job.
     Distribute,
@@ -174,7 +167,6 @@ pub enum JobKind {
 /// Why a job exists, and who asked for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct JobOrigin {
     /// Absent if the master is older than 0.2.0.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -191,7 +183,6 @@ pub struct JobOrigin {
 /// How a version of a pin was given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum VersionKind {
     /// As a source, which a node listed.
     Source,
@@ -204,7 +195,6 @@ pub enum VersionKind {
 
 /// Who added one version to a pin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct VersionOrigin {
     /// The version.
     pub model_ref: ModelRef,
@@ -253,7 +243,6 @@ impl VersionOrigin {
 // The order of the variants is part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum PinAction {
     /// The pin was created with this version.
     Created,
@@ -278,7 +267,6 @@ pub enum PinAction {
 
 /// One change of a pin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct PinEvent {
     /// RFC 3339.
     pub time: String,
@@ -312,7 +300,6 @@ impl PinEvent {
 
 /// The changes of a pin.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct PinHistory {
     /// The latest 100, newest first.
     pub events: Vec<PinEvent>,

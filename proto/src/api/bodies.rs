@@ -13,7 +13,6 @@ use utoipa::ToSchema;
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schema(as = SourceJobRequest)]
-#[non_exhaustive]
 pub struct SourceJob {
     /// Makes the request safe to retry. Default: a new UUID.
     pub job_id: Option<String>,
@@ -77,7 +76,6 @@ impl SourceJob {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(expecting = "an object")]
 #[schema(as = ManifestJobRequest)]
-#[non_exhaustive]
 pub struct ManifestJob {
     /// Makes the request safe to retry. Default: a new UUID.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -158,7 +156,6 @@ impl From<CreateJobRequest> for ManifestJob {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(as = ApplyPin)]
-#[non_exhaustive]
 pub struct PinRequest {
     /// 1 to 63 of `a-z 0-9 . _ -`, starting with a letter or digit.
     #[schema(pattern = "^[a-z0-9][a-z0-9._-]{0,62}$")]

@@ -58,7 +58,6 @@ pub struct ClusterHealth {
 
 /// The response of `GET /api/v1/cluster` and `GET /api/v1/cluster/members`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ClusterReport {
     /// The members and the quorum.
     #[serde(flatten)]
@@ -89,7 +88,6 @@ pub struct ClusterReport {
 
 /// The digest of one master's state. It is equal on masters at the same applied index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct MemberDigest {
     /// The master's id.
     pub id: u64,
@@ -112,7 +110,6 @@ impl MemberDigest {
 
 /// A node that reaches another master, but not the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct CutOffNode {
     /// `host:port`.
     pub node_id: NodeId,
@@ -132,7 +129,6 @@ impl CutOffNode {
 
 /// A master that keeps the cluster version from rising.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct VersionHold {
     /// The master's id.
     pub id: u64,
@@ -181,7 +177,6 @@ impl ClusterReport {
     }
 
     /// The voters that count towards the failure tolerance.
-    #[doc(hidden)]
     pub fn healthy_voters(&self, stopping: &[u64]) -> Vec<u64> {
         let status = &self.health.status;
         let voters = status.members.iter().filter(|member| member.role != "learner");
@@ -204,7 +199,6 @@ impl ClusterReport {
 
 /// A reason why the cluster tolerates fewer failures than it should.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct MasterProblem {
     /// The master's id; for `too_few_voters`, the leader's.
     pub id: u64,
@@ -232,7 +226,6 @@ impl MasterProblem {
 /// The kind of a master's problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum MasterProblemCode {
     /// It does not respond to the leader.
     MasterUnreachable,

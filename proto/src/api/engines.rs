@@ -70,7 +70,6 @@ impl fmt::Display for MaxReloading {
 /// How an engine stands to its pin's current version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum EngineStatus {
     /// It has the version that its node links.
     Loaded,
@@ -92,7 +91,6 @@ pub enum EngineStatus {
 /// Whether an engine takes requests, as its `follow` judges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum EngineAvailability {
     /// It has yet to pass its first health check.
     Starting,
@@ -107,7 +105,6 @@ pub enum EngineAvailability {
 
 /// What `mooncakectl follow` tells its node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct EngineReport {
     /// The pin that the engine follows.
     pub pin: String,
@@ -203,7 +200,6 @@ impl EngineReport {
 /// How many of a pin's engines work. Those of other teams are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct EngineHealth {
     /// The engines that follow the pin.
     pub following: u64,
@@ -222,7 +218,6 @@ pub struct EngineHealth {
 /// Opaque ids of a pin's engines.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct EngineIds {
     /// The engines that follow the pin.
     pub following: Vec<u64>,
@@ -232,7 +227,6 @@ pub struct EngineIds {
 
 /// The engines of a pin that have the same version and status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct EngineGroup {
     /// How they stand.
     pub status: EngineStatus,

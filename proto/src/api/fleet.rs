@@ -17,7 +17,6 @@ pub type Labels = BTreeMap<String, String>;
 /// Changes a node's labels.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct LabelNode {
     /// Sets these assigned labels, and removes those whose value is null.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -29,7 +28,6 @@ pub struct LabelNode {
 
 /// A node's labels. An assigned label overrides a configured one, which overrides a managed one.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct NodeLabels {
     /// The result, which selectors match.
     pub labels: BTreeMap<String, String>,
@@ -45,7 +43,6 @@ pub struct NodeLabels {
 
 /// `GET /api/v1/fleet`: all nodes and pins at one instant.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Fleet {
     /// Sorted by id.
     pub nodes: Vec<FleetNode>,
@@ -58,7 +55,6 @@ pub struct Fleet {
 
 /// A node in the fleet.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct FleetNode {
     /// `host:port`.
     pub node_id: NodeId,

@@ -34,7 +34,6 @@ pub use pins::*;
 pub use placement::*;
 pub use problem::{Problem, ProblemCode, Refusal};
 pub use push::*;
-#[doc(hidden)]
 pub use request::at_most;
 pub use request::{
     ArtifactSpec, ChunkLayout, CreateJobRequest, FileSpec, JobPolicy, ManifestSpec, ModelSpec, ReplicaPolicy,

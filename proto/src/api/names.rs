@@ -12,7 +12,6 @@ pub const NO_ORGANIZATION: &str = "-";
 
 /// `GET /api/v1/models/refs`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct RefList {
     /// Sorted by model id.
     pub models: Vec<ModelRefs>,
@@ -22,7 +21,6 @@ pub struct RefList {
 
 /// The names of one model.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ModelRefs {
     /// Matches in any letter case.
     pub model_id: String,
@@ -34,7 +32,6 @@ pub struct ModelRefs {
 
 /// A branch or tag.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct RefView {
     /// For example `main`.
     pub name: String,
@@ -49,7 +46,6 @@ pub struct RefView {
 
 /// A [`ListRequest`] with the options that later releases added. Older nodes ignore them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct ListSource {
     /// The source and its patterns.
     #[serde(flatten)]
@@ -77,7 +73,6 @@ pub struct ListSource {
 
 /// A node's response to [`ListSource`]. It extends [`super::Listing`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct SourceListing {
     /// The selected files.
     pub manifest: ManifestSpec,
@@ -94,7 +89,6 @@ pub struct SourceListing {
 /// Every file of a commit, whether or not it is staged.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct CommitTree {
     /// The repository's id, as the hub spells it.
     pub repo: String,
@@ -131,7 +125,6 @@ impl CommitTree {
 
 /// One file of a [`CommitTree`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct TreeFile {
     /// Relative to the repository.
     pub path: String,

@@ -15,7 +15,6 @@ pub const STILL_CHECKING: &str = "still_checking";
 /// How the caller chose the nodes of a job with a manifest. Sent as the request's `chosen_by` field.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct ChosenBy {
     /// The labels that the targets were selected by. A retry selects again.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -29,7 +28,6 @@ pub struct ChosenBy {
 
 /// What still depends on a node. It can be stopped once `jobs` and `only_copies` are empty.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct DrainProgress {
     /// The node and its unfinished work.
     #[serde(flatten)]
@@ -50,7 +48,6 @@ impl From<DrainStatus> for DrainProgress {
 
 /// A model that keeps a node from leaving.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct BlockedModel {
     /// The model version.
     pub model_ref: ModelRef,
@@ -67,7 +64,6 @@ impl BlockedModel {
 
 /// `GET /api/v1/pins/{name}`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct PinDetails {
     /// The pin and its progress.
     #[serde(flatten)]
@@ -123,7 +119,6 @@ pub struct PinDetails {
 /// `GET /api/v1/pins`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = PinList)]
-#[non_exhaustive]
 pub struct PinPage {
     /// Sorted by name.
     pub pins: Vec<PinDetails>,
@@ -131,7 +126,6 @@ pub struct PinPage {
 
 /// A node, and its status for people.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct NodeEntry {
     /// The node.
     #[serde(flatten)]
@@ -175,7 +169,6 @@ impl From<NodeView> for NodeEntry {
 /// `GET /api/v1/nodes`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = NodeList)]
-#[non_exhaustive]
 pub struct NodePage {
     /// Sorted by id.
     pub nodes: Vec<NodeEntry>,
@@ -192,7 +185,6 @@ impl From<NodeList> for NodePage {
 /// Whose pin it is, from the point of view of a scoped token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum PinTeam {
     /// The caller's team owns it.
     Own,
@@ -229,7 +221,6 @@ impl PinDetails {
 
 /// `GET /api/v1/models/copies`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ModelDetails {
     /// The model version.
     #[serde(flatten)]
@@ -249,7 +240,6 @@ pub struct ModelDetails {
 
 /// What a model's configuration and headers say about it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ModelSummary {
     /// For example `LlamaForCausalLM`.
     pub architecture: Option<String>,
@@ -261,7 +251,6 @@ pub struct ModelSummary {
 
 /// A part of a model that has its own weights.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct ModelComponent {
     /// For example `model`, `vae` or `mmproj`.
     pub name: String,
@@ -290,7 +279,6 @@ impl ModelDetails {
 
 /// Why one copy exists, and what keeps it from eviction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct CopyDetails {
     /// The node.
     pub node_id: NodeId,
@@ -316,7 +304,6 @@ impl CopyDetails {
 
 /// Something that keeps a copy from eviction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Hold {
     /// For programs.
     pub kind: HoldKind,
@@ -335,7 +322,6 @@ impl Hold {
 /// What keeps a copy from eviction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum HoldKind {
     /// A pin that selects the node keeps this version.
     Pin,

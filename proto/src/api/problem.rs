@@ -211,7 +211,6 @@ pub struct Problem {
 
 /// An error response of a source, or of a service on the way to it. A problem document has it as `refusal`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Refusal {
     /// Who refused, such as `the hub at huggingface.co`.
     pub by: String,

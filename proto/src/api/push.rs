@@ -25,7 +25,6 @@ pub const MAX_BASE_FILES: usize = 4096;
 /// Creates a job whose files the caller uploads.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
-#[non_exhaustive]
 pub struct PushRequest {
     /// Makes the request safe to retry. Default: a new UUID.
     pub job_id: Option<String>,
@@ -78,7 +77,6 @@ impl PushRequest {
 
 /// Where a push stands.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct PushStatus {
     /// The version.
     pub model_ref: ModelRef,
@@ -123,7 +121,6 @@ impl PushStatus {
 
 /// What the caller can send deltas against.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UploadOffer {
     /// The SHA-256 of each file. A delta names its base file by its index here.
     pub base_files: Vec<Digest>,
@@ -131,7 +128,6 @@ pub struct UploadOffer {
 
 /// What the seed wants.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct UploadPlan {
     /// Every block of a file but its last has this size.
     pub block_size_bytes: u32,
@@ -143,7 +139,6 @@ pub struct UploadPlan {
 
 /// The blocks that a seed lacks of one file.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct MissingBlocks {
     /// In the manifest.
     pub path: String,
@@ -155,7 +150,6 @@ pub struct MissingBlocks {
 
 /// Precedes each block of an upload, as three little-endian numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BlockHeader {
     /// Its number.
     pub block: u32,

@@ -10,7 +10,6 @@ use utoipa::ToSchema;
 
 /// Reads a list, and keeps one entry more than its limit: enough to see that it is over, and no memory for what is
 /// refused anyway (`{},` are three bytes, an entry is hundreds).
-#[doc(hidden)]
 pub fn at_most<'de, const LIMIT: usize, T, D>(deserializer: D) -> Result<Option<Vec<T>>, D::Error>
 where
     T: Deserialize<'de>,

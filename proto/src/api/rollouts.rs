@@ -23,7 +23,6 @@ pub const MAX_PIN_USES: usize = 1024;
 
 /// How many of a pin's nodes must have an update before it becomes current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum MinReady {
     /// This many, or all if there are fewer.
     Nodes(u32),
@@ -112,7 +111,6 @@ impl ToSchema for MinReady {}
 /// The state of a pin's rollout. Older masters omit it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
-#[non_exhaustive]
 pub struct PinRollout {
     /// Changes with the pin and its progress. Pass it as `since` to wait for a change.
     pub version: u64,
@@ -143,7 +141,6 @@ pub struct PinRollout {
 
 /// The position in the log at which an update began, for the `began` of the request that makes it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct UpdateBegun {
     /// Null before cluster version 14, where updates have no order.
     pub began: Option<u64>,
@@ -155,7 +152,6 @@ pub const SUPERSEDED: &str = super::WarningCode::Superseded.name();
 /// Replaces the list of nodes on which engines use a pin. Those that it matches get it, also beyond its `count`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct PinUse {
     /// At most 1,024 nodes in total. Unknown nodes are ignored, and a version that is not kept counts as the current one.
     pub versions: Vec<VersionUse>,
@@ -164,7 +160,6 @@ pub struct PinUse {
 /// The nodes that need one version of a pin.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct VersionUse {
     /// The version.
     pub model_ref: ModelRef,

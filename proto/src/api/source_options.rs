@@ -9,7 +9,6 @@ const MAX_OPTIONS: usize = 32;
 /// Which option it is.
 // The order of the variants is part of the stored format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub enum OptionKind {
     /// One that only the caller knows.
     Other,

@@ -7,7 +7,6 @@ use utoipa::ToSchema;
 
 /// The teams that have a token, a pin or a quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TeamList {
     /// Sorted by name. A scoped token sees only its own.
     pub teams: Vec<TeamView>,
@@ -15,7 +14,6 @@ pub struct TeamList {
 
 /// One team.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct TeamView {
     /// As its tokens name it.
     pub name: String,
@@ -33,7 +31,6 @@ pub struct TeamView {
 /// Sets or removes a team's quota.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct SetQuota {
     /// Null removes it.
     #[serde(deserialize_with = "Option::deserialize")]
@@ -44,7 +41,6 @@ pub struct SetQuota {
 /// Hands a pin over.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[non_exhaustive]
 pub struct TransferPin {
     /// The team that owns it from now on. Null: none.
     #[serde(deserialize_with = "Option::deserialize")]
@@ -54,7 +50,6 @@ pub struct TransferPin {
 
 /// A pin after its hand-over.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct PinTransferred {
     /// The pin.
     #[serde(flatten)]

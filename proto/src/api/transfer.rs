@@ -7,7 +7,6 @@ use utoipa::ToSchema;
 
 /// A job's status, with the fields that later releases added.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct JobDetails {
     /// The job and its progress.
     #[serde(flatten)]
@@ -38,7 +37,6 @@ impl JobDetails {
 
 /// One job in a list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct JobEntry {
     /// The job and its progress.
     #[serde(flatten)]
@@ -61,7 +59,6 @@ impl JobEntry {
 /// A page of jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = JobList)]
-#[non_exhaustive]
 pub struct JobPage {
     /// Newest first.
     pub jobs: Vec<JobEntry>,
@@ -71,7 +68,6 @@ pub struct JobPage {
 
 /// Blocks that came from peers, including repeated ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Transfer {
     /// Their length on the wire, without protocol headers.
     pub wire_bytes: u64,

@@ -11,7 +11,6 @@ pub const TRANSFERS_FILE: &str = ".mooncake/transfers.json";
 // The variants are in the order of their importance to an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[non_exhaustive]
 pub enum WaitReason {
     /// The node and a peer do not accept each other's certificate.
     PeerCertificate,
@@ -115,7 +114,6 @@ pub const NO_PEER_SENDS: &str = "no peer is sending blocks";
 
 /// Why one placement is not finished. Advisory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
 pub struct Wait {
     /// The placement's node.
     pub node_id: NodeId,
@@ -149,7 +147,6 @@ impl Wait {
 
 /// The transfers that are running on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeTransfers {
     /// Sorted by model.
     pub transfers: Vec<NodeTransfer>,
@@ -157,7 +154,6 @@ pub struct NodeTransfers {
 
 /// One running transfer, as its node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
 pub struct NodeTransfer {
     /// What it brings.
     pub model_ref: ModelRef,

@@ -16,7 +16,6 @@ macro_rules! codes {
     ($($variant:ident = $name:literal, $subject:ident;)*) => {
         /// The kind of a [`Warning`]. It is sent and stored by name, so that a code from a later release survives.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        #[non_exhaustive]
         pub enum WarningCode {
             $(#[doc = concat!("`", $name, "`")] $variant,)*
         }

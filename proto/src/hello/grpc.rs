@@ -167,7 +167,6 @@ async fn dial(
 }
 
 /// A gRPC server that closes the connections of hosts that have vanished.
-#[doc(hidden)]
 pub fn grpc_server() -> Server {
     Server::builder()
         .http2_keepalive_interval(Some(KEEP_ALIVE_INTERVAL))

@@ -37,7 +37,6 @@ const HASHES: [(FileHash, usize, &[&str]); 4] = [
 
 /// An MD5, SHA-1 or SHA-512 digest that names its algorithm, or a SHA-256 digest in base64.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ExtraDigest {
     /// The algorithm.
     pub hash: FileHash,

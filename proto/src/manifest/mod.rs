@@ -19,7 +19,6 @@ mod validate;
 
 pub use blocks::{BlockMap, BlockRange, block_size_for, root};
 pub use checksum::Checksum;
-#[doc(hidden)]
 pub use extra_digest::{ExtraDigest, FileHash};
 pub use faults::{Fault, Faults, MAX_FAULTS};
 pub use objects::ObjectIds;
@@ -27,7 +26,6 @@ pub use validate::{
     DEFAULT_MAX_ATTEMPTS, Examined, MAX_ATTEMPTS, MAX_DEADLINE_S, ValidJob, ValidateOptions, examine,
     validate,
 };
-#[doc(hidden)]
 pub use validate::{Terms, validate_manifest, validate_targets};
 
 use crate::{
@@ -139,7 +137,6 @@ impl Manifest {
     }
 
     /// The checksums that are [`ExtraDigest`]s.
-    #[doc(hidden)]
     pub fn extra_digests(&self) -> impl Iterator<Item = ExtraDigest> {
         self.files
             .iter()
@@ -147,7 +144,6 @@ impl Manifest {
     }
 
     /// Whether there is any of the [`Self::extra_digests`].
-    #[doc(hidden)]
     pub fn has_extra_digests(&self) -> bool {
         self.extra_digests().next().is_some()
     }

@@ -15,7 +15,6 @@ const INTERVAL: Duration = Duration::from_millis(100);
 
 /// The highest values of any one target node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Usage {
     /// Bytes read from the disk. Hits in the page cache do not count.
     pub disk_read_bytes: u64,

@@ -6,7 +6,6 @@
 
 pub mod attach;
 pub mod fleet;
-#[doc(hidden)]
 pub mod node;
 mod pins;
 pub mod rates;

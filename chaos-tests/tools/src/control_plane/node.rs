@@ -231,7 +231,7 @@ impl<'a> Node<'a> {
                         Down::BlobPart(part) => {
                             self.sources.extend(Sources::first(&part.data).map(|url| (part.digest.to_vec(), url.into())));
                         }
-                        Down::Welcome(_) | Down::Reclaimed(_) | Down::Pulled(_) => {}
+                        Down::Ranks(_) | Down::Welcome(_) | Down::Reclaimed(_) | Down::Pulled(_) => {}
                     }
                 }
             }
@@ -246,7 +246,7 @@ impl<'a> Node<'a> {
     async fn respond(&mut self, request: pb::Request) -> Result<()> {
         let code = match request.body {
             Some(request::Body::Cancel(_)) => return Ok(()),
-            Some(request::Body::Access(_)) => None,
+            Some(request::Body::Access(_) | request::Body::Dial(_)) => None,
             Some(request::Body::Check(check)) => {
                 let is_staged = self.staged.iter().any(|copy| copy.model == check.model);
                 (!is_staged).then_some(COPY_LOST)
@@ -268,6 +268,7 @@ impl<'a> Node<'a> {
             code: code.into(),
             message: "a simulated node has no such files".into(),
             retryable: false,
+            ..Default::default()
         });
         self.send(Up::Response(pb::Response {
             id: request.id,

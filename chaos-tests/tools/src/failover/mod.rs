@@ -73,7 +73,6 @@ impl Fault {
 
 /// A row of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Event {
     /// The leader is lost.
     Lost(Fault),

@@ -6,7 +6,6 @@ use std::{path::PathBuf, time::Duration};
 
 /// Settings in addition to [`Setup`].
 #[derive(Clone, Debug, Default)]
-#[non_exhaustive]
 pub struct Options {
     /// The nodes' `--direct-io`.
     pub direct_io: DirectIo,
@@ -57,7 +56,6 @@ impl Options {
 
 /// A receiver that is measured. It extends the released [`Side`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum Subject {
     /// The floor that writes through the page cache.
     Floor,

@@ -39,7 +39,6 @@ const RECENT_BASES: usize = 16;
 
 /// The value of `--compression`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-#[non_exhaustive]
 pub enum Compression {
     /// Unless the link is faster than the codec
     #[default]

@@ -6,7 +6,6 @@ use zstd_safe::DCtx;
 
 /// Why a block cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum DecodeError {
     /// No encoder writes these bytes for a block of this length.
     #[error("the encoded block is malformed")]

@@ -98,7 +98,6 @@ const TYPE_NAMES: &str = "F32 F16 Q4_0 Q4_1 - - Q5_0 Q5_1 Q8_0 Q8_1 Q2_K Q3_K Q4
 
 /// What the header of a GGUF file says.
 #[derive(Debug, Default)]
-#[non_exhaustive]
 pub struct GgufHeader {
     /// The least length of the file. A tensor of an unknown type counts as empty.
     pub length: u64,

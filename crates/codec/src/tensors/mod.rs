@@ -21,7 +21,6 @@ const MAX_TENSORS: usize = 1 << 18;
 
 /// A file format whose header lists tensors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Format {
     /// A JSON header after its length.
     Safetensors,

@@ -32,7 +32,6 @@ pub(super) const POINTER_BYTES: RangeInclusive<u64> = 126..=141;
 
 /// Bytes of a file that [`Declarations::record`] needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Read {
     /// Its position in the list of files.
     pub file: usize,

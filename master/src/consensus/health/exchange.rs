@@ -63,7 +63,7 @@ async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: boo
     if let (Some(state), Some(response)) = (state.in_term(term), report) {
         let peer = state.peers.entry(id).or_default();
         peer.hold = version::hold_of(&response);
-        peer.report = Some((convert(response.get_ref()), now));
+        peer.report = Some((response.get_ref().clone(), now));
         peer.is_stopping = response.get_ref().is_stopping;
         peer.unreachable
             .clone_from(&response.get_ref().unreachable_masters);

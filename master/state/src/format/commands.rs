@@ -446,7 +446,6 @@ impl PolicyChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 #[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
-#[non_exhaustive]
 pub enum PlacementChange {
     /// Creates a job and records its intent.
     CreateJob {
@@ -563,7 +562,6 @@ impl PlacementChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 #[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
-#[non_exhaustive]
 pub enum NameChange {
     /// A caller's job or pin. A job's name moves when its model is sealed, and a pin's when the version is current.
     Request { change: PlacementChange, naming: Naming },
@@ -607,7 +605,6 @@ impl NameChange {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 #[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
-#[non_exhaustive]
 pub enum MetadataChange {
     /// Sets or removes some of the assigned labels, and replaces all of the managed ones.
     LabelNode {
@@ -657,7 +654,6 @@ impl MetadataChange {
 /// The payload of [`Command::Access`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
-#[non_exhaustive]
 pub enum AccessChange {
     /// [`crate::PolicyChange::CreateToken`] for a token with limits.
     CreateToken {
@@ -688,7 +684,6 @@ pub enum AccessChange {
         command: Box<Command>,
     },
     /// How [`Command::decode`] represents an entry with fields that `command` cannot hold.
-    #[doc(hidden)]
     #[serde(skip)]
     Extended {
         entry: Box<Entry>,

@@ -142,7 +142,6 @@ impl State {
     }
 
     /// Applies an entry as the log would store it at this state's cluster version, for dry runs and simulations.
-    #[doc(hidden)]
     pub fn apply_entry(&mut self, index: u64, entry: Entry) -> Applied {
         self.conclude(index, entry.for_version(self.cluster_version()))
     }
