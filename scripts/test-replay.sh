@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Checks that masters of recent releases and of this checkout cannot diverge: logs must give the same result and digest
+# Checks that masters of the last release and of this checkout cannot diverge: logs must give the same result and digest
 # at every entry in both state machines.
 # Usage: scripts/test-replay.sh [LOG...]
 #   LOG  more logs than the generated ones, from a soak that ran with MOONCAKE_SAVE_LOGS=LOG and
@@ -10,17 +10,13 @@ for log; do logs+=("$(realpath "$log")"); done
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
-# Each with its cluster version.
-releases=(fd15eed:11 63c6374:14 a31f5c9:18)
+release=2a01fce cluster_version=21
 work=$mooncake_cache/replay
 mkdir -p "$work"
 
 # build NAME: builds the example against the state machine in $work/NAME. The version keeps the builds apart.
 build() {
     install -D master/state/examples/replay.rs -t "$work/$1/master/state/examples"
-    # That release has only one format of entries.
-    [ "$1" != fd15eed ] || sed -i 's/apply_encoded(\(.*\), &bytes)?/apply(\1, \&mooncake_state::Command::decode(\&bytes)?)/' \
-        "$work/$1/master/state/examples/replay.rs"
     sed -i "s/^version = \"[^\"]*/&+$1/" "$work/$1/Cargo.toml"
     (cd "$work/$1" && cargo build --quiet --target-dir "$work/target" -p mooncake-state --example replay)
     cp "$work/target/debug/examples/replay" "$work/replay-$1"
@@ -31,25 +27,22 @@ mkdir "$work/new"
 git ls-files -z --cached --others --exclude-standard | tar -c --null --ignore-failed-read -T - | tar -x --touch -C "$work/new"
 build new
 
-for pair in "${releases[@]}"; do
-    release=${pair%:*}
-    mkdir -p "$work/$release"
-    git archive "$release" | tar -x -C "$work/$release"
-    build "$release"
-    (cd "$work/new" && MOONCAKE_WRITE_HISTORIES=$work/all.log MOONCAKE_HISTORY_VERSION=${pair#*:} \
-        cargo test --quiet --target-dir "$work/target" -p mooncake-state --lib histories_apply_every_released_command)
-    [ "$pair" != "${releases[-1]}" ] || cat /dev/null "${logs[@]}" >>"$work/all.log"
+mkdir -p "$work/$release"
+git archive $release | tar -x -C "$work/$release"
+build $release
+(cd "$work/new" && MOONCAKE_WRITE_HISTORIES=$work/all.log MOONCAKE_HISTORY_VERSION=$cluster_version \
+    cargo test --quiet --target-dir "$work/target" -p mooncake-state --lib histories_apply_every_released_command)
+cat /dev/null "${logs[@]}" >>"$work/all.log"
 
-    "$work/replay-$release" <"$work/all.log" >"$work/old.txt" &
-    "$work/replay-new" <"$work/all.log" >"$work/new.txt"
-    wait $!
-    if ! cmp "$work/old.txt" "$work/new.txt"; then
-        diff "$work/old.txt" "$work/new.txt" | head -n 4
-        echo "the state machines diverge. The line numbers are those of $work/all.log" >&2
-        exit 1
-    fi
-    echo "$(wc -l <"$work/new.txt") entries and snapshots give the same results as in $release"
-done
+"$work/replay-$release" <"$work/all.log" >"$work/old.txt" &
+"$work/replay-new" <"$work/all.log" >"$work/new.txt"
+wait $!
+if ! cmp "$work/old.txt" "$work/new.txt"; then
+    diff "$work/old.txt" "$work/new.txt" | head -n 4
+    echo "the state machines diverge. The line numbers are those of $work/all.log" >&2
+    exit 1
+fi
+echo "$(wc -l <"$work/new.txt") entries and snapshots give the same results as in $release"
 
 # The injected bug changes no reply: a deleted pin stops protecting its old versions.
 sed -i 's/self.protect_old_versions(name);//' "$work/new/master/state/src/apply/pins.rs"

@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# Runs rolling upgrades in mid-job, from earlier releases to this checkout.
+# Upgrades clusters to this checkout: from every release after a full stop, and from the last one also in mid-job.
 # Usage: scripts/test-upgrade.sh [RELEASE...]
 #        scripts/test-upgrade.sh RELEASE --write-fixture FILE
 #   RELEASE          a directory with a release's three binaries, or a commit to build them from, once
-#                    [default: 228eae4 493085f 200ef75 fd15eed 63c6374 a31f5c9]
-#   --write-fixture  instead, write the archive for chaos-tests/tests/fixtures
+#                    [default: 228eae4 493085f 200ef75 fd15eed 63c6374 a31f5c9 2a01fce]
+#   --write-fixture  instead, have the last release write the archive for chaos-tests/tests/fixtures
 set -euo pipefail
 repo=$(realpath "$(dirname "$0")/..")
 
@@ -17,7 +17,7 @@ if [[ ${1:-} == --write-fixture* && ${#releases[@]} != 1 ]]; then
     echo "--write-fixture needs exactly one RELEASE" >&2
     exit 2
 fi
-[[ ${#releases[@]} != 0 ]] || releases=(228eae4 493085f 200ef75 fd15eed 63c6374 a31f5c9)
+[[ ${#releases[@]} != 0 ]] || releases=(228eae4 493085f 200ef75 fd15eed 63c6374 a31f5c9 2a01fce)
 
 "$repo/scripts/setup.sh"
 # shellcheck source=scripts/env.sh

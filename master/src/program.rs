@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use crate::config::{ConfigError, Settings};
+use crate::config::{Config, ConfigError};
 use crate::{offline, resources::Resources, server};
 use mooncake_runtime::{
     listen::wait_for_host,
@@ -25,12 +25,8 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
         return offline::execute(arguments, resources);
     }
     ignore_hangups();
-    let Settings {
-        config,
-        max_cluster_version,
-        check_config,
-    } = match Settings::load(arguments) {
-        Ok(settings) => settings,
+    let config = match Config::load(arguments) {
+        Ok(config) => config,
         // Help and version go to stdout and are no failure; clap knows which is which.
         Err(ConfigError::Usage(error)) => error.exit(),
         Err(ConfigError::Invalid(reason)) => {
@@ -43,7 +39,7 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
         eprintln!("error: {reason}");
         return ExitCode::from(2);
     }
-    if check_config {
+    if config.check_config {
         let checked = server::check(&config);
         logging::flush();
         if let Err(reason) = checked {
@@ -59,10 +55,6 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
             return ExitCode::FAILURE;
         }
     }
-    if let Some(version) = max_cluster_version {
-        tracing::info!(version, "holding the cluster version (--max-cluster-version)");
-    }
-    resources.hold_cluster_version(max_cluster_version);
     raise_open_files();
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,

@@ -14,13 +14,6 @@ pub struct Resources {
     pub(crate) versions: Versions,
 }
 
-impl Resources {
-    /// Applies `--max-cluster-version`.
-    pub fn hold_cluster_version(&mut self, version: Option<u32>) {
-        self.versions.hold = version;
-    }
-}
-
 /// The cluster versions that a master accepts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Versions {

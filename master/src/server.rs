@@ -14,6 +14,7 @@ use mooncake_proto::hello::{Secret, check_listen};
 use mooncake_raft_store::OpenError;
 use mooncake_runtime::input::{PathKind, check_writable};
 use mooncake_runtime::process::{Signals, Stop, notify_ready, reload_on_hangup};
+use mooncake_state::MIN_CLUSTER_VERSION;
 use mooncake_tls::Identity;
 
 use crate::config::{Config, Listen, MemberAddress};
@@ -47,6 +48,18 @@ pub enum RunError {
     /// The log needs a newer program.
     #[error("{0}")]
     TooOld(Arc<str>),
+    /// `--max-cluster-version` would keep the cluster at a version that this release does not serve.
+    #[error(
+        "--max-cluster-version is {hold} and the data directory is at cluster version {stored}, but this release needs \
+         {MIN_CLUSTER_VERSION}. Nothing was changed. Set the hold to {MIN_CLUSTER_VERSION} or remove it, after which no release \
+         before 0.6.0 can open the data, or start the old program again"
+    )]
+    HoldTooLow {
+        /// The flag's value.
+        hold: u32,
+        /// The version at the end of the log.
+        stored: u32,
+    },
     /// A runtime failure.
     #[error("{0}")]
     Failed(Arc<str>),
@@ -57,18 +70,13 @@ impl RunError {
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Removed(_) | Self::Start(StartError::Removed(_)) => 3,
-            Self::TooOld(_) | Self::Start(StartError::TooOld(_)) => 3,
+            Self::TooOld(_) | Self::Start(StartError::TooOld(_)) | Self::HoldTooLow { .. } => 3,
             Self::Start(StartError::Open(OpenError::Newer { .. } | OpenError::Restore { .. })) => 3,
             Self::Bootstrap(BootstrapError::Raft(_) | BootstrapError::Stopped) => 1,
             Self::Bootstrap(_) => 3,
             _ => 1,
         }
     }
-}
-
-/// Runs the master until a signal or a failure.
-pub async fn run(config: Config) -> Result<(), RunError> {
-    serve(config, Resources::default(), signals()?).await
 }
 
 /// The signals that stop this process.
@@ -83,9 +91,10 @@ pub(crate) fn signals() -> Result<BoxStream<'static, Stop>, RunError> {
 /// Builds a master, and runs it until it fails or `signals` stops it.
 pub async fn serve(
     config: Config,
-    resources: Resources,
+    mut resources: Resources,
     mut signals: BoxStream<'static, Stop>,
 ) -> Result<(), RunError> {
+    resources.versions.hold = config.max_cluster_version;
     tokio::select! {
         // A signal must not wait for a long recovery.
         biased;
@@ -142,7 +151,26 @@ fn advertised(config: &Config, rpc: SocketAddr, http: SocketAddr) -> MemberAddre
     }
 }
 
+/// Refuses a hold under which this master could never serve, before Raft writes anything.
+fn check_hold(config: &Config, resources: &Resources) -> Result<(), RunError> {
+    let Some(hold) = config.max_cluster_version else {
+        return Ok(());
+    };
+    if hold < MIN_CLUSTER_VERSION {
+        let stored = crate::offline::stored_cluster_version(&config.data_dir, resources)?;
+        if stored < MIN_CLUSTER_VERSION {
+            return Err(RunError::HoldTooLow { hold, stored });
+        }
+    }
+    tracing::info!(
+        version = hold,
+        "holding the cluster version (--max-cluster-version)"
+    );
+    Ok(())
+}
+
 async fn start(config: Config, resources: &Resources) -> Result<Running, RunError> {
+    check_hold(&config, resources)?;
     let (secret, admin_file) = credentials(&config).map_err(RunError::Setup)?;
     let tls = secret.as_ref().and_then(Secret::tls).cloned();
     let audit_log = config
@@ -198,6 +226,9 @@ async fn start(config: Config, resources: &Resources) -> Result<Running, RunErro
     if admin_file.is_none() {
         let callers = match config.anonymous.allow_anonymous {
             true => format!("anyone who can reach {http_address} controls the cluster"),
+            false if !http_address.ip().is_loopback() && !http_address.ip().is_unspecified() => {
+                format!("only callers on loopback are served, so {http_address} refuses every request")
+            }
             false => "callers on loopback control the cluster, and others are refused".into(),
         };
         tracing::warn!("tokens are disabled: {callers}. Set --admin-token-file");

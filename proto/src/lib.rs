@@ -40,8 +40,8 @@ pub mod text;
 pub mod time;
 
 /// The protocol version that this build speaks; it also speaks [`PROTOCOL_VERSION_MIN`].
-pub const PROTOCOL_VERSION: u32 = 1;
-/// The oldest protocol version that this build still speaks.
+pub const PROTOCOL_VERSION: u32 = 2;
+/// The protocol version of 0.6.0. Earlier releases name the same one, and [`hello`] refuses them by their release.
 pub const PROTOCOL_VERSION_MIN: u32 = 1;
 /// The cluster id used where none is configured (Mooncake's own default).
 pub const DEFAULT_CLUSTER_ID: &str = "mooncake_cluster";

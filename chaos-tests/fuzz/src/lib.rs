@@ -14,7 +14,7 @@ use mooncake_proto::{
     text::escape,
 };
 use mooncake_runtime::units;
-use mooncake_state::{Command, State};
+use mooncake_state::{State, log::Entry};
 use std::path::{Component, Path};
 
 /// The target with this name.
@@ -86,11 +86,12 @@ fn wire(data: &[u8]) {
     });
 }
 
-/// Commands, snapshots, manifests, Raft records and backups.
+/// Log entries of every release, snapshots, manifests, Raft records and backups.
 fn stored(data: &[u8]) {
-    if let Ok(command) = Command::decode(data) {
-        assert_eq!(Command::decode(&command.encode().unwrap()).unwrap(), command);
+    if let Ok(entry) = Entry::decode(data) {
+        assert_eq!(Entry::decode(&entry.encode().unwrap()).unwrap(), entry);
     }
+    let _ = State::new().apply_encoded(1, data);
     if let Ok(state) = State::decode_snapshot(data) {
         State::decode_snapshot(&state.encode_snapshot()).unwrap();
     }

@@ -78,7 +78,7 @@ mod tests {
         log.seal(&report);
         log.stage(&report);
         let now_ms = log.state.time_ms() + log.state.limits().job_ttl_ms;
-        log.apply(mooncake_state::Command::Prune { now_ms });
+        log.append(mooncake_state::log::Mutation::Prune {}.at(now_ms));
         let mut run = Run::new();
         run.create("a", 10, 20, created);
         run.read_problem("a", 30, 40, JobNotFound, log.index() - 1);

@@ -5,7 +5,7 @@
 
 use anyhow::{Context, Result};
 use mooncake_raft_store::{Entry, LogId, Offline, OpenOptions, Store};
-use mooncake_state::{Command, State};
+use mooncake_state::{State, log};
 use openraft::{EntryPayload, storage::RaftLogReader, storage::RaftLogStorage};
 use std::{
     fs::File,
@@ -29,14 +29,14 @@ pub struct LogEntry {
     /// The term of the leader that wrote it.
     pub term: u64,
     /// None: it is one of Raft's own.
-    pub command: Option<Command>,
+    pub command: Option<log::Entry>,
 }
 
 impl LogEntry {
     /// Decodes the command in a Raft entry.
     pub fn decode(entry: &Entry) -> Result<Self> {
         let command = match &entry.payload {
-            EntryPayload::Normal(command) => Some(Command::decode(&command.0)?),
+            EntryPayload::Normal(command) => Some(log::Entry::decode(&command.0)?),
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
         Ok(Self {
@@ -149,7 +149,12 @@ impl Merged {
         writeln!(file, "snapshot {}", hex(state.encode_snapshot()))?;
         for entry in self.entries.iter().filter(|entry| entry.index >= first) {
             if let Some(command) = &entry.command {
-                writeln!(file, "{} {}", entry.index, hex(command.encode()?))?;
+                writeln!(
+                    file,
+                    "{} {}",
+                    entry.index,
+                    hex(command.encode().expect("it was in a log"))
+                )?;
             }
         }
         Ok(file.flush()?)
@@ -279,7 +284,7 @@ mod tests {
     #[test]
     fn one_index_and_term_with_two_contents_is_a_conflict() {
         let mut other = log(&[1, 1]);
-        other.entries[1].command = Some(Command::Tick { now_ms: 1 });
+        other.entries[1].command = Some(log::Mutation::Prune {}.at(1));
         let conflicts = merge(vec![(1, log(&[1, 1])), (2, other)], 2).conflicts;
         assert!(conflicts[0].contains("other content"), "{conflicts:?}");
     }
@@ -320,7 +325,7 @@ mod tests {
         };
         let store = Store::open(dir.path(), options).unwrap();
         let mut writer = store.take_log_store().unwrap();
-        let tick = Command::Tick { now_ms: 5 };
+        let tick = log::Mutation::Prune {}.at(5);
         let payloads = [
             EntryPayload::Blank,
             EntryPayload::Normal(mooncake_raft_store::Command(tick.encode().unwrap())),

@@ -4,7 +4,7 @@
 
 use super::{Evidence, Findings};
 use mooncake_proto::{api::JobStatus, ids::JobId};
-use mooncake_state::{Command, Job, State};
+use mooncake_state::{Job, State, log::Mutation};
 
 pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     for fault in evidence.replay.iter().flat_map(|replay| &replay.false_outcomes) {
@@ -12,9 +12,14 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     }
 }
 
-/// What is wrong after `command` has changed the job. `before` is set if the command is a report.
-pub(super) fn judge(id: &JobId, before: Option<&State>, command: &Command, after: &State) -> Option<String> {
-    let job = after.job(id).filter(|_| after.has_outcomes())?;
+/// What is wrong after `mutation` has changed the job. `before` is set if it is a report.
+pub(super) fn judge(
+    id: &JobId,
+    before: Option<&State>,
+    mutation: &Mutation,
+    after: &State,
+) -> Option<String> {
+    let job = after.job(id)?;
     let is_lost = |node: &&_| after.node(node).is_some() && !after.is_staged(&job.model, node);
     if job.status == JobStatus::Completed
         && let Some(node) = job.targets.iter().find(is_lost)
@@ -35,7 +40,7 @@ pub(super) fn judge(id: &JobId, before: Option<&State>, command: &Command, after
             "after job {id}, a download reads a source that no live job names"
         ));
     }
-    let (Some(before), Command::ReportFailed { report, .. }) = (before, command.inner()) else {
+    let (Some(before), Mutation::ReportFailed { report, .. }) = (before, mutation) else {
         return None;
     };
     let read = before

@@ -7,7 +7,8 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
 };
 use mooncake_state::{
-    Command, DeleteScope, Operation, PlacementChange, Reply, ReportId, State, TaskKind, invariants,
+    DeleteScope, Reply, ReportId, State, TaskKind, invariants,
+    log::{Entry, Mutation},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -173,16 +174,17 @@ impl Replay {
         *running = now;
     }
 
-    fn apply(&mut self, state: &mut State, index: u64, command: &Command) {
+    fn apply(&mut self, state: &mut State, index: u64, entry: &Entry) {
+        let command = &entry.mutation;
         *self.commands.entry(command.name()).or_default() += 1;
         let report = report_of(command);
-        let is_prune = matches!(command, Command::Prune { .. });
+        let is_prune = matches!(command, Mutation::Prune { .. });
         let before = (report.is_some() || is_prune).then(|| state.clone());
         // A pin's job is created without `Reply::Job`.
         let new_job = command
             .created()
             .filter(|create| state.job(&create.job).is_none());
-        let applied = state.apply(index, command);
+        let applied = state.apply_entry(index, entry.clone());
         let judge = |id| super::outcomes::judge(id, before.as_ref(), command, state);
         self.false_outcomes.extend(applied.jobs.iter().filter_map(judge));
         if let (true, Some(before)) = (is_prune, &before) {
@@ -198,7 +200,7 @@ impl Replay {
         if applied.reply == Reply::Done {
             self.count_eviction(command);
         }
-        if let (Command::AuthoriseAcquire { model, .. }, Reply::Done) = (command, &applied.reply) {
+        if let (Mutation::AuthoriseAcquire { model, .. }, Reply::Done) = (command, &applied.reply) {
             self.overlapping_downloads.extend(overlap(index, model, state));
         }
         if let Some(create) = new_job
@@ -232,21 +234,13 @@ impl Replay {
         self.expired.get(job).is_some_and(|at| *at <= index)
     }
 
-    fn count_eviction(&mut self, command: &Command) {
-        match command {
-            Command::Lifecycle {
-                operation:
-                    Operation::DeleteModel {
-                        scope: DeleteScope::Evict { .. },
-                        ..
-                    },
+    fn count_eviction(&mut self, mutation: &Mutation) {
+        match mutation {
+            Mutation::DeleteModel {
+                scope: DeleteScope::Evict { .. },
                 ..
             } => self.evictions += 1,
-            Command::Placement { change, .. }
-                if matches!(**change, PlacementChange::EvictExpendable { .. }) =>
-            {
-                self.expendable_evictions += 1
-            }
+            Mutation::EvictExpendable { .. } => self.expendable_evictions += 1,
             _ => {}
         }
     }
@@ -299,36 +293,24 @@ impl Replay {
     }
 }
 
-fn deleted_by(command: &Command) -> Option<&ModelRef> {
-    match command {
-        Command::Lifecycle {
-            operation: Operation::DeleteModel { model, .. },
-            ..
-        } => Some(model),
-        Command::Placement { change, .. } => match &**change {
-            PlacementChange::ForgetModel { model, .. } => Some(model),
-            _ => None,
-        },
+fn deleted_by(entry: &Entry) -> Option<&ModelRef> {
+    match &entry.mutation {
+        Mutation::DeleteModel { model, .. } | Mutation::ForgetModel { model, .. } => Some(model),
         _ => None,
     }
 }
 
-/// The report in a command, if it is one of a running attempt.
-fn report_of(command: &Command) -> Option<&ReportId> {
-    match command.inner() {
-        Command::Seal { report, .. }
-        | Command::ReportStaged { report, .. }
-        | Command::ReportFailed { report, .. }
-        | Command::ReportHeld { report, .. }
-        | Command::ReportLost { report, .. }
-        | Command::Lifecycle {
-            operation: Operation::ConfirmCopy { report, .. } | Operation::ReportDamage { report, .. },
-            ..
-        } => Some(report),
-        Command::Placement { change, .. } => match &**change {
-            PlacementChange::RecordUnusableCopy { report, .. } => Some(report),
-            _ => None,
-        },
+/// The report in a mutation, if it is one of a running attempt.
+fn report_of(mutation: &Mutation) -> Option<&ReportId> {
+    match mutation {
+        Mutation::Seal { report, .. }
+        | Mutation::ReportStaged { report, .. }
+        | Mutation::ReportFailed { report, .. }
+        | Mutation::StopTask { report, .. }
+        | Mutation::ReportHeld { report, .. }
+        | Mutation::ReportLost { report, .. }
+        | Mutation::ConfirmCopy { report, .. }
+        | Mutation::RecordUnusableCopy { report, .. } => Some(report),
         _ => None,
     }
 }

@@ -8,7 +8,10 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     manifest::{Checksum, Manifest, ManifestFile, ObjectIds, Seal, Sources},
 };
-use mooncake_state::{BlobRef, Command, CreateJob, Failure, Fence, NodeAbout, Reply, ReportId, State};
+use mooncake_state::{
+    BlobRef, CreateJob, Failure, Fence, NodeAbout, Reply, ReportId, SUPPORTED_CLUSTER_VERSION, State,
+    log::{Entry, JobRequest, Mutation},
+};
 
 const BLOCK: u32 = 256 << 10;
 const SIZE: u64 = 1 << 20;
@@ -208,13 +211,15 @@ impl Log {
             term: 1,
             command: None,
         });
+        log.apply(Mutation::SetClusterVersion {
+            version: SUPPORTED_CLUSTER_VERSION,
+        });
         for i in 0..nodes {
-            log.apply(Command::RegisterNode {
+            log.apply(Mutation::RegisterNode {
                 node: node(i),
                 store_id: "disk".into(),
                 expected_incarnation: 0,
                 about: NodeAbout::default(),
-                now_ms: log.now(),
             });
         }
         log
@@ -229,13 +234,17 @@ impl Log {
         1_800_000_000_000 + 1000 * self.index()
     }
 
-    pub fn apply(&mut self, command: Command) -> Reply {
+    fn apply(&mut self, mutation: Mutation) -> Reply {
+        self.append(mutation.at(self.now()))
+    }
+
+    pub fn append(&mut self, entry: Entry) -> Reply {
         let index = self.index() + 1;
-        let reply = self.state.apply(index, &command).reply;
+        let reply = self.state.apply_entry(index, entry.clone()).reply;
         self.entries.push(LogEntry {
             index,
             term: 1,
-            command: Some(command),
+            command: Some(entry),
         });
         reply
     }
@@ -256,7 +265,7 @@ impl Log {
                 objects: ObjectIds::derived("o", 1),
             }],
         };
-        let reply = self.apply(Command::CreateJob(Box::new(CreateJob {
+        let request = JobRequest::new(Box::new(CreateJob {
             job: JobId(job.into()),
             request_digest: Digest::sha256(job.as_bytes()),
             model: model(job),
@@ -271,8 +280,8 @@ impl Log {
             deadline_ms: None,
             warnings: vec![],
             now_ms: self.now(),
-        })));
-        assert_eq!(reply, Reply::Job { created: true });
+        }));
+        assert_eq!(self.append(request.into()), Reply::Job { created: true });
     }
 
     /// The job's seed begins to download; what it will report as.
@@ -281,7 +290,7 @@ impl Log {
         let artifact = self.state.artifact(&model(job)).unwrap();
         let (generation, attempt) = (artifact.generation, artifact.attempts + 1);
         let incarnation = self.state.node(&seed).unwrap().incarnation;
-        let reply = self.apply(Command::AuthoriseAcquire {
+        let reply = self.apply(Mutation::AuthoriseAcquire {
             model: model(job),
             generation,
             attempt,
@@ -289,7 +298,6 @@ impl Log {
             incarnation,
             job: JobId(job.into()),
             reserve_bytes: 0,
-            now_ms: self.now(),
         });
         assert_eq!(reply, Reply::Done);
         ReportId {
@@ -305,28 +313,28 @@ impl Log {
     }
 
     pub fn seal(&mut self, report: &ReportId) {
-        let reply = self.apply(Command::Seal {
+        let reply = self.apply(Mutation::Seal {
             report: report.clone(),
             seal: seal(),
-            now_ms: self.now(),
+            bucket_location: None,
+            extra_digests: None,
         });
         assert_eq!(reply, Reply::Done);
     }
 
     pub fn stage(&mut self, report: &ReportId) {
-        let reply = self.apply(Command::ReportStaged {
+        let reply = self.apply(Mutation::ReportStaged {
             report: report.clone(),
             seal: seal(),
             local_path: "/m".into(),
             checksum_verified: true,
-            now_ms: self.now(),
         });
         assert_eq!(reply, Reply::Done);
     }
 
     /// The attempt fails; another one may follow.
     pub fn fail(&mut self, report: &ReportId) -> Reply {
-        self.apply(Command::ReportFailed {
+        self.apply(Mutation::ReportFailed {
             report: report.clone(),
             failure: Failure {
                 code: "source_unreachable".into(),
@@ -334,7 +342,7 @@ impl Log {
                 retryable: true,
             },
             verified_bytes: 0,
-            now_ms: self.now(),
+            source_pause_ms: 0,
         })
     }
 

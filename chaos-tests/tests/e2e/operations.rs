@@ -311,7 +311,7 @@ async fn leadership_goes_where_it_is_sent() -> Result<()> {
 
 #[tokio::test]
 async fn one_master_holds_the_cluster_version_until_it_restarts_without_the_flag() -> Result<()> {
-    const HELD: u32 = mooncake_state::TEAMS_CLUSTER_VERSION;
+    const HELD: u32 = mooncake_state::MIN_CLUSTER_VERSION;
     const NEWEST: u32 = mooncake_state::SUPPORTED_CLUSTER_VERSION;
     let flag = format!("--max-cluster-version={HELD}");
     let mut cluster = Cluster::prepare(&ClusterOptions {

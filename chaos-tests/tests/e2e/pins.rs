@@ -23,13 +23,7 @@ impl Fleet {
         options
             .master_args
             .extend(master_flags.iter().map(ToString::to_string));
-        let mut bed =
-            Bed::start_with("m", &[("weights.bin", MIB), ("config.json", 100)], None, options).await?;
-        eventually("the cluster supports pins", async || {
-            let version = bed.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64();
-            Ok(version.filter(|&version| version >= mooncake_state::POLICY_CLUSTER_VERSION.into()))
-        })
-        .await?;
+        let bed = Bed::start_with("m", &[("weights.bin", MIB), ("config.json", 100)], None, options).await?;
         Ok(Self(bed))
     }
 

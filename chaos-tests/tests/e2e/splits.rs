@@ -119,7 +119,7 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
 
 #[tokio::test]
 async fn earlier_masters_are_superseded_without_any_node_and_can_be_chosen_again() -> Result<()> {
-    for flags in ["", "--max-cluster-version=18"] {
+    for flags in ["", "--max-cluster-version=21"] {
         let mut fleet = Fleet::launch(3, flags, &[""]).await?;
         fleet.cluster.clients[0].kill();
         recover_first_master(&mut fleet).await?;
@@ -146,30 +146,22 @@ async fn earlier_masters_are_superseded_without_any_node_and_can_be_chosen_again
 
 #[tokio::test]
 async fn backup_from_before_the_identity_gets_its_nodes_back_on_a_removed_master() -> Result<()> {
-    const HOLD: &str = "--max-cluster-version=18";
-    let mut fleet = Fleet::launch(3, HOLD, &[""]).await?;
+    let mut fleet = crate::upgrade::unpack("a31f5c9").await?;
     let backup = fleet.cluster.dir().join("backup.mcb");
+    fleet.start_masters().await?;
+    let second = fleet.cluster.add_master()?;
+    fleet.cluster.masters[second].start()?;
+    let address = fleet.cluster.rpc_addresses[second].clone();
     fleet
-        .ok(&format!("cluster snapshot save {}", backup.display()))
-        .await?;
-    for master in &mut fleet.cluster.masters {
-        master.kill();
-        master.args_mut().retain(|arg| arg != HOLD);
-        master.start()?;
-    }
-    fleet.cluster.operate(&["cluster", "remove", "1"]).await?;
-    fleet.cluster.masters[0].kill();
-    fleet
-        .until(
-            "cluster",
-            "/cluster_version",
-            mooncake_state::SUPPORTED_CLUSTER_VERSION,
-        )
+        .cluster
+        .operate(&["cluster", "add", &address, "--promote"])
         .await?;
     // The backup does not know this disk.
-    fleet.destroy(0).await?;
+    std::fs::remove_dir_all(&fleet.cluster.roots[0])?;
     fleet.join(0, "").await?;
-    fleet.pin("create --all", "m@1", &[0]).await?;
+    fleet.cluster.operate(&["cluster", "remove", "1"]).await?;
+    fleet.cluster.masters[0].kill();
+    fleet.stage("m@1", &[0]).await?;
 
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fleet.restore(&backup).await?;

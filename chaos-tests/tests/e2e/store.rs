@@ -21,11 +21,6 @@ impl Nodes {
             ..ClusterOptions::calm()
         };
         let mut nodes = Self(Bed::start_with("m", files, None, options).await?);
-        eventually("the cluster supports pins", async || {
-            let version = nodes.0.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64();
-            Ok(version.filter(|&version| version >= mooncake_state::POLICY_CLUSTER_VERSION.into()))
-        })
-        .await?;
         let client = &mut nodes.0.cluster.clients[NODE];
         client.args_mut().extend(args.iter().map(|&arg| arg.into()));
         client.terminate(JOB).await?;

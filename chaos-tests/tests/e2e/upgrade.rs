@@ -5,6 +5,7 @@
 //! Release 200ef75 adds a scoped token, a label, a failed job and a job from a source.
 //! Release fd15eed adds a quota, and the pin `trained` with two pushed versions, the second of them held.
 //! Release 63c6374 gives that pin steps and a reload limit, and a31f5c9 a good version.
+//! Release 2a01fce adds the model `contradicted`, which was sealed although a file has another checksum than was declared.
 
 use crate::{
     JOB,
@@ -13,7 +14,8 @@ use crate::{
     lifecycle::{fetched_bytes, flip},
 };
 use anyhow::{Result, ensure};
-use mooncake_testbed::{Cluster, ClusterOptions, HttpSource, Model, testbed::command};
+use mooncake_proto::DEFAULT_CLUSTER_ID;
+use mooncake_testbed::{Cluster, ClusterOptions, HttpSource, Model, checks::log, testbed::command};
 use mooncake_testing::eventually;
 use std::{fs, path::Path};
 
@@ -28,7 +30,7 @@ pub(crate) async fn ctl(cluster: &Cluster, args: &[&str]) -> Result<()> {
     Ok(())
 }
 
-async fn unpack(release: &str) -> Result<Fleet> {
+pub(crate) async fn unpack(release: &str) -> Result<Fleet> {
     let fleet = Fleet::prepare(ClusterOptions {
         masters: 1,
         clients: 2,
@@ -218,6 +220,23 @@ async fn check_good_version(fleet: &mut Fleet) -> Result<()> {
     Model::existing(&fleet.sources.join("trained-1"), "trained").assert_equal(directory.trim())
 }
 
+async fn check_recorded_mismatch(fleet: &mut Fleet) -> Result<()> {
+    check_good_version(fleet).await?;
+    let shown = fleet.ok("models get contradicted@r1").await?;
+    assert!(shown.contains("the checksum of 'w.dat'"), "{shown}");
+    let mut request: serde_json::Value =
+        serde_json::from_slice(&fs::read(fleet.cluster.dir().join("contradicted.json"))?)?;
+    let (status, job) = fleet.cluster.post_job(&request).await?;
+    assert!(status == 200 && job["status"] == "completed", "{job:#}");
+    request["job_id"] = "again".into();
+    let (status, problem) = fleet.cluster.post_job(&request).await?;
+    assert!(
+        status == 409 && problem["code"] == "artifact_conflict",
+        "{problem:#}"
+    );
+    Ok(())
+}
+
 async fn check_protected_versions(mut fleet: Fleet) -> Result<()> {
     check_pins_and_tokens(&mut fleet).await?;
     // The pin moves on, with space for four versions. Only the old version that this release stored may be evicted.
@@ -298,4 +317,36 @@ async fn data_directories_of_a31f5c9_open_with_a_good_version() -> Result<()> {
 #[tokio::test]
 async fn a_backup_of_a31f5c9_restores_with_a_good_version() -> Result<()> {
     check_good_version(&mut restore("a31f5c9").await?).await
+}
+
+#[tokio::test]
+async fn data_directories_of_2a01fce_open_with_a_recorded_mismatch() -> Result<()> {
+    check_recorded_mismatch(&mut unpack("2a01fce").await?).await
+}
+
+#[tokio::test]
+async fn a_backup_of_2a01fce_restores_with_a_recorded_mismatch() -> Result<()> {
+    check_recorded_mismatch(&mut restore("2a01fce").await?).await
+}
+
+#[tokio::test]
+async fn a_hold_below_21_refuses_the_start_only_while_the_data_is_below_21() -> Result<()> {
+    let hold = ["--max-cluster-version=18".to_owned()];
+    let mut fleet = unpack("a31f5c9").await?;
+    let before = log::read(&fleet.cluster.data_dirs[0], DEFAULT_CLUSTER_ID, 1).await?;
+    let master = &mut fleet.cluster.masters[0];
+    master.start_with(&hold)?;
+    assert_eq!(master.wait_exit(JOB).await?.code(), Some(3));
+    assert!(
+        master.log().contains("is at cluster version 18"),
+        "{}",
+        master.log()
+    );
+    let after = log::read(&fleet.cluster.data_dirs[0], DEFAULT_CLUSTER_ID, 1).await?;
+    assert_eq!(after.entries, before.entries);
+
+    fleet.start_masters().await?;
+    fleet.cluster.masters[0].kill();
+    fleet.cluster.masters[0].start_with(&hold)?;
+    fleet.cluster.wait_masters_ready().await
 }

@@ -54,8 +54,8 @@ impl Refusal {
             }
         };
         format!(
-            "while it has no tokens, this {server} serves {rule}. Enable tokens with --admin-token-file on the masters, or \
-             start this {server} with --allow-anonymous"
+            "while it has no tokens, this {server} serves {rule}. Call 127.0.0.1 on its machine, enable tokens with \
+             --admin-token-file on the masters, or start this {server} with --allow-anonymous"
         )
     }
 }

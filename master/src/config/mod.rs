@@ -87,6 +87,10 @@ pub struct Config {
     pub log_format: LogFormat,
     /// What is logged.
     pub log_filter: Option<String>,
+    /// The hold, which keeps the cluster version from rising further.
+    pub max_cluster_version: Option<u32>,
+    /// Only check the configuration.
+    pub check_config: bool,
 }
 
 /// Why there is no configuration.
@@ -109,33 +113,15 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
-/// A [`Config`], and the settings that its released form has no field for.
-pub(crate) struct Settings {
-    pub config: Config,
-    pub max_cluster_version: Option<u32>,
-    pub check_config: bool,
-}
-
-impl Settings {
+impl Config {
     /// From command line, environment and file.
     pub fn load(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, ConfigError> {
         let mut loaded = config::load::<Flags>(arguments, ENV_PREFIX).map_err(ConfigError::Usage)?;
         // Falling back to the default id or data directory could start a second cluster.
-        if let Some(message) = loaded.empty_keys.pop() {
-            return Err(ConfigError::Invalid(message));
+        match loaded.empty_keys.pop() {
+            Some(message) => Err(ConfigError::Invalid(message)),
+            None => Self::checked(loaded.flags),
         }
-        Ok(Self {
-            max_cluster_version: loaded.flags.max_cluster_version.filter(|version| *version != 0),
-            check_config: loaded.flags.check_config,
-            config: Config::checked(loaded.flags)?,
-        })
-    }
-}
-
-impl Config {
-    /// From command line, environment and file. `--max-cluster-version` takes effect only through [`crate::program::main`].
-    pub fn load(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, ConfigError> {
-        Ok(Settings::load(arguments)?.config)
     }
 
     fn checked(flags: Flags) -> Result<Self, ConfigError> {
@@ -203,6 +189,8 @@ impl Config {
             drain: Duration::from_millis(flags.drain_ms),
             log_format: flags.log_format,
             log_filter: flags.log_filter,
+            max_cluster_version: flags.max_cluster_version.filter(|version| *version != 0),
+            check_config: flags.check_config,
         })
     }
 }

@@ -2,15 +2,12 @@
 
 use std::fmt;
 use std::ops::Deref;
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 use std::time::{Duration, Instant};
 
 use mooncake_proto::{MAX_COMMAND_BYTES, api::ALIVE_WITHIN};
 use mooncake_raft_store::{Command as RawCommand, NodeId, SnapshotMeta, TypeConfig};
-use mooncake_state::{
-    Command, Reply, State,
-    log::{EncodeError, Entry},
-};
+use mooncake_state::{MIN_CLUSTER_VERSION, Reply, State, log::Entry};
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, RaftError};
 use openraft::{Instant as _, ServerState};
@@ -153,6 +150,15 @@ pub enum NotReady {
         /// Time since last contact.
         silent_ms: u64,
     },
+    /// The state is still as a release before 0.6.0 left it, or the cluster is being formed.
+    #[error(
+        "the cluster is at version {version}, and this release serves from {MIN_CLUSTER_VERSION}. If that lasts, restart the \
+         masters without --max-cluster-version"
+    )]
+    OldClusterVersion {
+        /// The version of this master's state.
+        version: u32,
+    },
     /// Too far behind.
     #[error("{entries} entries behind the committed log")]
     Behind {
@@ -249,34 +255,24 @@ pub struct Cluster {
 }
 
 impl Handle {
-    /// Proposes an entry in the form that the cluster version allows, and waits until it is committed and applied here, at
-    /// most [`PROPOSE_DEADLINE`]. One that needs a later version is refused without being appended.
+    /// Like [`Self::propose`], but an entry that needs a later cluster version is refused without being appended.
     pub(crate) async fn commit(&self, entry: &Entry) -> Result<Reply, ProposeError> {
-        match entry.encode(self.cluster_version()) {
-            Ok(bytes) => Ok(self.append(bytes, PROPOSE_DEADLINE).await?.reply),
-            Err(EncodeError::Refused(reply)) => Ok(reply),
-            Err(EncodeError::TooLarge { bytes }) => Err(ProposeError::TooLarge { bytes }),
+        match entry.required_version() {
+            required if required > self.cluster_version() => Ok(Reply::Gated { required }),
+            _ => Ok(self.propose(entry).await?.reply),
         }
     }
 
-    /// Proposes a released command and waits until it is committed and applied here, at most [`PROPOSE_DEADLINE`].
-    pub async fn propose(&self, command: &Command) -> Result<Proposed, ProposeError> {
-        self.propose_within(command, PROPOSE_DEADLINE).await
+    /// Proposes an entry and waits until it is committed and applied here, at most [`PROPOSE_DEADLINE`].
+    pub async fn propose(&self, entry: &Entry) -> Result<Proposed, ProposeError> {
+        self.propose_within(entry, PROPOSE_DEADLINE).await
     }
 
     /// [`Self::propose`] with a custom deadline.
-    pub async fn propose_within(
-        &self,
-        command: &Command,
-        deadline: Duration,
-    ) -> Result<Proposed, ProposeError> {
-        let bytes = command.encode().map_err(|error| match error {
-            mooncake_state::CommandError::TooLarge { bytes } => ProposeError::TooLarge { bytes },
-        })?;
-        self.append(bytes, deadline).await
-    }
-
-    async fn append(&self, bytes: Vec<u8>, deadline: Duration) -> Result<Proposed, ProposeError> {
+    pub async fn propose_within(&self, entry: &Entry, deadline: Duration) -> Result<Proposed, ProposeError> {
+        let bytes = entry
+            .encode()
+            .map_err(|error| ProposeError::TooLarge { bytes: error.bytes })?;
         let inner = &self.inner;
         let weight = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         let slot = Arc::clone(&inner.proposals)
@@ -346,7 +342,7 @@ impl Handle {
     }
 
     pub(crate) fn cluster_version(&self) -> u32 {
-        self.inner.reader.read().machine.state().cluster_version()
+        self.inner.shared.cluster_version.load(Ordering::Acquire)
     }
 
     /// A copy of the state and its snapshot metadata, at the same log index.
@@ -497,7 +493,10 @@ impl Handle {
         if entries > MAX_READY_LAG {
             return Err(NotReady::Behind { entries });
         }
-        Ok(())
+        match self.cluster_version() {
+            MIN_CLUSTER_VERSION.. => Ok(()),
+            version => Err(NotReady::OldClusterVersion { version }),
+        }
     }
 
     /// The cluster as this master sees it.

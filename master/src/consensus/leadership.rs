@@ -1,9 +1,10 @@
 //! Publishes leadership changes.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 use std::time::{Duration, Instant};
 
 use mooncake_raft_store::{NodeId, StoredMembership, TypeConfig};
+use mooncake_state::MIN_CLUSTER_VERSION;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use openraft::{Instant as _, RaftMetrics, ServerState};
 use tokio::sync::watch;
@@ -19,8 +20,8 @@ pub struct Leadership {
     pub leader: Option<Master>,
     /// This master was elected in `term`. By itself that proves nothing: an old leader that was cut off believes it too.
     pub is_leader: bool,
-    /// This master leads *and* has applied the first entry of its own term: its state holds all that was
-    /// acknowledged before. Only then may the leader's work begin.
+    /// This master leads and has applied the first entry of its own term, so its state holds all that was acknowledged
+    /// before. That state is at [`MIN_CLUSTER_VERSION`] or later. Only then may the leader's work begin.
     pub is_serving: bool,
 }
 
@@ -33,7 +34,7 @@ pub(crate) fn master(membership: &StoredMembership, id: NodeId) -> Option<Master
     })
 }
 
-pub(crate) fn of(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
+fn of(metrics: &RaftMetrics<TypeConfig>, cluster_version: u32) -> Leadership {
     let is_leader = metrics.state == ServerState::Leader;
     let own_term_applied = metrics
         .last_applied
@@ -45,7 +46,7 @@ pub(crate) fn of(metrics: &RaftMetrics<TypeConfig>) -> Leadership {
             .current_leader
             .and_then(|id| master(&metrics.membership_config, id)),
         is_leader,
-        is_serving: is_leader && own_term_applied,
+        is_serving: is_leader && own_term_applied && cluster_version >= MIN_CLUSTER_VERSION,
     }
 }
 
@@ -71,7 +72,12 @@ pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>)
                 let metrics = metrics.borrow_watched();
                 let acked = metrics.last_quorum_acked.map(|at| at.elapsed());
                 let membership = Arc::clone(&metrics.membership_config);
-                (of(&metrics), metrics.running_state.clone(), acked, membership)
+                (
+                    of(&metrics, shared.cluster_version.load(Ordering::Acquire)),
+                    metrics.running_state.clone(),
+                    acked,
+                    membership,
+                )
             };
             let (term, id) = *newest_leader.borrow_and_update();
             if term > now.term || (term == now.term && now.leader.is_none()) {

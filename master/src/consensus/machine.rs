@@ -4,6 +4,7 @@
 //! cannot decode ends the process, because skipping it would make the state diverge. So does an unsupported cluster
 //! version. [`Machine::too_old`] reports both cases, in which restarting the same build would not help.
 
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use mooncake_proto::codec;
@@ -36,6 +37,8 @@ pub struct Machine {
     changes: broadcast::Sender<Change>,
     too_old: OnceLock<Arc<str>>,
     pub(super) lineage: Arc<super::Lineage>,
+    /// The state's cluster version, for readers that must not wait for its lock.
+    pub(super) cluster_version: Arc<AtomicU32>,
 }
 
 impl Machine {
@@ -51,6 +54,7 @@ impl Machine {
         };
         (
             Self {
+                cluster_version: Arc::new(state.cluster_version().into()),
                 state,
                 versions,
                 changes: changes.clone(),
@@ -69,6 +73,12 @@ impl Machine {
     /// Why this build is too old to continue with this log, if it is.
     pub fn too_old(&self) -> Option<&Arc<str>> {
         self.too_old.get()
+    }
+
+    fn publish(&self) {
+        self.lineage.update(&self.state);
+        self.cluster_version
+            .store(self.state.cluster_version(), Ordering::Release);
     }
 
     fn give_up(&self, why: String) -> String {
@@ -98,7 +108,7 @@ impl StateMachine for Machine {
         self.versions
             .check(self.state.cluster_version())
             .map_err(|why| self.give_up(format!("log entry {log_id}: {why}")))?;
-        self.lineage.update(&self.state);
+        self.publish();
         tracing::trace!(index, reply = ?applied.reply, "applied");
         if !applied.jobs.is_empty() {
             // Sending fails only if there is no subscriber, which is fine.
@@ -131,7 +141,7 @@ impl StateMachine for Machine {
 
     fn replace(&mut self, image: State) -> State {
         let old = std::mem::replace(&mut self.state, image);
-        self.lineage.update(&self.state);
+        self.publish();
         let _ = self.changes.send(Change::Everything);
         old
     }
@@ -141,10 +151,13 @@ impl StateMachine for Machine {
 mod tests {
     use super::*;
     use mooncake_raft_store::log_id;
-    use mooncake_state::Command;
+    use mooncake_state::log::Mutation;
 
     fn tick(now_ms: u64) -> Vec<u8> {
-        Command::Tick { now_ms }.encode().unwrap()
+        Mutation::ExpireJobs { causes: Vec::new() }
+            .at(now_ms)
+            .encode()
+            .unwrap()
     }
 
     #[test]
@@ -184,10 +197,10 @@ mod tests {
         assert_eq!(machine.too_old().map(|said| said.to_string()), Some(why));
 
         let (mut machine, _changes) = Machine::new(Versions::default());
-        let raise = Command::SetClusterVersion {
+        let raise = Mutation::SetClusterVersion {
             version: machine.versions.supported + 1,
-            now_ms: 1,
-        };
+        }
+        .at(1);
         assert!(machine.too_old().is_none());
         let why = machine.apply(log_id(1, 1), &raise.encode().unwrap()).unwrap_err();
         assert!(why.contains("start the version of mooncake_master"), "{why}");

@@ -9,7 +9,6 @@ use mooncake_raft_store::{Node, NodeId};
 use super::handle::{MAX_READY_LAG, Member};
 use super::membership::ChangeError;
 use super::transfer::{entries, silence};
-use super::version;
 use crate::config::{MAX_MEMBERS, MemberAddress, check_address};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -63,13 +62,11 @@ pub(super) fn judge_new(
             "the cluster has {MAX_MEMBERS} masters, the limit: remove one first"
         ));
     }
-    if version::of_probe(answer) < cluster_version {
+    if answer.supported_cluster_version < cluster_version {
         return conflict(format!(
             "master {id} at {rpc_address} runs {}, which supports cluster versions up to {}, but this cluster is at {}: \
              upgrade it first",
-            answer.software,
-            version::of_probe(answer),
-            cluster_version
+            answer.software, answer.supported_cluster_version, cluster_version
         ));
     }
     let http = &answer.http_address;

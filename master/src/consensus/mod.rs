@@ -393,6 +393,7 @@ async fn start_on_runtime(
     })?);
     let (mut machine, changes) = Machine::new(resources.versions);
     machine.lineage = lineage.clone();
+    let cluster_version = machine.cluster_version.clone();
     let (store, state_machine) = tokio::task::spawn_blocking(move || -> Result<_, OpenError> {
         let store = match resources.engine {
             Some(engine) => Store::on_engine(&data_dir, open, engine)?,
@@ -444,6 +445,7 @@ async fn start_on_runtime(
         identity: identity.clone(),
         address: options.address.clone(),
         versions: resources.versions,
+        cluster_version,
         initial_cluster: options.initial_cluster.iter().map(list).collect(),
         bootstrapping: watch::Sender::new(options.bootstrap && pristine),
         taken_for: watch::Sender::new(None),

@@ -14,6 +14,8 @@ use tokio::sync::watch;
 pub(crate) struct Shared {
     pub(crate) identity: Identity,
     pub(crate) versions: Versions,
+    /// The cluster version of the applied state.
+    pub(crate) cluster_version: std::sync::Arc<std::sync::atomic::AtomicU32>,
     /// This master's addresses, from its flags.
     pub(crate) address: MemberAddress,
     /// What `--initial-cluster` says, for comparison at bootstrap.

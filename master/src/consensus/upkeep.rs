@@ -10,10 +10,12 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver as _;
 
 use super::handle::Handle;
-use super::version;
+use super::version::{self, Step};
 
-/// The time between two checks. No task is urgent: a joint membership works, and only needs both quorums.
+/// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
+/// The pause of a new leader that no quorum has confirmed yet.
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a master may take to report which version it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -21,8 +23,17 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run(handle: Handle) {
     let mut leadership = handle.leadership();
     loop {
-        if leadership.wait_for(|now| now.is_serving).await.is_err() {
+        let Ok(is_serving) = leadership
+            .wait_for(|now| now.is_leader)
+            .await
+            .map(|now| now.is_serving)
+        else {
             return;
+        };
+        // A new leader knows the cluster version only when it has applied all that was acknowledged.
+        if !is_serving && handle.read_index().await.is_err() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            continue;
         }
         complete_change(&handle).await;
         // Read on a blocking thread, so that a stuck state machine does not block another of Raft's threads.
@@ -33,7 +44,6 @@ pub(crate) async fn run(handle: Handle) {
                 let disk_ids = handle
                     .lineage()
                     .with_members(handle.stored_membership().membership());
-                // An older cluster version refuses this without writing to the log.
                 let _ = handle
                     .commit(&Mutation::SetIdentity { disk_ids }.at(state.time_ms()))
                     .await;
@@ -75,29 +85,32 @@ async fn raise_version(handle: &Handle, current: u32) {
         .members
         .iter()
         .filter(|member| member.id != cluster.me.node_id);
-    let answers = futures_util::future::join_all(others.map(async |member| {
-        let response = handle
+    let limits = futures_util::future::join_all(others.map(async |member| {
+        let probe = handle
             .inner
             .peers
-            .probe(&member.rpc_address, PROBE_TIMEOUT, Vec::new())
-            .await
-            .ok()?;
-        let (answer, hold) = (response.get_ref(), version::hold_of(&response));
-        (answer.disk_id == member.disk_id).then(|| version::limit(version::of_probe(answer), hold))
+            .probe(&member.rpc_address, PROBE_TIMEOUT, Vec::new());
+        let limit = probe.await.ok().and_then(|response| {
+            let (answer, hold) = (response.get_ref(), version::hold_of(&response));
+            (answer.disk_id == member.disk_id).then(|| version::limit(answer.supported_cluster_version, hold))
+        });
+        (member.id, limit)
     }))
     .await;
-    // Every master must respond, because one that is unreachable may return with its old release.
-    let Some(answers) = answers.into_iter().collect::<Option<Vec<_>>>() else {
-        tracing::debug!(
-            current,
-            "the cluster's version is not raised: not every master responds"
-        );
-        return;
+    let version = match version::next_step(current, own_limit, &limits) {
+        Step::Stay => return,
+        Step::Raise(version) => version,
+        Step::YieldTo(id) => {
+            tracing::warn!(
+                "master {id} holds the cluster at version {current}, at which this release cannot serve. Transferring \
+                 leadership to it. Restart it without --max-cluster-version to continue the upgrade"
+            );
+            if let Err(error) = handle.transfer_leader(Some(id)).await {
+                tracing::warn!(%error, "the leadership transfer failed");
+            }
+            return;
+        }
     };
-    let version = answers.into_iter().fold(own_limit, u32::min);
-    if version <= current {
-        return;
-    }
     // The lock and the membership check ensure that every member was probed. One that joins later is checked against the
     // new version. The lock is not held during the probes, which may take seconds.
     let Ok(_one) = Arc::clone(&handle.inner.changing).try_lock_owned() else {
@@ -111,11 +124,7 @@ async fn raise_version(handle: &Handle, current: u32) {
         .commit(&Mutation::SetClusterVersion { version }.at(now_ms))
         .await
     {
-        Ok(_) => tracing::info!(
-            from = current,
-            to = version,
-            "raised the cluster's version: every master supports it"
-        ),
+        Ok(_) => tracing::info!(from = current, to = version, "raised the cluster's version"),
         Err(error) => tracing::debug!(%error, "the cluster's version is not raised yet"),
     }
 }

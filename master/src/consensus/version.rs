@@ -1,10 +1,11 @@
 //! The newest cluster version that this build supports, and the versions that other masters report.
 
 use crate::resources::Versions;
-use mooncake_proto::pb::raft as pb;
+use mooncake_raft_store::NodeId;
+use mooncake_state::MIN_CLUSTER_VERSION;
 use tonic::Response;
 
-/// The metadata key for a master's hold (`--max-cluster-version`), because the released responses cannot gain a field.
+/// The metadata key for a master's hold (`--max-cluster-version`).
 const HOLD_KEY: &str = "mooncake-max-cluster-version";
 
 impl Versions {
@@ -36,12 +37,70 @@ pub(crate) fn hold_of<T>(response: &Response<T>) -> Option<u32> {
     response.metadata().get(HOLD_KEY)?.to_str().ok()?.parse().ok()
 }
 
-/// The highest version that a master with this hold lets the cluster rise to.
+/// The highest version that a master with this hold lets the cluster rise to. Only 0.6.0, which supports no later version than
+/// [`MIN_CLUSTER_VERSION`], can keep a cluster below that.
 pub(crate) fn limit(supported: u32, hold: Option<u32>) -> u32 {
-    hold.map_or(supported, |hold| hold.min(supported))
+    let floor = if supported > MIN_CLUSTER_VERSION {
+        MIN_CLUSTER_VERSION
+    } else {
+        0
+    };
+    hold.map_or(supported, |hold| hold.clamp(floor, supported))
 }
 
-/// The version that the probed master supports. A release that predates the field sends 0, which means version 1.
-pub(crate) fn of_probe(answer: &pb::ProbeResponse) -> u32 {
-    answer.supported_cluster_version.max(1)
+/// What a leader does about the cluster version.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Step {
+    Stay,
+    Raise(u32),
+    /// Transfer leadership to this master, which holds the cluster at a version that only its release can serve.
+    YieldTo(NodeId),
+}
+
+/// Decides from the [`limit`] of this master and of each other member. One that did not respond has none. It may return with
+/// the oldest release that the handshake admits, so it allows [`MIN_CLUSTER_VERSION`] and no more.
+pub(crate) fn next_step(current: u32, own_limit: u32, others: &[(NodeId, Option<u32>)]) -> Step {
+    let limits = others
+        .iter()
+        .map(|&(id, limit)| (limit.unwrap_or(MIN_CLUSTER_VERSION), id));
+    match limits.min() {
+        Some((..MIN_CLUSTER_VERSION, id)) if current < MIN_CLUSTER_VERSION => Step::YieldTo(id),
+        lowest => match lowest.map_or(own_limit, |(limit, _)| limit.min(own_limit)) {
+            version if version > current => Step::Raise(version),
+            _ => Step::Stay,
+        },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_version_rises_to_the_lowest_limit() {
+        assert_eq!(next_step(1, 22, &[]), Step::Raise(22));
+        assert_eq!(next_step(1, 22, &[(2, Some(23)), (3, Some(22))]), Step::Raise(22));
+        assert_eq!(
+            next_step(18, 22, &[(2, Some(21)), (3, Some(22))]),
+            Step::Raise(21)
+        );
+        assert_eq!(next_step(21, 22, &[(2, Some(21)), (3, Some(22))]), Step::Stay);
+    }
+
+    #[test]
+    fn a_silent_member_allows_only_the_oldest_served_version() {
+        assert_eq!(next_step(4, 22, &[(2, None), (3, Some(22))]), Step::Raise(21));
+        assert_eq!(next_step(21, 22, &[(2, None), (3, Some(22))]), Step::Stay);
+    }
+
+    #[test]
+    fn a_hold_that_this_release_cannot_serve_moves_the_leadership_unless_it_is_stale() {
+        let others = [(2, Some(22)), (3, Some(limit(21, Some(18))))];
+        assert_eq!(next_step(18, 22, &others), Step::YieldTo(3));
+        assert_eq!(next_step(21, 22, &others), Step::Stay);
+        assert_eq!(
+            next_step(18, 22, &[(2, Some(limit(22, Some(18))))]),
+            Step::Raise(21)
+        );
+    }
 }

@@ -64,7 +64,10 @@ fn not_ready(ctx: &MasterContext) -> Option<ApiError> {
     let why = ctx.consensus.readiness(LEADER_WITHIN).err()?;
     let code = match why {
         NotReady::NoLeader | NotReady::LeaderSilent { .. } => ProblemCode::NoLeader,
-        NotReady::NotInitialised | NotReady::Recovering | NotReady::Behind { .. } => ProblemCode::NotCaughtUp,
+        NotReady::NotInitialised
+        | NotReady::Recovering
+        | NotReady::Behind { .. }
+        | NotReady::OldClusterVersion { .. } => ProblemCode::NotCaughtUp,
     };
     Some(ApiError::new(code, format!("this master is not ready: {why}")))
 }

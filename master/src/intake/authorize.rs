@@ -3,7 +3,7 @@
 use super::{Origin, Resolved, parts};
 use crate::{caller::Access, context::MasterContext, problem::ApiError};
 use mooncake_proto::{
-    api::{PUSH_SOURCE, Warning, WarningCode},
+    api::{PUSH_SOURCE, ProblemCode, Warning, WarningCode},
     ids::ModelRef,
     manifest::Sources,
     text::cut,
@@ -108,13 +108,14 @@ fn refuse_contradicted(state: &State, version: &Resolved, used_for: Use<'_>) -> 
         .is_some_and(|stored| stored.manifest == version.manifest.digest);
     match state.contradicted_file(model).filter(|_| is_stored && !is_exempt) {
         None => Ok(()),
-        Some(path) => Err(ApiError::refused(Reply::ArtifactConflict {
-            detail: format!(
+        Some(path) => Err(ApiError::new(
+            ProblemCode::ArtifactConflict,
+            format!(
                 "{model} is stored with a file '{}' that does not have the declared checksum. Use another revision, or delete \
                  the model first. If the checksum is no SHA-256, put its algorithm before it, as in blake3:",
                 cut(path)
             ),
-        })),
+        )),
     }
 }
 

@@ -18,16 +18,12 @@ use crate::resources::Resources;
 use mooncake_state::{Reply, State, log::Mutation};
 
 use cli::{EpochFlags, Offline};
+pub(crate) use recover::stored_cluster_version;
 
 /// Whether the arguments are one of these commands, and not the flags of a master.
 pub fn is_command(arguments: &[OsString]) -> bool {
     let first = arguments.get(1).and_then(|first| first.to_str());
     first.is_some_and(|first| cli::NAMES.contains(&first))
-}
-
-/// Runs the command: its report goes to standard output.
-pub fn run(arguments: Vec<OsString>) -> ExitCode {
-    execute(arguments, Resources::default())
 }
 
 /// Runs the command, and returns its report or its error.

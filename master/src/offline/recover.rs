@@ -4,6 +4,7 @@
 //! of the rest was never known to anybody.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use mooncake_raft_store::{
     Entry, LogId, Membership, NewLife, Node, NodeId, Offline, OpenError, SnapshotMeta, StoredMembership,
@@ -15,7 +16,7 @@ use openraft::vote::RaftLeaderId as _;
 
 use super::cli::RecoverFlags;
 use super::{contents, next_epoch, now_s, raise_epoch};
-use crate::consensus::{FormerMembers, Lineage, check_removal_note};
+use crate::consensus::{FormerMembers, Lineage, StartError, check_removal_note};
 use crate::resources::{Resources, Versions};
 
 /// Why a log cannot be read to its end.
@@ -177,6 +178,19 @@ fn dry_run(folder: &Offline, last: LogId, state: &State, before: &[NodeId]) -> S
         contents(state),
         state.recovery_epoch(),
     )
+}
+
+/// The cluster version at the end of the log. The saved commit index can lag, so every entry counts.
+pub(crate) fn stored_cluster_version(data_dir: &Path, resources: &Resources) -> Result<u32, StartError> {
+    let folder = match Offline::open_on(data_dir, resources.engine.clone()) {
+        Err(OpenError::Unfit { .. }) => return Ok(State::new().cluster_version()),
+        folder => folder?,
+    };
+    match read(&folder, resources.versions) {
+        Ok(life) => Ok(life.state.cluster_version()),
+        Err(ReadError::Open(error)) => Err(error.into()),
+        Err(ReadError::Entry(why)) => Err(StartError::TooOld(why.into())),
+    }
 }
 
 /// The state and the membership at the end of the log.

@@ -24,7 +24,9 @@ fn main() -> Result<(), Box<dyn Error>> {
         } else {
             write!(out, "{:?} ", state.apply_encoded(index.parse()?, &bytes)?)?;
         }
-        writeln!(out, "{index} {}", state.digest())?;
+        // Up to 0.6.0, the digest of an earlier version was that of the snapshot format of its time.
+        let digest = (state.cluster_version() >= 12).then(|| state.digest().to_string());
+        writeln!(out, "{index} {}", digest.unwrap_or_default())?;
     }
     Ok(out.flush()?)
 }

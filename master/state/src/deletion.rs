@@ -119,7 +119,7 @@ impl State {
         let supply_remains = match &artifact.acquiring {
             // Downloads for other networks may yet fail, so they do not replace the holders.
             Some(_)
-                if self.cluster_version() >= crate::NETWORKS_CLUSTER_VERSION
+                if self.cluster_version() >= crate::history::versions::NETWORKS_CLUSTER_VERSION
                     && self.is_available(artifact) =>
             {
                 !artifact.downloaders().any(deleted) && !self.holders(artifact).all(deleted)

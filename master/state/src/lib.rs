@@ -15,8 +15,8 @@
 //! takes a change of node status, a report or a deadline, which the leader proposes.
 //!
 //! Layout: one module per entity (`job`, `model`, `node`, `pin`, ...) holds its record and queries. `log` defines the log
-//! entries, `apply` applies them, and `format` has the stored encodings, including the released [`Command`]. [`rules`]
-//! has the status rules as pure functions, [`views`] builds API responses, and [`invariants`] checks the state.
+//! entries, `apply` applies them, `format` has the stored encodings, and `history` reads those of earlier releases. [`rules`]
+//! has the status rules as pure functions, and [`views`] builds API responses.
 //!
 //! Stored types that only derive `Serialize` are encoded by position and must never change. Add new fields to a `record!`.
 
@@ -30,9 +30,11 @@ mod apply;
 mod bases;
 mod blob;
 mod bytes;
-mod compat;
 mod deletion;
+mod history;
 mod index;
+#[cfg(any(test, feature = "testing"))]
+#[path = "tests/invariants.rs"]
 pub mod invariants;
 mod job;
 #[allow(missing_docs, reason = "the records describe their fields")]
@@ -67,14 +69,7 @@ pub mod types {
 
 pub use blob::BlobRef;
 pub use bytes::Bytes;
-pub use compat::{DEFERRED, PREEMPTED, YIELDED, blob_parts};
 pub use deletion::{DeleteScope, Deletion, Tombstone};
-pub use format::{
-    COMMAND_VERSION, CommandError, SNAPSHOT_VERSION_1, SNAPSHOT_VERSION_2, SNAPSHOT_VERSION_3,
-    SNAPSHOT_VERSION_4, SNAPSHOT_VERSION_5, SNAPSHOT_VERSION_6, SNAPSHOT_VERSION_7, SNAPSHOT_VERSION_8,
-    SNAPSHOT_VERSION_9, SNAPSHOT_VERSION_10,
-    commands::{AccessChange, Command, MetadataChange, NameChange, Operation, PlacementChange, PolicyChange},
-};
 pub use job::{Cause, JobIntent, JobOptions, Purpose};
 pub use log::{CreateJob, MAX_AUTHORISE_NODES, MAX_BLOB_PART_BYTES};
 pub use model::{Provenance, SourceFault};
@@ -88,7 +83,7 @@ pub use state::State;
 pub use team::{Member, Membership};
 pub use token::{Author, MAX_TOKENS, Restriction, Role, Token};
 pub use types::*;
-pub use version::*;
+pub use version::{MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
 pub use views::{Live, LiveProgress, NodeTransports, Transfers};
 
 #[cfg(test)]

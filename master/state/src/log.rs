@@ -1,6 +1,4 @@
 //! The entries of the Raft log: one [`Mutation`] per intent, with its preconditions as fields.
-//!
-//! These types gain fields and variants, so they are not part of the released API. [`crate::Command`] is, and converts.
 
 use crate::*;
 use mooncake_proto::{
@@ -12,7 +10,7 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use crate::format::EncodeError;
+pub use crate::format::EntryTooLarge;
 
 /// The largest blob part in one entry. It leaves space for the entry's other fields.
 pub const MAX_BLOB_PART_BYTES: usize = mooncake_proto::MAX_COMMAND_BYTES - 4096;
@@ -495,6 +493,15 @@ impl Mutation {
     /// Wraps the mutation in an entry, with the proposer's clock.
     pub fn at(self, now_ms: u64) -> Entry {
         Entry::new(self, now_ms)
+    }
+
+    /// The label of a leader's own mutation in metrics.
+    pub fn metric_label(&self) -> &'static str {
+        match self {
+            Self::CreateJob { .. } => "create_job_with_intent",
+            Self::ReportLost { damage: Some(_), .. } => "report_damage",
+            _ => self.name(),
+        }
     }
 
     /// The failure of an attempt whose source has asked for no pause.

@@ -1,7 +1,9 @@
 //! The rollout of a pin's current version to its engines. The leader decides it (`master/src/reloads/`); this is what must outlive it.
 
 use crate::{
-    BUDGET_CLUSTER_VERSION, GOOD_VERSIONS_CLUSTER_VERSION, Pin, PinVersion, State,
+    Pin, PinVersion, State,
+    history::versions::BUDGET_CLUSTER_VERSION,
+    history::versions::GOOD_VERSIONS_CLUSTER_VERSION,
     log::{EngineId, EngineOutcome},
 };
 use mooncake_proto::{

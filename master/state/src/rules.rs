@@ -1,6 +1,5 @@
 //! The rules for job status, placement state and retries, one pure function each.
 
-pub use crate::compat::{Outcome, placement_state};
 use crate::types::{Artifact, Fence};
 use mooncake_proto::{
     api::{JobStatus, PlacementState},
@@ -113,10 +112,7 @@ mod tests {
     #![allow(clippy::type_complexity, reason = "rows of tables")]
 
     use super::*;
-    use crate::{
-        TaskKind,
-        tests::{World, job_id, model, node},
-    };
+    use crate::tests::{World, job_id, model, node};
     use JobStatus as J;
     use PlacementState as P;
 
@@ -271,49 +267,6 @@ mod tests {
                 requested,
             };
             assert_eq!(job_status(&facts), want, "{facts:?}");
-        }
-    }
-
-    /// Each row is (before, kind, is_seed, outcome, failures, max_attempts, expected change).
-    #[test]
-    fn task_outcome_to_placement_state() {
-        use Outcome::{Acquired, Failed, Running, Staged, Started};
-        use TaskKind::{Acquire, Replicate};
-        let again = Failed { retryable: true };
-        let never = Failed { retryable: false };
-        let table: &[(P, TaskKind, bool, Outcome, u32, u32, Option<P>)] = &[
-            (P::Planned, Acquire, true, Started, 0, 3, Some(P::Acquiring)),
-            (P::Planned, Replicate, false, Started, 0, 3, Some(P::Acquiring)),
-            (P::Planned, Replicate, false, Running, 0, 3, Some(P::Acquiring)),
-            (P::Acquiring, Replicate, false, Running, 0, 3, None),
-            // Downloaded is not staged: the directory is not yet published.
-            (P::Acquiring, Acquire, true, Acquired, 0, 3, None),
-            (P::Acquiring, Acquire, true, Staged, 0, 3, Some(P::Staged)),
-            (P::Acquiring, Replicate, false, Staged, 2, 3, Some(P::Staged)),
-            // Found on the node without a task.
-            (P::Planned, Replicate, false, Staged, 0, 3, Some(P::Staged)),
-            // Retryable and permanent failures.
-            (P::Acquiring, Replicate, false, again, 1, 3, None),
-            (P::Acquiring, Replicate, false, again, 2, 3, None),
-            (P::Acquiring, Replicate, false, again, 3, 3, Some(P::Failed)),
-            (P::Acquiring, Replicate, false, again, 1, 1, Some(P::Failed)),
-            (P::Acquiring, Replicate, false, never, 1, 3, Some(P::Failed)),
-            (P::Acquiring, Acquire, true, again, 1, 2, None),
-            (P::Acquiring, Acquire, true, never, 1, 2, Some(P::Failed)),
-            (P::Planned, Replicate, false, never, 1, 3, Some(P::Failed)),
-            // Another job's download failed here. For this job the node is only a target.
-            (P::Acquiring, Acquire, false, never, 3, 3, None),
-            // A finished view never changes.
-            (P::Staged, Replicate, false, never, 1, 1, None),
-            (P::Failed, Replicate, false, Staged, 1, 1, None),
-            (P::Failed, Replicate, false, Started, 1, 1, None),
-        ];
-        for &(before, kind, is_seed, outcome, failures, max, want) in table {
-            let got = placement_state(before, kind, is_seed, outcome, failures, max);
-            assert_eq!(
-                got, want,
-                "{before:?} {kind:?} seed={is_seed} {outcome:?} {failures}/{max}"
-            );
         }
     }
 

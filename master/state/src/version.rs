@@ -1,115 +1,30 @@
-//! Cluster versions. Each one allows commands that masters of the version before cannot read.
+//! Cluster versions. The leader raises the version once every master supports the new one, and each version allows entries
+//! or rules that masters of the one before do not know. [`crate::history`] has the versions that no leader serves any more.
 
-use crate::State;
+use crate::{
+    State,
+    log::{Entry, Mutation},
+};
 
-pub use mooncake_proto::api::ROLLOUT_CLUSTER_VERSION;
-
-/// The cluster version that introduces job priorities.
-pub const PRIORITY_CLUSTER_VERSION: u32 = 2;
-/// The cluster version that introduces checks of existing copies, deletion, draining and spare seeds.
-pub const LIFECYCLE_CLUSTER_VERSION: u32 = 3;
-/// The cluster version that introduces tokens and pins.
-pub const POLICY_CLUSTER_VERSION: u32 = 4;
-/// The cluster version that introduces names, expendable versions and the intents of jobs.
-pub const PLACEMENT_CLUSTER_VERSION: u32 = 5;
-/// The cluster version that introduces node labels and pin owners.
-pub const METADATA_CLUSTER_VERSION: u32 = 6;
-/// The cluster version that introduces restricted tokens and the authors of jobs and pins.
-pub const ACCESS_CLUSTER_VERSION: u32 = 7;
-/// The cluster version that introduces [`crate::Cause`].
-pub const CAUSES_CLUSTER_VERSION: u32 = 8;
-/// The cluster version that can raise all fencing tokens after the masters were rebuilt.
-pub const REBUILD_CLUSTER_VERSION: u32 = 9;
-/// The cluster version that introduces named teams and pushes.
-pub const TEAMS_CLUSTER_VERSION: u32 = 11;
-/// The cluster version from which records and log entries have numbered fields.
-pub const RECORDS_CLUSTER_VERSION: u32 = 12;
-/// The cluster version that introduces one download per network, and the bucket locations of models.
-pub const NETWORKS_CLUSTER_VERSION: u32 = 13;
-/// The cluster version that introduces ordered pushes and reloads, retries on request, and the paths of moved stores.
-pub const RELOADS_CLUSTER_VERSION: u32 = 14;
-/// The cluster version from which jobs stage lost copies again, answer only for their own sources, and record extra digests.
-pub const OUTCOMES_CLUSTER_VERSION: u32 = 15;
-/// The cluster version from which an attempt that made progress does not count against the default limit.
-pub(crate) const PROGRESS_CLUSTER_VERSION: u32 = 16;
-/// The cluster version from which a transfer can yield its slot.
-pub(crate) const RANKS_CLUSTER_VERSION: u32 = 17;
-/// The cluster version from which a pin has a good version, and records how each engine fares with a new one.
-pub(crate) const GOOD_VERSIONS_CLUSTER_VERSION: u32 = 18;
-/// The cluster version from which the state has an [identity](State::identity), and listings record modification times.
-pub(crate) const IDENTITY_CLUSTER_VERSION: u32 = 19;
-/// The cluster version from which progress counts under any limit of attempts, and a download belongs to its seed's jobs.
-pub(crate) const SCHEDULING_CLUSTER_VERSION: u32 = 20;
-/// The cluster version from which the engines that reloads have made unavailable are remembered across switches.
-pub(crate) const BUDGET_CLUSTER_VERSION: u32 = 21;
+/// The version of 0.6.0. A leader raises an earlier one to this before it does anything else.
+pub const MIN_CLUSTER_VERSION: u32 = 21;
 /// The cluster version from which an unchecked digest is never called verified, and a pin can leave any number of nodes.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = SAFE_DEFAULTS_CLUSTER_VERSION;
 
+impl Entry {
+    /// The lowest cluster version at which a leader may propose this entry.
+    pub fn required_version(&self) -> u32 {
+        match self.mutation {
+            Mutation::SetClusterVersion { .. } => 1,
+            _ => MIN_CLUSTER_VERSION,
+        }
+    }
+}
+
 impl State {
-    /// Whether the cluster version is at least [`SAFE_DEFAULTS_CLUSTER_VERSION`].
     pub(crate) fn has_safe_defaults(&self) -> bool {
         self.cluster_version() >= SAFE_DEFAULTS_CLUSTER_VERSION
-    }
-
-    /// Whether pins record their [reloaded engines](crate::Reloads::reloaded).
-    pub fn has_reload_budgets(&self) -> bool {
-        self.cluster_version() >= BUDGET_CLUSTER_VERSION
-    }
-
-    /// Whether the log can record the pauses of sources, and the progress of a node that has disconnected.
-    pub fn has_scheduling(&self) -> bool {
-        self.cluster_version() >= SCHEDULING_CLUSTER_VERSION
-    }
-
-    /// Whether a listing's manifest may have modification times. An older master would refuse to list that version again.
-    pub fn has_listed_times(&self) -> bool {
-        self.cluster_version() >= IDENTITY_CLUSTER_VERSION
-    }
-
-    /// Whether pins have a [good version](crate::Reloads::good).
-    pub fn has_good_versions(&self) -> bool {
-        self.cluster_version() >= GOOD_VERSIONS_CLUSTER_VERSION
-    }
-
-    /// Whether a transfer can yield its slot.
-    pub fn has_ranks(&self) -> bool {
-        self.cluster_version() >= RANKS_CLUSTER_VERSION
-    }
-
-    /// Whether the cluster version is at least [`LIFECYCLE_CLUSTER_VERSION`].
-    pub fn has_lifecycle(&self) -> bool {
-        self.cluster_version() >= LIFECYCLE_CLUSTER_VERSION
-    }
-
-    /// Whether the cluster version is at least [`PLACEMENT_CLUSTER_VERSION`].
-    pub fn has_placement(&self) -> bool {
-        self.cluster_version() >= PLACEMENT_CLUSTER_VERSION
-    }
-
-    /// Whether the cluster version is at least [`ACCESS_CLUSTER_VERSION`].
-    pub fn has_access(&self) -> bool {
-        self.cluster_version() >= ACCESS_CLUSTER_VERSION
-    }
-
-    /// Whether the cluster version is at least [`ROLLOUT_CLUSTER_VERSION`].
-    pub fn has_rollouts(&self) -> bool {
-        self.cluster_version() >= ROLLOUT_CLUSTER_VERSION
-    }
-
-    /// Whether the cluster version is at least [`RELOADS_CLUSTER_VERSION`].
-    pub fn has_reloads(&self) -> bool {
-        self.cluster_version() >= RELOADS_CLUSTER_VERSION
-    }
-
-    /// Whether the cluster version is at least [`TEAMS_CLUSTER_VERSION`].
-    pub fn has_teams(&self) -> bool {
-        self.cluster_version() >= TEAMS_CLUSTER_VERSION
-    }
-
-    /// Whether the cluster version is at least [`OUTCOMES_CLUSTER_VERSION`].
-    pub fn has_outcomes(&self) -> bool {
-        self.cluster_version() >= OUTCOMES_CLUSTER_VERSION
     }
 }

@@ -16,7 +16,10 @@ use mooncake_proto::hello::{self, HelloConfig, Purpose, Secret};
 use mooncake_proto::ids::NodeId;
 use mooncake_proto::pb::raft as pb;
 use mooncake_proto::pb::raft::raft_client::RaftClient;
-use mooncake_state::{Command, NodeAbout};
+use mooncake_state::{
+    NodeAbout,
+    log::{Entry, Mutation},
+};
 use tonic::transport::Channel;
 
 /// Longest wait for anything: generous, since these machines are shared; a pass never takes it.
@@ -46,14 +49,14 @@ pub fn secret() -> Secret {
 }
 
 /// A node registration, which leaves a trace that can be looked for.
-pub fn register(name: &str) -> Command {
-    Command::RegisterNode {
+pub fn register(name: &str) -> Entry {
+    Mutation::RegisterNode {
         node: NodeId(name.to_owned()),
         store_id: format!("store of {name}"),
         expected_incarnation: 0,
         about: NodeAbout::default(),
-        now_ms: 1,
     }
+    .at(1)
 }
 
 /// Speaks to a Raft port as a master that is not one.

@@ -49,7 +49,7 @@ pub struct HelloConfig {
     pub node_id: String,
     /// The random id on this process's disk.
     pub instance_id: String,
-    /// For log lines, e.g. `mooncake_client 0.1.0`.
+    /// The program and its release, such as `mooncake_client 0.6.0`.
     pub software: String,
     /// Bit set of optional features; unknown bits are ignored.
     pub features: u64,
@@ -274,6 +274,7 @@ where
         let message = format!("the other end chose protocol version {}", reply.version);
         return Err(refused("version_mismatch", message));
     }
+    check_release(reply.version, reply.identity.as_ref())?;
     if reply.cluster_id != config.cluster_id {
         return Err(wrong_cluster(&reply.cluster_id, &config.cluster_id));
     }
@@ -382,6 +383,7 @@ fn judge(
             ),
         ));
     }
+    check_release(version, hello.identity.as_ref())?;
     if hello.cluster_id != config.cluster_id {
         return Err(wrong_cluster(&hello.cluster_id, &config.cluster_id));
     }
@@ -418,6 +420,20 @@ fn judge(
         )),
         _ => Ok((purpose, version)),
     }
+}
+
+/// Refuses a program that is older than 0.6.0. All of them offer the same protocol version as 0.6.0.
+fn check_release(version: u32, identity: Option<&pb::Identity>) -> Result<(), HelloError> {
+    let software = identity.map_or("", |identity| &identity.software);
+    if version > PROTOCOL_VERSION_MIN || software.ends_with(" 0.6.0") {
+        return Ok(());
+    }
+    let message = format!(
+        "one end is '{}', and the other works only with 0.6.0 and later. Upgrade the whole cluster to 0.6.0 first, or stop \
+         all masters and nodes, upgrade them and start them again",
+        cut(software)
+    );
+    Err(refused("version_mismatch", message))
 }
 
 fn wrong_cluster(a: &str, b: &str) -> HelloError {

@@ -151,6 +151,46 @@ async fn strangers_and_newer_versions_are_told_so() {
     );
 }
 
+#[tokio::test]
+async fn releases_before_0_6_0_are_refused_in_both_directions() {
+    let own = config("a", None);
+    for (software, is_admitted) in [("mooncake_client 0.6.0", true), ("mooncake_client 0.5.0", false)] {
+        let identity = Some(pb::Identity {
+            software: software.into(),
+            ..Default::default()
+        });
+        let hello = pb::ClientHello {
+            magic: MAGIC.into(),
+            version_min: 1,
+            version_max: 1,
+            cluster_id: "a".into(),
+            purpose: pb::Purpose::Data as i32,
+            identity: identity.clone(),
+            nonce: nonce(),
+            ..Default::default()
+        };
+        let accepted = judge(&hello, &own, &[Purpose::Data], None).map(drop);
+
+        let (mut ours, mut theirs) = tokio::io::duplex(1 << 16);
+        let reply = pb::ServerHello {
+            version: 1,
+            cluster_id: "a".into(),
+            identity,
+            ..Default::default()
+        };
+        write(&mut theirs, &reply).await.unwrap();
+        write(&mut theirs, &pb::Proof::default()).await.unwrap();
+        write(&mut theirs, &pb::Verdict::default()).await.unwrap();
+        let connected = connect(&mut ours, &own, Purpose::Data).await.map(drop);
+
+        for result in [accepted, connected] {
+            let refusal = result.err().map(|error| error.to_string());
+            assert_eq!(refusal.is_none(), is_admitted, "{software}: {refusal:?}");
+            assert!(refusal.is_none_or(|text| text.contains("to 0.6.0 first") && text.contains(software)));
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn silence_ends() {
     let (_a, mut b) = tokio::io::duplex(64);

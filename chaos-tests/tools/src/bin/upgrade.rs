@@ -1,8 +1,8 @@
-//! Rolling upgrades from the binaries of an earlier release. Run it through `scripts/test-upgrade.sh`.
+//! Upgrades from the binaries of an earlier release. Run it through `scripts/test-upgrade.sh`.
 //!
-//! After each restart the download must advance, new jobs must complete, and both versions of `mooncakectl` must work. No
-//! byte may be downloaded twice. From a release with pins and tokens, the cluster uses TLS and a pin is updated after each
-//! restart. Finally, the old models are damaged, repaired and deleted.
+//! In a rolling upgrade, the download must advance after each restart, new jobs must complete, a pin is updated, and both
+//! versions of `mooncakectl` must work. No byte may be downloaded twice. Finally, the old models are damaged, repaired and
+//! deleted.
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
@@ -14,7 +14,7 @@ use mooncake_chaos::{
     testbed::command,
     weights::Weights,
 };
-use mooncake_state::{POLICY_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
+use mooncake_state::{MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
 use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{
@@ -27,13 +27,13 @@ const BLOCK_BYTES: u64 = 256 << 10;
 const WEIGHTS: &str = "weights.bin";
 /// The pin, and the id of its model.
 const PIN: &str = "chat";
-/// The cluster version from which pins have a good version.
-const GOOD_VERSIONS: u64 = 18;
+/// The hold of a cluster that can return to 0.5.0.
+const OLD_HOLD: &str = "--max-cluster-version=18";
 
-/// Upgrades a cluster one process at a time while a job is running: once masters first, once clients first.
+/// Upgrades a cluster after a full stop.
 ///
-/// If the old release has pins and tokens, the cluster uses TLS and tokens, and a pin is updated after every step.
-/// From 0.2.0, a third run returns to the old masters under --max-cluster-version.
+/// From the last release, it also upgrades one process at a time while a job is running, once masters first and once clients
+/// first, and returns to the old masters under --max-cluster-version.
 #[derive(Parser)]
 struct Args {
     /// Directory with the old mooncake_master, mooncake_client and mooncakectl
@@ -50,22 +50,25 @@ async fn main() -> Result<()> {
         return write_fixture(&args.old, archive).await;
     }
     build_product()?;
+    let version = stop_and_upgrade(&args.old, None).await?;
+    println!("passed: a full stop at cluster version {version}");
+    if version < MIN_CLUSTER_VERSION.into() {
+        return Ok(());
+    }
+    stop_and_upgrade(&args.old, Some(OLD_HOLD)).await?;
+    yield_to_old_hold(&args.old).await?;
+    println!("passed: clusters with {OLD_HOLD}");
     for order in [[MASTER, CLIENT], [CLIENT, MASTER]] {
         let mut bed = Bed::start(&args.old, ClusterOptions::calm()).await?;
-        let result = roll(&mut bed, &args.old, order).await;
-        result.inspect_err(|_| eprintln!("{}", bed.cluster.log_tails()))?;
+        roll(&mut bed, &args.old, order).await?;
         println!("passed: {} first", order[0]);
     }
-    if has_scopes(&args.old) {
-        let mut options = ClusterOptions::calm();
-        options
-            .master_args
-            .extend(["--snapshot-every=10", "--snapshot-keep=1"].map(String::from));
-        let mut bed = Bed::start(&args.old, options).await?;
-        let result = hold_and_return(&mut bed, &args.old).await;
-        result.inspect_err(|_| eprintln!("{}", bed.cluster.log_tails()))?;
-        println!("passed: the return under --max-cluster-version");
-    }
+    let mut options = ClusterOptions::calm();
+    options
+        .master_args
+        .extend(["--snapshot-every=10", "--snapshot-keep=1"].map(String::from));
+    hold_and_return(&mut Bed::start(&args.old, options).await?, &args.old).await?;
+    println!("passed: the return under --max-cluster-version");
     roll_without_tokens(&args.old).await?;
     println!("passed: a cluster without tokens, under traffic from another host");
     Ok(())
@@ -76,10 +79,32 @@ struct Bed {
     source: HttpSource,
     /// One directory per model. Their contents differ, or nodes would copy files locally.
     folder: PathBuf,
+    /// Otherwise the logs are printed at the end.
+    has_passed: bool,
+}
+
+impl Drop for Bed {
+    fn drop(&mut self) {
+        if !self.has_passed {
+            eprintln!("{}", self.cluster.log_tails());
+        }
+    }
 }
 
 impl Bed {
+    /// Starts the last release, with TLS and tokens.
     async fn start(old: &Path, options: ClusterOptions) -> Result<Self> {
+        let mut bed = Self::prepare(old, options).await?;
+        for client in &mut bed.cluster.clients {
+            client.args_mut().push("--allow-source=push://".into());
+        }
+        bed.cluster.secure()?;
+        bed.cluster.start_all().await?;
+        Ok(bed)
+    }
+
+    /// Uses only what every release has, and starts nothing.
+    async fn prepare(old: &Path, options: ClusterOptions) -> Result<Self> {
         let mut cluster = Cluster::prepare(&options)?;
         let folder = cluster.dir().join("source");
         fs::create_dir(&folder)?;
@@ -87,25 +112,61 @@ impl Bed {
         for master in &mut cluster.masters {
             master.set_program(old.join(MASTER));
         }
-        let pushes = push_help(old).map(|_| "push://".to_owned());
         for client in &mut cluster.clients {
             client.set_program(old.join(CLIENT));
-            let allowed = [source.url.clone(), folder.display().to_string()]
-                .into_iter()
-                .chain(pushes.clone());
+            let allowed = [source.url.clone(), folder.display().to_string()];
             client
                 .args_mut()
                 .extend(allowed.map(|prefix| format!("--allow-source={prefix}")));
         }
-        if has_policy(old) {
-            cluster.secure()?;
-        }
-        cluster.start_all().await?;
         Ok(Self {
             cluster,
             source,
             folder,
+            has_passed: false,
         })
+    }
+
+    /// A master that has just started is no candidate yet, so this retries.
+    async fn transfer(&self, id: usize) -> Result<()> {
+        let (new, id) = (binary_path("")?, id.to_string());
+        eventually(&format!("a transfer to master {id}"), async || {
+            Ok(self.ctl(&new, &["cluster", "transfer", &id]).is_ok())
+        })
+        .await
+    }
+
+    /// One master's own view of the cluster.
+    async fn status(&self, master: usize) -> Result<Value> {
+        let url = format!("{}/api/v1/cluster?digest=true", self.cluster.endpoints[master]);
+        Ok(self
+            .cluster
+            .http
+            .get(url)
+            .send()
+            .await?
+            .error_for_status()?
+            .json()
+            .await?)
+    }
+
+    async fn wait_equal_digests(&self) -> Result<()> {
+        eventually("equal digests", async || {
+            let mut digests = Vec::new();
+            for master in 0..3 {
+                let status = self.status(master).await?;
+                digests.push(status["state_digest"].as_str().context("no digest")?.to_owned());
+            }
+            Ok(digests.iter().all(|digest| *digest == digests[0]))
+        })
+        .await
+    }
+
+    async fn wait_cluster_version(&mut self, version: u32) -> Result<()> {
+        eventually(&format!("cluster version {version}"), async || {
+            Ok(self.cluster_version().await? == version.into())
+        })
+        .await
     }
 
     fn request(&self, job: &str, model: &str, base: &str, seed: usize) -> Result<Value> {
@@ -229,10 +290,6 @@ impl Bed {
 
     /// Creates the read tokens `reader` and `revoked`.
     async fn create_tokens(&mut self, binaries: &Path) -> Result<()> {
-        eventually("support for tokens", async || {
-            Ok(self.cluster_version().await? >= Some(POLICY_CLUSTER_VERSION.into()))
-        })
-        .await?;
         for name in ["reader", "revoked"] {
             let token = self.ctl(binaries, &["token", "create", name, "--role=read"])?;
             fs::write(self.token_file(name), token)?;
@@ -268,53 +325,6 @@ impl Bed {
         Ok(fs::write(self.token_file("team"), self.ctl(binaries, &args)?)?)
     }
 
-    /// Only client 0 is upgraded. The others refuse the token, and neither seed its models nor take files from others.
-    async fn check_scoped_token(&mut self, binaries: &Path) -> Result<()> {
-        let token = fs::read_to_string(self.token_file("team"))?;
-        for (node, expected) in [(0, 200), (1, 401)] {
-            let url = format!("{}/api/v1/holdings", self.cluster.client_endpoints[node]);
-            eventually("the node's response to a scoped token", async || {
-                let response = self
-                    .cluster
-                    .http
-                    .get(&url)
-                    .bearer_auth(token.trim())
-                    .send()
-                    .await?;
-                Ok(response.status() == expected)
-            })
-            .await?;
-        }
-        let base = self.folder.display().to_string();
-        let foreign = self.request("", "staged", &base, 0)?["manifest"]["files"][0]["checksum"].take();
-        for (id, seed, checksum, expected) in [
-            ("team-new", 0, None, "\"completed\""),
-            ("team-old", 1, None, "too old to download"),
-            ("team-theft", 0, Some(foreign), "declared checksum"),
-        ] {
-            let mut request = self.request(id, id, &base, seed)?;
-            if let Some(checksum) = checksum {
-                request["manifest"]["files"][0]["checksum"] = checksum;
-            }
-            let url = format!("{}/api/v1/model-distribution/jobs", self.cluster.endpoints[0]);
-            let post = self
-                .cluster
-                .http
-                .post(url)
-                .bearer_auth(token.trim())
-                .json(&request);
-            post.send().await?.error_for_status()?;
-            let job = self.cluster.wait_ended(id, DEADLINE).await?;
-            ensure!(job.to_string().contains(expected), "{id}: {job:#}");
-        }
-        let stolen = self.ctl(binaries, &["models", "get", "team-theft@r1", "--json"])?;
-        ensure!(
-            !stolen.contains(&self.cluster.nodes[1]),
-            "an old node got a task: {stolen}"
-        );
-        Ok(())
-    }
-
     /// Fails a job on a source that nodes may not read. The token `team` must not learn which ones they may.
     async fn refuse(&mut self, id: &str, seed: usize) -> Result<()> {
         let mut request = self.request(id, "staged", "/forbidden", seed)?;
@@ -337,7 +347,7 @@ impl Bed {
     }
 
     /// A request for each route that creates a job in the old release. The files are not in the order of their paths.
-    fn requests_to_resend(&self, old: &Path) -> Result<Vec<(String, Value)>> {
+    fn requests_to_resend(&self) -> Result<Vec<(String, Value)>> {
         const JOBS: &str = "model-distribution/jobs";
         let folder = self.folder.join("resent");
         Model::create(&folder, "resent", &[("a.bin", 10), ("b.bin", 20)])?;
@@ -354,23 +364,21 @@ impl Bed {
         (pushed["revision"], staged["model_id"], doomed["priority"]) =
             (json!("pushed"), json!("staged"), json!(1));
         (0..2).for_each(|file| pushed["files"][file]["download_url"] = json!("push://"));
-        let mut requests = vec![(JOBS.into(), job), (JOBS.into(), doomed)];
-        if has_policy(old) {
-            requests.extend([
-                (
-                    JOBS.into(),
-                    json!({"job_id": "listed", "source": folder, "count": 1}),
-                ),
-                (format!("{JOBS}/doomed/retry"), json!({"job_id": "retried"})),
-                (
-                    "models/verify".into(),
-                    json!({"job_id": "verified", "model": staged}),
-                ),
-            ]);
-        }
         let push = json!({"job_id": "pushed", "manifest": pushed, "count": 1, "policy": {"deadline_s": 1}});
-        requests.extend(push_help(old).map(|_| ("pushes".into(), push)));
-        Ok(requests)
+        Ok(vec![
+            (JOBS.into(), job),
+            (JOBS.into(), doomed),
+            (
+                JOBS.into(),
+                json!({"job_id": "listed", "source": folder, "count": 1}),
+            ),
+            (format!("{JOBS}/doomed/retry"), json!({"job_id": "retried"})),
+            (
+                "models/verify".into(),
+                json!({"job_id": "verified", "model": staged}),
+            ),
+            ("pushes".into(), push),
+        ])
     }
 
     /// Sends the requests, and waits for each one's job to end.
@@ -403,46 +411,144 @@ impl Bed {
         .await
     }
 
-    async fn cluster_version(&mut self) -> Result<Option<u64>> {
-        Ok(self.cluster.get("/api/v1/cluster").await?["cluster_version"].as_u64())
+    async fn cluster_version(&mut self) -> Result<u64> {
+        let status = self.cluster.get("/api/v1/cluster").await?;
+        status["cluster_version"].as_u64().context("no cluster version")
     }
 }
 
-/// Whether the release has pins, tokens and TLS.
-fn has_policy(binaries: &Path) -> bool {
-    let ctl = binaries.join("mooncakectl");
-    command(&ctl.to_string_lossy(), &["pin", "--help"], "").is_ok()
+/// Upgrades three masters that have different snapshots. One of them is dead, and the leader's log has an uncommitted tail.
+/// Returns the cluster version that the old release has stored.
+async fn stop_and_upgrade(old: &Path, hold: Option<&str>) -> Result<u64> {
+    let mut options = ClusterOptions::calm();
+    options.master_args.extend(hold.map(String::from));
+    let mut bed = Bed::prepare(old, options).await?;
+    for (master, every) in bed.cluster.masters.iter_mut().zip([7, 19, 10_000]) {
+        let flags = [format!("--snapshot-every={every}"), "--snapshot-keep=1".into()];
+        master.args_mut().extend(flags);
+    }
+    bed.cluster.start_all().await?;
+    bed.distribute("first", "first", 0).await?;
+    eventually("the old release's cluster version", async || {
+        Ok(bed.cluster_version().await? > 1)
+    })
+    .await?;
+    let version = bed.cluster_version().await?;
+    let leader = bed.cluster.leader().await?;
+    let (follower, dead) = ((leader + 1) % 3, (leader + 2) % 3);
+    bed.cluster.masters[dead].kill();
+    bed.distribute("second", "second", 1).await?;
+    // The leader proposes that these nodes are suspected, and nobody acknowledges it.
+    bed.cluster.masters[follower].freeze()?;
+    bed.cluster.clients.iter_mut().for_each(Process::kill);
+    eventually("an uncommitted entry", async || {
+        let status = bed.status(leader).await?;
+        Ok(status["last_log_index"].as_u64() > status["applied_index"].as_u64())
+    })
+    .await?;
+    for master in [leader, follower] {
+        bed.cluster.masters[master].kill();
+    }
+    for master in &mut bed.cluster.masters {
+        master.args_mut().retain(|arg| Some(arg.as_str()) != hold);
+    }
+
+    if version < MIN_CLUSTER_VERSION.into() {
+        let master = &mut bed.cluster.masters[leader];
+        master.set_program(binary_path(MASTER)?);
+        master.start_with(&[format!("--max-cluster-version={version}")])?;
+        ensure!(
+            master.wait_exit(DEADLINE).await?.code() == Some(3),
+            "{}",
+            master.log_tail()
+        );
+        master.set_program(old.join(MASTER));
+        master.start()?;
+        bed.cluster.wait_live(leader).await?;
+        bed.cluster.masters[leader].kill();
+    }
+    for master in [leader, follower] {
+        bed.cluster.masters[master].set_program(binary_path(MASTER)?);
+        bed.cluster.masters[master].start()?;
+    }
+    bed.cluster.wait_masters_ready().await?;
+    ensure!(bed.cluster_version().await? == MIN_CLUSTER_VERSION.into());
+    if version < MIN_CLUSTER_VERSION.into() && hold.is_none() {
+        let client = &mut bed.cluster.clients[0];
+        client.start()?;
+        client
+            .wait_log("Upgrade the whole cluster to 0.6.0 first", DEADLINE)
+            .await?;
+        client.kill();
+    }
+    for client in &mut bed.cluster.clients {
+        client.set_program(binary_path(CLIENT)?);
+        client.start()?;
+    }
+    bed.cluster.wait_ready().await?;
+    for id in ["first", "second"] {
+        ensure!(bed.cluster.job(id).await?["status"] == "completed");
+        bed.distribute(&format!("{id}-again"), id, 2).await?;
+    }
+    bed.distribute("third", "third", 2).await?;
+    bed.cluster.masters[dead].set_program(binary_path(MASTER)?);
+    bed.cluster.masters[dead].start()?;
+    bed.cluster.wait_ready().await?;
+    bed.wait_cluster_version(SUPPORTED_CLUSTER_VERSION).await?;
+    bed.wait_equal_digests().await?;
+    bed.has_passed = true;
+    Ok(version)
 }
 
-/// Whether the release has scoped tokens, labels and expendable versions.
-fn has_scopes(binaries: &Path) -> bool {
-    let ctl = binaries.join("mooncakectl");
-    command(&ctl.to_string_lossy(), &["pin", "history", "--help"], "").is_ok()
-}
+/// A new master does not end the hold that old masters have on a version below its own lowest.
+async fn yield_to_old_hold(old: &Path) -> Result<()> {
+    let mut bed = Bed::prepare(old, ClusterOptions::calm()).await?;
+    bed.cluster.masters[2].args_mut().push(OLD_HOLD.into());
+    bed.cluster.start_all().await?;
+    bed.wait_cluster_version(18).await?;
+    let master = &mut bed.cluster.masters[0];
+    master.terminate(DEADLINE).await?;
+    master.set_program(binary_path(MASTER)?);
+    master.start()?;
+    bed.cluster.endpoints.swap(0, 1);
+    eventually("the new master yields", async || {
+        let _ = bed.ctl(old, &["cluster", "transfer", "1"]);
+        Ok(bed.cluster.masters[0]
+            .log()
+            .contains("master 3 holds the cluster at version 18"))
+    })
+    .await?;
+    bed.distribute("held", "held", 0).await?;
+    ensure!(bed.cluster_version().await? == 18);
+    bed.cluster.endpoints.swap(0, 1);
+    let readiness = bed
+        .cluster
+        .http
+        .get(format!("{}/readyz", bed.cluster.endpoints[0]));
+    let readiness = readiness.send().await?.text().await?;
+    ensure!(readiness.contains("without --max-cluster-version"), "{readiness}");
 
-/// `None` if the release has no pushes, quotas and held updates.
-fn push_help(binaries: &Path) -> Option<String> {
-    let ctl = binaries.join("mooncakectl");
-    command(&ctl.to_string_lossy(), &["push", "--help"], "").ok()
+    let master = &mut bed.cluster.masters[2];
+    master.terminate(DEADLINE).await?;
+    master.args_mut().pop();
+    master.start()?;
+    bed.cluster.wait_ready().await?;
+    bed.wait_cluster_version(MIN_CLUSTER_VERSION).await?;
+    bed.has_passed = true;
+    Ok(())
 }
 
 async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
     let new = binary_path("")?;
     bed.distribute("staged", "staged", 0).await?;
-    let (policy, scopes) = (has_policy(old), has_scopes(old));
     let (mut blocks, mut new_masters, mut pinned) = (1, 0, 1);
-    if policy {
-        bed.create_tokens(old).await?;
-        bed.ctl(old, &["token", "revoke", "revoked"])?;
-        bed.pin(old, pinned, 3).await?;
-    }
-    if scopes {
-        bed.create_scoped_token(old)?;
-    }
-    let requests = bed.requests_to_resend(old)?;
+    bed.create_tokens(old).await?;
+    bed.ctl(old, &["token", "revoke", "revoked"])?;
+    bed.pin(old, pinned, 3).await?;
+    bed.create_scoped_token(old)?;
+    let requests = bed.requests_to_resend()?;
     bed.send_all(&requests, 201).await?;
     let partial = bed.start_partial(blocks).await?;
-    let was_current = bed.cluster_version().await? >= Some(SUPPORTED_CLUSTER_VERSION.into());
     let mut weights = Weights::synthetic(8 * BLOCK_BYTES as usize);
 
     for (program, index) in order
@@ -461,14 +567,14 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         if program == MASTER {
             new_masters += 1;
             // First a new leader with old followers, then an old leader with new followers.
-            let leader = if index == 0 { "1" } else { "3" };
-            bed.ctl(&new, &["cluster", "transfer", leader])?;
+            bed.transfer(if index == 0 { 1 } else { 3 }).await?;
         }
-        eventually("the cluster version of the oldest master", async || {
-            let version = bed.cluster_version().await?;
-            Ok((version >= Some(SUPPORTED_CLUSTER_VERSION.into())) == (was_current || new_masters == 3))
-        })
-        .await?;
+        let version = if new_masters == 3 {
+            SUPPORTED_CLUSTER_VERSION
+        } else {
+            MIN_CLUSTER_VERSION
+        };
+        bed.wait_cluster_version(version).await?;
 
         bed.send_all(&requests, 200).await?;
         blocks += 1;
@@ -484,35 +590,21 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         for binaries in [old, &new] {
             bed.ctl(binaries, &["jobs", "get", &format!("reuse-{name}")])?;
             bed.ctl(binaries, &["cluster", "status"])?;
-            if policy {
-                pinned += 1;
-                bed.pin(binaries, pinned, 3).await?;
-                bed.check_tokens(binaries)?;
-            }
+            pinned += 1;
+            bed.pin(binaries, pinned, 3).await?;
+            bed.check_tokens(binaries)?;
         }
-        if scopes {
-            for seed in [0, 2] {
-                bed.refuse(&format!("team-{name}-{seed}"), seed).await?;
-            }
-        }
-        if policy && !scopes && index == 2 && program == MASTER && order[0] == MASTER {
-            bed.create_scoped_token(&new)?;
-        }
-        if policy && !scopes && index == 0 && program == CLIENT && order[0] == MASTER {
-            bed.check_scoped_token(&new).await?;
+        for seed in [0, 2] {
+            bed.refuse(&format!("team-{name}-{seed}"), seed).await?;
         }
         println!("upgraded {name}");
     }
 
-    if policy {
-        let first = bed.ctl(&new, &["models", "get", &format!("{PIN}@v1")])?;
-        ensure!(
-            first.contains("left by an earlier job or pin") != scopes,
-            "a version of the old release changed its protection:\n{first}"
-        );
-    } else {
-        bed.pin(&new, pinned, 3).await?;
-    }
+    let first = bed.ctl(&new, &["models", "get", &format!("{PIN}@v1")])?;
+    ensure!(
+        !first.contains("left by an earlier job or pin"),
+        "a version of the old release changed its protection:\n{first}"
+    );
     bed.pin(&new, pinned + 1, 3).await?;
     bed.ctl(&new, &["pin", "rollback", PIN])?;
     bed.wait_links(pinned, 3).await?;
@@ -533,6 +625,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         })
         .await?;
     }
+    bed.has_passed = true;
     Ok(())
 }
 
@@ -602,7 +695,7 @@ async fn hold_and_return(bed: &mut Bed, old: &Path) -> Result<()> {
     bed.create_tokens(old).await?;
     bed.ctl(old, &["token", "revoke", "revoked"])?;
     bed.pin(old, 1, 3).await?;
-    let version = bed.cluster_version().await?.context("no cluster version")?;
+    let version = bed.cluster_version().await?;
     let hold = format!("--max-cluster-version={version}");
     let steps = [&new, old].map(|binaries| (0..3).map(move |index| (binaries, index)));
     for (number, (binaries, index)) in (2..).zip(steps.into_iter().flatten()) {
@@ -613,50 +706,27 @@ async fn hold_and_return(bed: &mut Bed, old: &Path) -> Result<()> {
         master.args_mut().extend((binaries == new).then(|| hold.clone()));
         master.start()?;
         bed.cluster.wait_ready().await?;
-        bed.ctl(&new, &["cluster", "transfer", &(index + 1).to_string()])?;
+        bed.transfer(index + 1).await?;
         bed.pin(&new, number, 3).await?;
         bed.distribute(&format!("job-{number}"), &format!("job-{number}"), 0)
             .await?;
         bed.check_tokens(&new)?;
-        ensure!(bed.cluster_version().await? == Some(version), "the version rose");
-        eventually("equal digests", async || {
-            let mut digests = Vec::new();
-            for endpoint in &bed.cluster.endpoints {
-                let request = bed
-                    .cluster
-                    .http
-                    .get(format!("{endpoint}/api/v1/cluster?digest=true"));
-                let status: Value = request.send().await?.error_for_status()?.json().await?;
-                digests.push(status["state_digest"].as_str().context("no digest")?.to_owned());
-            }
-            Ok(digests.iter().all(|digest| *digest == digests[0]))
-        })
-        .await?;
+        ensure!(bed.cluster_version().await? == version, "the version rose");
+        bed.wait_equal_digests().await?;
     }
     bed.ctl(old, &["pin", "rollback", PIN])?;
-    bed.wait_links(6, 3).await
+    bed.wait_links(6, 3).await?;
+    bed.has_passed = true;
+    Ok(())
 }
 
 async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
-    let (policy, scopes) = (has_policy(old), has_scopes(old));
-    // The snapshot covers the first job and any tokens and pin. The job `partial` exists only in the log.
-    let snapshot_every = if push_help(old).is_some() {
-        56
-    } else if scopes {
-        36
-    } else if policy {
-        24
-    } else {
-        11
-    };
+    // The snapshot covers the first job, the tokens and the pin. The job `partial` exists only in the log.
     let options = ClusterOptions {
         masters: 1,
         clients: 2,
         node_ids: vec!["localhost:25001".into(), "localhost:25002".into()],
-        master_args: vec![
-            format!("--snapshot-every={snapshot_every}"),
-            "--snapshot-keep=1".into(),
-        ],
+        master_args: vec!["--snapshot-every=56".into(), "--snapshot-keep=1".into()],
         ..ClusterOptions::default()
     };
     let mut bed = Bed::start(old, options).await?;
@@ -669,62 +739,56 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         fs::write(bed.folder.join(id).join(WEIGHTS), content)?;
     }
     bed.distribute("staged", "staged", 0).await?;
-    let mut content = vec!["source", "backup.mcb", "master-1", "client-0", "client-1"];
-    if policy {
-        bed.create_tokens(old).await?;
-        bed.pin(old, 1, 1).await?;
-        bed.pin(old, 2, 1).await?;
-        bed.ctl(old, &["token", "revoke", "revoked"])?;
-        content.extend(["reader.token", "revoked.token"]);
-    }
-    if scopes {
-        bed.create_scoped_token(old)?;
-        bed.ctl(old, &["nodes", "label", &bed.cluster.nodes[0], "pool=a"])?;
-        bed.refuse("team-refused", 0).await?;
-        let model = Model::create(&bed.folder.join("listed"), "listed", &[("config.json", 9)])?;
-        let request =
-            json!({"job_id": "listed", "source": model.folder, "selector": {"pool": "a"}, "weights": "auto"});
-        bed.cluster.complete(&request, DEADLINE).await?;
-        fs::write(bed.cluster.dir().join("listed.json"), request.to_string())?;
-        content.extend(["team.token", "listed.json"]);
-    }
-    if let Some(help) = push_help(old) {
-        bed.ctl(
-            old,
-            &[
-                "token",
-                "create",
-                "lab",
-                "--role=operate",
-                "--team=lab",
-                "--models=lab-*",
-            ],
+    bed.create_tokens(old).await?;
+    bed.pin(old, 1, 1).await?;
+    bed.pin(old, 2, 1).await?;
+    bed.ctl(old, &["token", "revoke", "revoked"])?;
+    bed.create_scoped_token(old)?;
+    bed.ctl(old, &["nodes", "label", &bed.cluster.nodes[0], "pool=a"])?;
+    bed.refuse("team-refused", 0).await?;
+    let model = Model::create(&bed.folder.join("listed"), "listed", &[("config.json", 9)])?;
+    let request =
+        json!({"job_id": "listed", "source": model.folder, "selector": {"pool": "a"}, "weights": "auto"});
+    bed.cluster.complete(&request, DEADLINE).await?;
+    fs::write(bed.cluster.dir().join("listed.json"), request.to_string())?;
+    bed.ctl(
+        old,
+        &[
+            "token",
+            "create",
+            "lab",
+            "--role=operate",
+            "--team=lab",
+            "--models=lab-*",
+        ],
+    )?;
+    bed.ctl(old, &["team", "quota", "lab", "123456"])?;
+    for (step, flag) in [(1, "--all"), (2, "--hold")] {
+        let model = Model::create(
+            &bed.folder.join(format!("trained-{step}")),
+            "trained",
+            &[("w.dat", 99)],
         )?;
-        bed.ctl(old, &["team", "quota", "lab", "123456"])?;
-        for (step, flag) in [(1, "--all"), (2, "--hold")] {
-            let model = Model::create(
-                &bed.folder.join(format!("trained-{step}")),
-                "trained",
-                &[("w.dat", 99)],
-            )?;
-            let (path, step) = (model.folder.to_string_lossy(), format!("--step={step}"));
-            let mut args = vec![
-                "push",
-                &path,
-                "--pin=trained",
-                "--model-id=trained",
-                "--watch",
-                flag,
-            ];
-            if help.contains("--max-reloading") {
-                args.extend(["--max-reloading=1", &step]);
-            }
-            bed.ctl(old, &args)?;
-        }
-        if bed.cluster_version().await? >= Some(GOOD_VERSIONS) {
-            bed.make_good(old, "trained").await?;
-        }
+        let (path, step) = (model.folder.to_string_lossy(), format!("--step={step}"));
+        let args = [
+            "push",
+            &path,
+            "--pin=trained",
+            "--model-id=trained",
+            "--watch",
+            flag,
+            "--max-reloading=1",
+            &step,
+        ];
+        bed.ctl(old, &args)?;
     }
+    bed.make_good(old, "trained").await?;
+    let model = Model::create(&bed.folder.join("contradicted"), "contradicted", &[("w.dat", 9)])?;
+    let node = bed.cluster.nodes[1].clone();
+    let mut request = model.request("contradicted", &model.folder.to_string_lossy(), &node, &[&node])?;
+    request["manifest"]["files"][0]["checksum"] = "47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=".into();
+    bed.cluster.complete(&request, DEADLINE).await?;
+    fs::write(bed.cluster.dir().join("contradicted.json"), request.to_string())?;
     bed.start_partial(2).await?;
     let dir = bed.cluster.dir().display().to_string();
     bed.ctl(
@@ -747,6 +811,12 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         );
     }
     let options = ["-czf", archive, "-C", &dir, "--format=posix", "--exclude=LOG*"];
-    command("tar", &[&options[..], &content].concat(), "")?;
+    let content = "source backup.mcb master-1 client-0 client-1 reader.token revoked.token team.token listed.json contradicted.json";
+    command(
+        "tar",
+        &Vec::from_iter(options.into_iter().chain(content.split(' '))),
+        "",
+    )?;
+    bed.has_passed = true;
     Ok(())
 }

@@ -112,6 +112,12 @@ spec:
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,44}$" .Release.Name) }}
 {{- fail "the release name is part of host names: use at most 45 lowercase letters, digits and hyphens, starting with a letter" }}
 {{- end }}
+{{- /* The charts before 0.6.0 did not record their pod in an annotation. */}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-master") }}
+{{- if and .status.replicas (not (regexMatch "(^| )pod-" (keys (.metadata.annotations | default dict) | join " "))) }}
+{{- fail (printf "these masters are older than 0.6.0, and cannot form a quorum with this release. Upgrade to 0.6.0 first, or stop them with `kubectl -n %s scale statefulset %s --replicas=0` and upgrade when their pods are gone" .metadata.namespace .metadata.name) }}
+{{- end }}
+{{- end }}
 {{- $self := list . "master" }}
 {{- $master := .Values.master }}
 {{- $members := list }}

@@ -11,7 +11,7 @@ use mooncake_proto::{
 };
 
 impl Apply<'_> {
-    pub(super) fn placement_mut(&mut self, model: &ModelRef, node: &NodeId) -> &mut Placement {
+    pub(crate) fn placement_mut(&mut self, model: &ModelRef, node: &NodeId) -> &mut Placement {
         self.artifact_mut(model)
             .placements
             .get_mut(node)
@@ -252,7 +252,7 @@ impl Apply<'_> {
             .set_reservation(model, node, authorised_ms, bytes);
     }
 
-    pub(super) fn stop_task(
+    pub(crate) fn stop_task(
         &mut self,
         report: &ReportId,
         reason: StopReason,

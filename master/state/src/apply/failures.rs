@@ -1,6 +1,7 @@
 //! Ends a failed attempt, and carries out the [`Verdict`] of each job that shares it.
 
-use super::{Apply, compat};
+use super::Apply;
+use crate::history::attempts as old_rules;
 use crate::{
     Cause, Failure, Placement,
     retries::{self, Facts, Verdict},
@@ -11,14 +12,14 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
 };
 
-pub(super) struct FailedAttempt<'a> {
-    pub node: &'a NodeId,
+pub(crate) struct FailedAttempt<'a> {
+    pub(crate) node: &'a NodeId,
     /// As it was while the attempt ran.
-    pub placement: Placement,
-    pub failure: &'a Failure,
+    pub(crate) placement: Placement,
+    pub(crate) failure: &'a Failure,
     cause: Cause,
     /// What the node has of the model. `None` if that is unknown.
-    pub verified_bytes: Option<u64>,
+    pub(crate) verified_bytes: Option<u64>,
     /// Another live node has the whole model.
     is_available: bool,
 }
@@ -73,7 +74,7 @@ impl Apply<'_> {
     fn warn_of_failed_network_download(&mut self, attempt: &FailedAttempt<'_>) {
         if attempt.placement.is_downloading()
             && attempt.is_available
-            && compat::has_network_downloads(self.state)
+            && old_rules::has_network_downloads(self.state)
             && let Some(id) = &attempt.placement.job
             && self.state.job(id).is_some_and(|job| job.is_live())
         {
@@ -90,7 +91,7 @@ impl Apply<'_> {
         let (job, at) = (&record.job, record.job.position(node)?);
         let (is_open, is_seed) = (!job.views[at].is_finished(), job.seed == *node);
         let mut consecutive = placement.failures + 1;
-        if placement.is_downloading() && is_seed && compat::records_downloads(self.state) {
+        if placement.is_downloading() && is_seed && old_rules::records_downloads(self.state) {
             // The failures of other jobs' sources do not delay this one.
             consecutive = consecutive.min(record.failed_downloads);
         }
@@ -139,14 +140,14 @@ impl Apply<'_> {
     fn record_failure(&mut self, id: &JobId, attempt: &FailedAttempt<'_>) -> bool {
         let (node, placement) = (attempt.node, &attempt.placement);
         let is_own_download = placement.is_downloading()
-            && compat::records_downloads(self.state)
+            && old_rules::records_downloads(self.state)
             && self.state.is_download_of(id, node, placement);
         if is_own_download {
             self.job_record(id).note_failed_download(placement.fence.attempt);
         }
         let record = &self.state.data.jobs[id];
         let Some(most_bytes) = &record.most_bytes else {
-            return compat::made_progress(self.state, record, attempt);
+            return old_rules::made_progress(self.state, record, attempt);
         };
         let (most, total) = (
             most_bytes.get(node).copied().unwrap_or(0),
@@ -176,7 +177,7 @@ impl Apply<'_> {
         if let Some(bytes) = attempt.verified_bytes.filter(|_| !attempt.placement.whole) {
             match view.is_lost() {
                 // Its `staged_bytes` never go back.
-                true => compat::record_refetched_bytes(self, id, attempt, bytes),
+                true => old_rules::record_refetched_bytes(self, id, attempt, bytes),
                 false => view.staged_bytes = bytes.min(job.total_size_bytes),
             }
         }

@@ -2,7 +2,8 @@
 
 use super::Apply;
 use crate::{
-    CAUSES_CLUSTER_VERSION, Cause, Job, Reply, State, TaskKind, View,
+    Cause, Job, Reply, State, TaskKind, View,
+    history::versions::CAUSES_CLUSTER_VERSION,
     log::ExtraDigests,
     rules::{self, JobFacts},
 };
@@ -153,7 +154,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Applies the rules of [`crate::OUTCOMES_CLUSTER_VERSION`] to the jobs that are running when the cluster reaches it.
+    /// Applies the rules of [`crate::history::versions::OUTCOMES_CLUSTER_VERSION`] to the jobs that are running when the cluster reaches it.
     pub(super) fn review_live_jobs(&mut self) {
         for model in Vec::from_iter(self.state.wanted_models().cloned()) {
             for id in self.live_jobs(&model) {

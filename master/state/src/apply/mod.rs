@@ -2,7 +2,6 @@
 
 mod attempts;
 mod blobs;
-mod compat;
 mod deletions;
 mod failures;
 mod jobs;
@@ -22,25 +21,29 @@ mod seeds;
 mod teams;
 mod tokens;
 
+pub(crate) use failures::FailedAttempt;
+
 use crate::{
-    Applied, Artifact, Author, Cause, Job, OUTCOMES_CLUSTER_VERSION, PLACEMENT_CLUSTER_VERSION, Reply, State,
+    Applied, Artifact, Author, Cause, Job, Reply, State,
+    history::versions::OUTCOMES_CLUSTER_VERSION,
+    history::versions::PLACEMENT_CLUSTER_VERSION,
+    history::versions::SCHEDULING_CLUSTER_VERSION,
     job::JobRecord,
     log::{Entry, Mutation},
     model::ModelRecord,
     node::NodeRecord,
     pin::PinRecord,
-    version::SCHEDULING_CLUSTER_VERSION,
 };
 use mooncake_proto::ids::{JobId, ModelRef, NodeId};
 use std::collections::BTreeSet;
 
 /// The context in which one log entry is applied.
-struct Apply<'a> {
-    state: &'a mut State,
+pub(crate) struct Apply<'a> {
+    pub(crate) state: &'a mut State,
     /// The entry's log index, which becomes the version of every job that it changes.
     index: u64,
     /// The entry's time, never before that of an earlier entry.
-    now: u64,
+    pub(crate) now: u64,
     /// The caller on whose behalf the entry acts.
     author: Option<Author>,
     /// The named team on whose behalf the entry acts.
@@ -366,7 +369,7 @@ impl Apply<'_> {
 
     // These accessors panic if the record is missing, so callers must have looked it up.
 
-    fn job_record(&mut self, id: &JobId) -> &mut JobRecord {
+    pub(crate) fn job_record(&mut self, id: &JobId) -> &mut JobRecord {
         self.state.data.jobs[id].make_mut()
     }
 

@@ -157,7 +157,7 @@ impl Apply<'_> {
                 &model,
                 id,
                 &failure,
-                super::compat::bytes_of_down_node(self.state),
+                crate::history::attempts::bytes_of_down_node(self.state),
             );
         }
         let jobs: Vec<_> = self.state.live_jobs_on(id).map(|(job, _)| job.clone()).collect();

@@ -169,8 +169,8 @@ impl Apply<'_> {
         verified_bytes: u64,
         source_pause_ms: u64,
     ) -> Result<(), Reply> {
-        if let Some(reason) = super::compat::stop_reason(self.state, failure) {
-            return super::compat::stop_task(self, report, reason, failure);
+        if let Some(reason) = crate::history::attempts::stop_reason(self.state, failure) {
+            return crate::history::attempts::stop_task(self, report, reason, failure);
         }
         let sources = self.check_running(report)?.sources;
         self.pause_sources(&report.model, sources, source_pause_ms);

@@ -283,7 +283,7 @@ impl Apply<'_> {
             .is_available(&self.state.data.models[&create.model].artifact);
         if is_staged
             && create.targets.contains(&create.seed)
-            && self.state.cluster_version() >= crate::REBUILD_CLUSTER_VERSION
+            && self.state.cluster_version() >= crate::history::versions::REBUILD_CLUSTER_VERSION
         {
             self.joined.push(create.job.clone());
         } else {

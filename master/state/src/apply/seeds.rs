@@ -1,7 +1,7 @@
 //! Moves a job to a spare seed when its seed goes down or cannot download.
 
 use super::Apply;
-use crate::{Failure, METADATA_CLUSTER_VERSION, View};
+use crate::{Failure, View, history::versions::METADATA_CLUSTER_VERSION};
 use mooncake_proto::{
     api::WarningCode,
     failure::Code,

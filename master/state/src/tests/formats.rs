@@ -9,6 +9,8 @@ use proptest::{prelude::*, strategy::ValueTree, test_runner::TestRunner};
 use std::{collections::BTreeSet, fmt::Write as _};
 
 const NODES: usize = 4;
+/// The cluster version from which entries have numbered fields.
+const RECORDS_CLUSTER_VERSION: u32 = 12;
 
 /// Histories that start at a cluster version from 1 to `newest`, and may rise to it.
 fn histories(count: u32, newest: u32) -> impl Iterator<Item = Vec<Command>> {
@@ -41,7 +43,7 @@ fn histories(count: u32, newest: u32) -> impl Iterator<Item = Vec<Command>> {
 
 /// The numbers of the command's variant and of its payload's.
 fn variant(command: &Command) -> (u8, Option<u8>) {
-    let bytes = command.encode().unwrap();
+    let bytes = command.encode();
     (bytes[1], (19..=24).contains(&bytes[1]).then(|| bytes[2]))
 }
 
@@ -58,8 +60,8 @@ fn histories_apply_every_released_command() {
         for (index, command) in (1..).zip(&history) {
             let version = state.cluster_version();
             let bytes = match version < RECORDS_CLUSTER_VERSION {
-                true => command.encode().unwrap(),
-                false => Entry::try_from(command.clone()).unwrap().encode(version).unwrap(),
+                true => command.encode(),
+                false => Entry::try_from(command.clone()).unwrap().encode().unwrap(),
             };
             if !state.apply(index, command).reply.is_refusal() {
                 applied.insert(variant(command));
@@ -90,18 +92,44 @@ fn entries_and_snapshots_of_every_version_lose_nothing() {
             if command.required_version() > version {
                 continue;
             }
-            let entry = Entry::try_from(command.clone()).unwrap();
-            let bytes = entry.encode(version).unwrap();
-            assert_eq!(bytes[0] == COMMAND_VERSION, version < RECORDS_CLUSTER_VERSION);
-            let decoded = Command::decode(&bytes).unwrap();
-            assert!(decoded.required_version() <= version, "{decoded:?}");
-            assert_eq!(Entry::try_from(decoded).as_ref(), Ok(&entry));
+            let bytes = command.entry().encode().unwrap();
+            assert_eq!(Entry::decode(&bytes), Ok(command.entry()));
             assert_eq!(logged.apply_encoded(index, &bytes), Ok(expected), "{command:?}");
             if index % 10 == 0 {
                 invariants::check(&logged).unwrap();
                 logged = State::decode_snapshot(&logged.encode_snapshot()).unwrap();
             }
             assert_eq!(logged.data, released.data, "{command:?}");
+        }
+    }
+}
+
+/// Each file has logs as the release of that cluster version wrote them: every entry with its reply, and the last snapshot.
+#[test]
+fn frozen_logs_replay_to_the_same_replies_and_states() {
+    type Log = (Vec<(Vec<u8>, Reply)>, Vec<u8>);
+    for version in [2, 4, 7, 11, 14, 18, 21] {
+        let file = std::fs::read(format!("tests/replays/version_{version}.bin")).unwrap();
+        let logs: Vec<Log> = postcard::from_bytes(&file).unwrap();
+        assert_eq!(logs.len(), 4);
+        for (entries, snapshot) in logs {
+            let mut state = State::new();
+            for (index, (bytes, reply)) in (1..).zip(entries) {
+                assert_eq!(
+                    state.apply_encoded(index, &bytes).unwrap().reply,
+                    reply,
+                    "{version}, {index}"
+                );
+            }
+            // A master that starts from the snapshot must agree with one that replays the log, also after the raise.
+            let mut read = State::decode_snapshot(&snapshot).unwrap();
+            for version in [state.cluster_version(), SUPPORTED_CLUSTER_VERSION] {
+                let raise = log::Mutation::SetClusterVersion { version }.at(0);
+                state.apply_entry(u64::MAX, raise.clone());
+                read.apply_entry(u64::MAX, raise);
+                assert_eq!(state.data, read.data, "{version}");
+                invariants::check(&read).unwrap();
+            }
         }
     }
 }

@@ -1,11 +1,17 @@
 //! Tests of the whole state machine. [`World`] applies commands and checks every invariant after each.
 
+mod commands;
 mod formats;
+mod golden;
 mod properties;
 mod prove_the_checker;
 mod scenarios;
 
-use crate::{invariants, *};
+use crate::{
+    history::{attempts::YIELDED, commands::*, versions::*},
+    invariants, *,
+};
+use commands::blob_parts;
 use mooncake_proto::{
     api::{JobStatus, NodeStatus, PlacementState},
     digest::{Algorithm, Digest},
@@ -121,32 +127,32 @@ impl World {
 
     /// Applies a command once and checks everything; applies it again and checks that this changed nothing.
     pub(crate) fn apply(&mut self, command: Command) -> Reply {
-        let encoded = command.encode().unwrap();
+        let encoded = command.encode();
         assert_eq!(Command::decode(&encoded).unwrap(), command);
+        self.apply_encoded(&command.entry(), &encoded)
+    }
+
+    fn apply_encoded(&mut self, entry: &log::Entry, encoded: &[u8]) -> Reply {
         let before = self.state.clone();
         self.index += 1;
-        let reply = self.state.apply(self.index, &command).reply;
-        self.check(&before, &command, &reply);
+        let reply = self.state.apply_encoded(self.index, encoded).unwrap().reply;
+        let checked = invariants::check(&self.state)
+            .and_then(|()| invariants::check_command(&before, entry, &reply, &self.state));
+        if let Err(broken) = checked {
+            panic!("{entry:?} broke: {broken}");
+        }
         let (once, digest) = (self.state.clone(), self.state.digest());
         self.index += 1;
-        self.state.apply(self.index, &command);
+        self.state.apply_encoded(self.index, encoded).unwrap();
         assert_eq!(
             self.state.digest(),
             digest,
             "{} twice is not once:\n{:#?}\n{:#?}",
-            command.name(),
+            entry.mutation.name(),
             once.data,
             self.state.data
         );
         reply
-    }
-
-    fn check(&self, before: &State, command: &Command, reply: &Reply) {
-        let checked = invariants::check(&self.state)
-            .and_then(|()| invariants::check_command(before, command, reply, &self.state));
-        if let Err(broken) = checked {
-            panic!("{command:?} broke: {broken}");
-        }
     }
 
     pub(crate) fn register(&mut self, i: usize, store: &str, expected_incarnation: u64) -> Reply {

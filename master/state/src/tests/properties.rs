@@ -452,7 +452,7 @@ pub(crate) fn run(state: &mut State, ops: &[(Op, u64)]) -> Result<Vec<Command>, 
         let applied = state.apply(index, &command);
         let context = |broken: String| format!("step {step}, {command:?} → {:?}: {broken}", applied.reply);
         invariants::check(state).map_err(context)?;
-        invariants::check_command(&before, &command, &applied.reply, state).map_err(context)?;
+        invariants::check_command(&before, &command.entry(), &applied.reply, state).map_err(context)?;
         let digest = state.digest();
         let mut twice = state.clone();
         twice.apply(index + 1, &command);
@@ -520,7 +520,7 @@ proptest! {
         let history = run(&mut state, &ops).map_err(TestCaseError::fail)?;
         let mut replay = State::new();
         for (at, command) in history.iter().enumerate() {
-            let decoded = Command::decode(&command.encode().unwrap()).unwrap();
+            let decoded = Command::decode(&command.encode()).unwrap();
             replay.apply(2 * at as u64 + 1, &decoded);
         }
         prop_assert_eq!(replay.digest(), state.digest());
@@ -536,7 +536,7 @@ proptest! {
         round_trip(&noise);
         let mut state = State::new();
         let history = run(&mut state, &ops[..ops.len().min(20)]).map_err(TestCaseError::fail)?;
-        let commands = history.iter().map(|command| command.encode().unwrap());
+        let commands = history.iter().map(|command| command.encode());
         for mut bytes in commands.chain([state.encode_snapshot()]) {
             prop_assert!(round_trip(&bytes).contains(&bytes));
             *at.get_mut(&mut bytes) = byte;
@@ -554,7 +554,7 @@ fn round_trip(bytes: &[u8]) -> Vec<Vec<u8>> {
         encodings.push(encoded);
     }
     if let Ok(command) = Command::decode(bytes) {
-        let encoded = command.encode().unwrap();
+        let encoded = command.encode();
         assert_eq!(Command::decode(&encoded).unwrap(), command);
         State::new().apply(1, &command);
         encodings.push(encoded);

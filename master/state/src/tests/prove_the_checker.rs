@@ -28,11 +28,11 @@ fn without_the_fence_a_stale_report_is_caught() {
     let mut sound = world.state.clone();
     let reply = sound.apply(100, &command).reply;
     assert!(reply.is_refusal());
-    invariants::check_command(&before, &command, &reply, &sound).unwrap();
+    invariants::check_command(&before, &command.entry(), &reply, &sound).unwrap();
 
     world.state.break_fence = true;
     let reply = world.state.apply(100, &command).reply;
-    let broken = invariants::check_command(&before, &command, &reply, &world.state).unwrap_err();
+    let broken = invariants::check_command(&before, &command.entry(), &reply, &world.state).unwrap_err();
     assert!(broken.contains("a stale report changed the state"), "{broken}");
 }
 

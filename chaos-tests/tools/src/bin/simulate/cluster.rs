@@ -21,8 +21,8 @@ pub const CALLERS: Host = 20;
 pub const OPERATOR: Host = 21;
 /// Sends the requests of the checks.
 pub const AUDITOR: Host = 22;
-/// The last cluster version without an identity.
-pub const HELD_VERSION: u32 = 18;
+/// The cluster version of the last release.
+pub const HELD_VERSION: u32 = mooncake_state::MIN_CLUSTER_VERSION;
 pub const RPC_PORT: u16 = 50051;
 pub const HTTP_PORT: u16 = 9003;
 /// The cluster secret and the admin token.
@@ -150,9 +150,9 @@ impl Cluster {
         let (signal, signals) = mpsc::channel(1);
         self.signals.insert(host, signal);
         self.spawn(host, async move {
-            let config = Config::load(command.split_whitespace().map(Into::into))?;
+            let mut config = Config::load(command.split_whitespace().map(Into::into))?;
+            config.max_cluster_version = hold;
             let mut resources = Resources::default();
-            resources.hold_cluster_version(hold);
             resources.engine = Some(disk);
             resources.runtime = Some(tokio::runtime::Handle::current());
             Ok(server::serve(config, resources, ReceiverStream::new(signals).boxed()).await?)

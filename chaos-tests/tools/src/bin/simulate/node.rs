@@ -148,7 +148,7 @@ impl Client<'_> {
         let (engines_up, engine_frames) = mpsc::channel(1);
         let id = self.register.node_id.clone();
         let outbound = ReceiverStream::new(outbound)
-            .map(move |frame| scheduling::observe(&id, convert::<NodeFrame>(&frame)))
+            .map(move |frame| scheduling::observe(&id, frame))
             .merge(ReceiverStream::new(engine_frames));
         let Ok(Ok(response)) = timeout(OPEN_TIMEOUT, NodeSessionClient::new(channel).open(outbound)).await
         else {

@@ -557,10 +557,12 @@ impl Scenario {
             .nodes
             .values()
             .all(|node| !node.lock().policy.identity.is_empty());
-        if (status["cluster_version"] == HELD_VERSION) != is_held || has_identity == is_held {
+        if (status["cluster_version"] == HELD_VERSION) != is_held || !has_identity {
             timeline::fail(
                 "convergence",
-                format!("the version or the identity does not match the hold ({is_held}): {status}"),
+                format!(
+                    "a node lacks the identity, or the version does not match the hold ({is_held}): {status}"
+                ),
             );
         }
         Ok(())

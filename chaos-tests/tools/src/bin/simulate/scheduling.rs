@@ -79,6 +79,7 @@ pub fn mishap(source: Option<&str>) -> Mishap {
         code: code.into(),
         message: format!("cannot read {}", source.unwrap_or_default()),
         retryable,
+        ..Default::default()
     };
     Mishap {
         delay: Duration::from_secs(delay_s),
@@ -141,23 +142,24 @@ impl Auditor {
             }
             self.next_index = entry.index + 1;
             let Some(command) = entry.command else { continue };
-            let mutation = Entry::try_from(command.clone()).map(|entry| entry.mutation);
-            let moved = match &mutation {
-                Ok(Mutation::StopTask {
+            let moved = match &command.mutation {
+                Mutation::StopTask {
                     report,
                     reason: StopReason::SourceStalled,
                     ..
-                }) => Some(report),
-                Ok(Mutation::ReportFailed { report, failure, .. }) if failure.code == YIELDED => Some(report),
+                } => Some(report),
                 _ => None,
             };
             let moved = moved.and_then(|report| self.source(&report.model, &report.node));
-            if self.state.apply(entry.index, &command).reply.is_refusal() {
+            if self
+                .state
+                .apply_entry(entry.index, command.clone())
+                .reply
+                .is_refusal()
+            {
                 continue;
             }
-            if let Ok(mutation) = &mutation {
-                self.rollouts.observe(entry.index, mutation, &self.state);
-            }
+            self.rollouts.observe(entry.index, &command.mutation, &self.state);
             let (time_ms, is_current) = (
                 self.state.time_ms(),
                 self.state.cluster_version() >= SCHEDULING_VERSION,

@@ -1,7 +1,7 @@
 //! Generates the commands that manage copies, nodes and pins.
 
 use super::*;
-use crate::{MetadataChange, PinContent, PinSettings, PlacementChange, PolicyChange, Purpose};
+use crate::{PinContent, PinSettings, Purpose};
 
 pub(super) fn operation(
     state: &State,
@@ -79,7 +79,7 @@ pub(super) fn placement(state: &State, kind: u8, at: &At, job: usize, now_ms: u6
         .iter()
         .find(|bytes| state.blob(&Digest::sha256(bytes)).is_none())
     {
-        return crate::blob_parts(missing, now_ms).pop();
+        return crate::tests::blob_parts(missing, now_ms).pop();
     }
     let change = match kind {
         16 if flag => PlacementChange::SkipUpdate { name, generation },

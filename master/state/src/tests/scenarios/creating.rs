@@ -204,11 +204,8 @@ fn a_priority_is_kept_from_the_cluster_version_on_that_knows_it() {
 fn a_command_that_is_too_large_is_refused_before_the_log() {
     let mut create = create_command(0, 0, 0, 0, &[0]);
     create.manifest = BlobRef::Inline(vec![0; 600 << 10].into());
-    assert!(matches!(
-        Command::CreateJob(Box::new(create)).encode(),
-        Err(CommandError::TooLarge { .. })
-    ));
+    assert!(Command::CreateJob(Box::new(create)).entry().encode().is_err());
     for part in blob_parts(&vec![7; 3 << 20], 0) {
-        part.encode().unwrap();
+        part.entry().encode().unwrap();
     }
 }

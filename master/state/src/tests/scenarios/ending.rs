@@ -228,13 +228,13 @@ fn versions_are_gated() {
 
 #[test]
 fn damaged_or_newer_bytes_are_refused() {
-    let bytes = Command::Tick { now_ms: 1 }.encode().unwrap();
+    let bytes = Command::Tick { now_ms: 1 }.encode();
     assert!(Command::decode(&[]).is_err());
     assert!(Command::decode(&[2, bytes[1], bytes[2]]).is_err());
     assert!(Command::decode(&[&bytes[..], &[0]].concat()).is_err());
     let snapshot = World::new(2).state.encode_snapshot();
     assert!(State::decode_snapshot(&snapshot[..snapshot.len() - 1]).is_err());
-    assert!(State::decode_snapshot(&[&[9], &snapshot[1..]].concat()).is_err());
+    assert!(State::decode_snapshot(&[&[99], &snapshot[1..]].concat()).is_err());
 }
 
 /// One of a thousand jobs that want one model must not cost the copying of the others with every command.
@@ -262,5 +262,5 @@ fn the_progress_of_the_largest_job_fits_into_its_cancel() {
             .collect(),
         now_ms: u64::MAX,
     };
-    assert!(command.encode().unwrap().len() <= mooncake_proto::MAX_COMMAND_BYTES);
+    command.entry().encode().unwrap();
 }

@@ -12,11 +12,8 @@ impl World {
     }
 
     pub(super) fn commit(&mut self, mutation: Mutation) {
-        let bytes = mutation
-            .at(self.now)
-            .encode(self.state.cluster_version())
-            .unwrap();
-        let reply = self.apply(Command::decode(&bytes).unwrap());
+        let entry = mutation.at(self.now);
+        let reply = self.apply_encoded(&entry, &entry.encode().unwrap());
         assert!(!reply.is_refusal(), "{reply:?}");
     }
 

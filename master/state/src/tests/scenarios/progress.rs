@@ -1,10 +1,7 @@
 //! An attempt that made progress does not count.
 
 use super::*;
-use crate::{
-    log::{Mutation, StopReason},
-    version::{PROGRESS_CLUSTER_VERSION, SCHEDULING_CLUSTER_VERSION},
-};
+use crate::log::{Mutation, StopReason};
 use proptest::prelude::*;
 
 const OUTAGE: &str = "source_unavailable";

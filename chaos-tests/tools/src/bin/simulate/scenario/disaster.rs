@@ -21,13 +21,6 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     scenario.run_for(WARM_UP / 2);
     std::fs::write("backup", scenario.cluster.audit(scenario.api()?.backup())?)?;
 
-    // Without identities, a restored master gives way to any cluster at an address in its `--initial-cluster`.
-    if let Replacement::Reused(stranger, _) = scenario.replacement
-        && !scenario.cluster.holding.is_empty()
-    {
-        scenario.cluster.processes.remove(&stranger);
-        scenario.replacement = Replacement::Done(stranger);
-    }
     let mut earlier = scenario.masters();
     let off = Vec::from_iter(NODES.filter(|_| scenario.rng.random()));
     scenario.inject(Fault::PowerLoss(earlier.clone()))?;

@@ -8,12 +8,7 @@ pub fn operations() -> [(&'static str, Operation); 10] {
         generation: 1,
         scope,
     };
-    let create = Box::new(
-        create(BlobRef::Stored(Digest::new([1; 32])))
-            .created()
-            .unwrap()
-            .clone(),
-    );
+    let create = Box::new(create(BlobRef::Stored(Digest::new([1; 32]))).created().unwrap());
     let options = JobOptions {
         reread: true,
         existing_copies: false,

@@ -1,6 +1,6 @@
 //! The encoding of every command and of a snapshot, byte by byte: what an older version wrote must stay readable. A difference here
 //! is a broken upgrade, not a file to regenerate; new commands get new files:
-//! `MOONCAKE_WRITE_GOLDEN=1 cargo test -p mooncake-state --test golden` writes those that are missing.
+//! `MOONCAKE_WRITE_GOLDEN=1 cargo test -p mooncake-state --lib golden` writes those that are missing.
 
 mod access;
 mod causes;
@@ -13,6 +13,11 @@ mod rollouts;
 mod scheduling;
 mod teams;
 
+use super::commands::blob_parts;
+use crate::{
+    history::{COMMAND_VERSION, commands::*, versions::*},
+    *,
+};
 use jobs::{job_commands, operations};
 use mooncake_proto::{
     api::{NodeStatus, Warning},
@@ -20,7 +25,6 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     manifest::{Checksum, Manifest, ManifestFile, ObjectIds, Seal, Sources},
 };
-use mooncake_state::*;
 use std::{collections::BTreeSet, fmt::Write as _, path::PathBuf};
 
 const SNAPSHOT: &str = "snapshot_v1.hex";
@@ -152,7 +156,7 @@ fn encodings_are_frozen() {
     let write = std::env::var_os("MOONCAKE_WRITE_GOLDEN").is_some();
     for (name, command) in commands() {
         let path = folder().join(format!("{name}.hex"));
-        let encoded = command.encode().unwrap();
+        let encoded = command.encode();
         if write && !path.exists() {
             std::fs::write(&path, hex(&encoded)).unwrap();
         }
@@ -172,16 +176,11 @@ fn every_command_has_a_golden_file() {
     let commands = commands();
     let mut numbers = BTreeSet::new();
     for (name, command) in &commands {
-        let number = command.encode().unwrap()[1];
+        let number = command.encode()[1];
         assert_eq!(
             name[..2].parse::<u8>().unwrap(),
             number,
             "{name} is variant {number}"
-        );
-        assert!(
-            name[3..].starts_with(command.name()),
-            "{name} is {}",
-            command.name()
         );
         numbers.insert(number);
     }
@@ -353,27 +352,38 @@ fn check_file(name: &str, encoded: &[u8]) {
     assert_eq!(hex(encoded), golden, "the encoding of {name} changed");
 }
 
-/// Also checks what the state becomes at cluster version 12.
+fn read_file(name: &str) -> Vec<u8> {
+    unhex(&std::fs::read_to_string(folder().join(name)).unwrap())
+}
+
+/// Checks that the frozen snapshot is read as this state, and what the state becomes at cluster version 12.
 fn check_snapshot(name: &str, state: &State) -> State {
-    let reread = |name: &str, state: &State| {
-        check_file(name, &state.encode_snapshot());
-        let read = State::decode_snapshot(&state.encode_snapshot()).unwrap();
+    let reread = |bytes: &[u8], state: &State| {
+        let read = State::decode_snapshot(bytes).unwrap();
         assert_eq!(format!("{read:?}"), format!("{state:?}"));
         read
     };
-    let (mut upgraded, version) = (state.clone(), RECORDS_CLUSTER_VERSION);
-    upgraded.apply(1000, &Command::SetClusterVersion { version, now_ms: 0 });
-    reread(&format!("{NUMBERED}/{name}"), &upgraded);
-    reread(name, state)
+    let mut upgraded = state.clone();
+    upgraded.apply(
+        1000,
+        &Command::SetClusterVersion {
+            version: 12,
+            now_ms: 0,
+        },
+    );
+    check_file(&format!("{NUMBERED}/{name}"), &upgraded.encode_snapshot());
+    reread(&upgraded.encode_snapshot(), &upgraded);
+    reread(&state.encode_snapshot(), state);
+    reread(&read_file(name), state)
 }
 
 #[test]
 fn entries_with_numbered_fields_are_frozen() {
     for (name, command) in commands() {
         let entry = log::Entry::try_from(command).unwrap();
-        let bytes = entry.encode(RECORDS_CLUSTER_VERSION).unwrap();
+        let bytes = entry.encode().unwrap();
         check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
-        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+        assert_eq!(log::Entry::decode(&bytes), Ok(entry), "{name}");
     }
 }
 
@@ -398,9 +408,9 @@ fn entries_of_cluster_version_13_are_frozen() {
         ("26_seal_with_location", located),
     ] {
         let entry = mutation.at(1_000);
-        let bytes = entry.encode(NETWORKS_CLUSTER_VERSION).unwrap();
+        let bytes = entry.encode().unwrap();
         check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
-        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+        assert_eq!(log::Entry::decode(&bytes), Ok(entry), "{name}");
     }
 }
 
@@ -426,14 +436,14 @@ fn entries_of_cluster_version_14_are_frozen() {
         ("27_put_pushed_pin", log::Mutation::PutPin { change }),
     ] {
         let entry = mutation.at(1_000);
-        let bytes = entry.encode(RELOADS_CLUSTER_VERSION).unwrap();
+        let bytes = entry.encode().unwrap();
         check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
-        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+        assert_eq!(log::Entry::decode(&bytes), Ok(entry), "{name}");
     }
 }
 
 #[test]
-fn entries_of_cluster_version_18_are_frozen_and_lose_their_new_fields_before_it() {
+fn entries_of_cluster_version_18_are_frozen() {
     use log::EngineOutcome::{Down, Failed, Lost, LostAfterReload, Reloaded, Serving};
     let outcomes = [
         None,
@@ -453,39 +463,31 @@ fn entries_of_cluster_version_18_are_frozen_and_lose_their_new_fields_before_it(
         load_ms: 900,
         ..Default::default()
     };
-    let entries = |is_new: bool| {
-        let mut change = Box::new(log::PinChange::new("chat".into(), 1, PinSettings::default()));
-        (change.max_reloading, change.release_good_version) = ("1".parse().ok(), is_new);
-        let reloads = log::Mutation::SetReloads {
-            name: "chat".into(),
-            revision: 2,
-            slots: Vec::new(),
-            failure: None,
-            rejected: None,
-            progress: if is_new {
-                progress.clone()
-            } else {
-                Default::default()
-            },
-        };
-        let pin = is_new.then(|| "chat".into());
-        [
-            reloads,
-            log::Mutation::BeginUpdate { pin },
-            log::Mutation::PutPin { change },
-        ]
-        .map(|it| it.at(1_000))
+    let mut change = Box::new(log::PinChange::new("chat".into(), 1, PinSettings::default()));
+    (change.max_reloading, change.release_good_version) = ("1".parse().ok(), true);
+    let reloads = log::Mutation::SetReloads {
+        name: "chat".into(),
+        revision: 2,
+        slots: Vec::new(),
+        failure: None,
+        rejected: None,
+        progress,
     };
-    for (new, old) in entries(true).into_iter().zip(entries(false)) {
-        assert_eq!(new.encode(17).unwrap(), old.encode(17).unwrap());
-        let bytes = new.encode(18).unwrap();
+    let pin = Some("chat".into());
+    for mutation in [
+        reloads,
+        log::Mutation::BeginUpdate { pin },
+        log::Mutation::PutPin { change },
+    ] {
+        let new = mutation.at(1_000);
+        let bytes = new.encode().unwrap();
         check_file(&format!("{NUMBERED}/29_{}.hex", new.mutation.name()), &bytes);
-        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(new));
+        assert_eq!(log::Entry::decode(&bytes), Ok(new));
     }
 }
 
 #[test]
-fn entries_of_cluster_version_21_are_frozen_and_lose_their_reloaded_engines_before_it() {
+fn entries_of_cluster_version_21_are_frozen() {
     let entry = |reloaded: &[bool], members: Option<[u32; 2]>| {
         let reloaded = reloaded
             .iter()
@@ -509,10 +511,9 @@ fn entries_of_cluster_version_21_are_frozen_and_lose_their_reloaded_engines_befo
         ("32_set_reloads", entry(&[true, false], None)),
         ("33_set_reloads", entry(&[], Some([7, u32::MAX]))),
     ] {
-        assert_eq!(new.encode(20), entry(&[], None).encode(20));
-        let bytes = new.encode(21).unwrap();
+        let bytes = new.encode().unwrap();
         check_file(&format!("{NUMBERED}/{name}.hex"), &bytes);
-        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(new));
+        assert_eq!(log::Entry::decode(&bytes), Ok(new));
     }
 }
 
@@ -530,13 +531,9 @@ fn entries_of_cluster_version_15_are_frozen() {
     };
     for (name, result) in [("matched", Matched), ("unmatched", Unmatched("w.bin".into()))] {
         let entry = sealed(Some(result));
-        assert_eq!(
-            entry.encode(RELOADS_CLUSTER_VERSION),
-            sealed(None).encode(RELOADS_CLUSTER_VERSION)
-        );
-        let bytes = entry.encode(OUTCOMES_CLUSTER_VERSION).unwrap();
+        let bytes = entry.encode().unwrap();
         check_file(&format!("{NUMBERED}/28_seal_{name}.hex"), &bytes);
-        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+        assert_eq!(log::Entry::decode(&bytes), Ok(entry), "{name}");
     }
 }
 
@@ -567,21 +564,19 @@ fn snapshots_are_frozen() {
     assert_eq!(priorities, [("second", 0), ("third", 0), ("urgent", 7)]);
 }
 
-/// What a program from before reads is the first version, until the cluster's version says that there is none left.
 #[test]
-fn the_cluster_version_says_which_snapshot_is_written() {
-    let mut state = state();
-    let first = state.encode_snapshot();
-    assert_eq!(first[0], SNAPSHOT_VERSION_1);
-    let version = PRIORITY_CLUSTER_VERSION;
-    let now_ms = state.time_ms();
-    state.apply(100, &Command::SetClusterVersion { version, now_ms });
-    let second = state.encode_snapshot();
-    assert_eq!(second[0], SNAPSHOT_VERSION_2);
-    // A priority of a job that is not there is damage.
+fn row_without_its_record_is_damage() {
+    // Version 2 appends the table of priorities.
+    let first = read_file(SNAPSHOT);
     let priority_of = |id: &str, priority: i8| {
-        let body = &second[..second.len() - 1];
-        [body, &[1, id.len() as u8], id.as_bytes(), &[priority as u8]].concat()
+        [
+            &[2],
+            &first[1..],
+            &[1, id.len() as u8],
+            id.as_bytes(),
+            &[priority as u8],
+        ]
+        .concat()
     };
     let read = State::decode_snapshot(&priority_of("third", -10)).unwrap();
     assert_eq!(read.job(&JobId("third".into())).unwrap().priority, -10);

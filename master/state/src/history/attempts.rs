@@ -1,32 +1,41 @@
 //! What failures and stops meant at earlier cluster versions. Their logs must replay unchanged, and the jobs that they have
 //! stored keep their rule for attempts.
 
-use super::{Apply, failures::FailedAttempt};
+use super::versions::{NETWORKS_CLUSTER_VERSION, PROGRESS_CLUSTER_VERSION};
 use crate::{
-    DEFERRED, Failure, NETWORKS_CLUSTER_VERSION, PREEMPTED, Reply, ReportId, State, YIELDED, job::JobRecord,
-    log::StopReason, retries, version::PROGRESS_CLUSTER_VERSION,
+    Failure, Reply, ReportId, State,
+    apply::{Apply, FailedAttempt},
+    job::JobRecord,
+    log::StopReason,
+    retries,
 };
 use mooncake_proto::{ids::JobId, manifest::DEFAULT_MAX_ATTEMPTS};
 
+/// The failure code with which a leader ended a stalled download, so that another job's sources got a turn.
+pub(crate) const YIELDED: &str = "yielded";
+/// The failure code with which it gave a task's slot to a higher rank.
+const PREEMPTED: &str = "preempted";
+/// The failure code with which it gave a blocked task's slot to a lower rank for a while.
+const DEFERRED: &str = "deferred";
 /// How long a task that was stopped with [`DEFERRED`] waits.
 const DEFERRAL_MS: u64 = 15_000;
 
-pub(super) fn has_network_downloads(state: &State) -> bool {
+pub(crate) fn has_network_downloads(state: &State) -> bool {
     state.cluster_version() >= NETWORKS_CLUSTER_VERSION
 }
 
 /// Whether each job has a history of its own failed downloads.
-pub(super) fn records_downloads(state: &State) -> bool {
+pub(crate) fn records_downloads(state: &State) -> bool {
     state.has_outcomes()
 }
 
 /// What a node that is down has of a model. Before cluster version 20, its jobs forget what they knew.
-pub(super) fn bytes_of_down_node(state: &State) -> Option<u64> {
+pub(crate) fn bytes_of_down_node(state: &State) -> Option<u64> {
     (!state.has_scheduling()).then_some(0)
 }
 
 /// Before cluster version 20, the leader stops a task by reporting a failure with a reserved code.
-pub(super) fn stop_reason(state: &State, failure: &Failure) -> Option<StopReason> {
+pub(crate) fn stop_reason(state: &State, failure: &Failure) -> Option<StopReason> {
     match &*failure.code {
         YIELDED if state.has_outcomes() => Some(StopReason::SourceStalled),
         PREEMPTED | DEFERRED if state.has_ranks() => Some(StopReason::Preempted),
@@ -34,7 +43,7 @@ pub(super) fn stop_reason(state: &State, failure: &Failure) -> Option<StopReason
     }
 }
 
-pub(super) fn stop_task(
+pub(crate) fn stop_task(
     apply: &mut Apply<'_>,
     report: &ReportId,
     reason: StopReason,
@@ -55,7 +64,7 @@ fn can_make_progress(state: &State, attempt: &FailedAttempt<'_>) -> bool {
 }
 
 /// For a job from before cluster version 20, progress counts only under the default limit, and since the last failure.
-pub(super) fn made_progress(state: &State, record: &JobRecord, attempt: &FailedAttempt<'_>) -> bool {
+pub(crate) fn made_progress(state: &State, record: &JobRecord, attempt: &FailedAttempt<'_>) -> bool {
     let job = &record.job;
     let view = job.position(attempt.node).map(|at| &job.views[at]);
     let Some(view) = view.filter(|view| !view.is_finished()) else {
@@ -74,7 +83,7 @@ pub(super) fn made_progress(state: &State, record: &JobRecord, attempt: &FailedA
 }
 
 /// Records how much of a lost copy is back, for [`made_progress`].
-pub(super) fn record_refetched_bytes(
+pub(crate) fn record_refetched_bytes(
     apply: &mut Apply<'_>,
     id: &JobId,
     attempt: &FailedAttempt<'_>,

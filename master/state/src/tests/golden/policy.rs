@@ -55,7 +55,7 @@ pub fn start(generation: u64, create: Box<CreateJob>) -> PolicyChange {
 
 pub fn commands() -> [(&'static str, Command); 7] {
     let (digest, generation) = (Digest::new([1; 32]), 7);
-    let create = create(BlobRef::Stored(digest)).created().unwrap().clone();
+    let create = create(BlobRef::Stored(digest)).created().unwrap();
     [
         ("20_create_token", token("t", 1)),
         ("20_revoke_token", PolicyChange::RevokeToken { name: "t".into() }),
@@ -91,7 +91,7 @@ fn apply(state: &mut State, change: PolicyChange) -> Reply {
     let index = 200 + state.policy_revision();
     let reply = state.apply(index, &command).reply;
     invariants::check(state).unwrap();
-    invariants::check_command(&before, &command, &reply, state).unwrap();
+    invariants::check_command(&before, &command.entry(), &reply, state).unwrap();
     let digest = state.digest();
     state.apply(index, &command);
     assert_eq!(state.digest(), digest, "{command:?} is not idempotent");

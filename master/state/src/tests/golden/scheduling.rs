@@ -18,31 +18,27 @@ fn failed(report: ReportId, code: &str, verified_bytes: u64, source_pause_ms: u6
 }
 
 #[test]
-fn entries_are_frozen_and_reduced_for_earlier_versions() {
+fn entries_are_frozen() {
     let stop = |reason| Mutation::StopTask {
         report: report(),
         reason,
         source_pause_ms: 60_000,
     };
-    let plain = |code| Ok(failed(report(), code, 0, 0).at(1_000));
     let progress = Mutation::RecordProgress {
         node: node(),
         progress: vec![(job(), 2)],
     };
-    for (name, mutation, before) in [
-        ("preempt", stop(StopReason::Preempted), plain(PREEMPTED)),
-        ("move_download", stop(StopReason::SourceStalled), plain(YIELDED)),
-        ("report_pause", failed(report(), "x", 0, 60_000), plain("x")),
-        ("record_progress", progress, Err(Reply::Gated { required: 20 })),
+    for (name, mutation) in [
+        ("preempt", stop(StopReason::Preempted)),
+        ("move_download", stop(StopReason::SourceStalled)),
+        ("report_pause", failed(report(), "x", 0, 60_000)),
+        ("record_progress", progress),
     ] {
         let entry = mutation.at(1_000);
-        assert_eq!(entry.clone().for_version(19), before, "{name}");
-        let bytes = entry.encode(20).unwrap();
+        let bytes = entry.encode().unwrap();
         check_file(&format!("{NUMBERED}/31_{name}.hex"), &bytes);
-        assert_eq!(Command::decode(&bytes).unwrap().try_into(), Ok(entry), "{name}");
+        assert_eq!(log::Entry::decode(&bytes), Ok(entry), "{name}");
     }
-    let too_early = stop(StopReason::Preempted).at(0).for_version(16);
-    assert_eq!(too_early, Err(Reply::Gated { required: 17 }));
 }
 
 #[test]

@@ -2,7 +2,8 @@
 //! one state, and [`check_command`] or [`check_step`] on a state and its successor.
 
 use crate::{
-    BlobContent, Command, Job, PRIORITY_CLUSTER_VERSION, Reply, State,
+    BlobContent, Job, Reply, State,
+    history::versions::PRIORITY_CLUSTER_VERSION,
     index::Index,
     log::{Entry, Mutation},
 };
@@ -18,10 +19,6 @@ type Check = Result<(), Broken>;
 
 fn ensure(holds: bool, what: impl FnOnce() -> String) -> Check {
     if holds { Ok(()) } else { Err(what()) }
-}
-
-fn mutation_of(command: &Command) -> Option<Mutation> {
-    Some(Entry::try_from(command.clone()).ok()?.mutation)
 }
 
 /// Checks all invariants of one state.
@@ -67,7 +64,7 @@ pub fn indexes_match(state: &State) -> Check {
 /// Until the seal, at most one download runs per artifact, so that the source serves each byte once. `acquiring` names a
 /// running download if there is one.
 pub fn one_download(state: &State) -> Check {
-    let has_networks = state.cluster_version() >= crate::NETWORKS_CLUSTER_VERSION;
+    let has_networks = state.cluster_version() >= crate::history::versions::NETWORKS_CLUSTER_VERSION;
     for (model, artifact) in state.artifacts() {
         let running = Vec::from_iter(artifact.downloaders());
         let is_recorded = artifact
@@ -532,37 +529,37 @@ pub fn live_jobs_stay(before: &State, after: &State) -> Check {
 
 /// Checks all invariants of one command: [`check_step`], and that a stale or refused command changes nothing. Staleness
 /// is deliberately recomputed here from `before`, independently of the code under test.
-pub fn check_command(before: &State, command: &Command, reply: &Reply, after: &State) -> Check {
+pub fn check_command(before: &State, entry: &Entry, reply: &Reply, after: &State) -> Check {
     check_step(before, after)?;
-    stale_reports_change_nothing(before, command, after)?;
-    let deleted = match mutation_of(command) {
-        Some(Mutation::DeleteModel { model, .. } | Mutation::ForgetModel { model, .. }) => Some(model),
+    stale_reports_change_nothing(before, entry, after)?;
+    let deleted = match &entry.mutation {
+        Mutation::DeleteModel { model, .. } | Mutation::ForgetModel { model, .. } => Some(model),
         _ => None,
     };
     for (model, _) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
-        ensure(
-            deleted.as_ref() == Some(model) || after.artifact(model).is_some(),
-            || format!("{} removed the sealed {model}", command.name()),
-        )?;
+        ensure(deleted == Some(model) || after.artifact(model).is_some(), || {
+            format!("{} removed the sealed {model}", entry.mutation.name())
+        })?;
     }
     ensure(!reply.is_refusal() || before.digest() == after.digest(), || {
-        format!("{} was refused ({reply:?}) but changed the state", command.name())
+        format!(
+            "{} was refused ({reply:?}) but changed the state",
+            entry.mutation.name()
+        )
     })
 }
 
 /// A report changes nothing unless its artifact, generation, node, incarnation and attempt all match, because a
 /// partitioned node may keep working and reporting.
-pub fn stale_reports_change_nothing(before: &State, command: &Command, after: &State) -> Check {
+pub fn stale_reports_change_nothing(before: &State, entry: &Entry, after: &State) -> Check {
     use Mutation::*;
-    let Some(
-        Seal { report, .. }
-        | ReportStaged { report, .. }
-        | ReportFailed { report, .. }
-        | StopTask { report, .. }
-        | ReportHeld { report, .. }
-        | ReportLost { report, .. }
-        | ConfirmCopy { report, .. },
-    ) = mutation_of(command)
+    let (Seal { report, .. }
+    | ReportStaged { report, .. }
+    | ReportFailed { report, .. }
+    | StopTask { report, .. }
+    | ReportHeld { report, .. }
+    | ReportLost { report, .. }
+    | ConfirmCopy { report, .. }) = &entry.mutation
     else {
         return Ok(());
     };

@@ -1,7 +1,7 @@
 //! Every short sequence of jobs and pins with which two parties can use one version.
 
 use super::*;
-use crate::policy::start;
+use crate::tests::golden::policy::start;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Step {

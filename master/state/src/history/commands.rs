@@ -1,23 +1,24 @@
-//! The released commands, which the log holds up to cluster version 11.
+//! The log entries of cluster versions 1 to 11.
 //!
 //! Encoding: a version byte, then postcard, which encodes by position. So these types must never change, and
-//! `tests/golden/` holds the encoding of each variant. New commands and fields belong in [`crate::log`].
+//! `tests/golden/` holds the encoding of each variant.
 
-use crate::{log::Entry, *};
+use super::versions::*;
+use crate::*;
 use mooncake_proto::{
     api::{Labels, NodeStatus},
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
     manifest::Seal,
 };
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A log entry in its released form. Every command carries the proposer's wall clock as `now_ms`, but the state's time
+/// A log entry. Every command carries the proposer's wall clock as `now_ms`, but the state's time
 /// never goes back.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "fields without a remark are what their names say")]
-pub enum Command {
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(crate) enum Command {
     /// #0: A node opened a session and is up. The same id with another store id is a new incarnation, which inherits
     /// nothing. That is refused unless `expected_incarnation` is the current one, so that only one of two clients with
     /// the same id registers.
@@ -169,7 +170,7 @@ pub enum Command {
 
 impl Command {
     /// The lowest cluster version under which this command may be proposed.
-    pub const fn required_version(&self) -> u32 {
+    pub(crate) const fn required_version(&self) -> u32 {
         match self {
             Self::RegisterNode { .. }
             | Self::SetNodeStatus { .. }
@@ -201,7 +202,7 @@ impl Command {
     }
 
     /// The proposer's clock.
-    pub const fn now_ms(&self) -> u64 {
+    pub(crate) const fn now_ms(&self) -> u64 {
         match self {
             Self::CreateJob(create) | Self::CreateJobWithPriority { create, .. } => create.now_ms,
             Self::RegisterNode { now_ms, .. }
@@ -230,79 +231,6 @@ impl Command {
             | Self::SetLimits { now_ms, .. } => *now_ms,
         }
     }
-
-    /// A short name for logs and metrics.
-    pub const fn name(&self) -> &'static str {
-        match self {
-            Self::RegisterNode { .. } => "register_node",
-            Self::SetNodeStatus { .. } => "set_node_status",
-            Self::SetNodeFree { .. } => "set_node_free",
-            Self::PutBlobPart { .. } => "put_blob_part",
-            Self::CreateJob(_) => "create_job",
-            Self::CancelJob { .. } => "cancel_job",
-            Self::AuthoriseAcquire { .. } => "authorise_acquire",
-            Self::AuthoriseReplicate { .. } => "authorise_replicate",
-            Self::Seal { .. } => "seal",
-            Self::ReportStaged { .. } => "report_staged",
-            Self::ReportFailed { .. } => "report_failed",
-            Self::ReportHeld { .. } => "report_held",
-            Self::ReportLost { .. } => "report_lost",
-            Self::Tick { .. } | Self::Expire { .. } => "tick",
-            Self::Prune { .. } => "prune",
-            Self::RaiseRecoveryEpoch { .. } => "raise_recovery_epoch",
-            Self::SetClusterVersion { .. } => "set_cluster_version",
-            Self::SetLimits { .. } => "set_limits",
-            Self::CreateJobWithPriority { .. } => "create_job_with_priority",
-            Self::Lifecycle { operation, .. } => operation.name(),
-            Self::Policy { change, .. } => change.name(),
-            Self::Placement { change, .. } => change.name(),
-            Self::Names { change, .. } => change.name(),
-            Self::Metadata { change, .. } => change.name(),
-            Self::Access { change, .. } => change.name(),
-        }
-    }
-
-    /// The command without any author, cause or push around it.
-    pub fn inner(&self) -> &Self {
-        match self {
-            Self::Access { change, .. } => match &**change {
-                AccessChange::By { command, .. }
-                | AccessChange::Because { command, .. }
-                | AccessChange::Push { command, .. }
-                | AccessChange::Extended { command, .. } => command.inner(),
-                _ => self,
-            },
-            _ => self,
-        }
-    }
-
-    /// The job that the command creates, if any.
-    pub fn created(&self) -> Option<&CreateJob> {
-        match self.inner() {
-            Self::CreateJob(create)
-            | Self::CreateJobWithPriority { create, .. }
-            | Self::Lifecycle {
-                operation: Operation::CreateJob { create, .. },
-                ..
-            } => Some(create),
-            Self::Policy { change, .. } => match &**change {
-                PolicyChange::StartPinJob { create, .. } => Some(create),
-                _ => None,
-            },
-            Self::Placement { change, .. } => match &**change {
-                PlacementChange::CreateJob { create, .. } => Some(create),
-                _ => None,
-            },
-            Self::Names { change, .. } => match &**change {
-                NameChange::Request {
-                    change: PlacementChange::CreateJob { create, .. },
-                    ..
-                } => Some(create),
-                _ => None,
-            },
-            _ => None,
-        }
-    }
 }
 
 /// The later of two cluster versions. `max` is not `const`.
@@ -311,9 +239,9 @@ const fn later(a: u32, b: u32) -> u32 {
 }
 
 /// The payload of [`Command::Lifecycle`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants describe their fields")]
-pub enum Operation {
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(crate) enum Operation {
     /// Creates a job with options.
     CreateJob {
         create: Box<CreateJob>,
@@ -353,34 +281,11 @@ pub enum Operation {
     RemoveNode { node: NodeId, force: bool },
 }
 
-impl Operation {
-    /// The command, with the proposer's clock.
-    pub fn at(self, now_ms: u64) -> Command {
-        Command::Lifecycle {
-            operation: self,
-            now_ms,
-        }
-    }
-
-    pub(crate) const fn name(&self) -> &'static str {
-        match self {
-            Self::CreateJob { .. } => "create_job_with_options",
-            Self::ConfirmCopy { .. } => "confirm_copy",
-            Self::ReportDamage { .. } => "report_damage",
-            Self::FailPlacements { .. } => "fail_placements",
-            Self::DeleteModel { .. } => "delete_model",
-            Self::ConfirmDeletion { .. } => "confirm_deletion",
-            Self::SetDraining { .. } => "set_draining",
-            Self::RemoveNode { .. } => "remove_node",
-        }
-    }
-}
-
 /// The payload of [`Command::Policy`]. A change with a `generation` applies only to that [`Pin::generation`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants describe their fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 #[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
-pub enum PolicyChange {
+pub(crate) enum PolicyChange {
     /// Adds a token.
     CreateToken {
         name: String,
@@ -420,33 +325,11 @@ pub enum PolicyChange {
     },
 }
 
-impl PolicyChange {
-    /// The command, with the proposer's clock.
-    pub fn at(self, now_ms: u64) -> Command {
-        Command::Policy {
-            change: Box::new(self),
-            now_ms,
-        }
-    }
-
-    pub(crate) const fn name(&self) -> &'static str {
-        match self {
-            Self::CreateToken { .. } => "create_token",
-            Self::RevokeToken { .. } => "revoke_token",
-            Self::PutPin { .. } => "put_pin",
-            Self::SwitchPin { .. } => "switch_pin",
-            Self::DeletePin { .. } => "delete_pin",
-            Self::ChoosePinNodes { .. } => "choose_pin_nodes",
-            Self::StartPinJob { .. } => "start_pin_job",
-        }
-    }
-}
-
 /// The payload of [`Command::Placement`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants describe their fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 #[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
-pub enum PlacementChange {
+pub(crate) enum PlacementChange {
     /// Creates a job and records its intent.
     CreateJob {
         create: Box<CreateJob>,
@@ -454,7 +337,7 @@ pub enum PlacementChange {
         options: JobOptions,
         intent: JobIntent,
     },
-    /// [`crate::PolicyChange::PutPin`], and whether the last copies of the pin's old versions stay protected.
+    /// [`PolicyChange::PutPin`], and whether the last copies of the pin's old versions stay protected.
     PutPin {
         name: String,
         generation: u64,
@@ -515,14 +398,6 @@ pub enum PlacementChange {
 }
 
 impl PlacementChange {
-    /// The command, with the proposer's clock.
-    pub fn at(self, now_ms: u64) -> Command {
-        Command::Placement {
-            change: Box::new(self),
-            now_ms,
-        }
-    }
-
     pub(crate) const fn required_version(&self) -> u32 {
         match self {
             Self::CreateJob { .. }
@@ -539,30 +414,13 @@ impl PlacementChange {
             | Self::UsePin { .. } => ROLLOUT_CLUSTER_VERSION,
         }
     }
-
-    pub(crate) const fn name(&self) -> &'static str {
-        match self {
-            Self::CreateJob { .. } => "create_job_with_intent",
-            Self::PutPin { .. } => "put_pin_with_retention",
-            Self::EvictExpendable { .. } => "evict_expendable",
-            Self::ForgetModel { .. } => "forget_model",
-            Self::AdoptModel { .. } => "adopt_model",
-            Self::RecordUnusableCopy { .. } => "record_unusable_copy",
-            Self::RaiseAttempts { .. } => "raise_attempts",
-            Self::PutPinWithTerms { .. } => "put_pin_with_terms",
-            Self::PlacePin { .. } => "place_pin",
-            Self::AmendPinJob { .. } => "amend_pin_job",
-            Self::SkipUpdate { .. } => "skip_update",
-            Self::UsePin { .. } => "use_pin",
-        }
-    }
 }
 
 /// The payload of [`Command::Names`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants describe their fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 #[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
-pub enum NameChange {
+pub(crate) enum NameChange {
     /// A caller's job or pin. A job's name moves when its model is sealed, and a pin's when the version is current.
     Request { change: PlacementChange, naming: Naming },
     /// Pull-through asked the hub about `model_id`. A name that already refers to a commit does not move.
@@ -574,38 +432,19 @@ pub enum NameChange {
 }
 
 impl NameChange {
-    /// The command, with the proposer's clock.
-    pub fn at(self, now_ms: u64) -> Command {
-        Command::Names {
-            change: Box::new(self),
-            now_ms,
-        }
-    }
-
     pub(crate) const fn required_version(&self) -> u32 {
         match self {
             Self::Request { change, .. } => change.required_version(),
             Self::Resolve { .. } => PLACEMENT_CLUSTER_VERSION,
         }
     }
-
-    pub(crate) const fn name(&self) -> &'static str {
-        match self {
-            Self::Request {
-                change: PlacementChange::PutPin { .. } | PlacementChange::PutPinWithTerms { .. },
-                ..
-            } => "put_named_pin",
-            Self::Request { .. } => "create_named_job",
-            Self::Resolve { .. } => "resolve_name",
-        }
-    }
 }
 
 /// The payload of [`Command::Metadata`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants describe their fields")]
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
 #[allow(clippy::large_enum_variant, reason = "a command holds it in a box")]
-pub enum MetadataChange {
+pub(crate) enum MetadataChange {
     /// Sets or removes some of the assigned labels, and replaces all of the managed ones.
     LabelNode {
         node: NodeId,
@@ -618,7 +457,7 @@ pub enum MetadataChange {
         change: PlacementChange,
         naming: Option<Naming>,
     },
-    /// [`crate::PolicyChange::DeletePin`] for a pin that has this owner and generation. Its versions count as old ones.
+    /// [`PolicyChange::DeletePin`] for a pin that has this owner and generation. Its versions count as old ones.
     DeleteOwnedPin {
         owner: String,
         name: String,
@@ -627,35 +466,19 @@ pub enum MetadataChange {
 }
 
 impl MetadataChange {
-    /// The command, with the proposer's clock.
-    pub fn at(self, now_ms: u64) -> Command {
-        Command::Metadata {
-            change: Box::new(self),
-            now_ms,
-        }
-    }
-
     pub(crate) const fn required_version(&self) -> u32 {
         match self {
             Self::PutOwnedPin { change, .. } => later(METADATA_CLUSTER_VERSION, change.required_version()),
             Self::LabelNode { .. } | Self::DeleteOwnedPin { .. } => METADATA_CLUSTER_VERSION,
         }
     }
-
-    pub(crate) const fn name(&self) -> &'static str {
-        match self {
-            Self::LabelNode { .. } => "label_node",
-            Self::PutOwnedPin { .. } => "put_owned_pin",
-            Self::DeleteOwnedPin { .. } => "delete_owned_pin",
-        }
-    }
 }
 
 /// The payload of [`Command::Access`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(missing_docs, reason = "the variants describe their fields")]
-pub enum AccessChange {
-    /// [`crate::PolicyChange::CreateToken`] for a token with limits.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[cfg_attr(test, derive(serde::Serialize))]
+pub(crate) enum AccessChange {
+    /// [`PolicyChange::CreateToken`] for a token with limits.
     CreateToken {
         name: String,
         role: Role,
@@ -683,23 +506,9 @@ pub enum AccessChange {
         pin: Option<String>,
         command: Box<Command>,
     },
-    /// How [`Command::decode`] represents an entry with fields that `command` cannot hold.
-    #[serde(skip)]
-    Extended {
-        entry: Box<Entry>,
-        command: Box<Command>,
-    },
 }
 
 impl AccessChange {
-    /// The command, with the proposer's clock.
-    pub fn at(self, now_ms: u64) -> Command {
-        Command::Access {
-            change: Box::new(self),
-            now_ms,
-        }
-    }
-
     pub(crate) const fn required_version(&self) -> u32 {
         match self {
             Self::CreateToken { .. } => ACCESS_CLUSTER_VERSION,
@@ -709,20 +518,6 @@ impl AccessChange {
                 TEAMS_CLUSTER_VERSION
             }
             Self::Push { command, .. } => later(TEAMS_CLUSTER_VERSION, command.required_version()),
-            Self::Extended { .. } => RECORDS_CLUSTER_VERSION,
-        }
-    }
-
-    pub(crate) const fn name(&self) -> &'static str {
-        match self {
-            Self::CreateToken { .. } => "create_limited_token",
-            Self::By { command, .. } | Self::Because { command, .. } | Self::Extended { command, .. } => {
-                command.name()
-            }
-            Self::CreateTeamToken { .. } => "create_team_token",
-            Self::SetQuota { .. } => "set_quota",
-            Self::TransferPin { .. } => "transfer_pin",
-            Self::Push { .. } => "push",
         }
     }
 }

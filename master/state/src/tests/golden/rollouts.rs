@@ -91,10 +91,7 @@ fn request(state: &mut State, revision: &str, hold: bool) {
         Reply::Done
     );
     if state.pin("p").unwrap().queued().is_none() {
-        let mut create = create(BlobRef::Stored(content.manifest))
-            .created()
-            .unwrap()
-            .clone();
+        let mut create = create(BlobRef::Stored(content.manifest)).created().unwrap();
         (create.job, create.model, create.targets) = (JobId(revision.into()), content.model, vec![node()]);
         create.sources = BlobRef::Stored(content.sources);
         assert_eq!(

@@ -39,7 +39,7 @@ fn create_job(create: Box<CreateJob>, options: JobOptions, purpose: Purpose) -> 
 pub fn commands() -> [(&'static str, Command); 8] {
     let (digest, generation) = (Digest::new([1; 32]), 7);
     let job = |purpose| {
-        let create = create(BlobRef::Stored(digest)).created().unwrap().clone();
+        let create = create(BlobRef::Stored(digest)).created().unwrap();
         create_job(Box::new(create), JobOptions::default(), purpose)
     };
     [
@@ -87,7 +87,7 @@ pub fn commands() -> [(&'static str, Command); 8] {
 
 pub fn name_commands() -> [(&'static str, Command); 3] {
     let (digest, model_id, commit) = (Digest::new([1; 32]), "old".into(), "a".repeat(40));
-    let create = Box::new(create(BlobRef::Stored(digest)).created().unwrap().clone());
+    let create = Box::new(create(BlobRef::Stored(digest)).created().unwrap());
     let request = |change, name| NameChange::Request {
         change,
         naming: naming(name, digest),
@@ -321,7 +321,7 @@ fn the_limit_on_unfinished_jobs_refuses_no_repair_or_drain() {
     let template = derived(&state, "template", Purpose::Requested);
     let is_full = (0..20_000).any(|i| {
         manifest.model.revision = i.to_string();
-        let mut create = Box::new(template.created().unwrap().clone());
+        let mut create = Box::new(template.created().unwrap());
         (create.job, create.model) = (JobId(format!("job-{i}")), manifest.model.clone());
         create.manifest = BlobRef::Inline(manifest.encode().into());
         matches!(

@@ -27,17 +27,16 @@ fn attempts_only_rise_and_need_their_cluster_version() {
 }
 
 #[test]
-fn identity_needs_cluster_version_19_and_never_changes() {
+fn identity_never_changes() {
     let set = |disk: &str| {
         log::Mutation::SetIdentity {
             disk_ids: vec![disk.into()],
         }
         .at(1_000)
     };
-    assert_eq!(set("a").for_version(18), Err(Reply::Gated { required: 19 }));
     check_file(
         &format!("{NUMBERED}/30_set_identity.hex"),
-        &set("a").encode(19).unwrap(),
+        &set("a").encode().unwrap(),
     );
 
     let mut state = State::new();
