@@ -66,8 +66,8 @@ if [ "${1:-}" = kubernetes ]; then
     tests=(deploy/tests/test_{chart,kubernetes,rollouts}.py)
     model=$(scripts/real-model.sh | tail -n 1)
     old_bin=$(scripts/release-bin.sh "${OLD_RELEASE:-493085f}")
-    mkdir "$work/old" "$work/0.5.0"
-    git archive a31f5c9 deploy/helm | tar -x -C "$work/0.5.0"
+    mkdir "$work/old" "$work/previous"
+    git archive 2a01fce deploy/helm | tar -x -C "$work/previous"
     git archive 493085f deploy/helm | tar -x -C "$work/old"
 
     # For the kubelets: the image under the chart's default name, the same with the old programs, and a pause image.

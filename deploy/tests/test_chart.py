@@ -542,7 +542,8 @@ def replace_authority(chart: Installation) -> None:
 def test_upgrade_from_the_previous_chart(sandbox: Sandbox) -> None:
     client = {**CLIENT, "config": {**CLIENT["config"], "label": {"pool": "a"}}}
     values = {"image": {"tag": VERSION}, "client": client}
-    chart = Installation(Cluster(sandbox), values, WORK / "0.5.0/deploy/helm/mooncake")
+    previous = WORK / "previous/deploy/helm/mooncake"
+    chart = Installation(Cluster(sandbox), values, previous)
     chart.wait()
     # This fails half way, because a StatefulSet's volumes cannot change.
     change = "--set=master.podAnnotations.restart=now,master.storage=20Gi"

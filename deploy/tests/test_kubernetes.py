@@ -507,14 +507,15 @@ def test_upgrade_from_493085f(sandbox: Sandbox, release: Path, flag: str) -> Non
         chart.get("jobs", "list")["jobs"],
         {*cluster.of("master"), *cluster.of("client")},
     )
-    run(
-        "helm",
-        "upgrade",
-        "mooncake",
-        CHART,
-        flag,
-        f"--set=image.tag={VERSION},client.config.min_free=0",
+    settings = f"--set=image.tag={VERSION},client.config.min_free=0"
+    upgrade = ("helm", "upgrade", "mooncake", CHART, flag, settings)
+    assert "older than 0.6.0" in run(*upgrade, fails=True)
+    run("kubectl", "scale", "statefulset/mooncake-master", "--replicas=0")
+    replicas = ("kubectl", "get", "statefulset/mooncake-master", "-o")
+    cluster.until(
+        "no masters", lambda: run(*replicas, "jsonpath={.status.replicas}") == "0"
     )
+    run(*upgrade)
     cluster.until("new pods", lambda: old.isdisjoint(cluster.pods().values()))
     chart.wait()
     cluster.until(
