@@ -3,6 +3,7 @@
 use anyhow::{Context, Result, bail};
 use mooncake_proto::{
     DEFAULT_CLUSTER_ID,
+    failure::Code,
     hello::{HelloConfig, Purpose, Secret, channel},
     pb::session::{
         self as pb, master_frame::Body as Down, node_frame::Body as Up,
@@ -46,7 +47,7 @@ impl NodeSession {
         Self::join_as(master, Self::registration(id), secret).await
     }
 
-    /// The default registration: an empty 1 TiB store, and no support for requests.
+    /// The default registration: an empty 1 TiB store. Its user must respond to the leader's requests.
     pub fn registration(id: &str) -> pb::Register {
         pb::Register {
             node_id: id.into(),
@@ -56,6 +57,10 @@ impl NodeSession {
             version: "test".into(),
             capacity_bytes: 1 << 40,
             free_bytes: 1 << 40,
+            serves_requests: true,
+            obeys_scopes: true,
+            reports_progress: true,
+            dials_peers: true,
             ..Default::default()
         }
     }
@@ -123,6 +128,29 @@ impl NodeSession {
         };
         let reports = vec![report];
         self.send(Up::Reports(pb::ReportBatch { reports })).await
+    }
+
+    /// Responds as a node that has no copy, may read no source, and cannot test whether a peer is reachable.
+    pub async fn respond_as_empty(&self, request: pb::Request) -> Result<()> {
+        use pb::request::Body;
+        let code = match request.body {
+            None | Some(Body::Cancel(_)) => return Ok(()),
+            Some(Body::Check(_) | Body::Inspect(_)) => Some(Code::CopyLost),
+            Some(Body::Access(_) | Body::List(_)) => Some(Code::SourceNotAllowed),
+            Some(Body::Dial(_)) => Some(Code::InvalidRequest),
+            Some(Body::Purge(_)) => None,
+        };
+        let failure = code.map(|code| pb::Failure {
+            code: code.name().into(),
+            message: "this node has only a session".into(),
+            ..Default::default()
+        });
+        let response = pb::Response {
+            id: request.id,
+            failure,
+            ..Default::default()
+        };
+        self.send(Up::Response(response)).await
     }
 
     /// Says it.

@@ -118,6 +118,7 @@ impl Ghost {
                     Down::Order(order) if matches!(order.body, Some(pb::order::Body::Replicate(_))) => {
                         session.fail(&order).await?;
                     }
+                    Down::Request(request) => session.respond_as_empty(request).await?,
                     Down::Redirect(_) | Down::Refused(_) => bail!("sent away"),
                     _ => {}
                 },

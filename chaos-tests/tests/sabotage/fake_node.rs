@@ -23,10 +23,12 @@ impl FakeNode {
     pub async fn ordered(&mut self, patience: Duration) -> Result<pb::Order> {
         let next = async {
             loop {
-                if let Down::Order(order) = self.session.next().await?
-                    && matches!(order.body, Some(pb::order::Body::Acquire(_)))
-                {
-                    return Ok(order);
+                match self.session.next().await? {
+                    Down::Order(order) if matches!(order.body, Some(pb::order::Body::Acquire(_))) => {
+                        return Ok(order);
+                    }
+                    Down::Request(request) => self.session.respond_as_empty(request).await?,
+                    _ => {}
                 }
             }
         };

@@ -41,12 +41,6 @@ impl Authorized {
         base: Option<ModelRef>,
     ) -> Result<Self, ApiError> {
         let state = ctx.consensus.state().state;
-        if !state.has_outcomes() && version.inspect(ctx, |files, _| files.has_extra_digests()).await? {
-            let detail = "until all masters are upgraded, the files may not be compared with their MD5, SHA-1, SHA-512 or base64 checksums";
-            version
-                .warnings
-                .push(Warning::new(WarningCode::ChecksumNotChecked, detail));
-        }
         if version.generation().is_some() {
             if used_for != Use::Pull {
                 check_earlier(&state, access, &version.model)?;
@@ -152,11 +146,8 @@ fn set_base(state: &State, access: &Access, version: &mut Resolved, base: ModelR
     let (name, why) = match &mut version.name {
         _ if !access.sees(&base) => ("this model".into(), "its id is outside the token's scope"),
         _ if state.artifact(&base).is_none() => (base.to_string(), "the cluster does not have it"),
-        Some(name) if state.has_placement() => return name.naming.base = Some(base),
-        _ => (
-            base.to_string(),
-            "the masters and the seed must be upgraded first",
-        ),
+        Some(name) => return name.naming.base = Some(base),
+        None => (base.to_string(), "this request records no name for the version"),
     };
     let detail = format!("{} is not used as the base: {why}", cut(&name));
     version

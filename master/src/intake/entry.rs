@@ -139,7 +139,7 @@ fn missing_blobs(state: &State, version: &Authorized, inline_bytes: usize) -> Ve
     let large = [&version.manifest, &version.sources]
         .into_iter()
         .filter(|blob| blob.bytes.len() > inline_bytes);
-    let all = large.chain(tree.filter(|_| state.has_placement()));
+    let all = large.chain(tree);
     Vec::from_iter(all.filter(|blob| state.blob(&blob.digest).is_none()).cloned())
 }
 

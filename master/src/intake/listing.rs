@@ -17,7 +17,6 @@ use mooncake_proto::{
     api::{ListSource, ManifestSpec, NodeStatus, ProblemCode, SourceListing},
     failure::Code,
     ids::{ModelRef, NodeId},
-    manifest::INLINE_SOURCE,
     pb::session::request::Body,
 };
 use std::{sync::Arc, time::Duration};
@@ -65,7 +64,7 @@ impl From<ListError> for ApiError {
             ListError::Node(node, error) => {
                 let refusal = match &error {
                     CallError::Failed { refusal, .. } => refusal.clone(),
-                    CallError::Disconnected | CallError::Unsupported => None,
+                    CallError::Disconnected => None,
                 };
                 let will_pass = error.is(Code::SourceRateLimited) || error.is(Code::SourceUnavailable);
                 let asked_s = refusal.as_ref().and_then(|refusal| refusal.retry_after_s);
@@ -112,7 +111,7 @@ pub(super) async fn fetch(
     let listed = timeout(limit, async {
         let permit = slots.acquire_owned().await.expect("never closed");
         let mut request = request.clone();
-        request.wants_times = ctx.consensus.state().has_listed_times();
+        request.wants_times = true;
         request.wants_signature = match seeding.targets {
             // A pin for a pool that is scaled to zero: its nodes are probably like the others.
             [] => ctx
@@ -140,27 +139,8 @@ pub(super) async fn parse(
         serde_json::from_slice(&json)
     })
     .await?;
-    let mut listing: SourceListing =
+    let listing: SourceListing =
         listing.map_err(|_| unavailable(format!("node {} sent an unreadable listing", seeds[0])))?;
-    let too_old = |to: &str| {
-        Err(unavailable(format!(
-            "the client on node {} is too old to {to}",
-            seeds[0]
-        )))
-    };
-    if listing.weights != request.weights {
-        return too_old("select weights. Upgrade it, or use patterns");
-    }
-    let mut sources = listing
-        .manifest
-        .files
-        .iter()
-        .flatten()
-        .flat_map(|file| &file.download_url);
-    if request.signature.is_some() && !sources.any(|source| source.starts_with(INLINE_SOURCE)) {
-        return too_old("take a detached signature. Upgrade it");
-    }
-    name::complete(&mut listing, &request.request.source);
     name::check_revision(&listing, &request.request)?;
     let listing = unversioned::identify(ctx, listing, request.request.model.revision.is_none()).await?;
     Ok((listing, seeds, permit))

@@ -4,9 +4,7 @@ use super::resolve::Blob;
 use crate::problem::ApiError;
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, ListRequest, SourceListing},
-    catalog::is_commit,
     ids::MAX_MODEL_COMPONENT_BYTES,
-    names::{abbreviates, short_ref},
     source::{Reference, Source, registry::Object},
 };
 use mooncake_state::{HubFacts, Naming, RefName};
@@ -19,22 +17,6 @@ const MAX_TREE_BYTES: usize = 8 << 20;
 pub(crate) struct Name {
     pub naming: Naming,
     pub(super) tree: Option<Blob>,
-}
-
-/// Adds what an older node leaves out of its listing of an `hf://` source.
-pub(super) fn complete(listing: &mut SourceListing, source: &str) {
-    let (Ok(Source::Hub(hub)), None) = (Source::parse(source.trim()), &listing.tree) else {
-        return;
-    };
-    // Its `repo` stays empty: the node does not say whether the hub redirected it.
-    let (stored, mut tree) = (
-        listing.manifest.revision.as_deref().unwrap_or_default(),
-        CommitTree::default(),
-    );
-    tree.is_partial = true;
-    listing.name = Some(short_ref(&hub.revision).to_owned())
-        .filter(|name| !is_commit(name) && !abbreviates(name, stored));
-    listing.tree = Some(tree);
 }
 
 /// Refuses to store a hub's default branch or a registry's default tag under the caller's revision, which was probably
@@ -87,7 +69,7 @@ impl From<RefName> for Name {
 }
 
 impl Name {
-    /// `None` if an older node listed a hub's web URL, and so did not say which name it resolved.
+    /// `None` if the version has a hub's provider but another kind of source, and so must not move the hub's names.
     pub(super) fn of(listing: &SourceListing) -> Option<Self> {
         let Some(tree) = &listing.tree else {
             let tag = listing
@@ -120,27 +102,5 @@ impl Name {
             .map_or(RefName::Commit, |name| RefName::Named(name.into()));
         naming.hub = Some(hub);
         Self { naming, tree: blob }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_name_of_an_older_nodes_listing_comes_from_its_source() {
-        let named = |name: &str| RefName::Named(name.into());
-        for (source, expected) in [
-            ("hf://o/m/onnx", named("main")),
-            ("hf://o/m@release%2F1/onnx", named("release/1")),
-            ("hf://o/m@refs/pr/2", named("refs/pr/2")),
-            ("hf://o/m@aaaaaaa", RefName::Commit),
-            ("s3://bucket/m@v1", RefName::Default),
-        ] {
-            let mut listing = SourceListing::default();
-            listing.manifest.revision = Some("a".repeat(40));
-            complete(&mut listing, source);
-            assert_eq!(Name::of(&listing).unwrap().naming.name, expected, "{source}");
-        }
     }
 }

@@ -50,7 +50,6 @@ impl Placed {
         let (is_new, needs_download) = (version.generation().is_none(), !is_available(&state, model));
         let (mut readers, mut compares_bases) = (Vec::new(), request.seed_choice == SeedChoice::ByBase);
         if let (SeedChoice::Search(preferred), Some(source)) = (&request.seed_choice, version.first_source())
-            && state.has_lifecycle()
             && (needs_download || !is_new)
         {
             readers = find_seeds(ctx, source, &version.download(&targets, preferred)).await;
@@ -207,10 +206,7 @@ fn prefer_base(ctx: &MasterContext, version: &Authorized, targets: &[NodeId], se
     let named = version.name.as_ref().and_then(|name| name.naming.base.as_ref());
     let ranks = state.base_ranks((&version.model, version.size_bytes), named, senders);
     let ranks = Vec::from_iter(seeds.iter().map(|seed| ranks.get(seed).copied().unwrap_or(0)));
-    // Earlier cluster versions would not replace a seed that cannot read the source.
-    if state.has_placement() {
-        promote_best(seeds, &ranks);
-    }
+    promote_best(seeds, &ranks);
 }
 
 /// Moves the first seed with the highest rank to the front. The others keep their order.

@@ -114,7 +114,7 @@ pub(crate) async fn serve(
         let cause = Cause::new(&failure.code, std::mem::take(&mut failure.private_detail));
         pull.access.disclose(&mut failure.message, Some(&cause));
     }
-    // Older nodes have the private detail in their message.
+    // An error that 0.2.0 stored has the private detail in its message.
     if let (Err(failure), Some(_)) = (&mut result, pull.access.scope()) {
         failure.message = mooncake_proto::scope::without_foreign_details(&failure.message).into();
     }
@@ -139,10 +139,7 @@ impl Pull {
     /// Returns the version that it staged, as [`Pull::stage`] does.
     async fn run(&mut self) -> Result<Option<ModelRef>, pb::Failure> {
         self.authenticate()?;
-        let has_names = self.ctx.consensus.state().has_placement();
-        let kind = Some(self.request.kind())
-            .filter(|_| has_names)
-            .unwrap_or(PullKind::Whole);
+        let kind = self.request.kind();
         let known = self.find().await?;
         let found = match known {
             Some(found) if kind == PullKind::StoredTree || !found.is_from_hub => found,
@@ -313,32 +310,29 @@ impl Pull {
         }
         let tree = listing.tree.filter(|tree| !tree.is_partial);
         let tree = tree.unwrap_or_else(|| plan::tree_of(listing.manifest));
-        if ctx.consensus.state().has_placement() {
-            let name = Some(short_ref(&self.request.revision));
-            let mut name = Name::of_commit(
-                name.filter(|name| is_new && !abbreviates(name, &tree.commit)),
-                &tree,
-            );
-            if let Some(hub) = &mut name.naming.hub {
-                hub.repo = current_id
-                    .filter(|id| id.len() <= MAX_MODEL_COMPONENT_BYTES)
-                    .unwrap_or_default();
-            }
-            if let Some(blob) = &name.tree {
-                put_blob(ctx, &blob.bytes).await?;
-            }
-            let change = Mutation::ResolveName {
-                model_id: self.request.repo.clone(),
-                commit: tree.commit.clone(),
-                naming: name.naming,
-            };
-            let reply = ctx.consensus.commit(&change.at(ctx.now_ms())).await;
-            match reply.map_err(ApiError::from)? {
-                reply if reply.is_refusal() => return Err(ApiError::refused(reply).into()),
-                _ => {}
-            }
+        let name = Some(short_ref(&self.request.revision));
+        let mut name = Name::of_commit(
+            name.filter(|name| is_new && !abbreviates(name, &tree.commit)),
+            &tree,
+        );
+        if let Some(hub) = &mut name.naming.hub {
+            hub.repo = current_id
+                .filter(|id| id.len() <= MAX_MODEL_COMPONENT_BYTES)
+                .unwrap_or_default();
         }
-        Ok(Arc::new(tree))
+        if let Some(blob) = &name.tree {
+            put_blob(ctx, &blob.bytes).await?;
+        }
+        let change = Mutation::ResolveName {
+            model_id: self.request.repo.clone(),
+            commit: tree.commit.clone(),
+            naming: name.naming,
+        };
+        let reply = ctx.consensus.commit(&change.at(ctx.now_ms())).await;
+        match reply.map_err(ApiError::from)? {
+            reply if reply.is_refusal() => Err(ApiError::refused(reply).into()),
+            _ => Ok(Arc::new(tree)),
+        }
     }
 
     /// Stages a version that has the file, or the whole commit. If one supply fails, the next is tried.

@@ -21,14 +21,14 @@ pub(crate) const TARGETS_ADVICE: &str =
 pub(crate) struct Digests {
     /// Equal for all spellings of the request.
     pub canonical: Digest,
-    /// What masters compute and store before cluster version 15.
+    /// What jobs from before cluster version 15 have stored.
     pub as_sent: Digest,
 }
 
 impl Digests {
     /// The digest to compare with the `stored` one, or to store.
-    fn choose(self, stored: Option<Digest>, all_masters_know_canonical: bool) -> Digest {
-        if all_masters_know_canonical && stored != Some(self.as_sent) {
+    fn choose(self, stored: Option<Digest>) -> Digest {
+        if stored != Some(self.as_sent) {
             self.canonical
         } else {
             self.as_sent
@@ -59,7 +59,7 @@ impl Identity {
 
     /// The digest for the log entry.
     pub(super) fn digest(&self, state: &State) -> Digest {
-        self.digests.choose(self.stored(state), state.has_outcomes())
+        self.digests.choose(self.stored(state))
     }
 
     /// Whether this request has already created the job. An error if the id is taken by another request, or has expired.
@@ -153,14 +153,13 @@ mod tests {
     fn resent_request_matches_the_digest_that_either_release_stored() {
         let [canonical, as_sent, other] = [b"a", b"b", b"c"].map(|text| Digest::sha256(text));
         let digests = Digests { canonical, as_sent };
-        for (stored, before_upgrade, after_upgrade) in [
-            (None, as_sent, canonical),
-            (Some(as_sent), as_sent, as_sent),
-            (Some(canonical), as_sent, canonical),
-            (Some(other), as_sent, canonical),
+        for (stored, expected) in [
+            (None, canonical),
+            (Some(as_sent), as_sent),
+            (Some(canonical), canonical),
+            (Some(other), canonical),
         ] {
-            assert_eq!(digests.choose(stored, false), before_upgrade);
-            assert_eq!(digests.choose(stored, true), after_upgrade);
+            assert_eq!(digests.choose(stored), expected);
         }
     }
 }

@@ -23,8 +23,6 @@ use tokio_util::sync::CancellationToken;
 const QUICK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node fails a request itself after ten minutes without progress, and its error says more.
 const DISK_TIMEOUT: Duration = Duration::from_secs(660);
-/// For a whole check by an older node, which reports no progress.
-const UNREPORTED_CHECK_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// Several of a node's progress reports.
 const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -33,8 +31,6 @@ const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum CallError {
     #[error("the node is not connected")]
     Disconnected,
-    #[error("its mooncake_client is too old for this operation. Upgrade it")]
-    Unsupported,
     #[error("{message}")]
     Failed {
         message: String,
@@ -60,7 +56,7 @@ impl CallError {
     pub fn cause(&self) -> Option<&Cause> {
         match self {
             Self::Failed { cause, .. } => Some(cause),
-            Self::Disconnected | Self::Unsupported => None,
+            Self::Disconnected => None,
         }
     }
 
@@ -75,7 +71,6 @@ pub(crate) type CallResult = Result<Vec<u8>, CallError>;
 pub(crate) struct Calls {
     /// Weak, so that a call does not keep the stream open.
     frames: mpsc::WeakSender<Body>,
-    supported: bool,
     check_timeout: Duration,
     /// Canceled when the session ends.
     pub(crate) closed: CancellationToken,
@@ -106,14 +101,12 @@ impl Drop for CancelOnDrop<'_> {
 
 impl Calls {
     /// `no_progress` is `--no-progress-s`.
-    pub(crate) fn new(frames: &mpsc::Sender<Body>, node: &pb::Register, no_progress: Duration) -> Self {
+    pub(crate) fn new(frames: &mpsc::Sender<Body>, no_progress: Duration) -> Self {
         Self {
             frames: frames.downgrade(),
-            supported: node.serves_requests,
-            check_timeout: match node.reports_progress {
-                false => UNREPORTED_CHECK_TIMEOUT,
-                true if no_progress.is_zero() => DISK_TIMEOUT,
-                true => no_progress.clamp(MIN_CHECK_TIMEOUT, DISK_TIMEOUT),
+            check_timeout: match no_progress {
+                Duration::ZERO => DISK_TIMEOUT,
+                limit => limit.clamp(MIN_CHECK_TIMEOUT, DISK_TIMEOUT),
             },
             closed: CancellationToken::new(),
             pending: Mutex::default(),
@@ -121,9 +114,6 @@ impl Calls {
     }
 
     pub(crate) async fn call(&self, body: Request) -> CallResult {
-        if !self.supported {
-            return Err(CallError::Unsupported);
-        }
         let limit = match body {
             Request::Check(_) => self.check_timeout,
             Request::Purge(_) => DISK_TIMEOUT,
@@ -206,12 +196,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_call_lasts_only_as_long_as_it_makes_progress() {
         let (frames, mut sent) = mpsc::channel(2);
-        let node = pb::Register {
-            serves_requests: true,
-            reports_progress: true,
-            ..Default::default()
-        };
-        let calls = Calls::new(&frames, &node, Duration::from_secs(60));
+        let calls = Calls::new(&frames, Duration::from_secs(60));
         let requests = [
             (Request::Check(Default::default()), 100, 100 * 50 + 60),
             (Request::Access(String::new()), 0, 30),

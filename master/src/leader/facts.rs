@@ -268,12 +268,9 @@ impl Facts {
         }
     }
 
-    pub(crate) fn accept_calls(&mut self, node: &NodeId, number: u64, calls: Arc<Calls>, dials_peers: bool) {
+    pub(crate) fn accept_calls(&mut self, node: &NodeId, number: u64, calls: Arc<Calls>) {
         if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
             connected.calls = Some(calls);
-            if let Some(session) = self.observed.sessions.get_mut(node) {
-                session.dials_peers = dials_peers;
-            }
         }
     }
 
@@ -368,7 +365,7 @@ impl Facts {
         let progress =
             jobs.filter_map(|(id, job)| Some((id.clone(), self.progress(&job.model, node)?.verified_bytes)));
         let progress = Vec::from_iter(progress.filter(|(_, bytes)| *bytes > 0).take(MAX_JOBS));
-        if state.has_scheduling() && !progress.is_empty() {
+        if !progress.is_empty() {
             let node = node.clone();
             self.pending
                 .push_back(Mutation::RecordProgress { node, progress }.at(state.time_ms()));

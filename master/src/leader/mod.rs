@@ -19,6 +19,7 @@ use facts::Facts;
 use futures_util::future::join_all;
 use mooncake_proto::{
     digest::Digest,
+    failure::Code,
     ids::{ModelRef, NodeId},
     pb::session as pb,
     pb::session::{master_frame, request},
@@ -137,12 +138,13 @@ impl Sessions {
         node: &NodeId,
         model: &ModelRef,
         with_manifest: bool,
-    ) -> Result<mooncake_proto::pb::session::CopyInfo, CallError> {
+    ) -> Result<pb::CopyInfo, CallError> {
         let model = Some(model.clone().into());
         let data = self
             .call(node, request::Body::Inspect(pb::Inspect { model, with_manifest }))
             .await?;
-        mooncake_proto::pb::session::CopyInfo::decode(&*data).map_err(|_| CallError::Unsupported)
+        pb::CopyInfo::decode(&*data)
+            .map_err(|_| CallError::failed(Code::InternalError, "its response is unreadable"))
     }
 
     /// Responds to the node's request for space.

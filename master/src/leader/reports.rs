@@ -26,12 +26,9 @@ pub(crate) struct NodeReport {
     /// Changes when the node reconnects.
     pub session: u64,
     pub inventory_complete: bool,
-    /// Its client is new enough to check copies.
-    pub can_check: bool,
     /// It can send deltas.
     pub compresses: bool,
     pub inbound: Inbound,
-    pub dials_peers: bool,
     pub waiters: Vec<mooncake_model_files::awaited::Waiter>,
     pub free_bytes: u64,
     pub max_transfers: Option<std::num::NonZeroU32>,
@@ -79,10 +76,8 @@ impl NodeReport {
         let held = |model: &ModelRef| Some((model.clone(), session.holdings.get(model)?.clone()));
         Self {
             inventory_complete: session.inventory_complete,
-            can_check: session.reclaims_space,
             compresses: session.compresses,
             inbound: session.inbound,
-            dials_peers: session.dials_peers,
             waiters: session.all_waiters(),
             free_bytes: session.space.map_or(0, |space| space.free_bytes),
             max_transfers: session.max_transfers,

@@ -91,16 +91,14 @@ pub(super) struct Check {
 impl Check {
     /// What the node's response means. The outcome holds if the operations take effect.
     pub fn conclude(self, result: Result<(), CallError>) -> (Vec<Mutation>, Outcome) {
-        let Self { copy, reread, jobs } = self;
-        let confirm = |checked| {
-            per_entry(&jobs, |jobs| Mutation::ConfirmCopy {
-                report: copy.clone(),
-                jobs,
-                checked,
-            })
+        let Self { copy, jobs, .. } = self;
+        let confirm = |jobs| Mutation::ConfirmCopy {
+            report: copy.clone(),
+            jobs,
+            checked: true,
         };
         match result {
-            Ok(()) => (confirm(true), Outcome::Done),
+            Ok(()) => (per_entry(&jobs, confirm), Outcome::Done),
             Err(CallError::Disconnected) => (Vec::new(), Outcome::Interrupted),
             Err(CallError::Failed { message, cause, .. }) if cause.is(Code::CopyLost) => {
                 let operation = Mutation::ReportLost {
@@ -111,11 +109,7 @@ impl Check {
             }
             Err(error) => {
                 let reason = format!("node {} cannot check its copy: {error}", copy.node);
-                let operations = match error {
-                    // A job trusts the inventory of a client that is too old to check, and warns.
-                    CallError::Unsupported if !reread => confirm(false),
-                    _ => fail_placements(&copy.node, &jobs, &reason),
-                };
+                let operations = fail_placements(&copy.node, &jobs, &reason);
                 (operations, Outcome::Failed(reason))
             }
         }

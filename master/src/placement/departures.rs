@@ -164,7 +164,7 @@ impl<'a> Round<'a> {
             }
             if self.failed_to_adopt(node, model) {
                 let why =
-                    "the masters do not know this model, and the node cannot describe it. Upgrade its client";
+                    "the masters do not know this model, and the node cannot describe it. See the node's log";
                 departure.blocked.insert(model.clone(), why.into());
             } else {
                 departure.checking.insert(model.clone());
@@ -238,7 +238,7 @@ impl<'a> Round<'a> {
             state.nodes().any(|(id, _)| {
                 state.takes_new_work(id)
                     && !state.is_staged(model, id)
-                    && self.reports.ready(id).is_some_and(|report| report.can_check)
+                    && self.reports.ready(id).is_some()
                     && self.ranking.fits(id, size_bytes)
                     && !self.would_queue(model, id)
             })
@@ -275,13 +275,7 @@ impl<'a> Round<'a> {
         // A copy on a node that accepts no connections is no keeper, though better than no second copy of a push.
         let is_closed = |id: &NodeId| self.reports.inbound(id) == Inbound::Closed;
         let receivers = receivers.filter(|id| !is_closed(id) || !matches!(subject, Subject::Drain(_)));
-        let is_too_old = |id: &&NodeId| {
-            self.reports
-                .nodes
-                .get(*id)
-                .is_some_and(|report| !report.can_check)
-        };
-        let (too_old, mut receivers): (Vec<_>, Vec<_>) = receivers.partition(is_too_old);
+        let mut receivers = Vec::from_iter(receivers);
         let pins = Vec::from_iter(state.pins_of(model).map(|(_, pin)| pin));
         // Each failure moves a node to the back.
         let rank = |id: &&NodeId| {
@@ -317,13 +311,16 @@ impl<'a> Round<'a> {
             if state.other_copies(model, node).any(is_damaged) {
                 return Progress::Checking;
             }
-            return Progress::Blocked(match too_old.first() {
-                Some(other) => format!("no other node can check a copy. Upgrade the client on {other}"),
-                None if state.nodes().any(|(id, _)| state.is_in_service(id) && is_closed(id)) => {
-                    "no other node that accepts connections is in service and not cordoned. See `mooncakectl doctor`".into()
+            let why = match state
+                .nodes()
+                .any(|(id, _)| state.is_in_service(id) && is_closed(id))
+            {
+                true => {
+                    "no other node that accepts connections is in service and not cordoned. See `mooncakectl doctor`"
                 }
-                None => "no other node is in service and not cordoned".into(),
-            });
+                false => "no other node is in service and not cordoned",
+            };
+            return Progress::Blocked(why.into());
         };
         if let Some(failure) = &failure
             && (failure.count >= IMMEDIATE_TRIES || last_tried(target).is_some())
@@ -334,10 +331,8 @@ impl<'a> Round<'a> {
         if *jobs >= MAX_JOBS_PER_NODE {
             return Progress::Moving;
         }
-        let is_untested = |id: &&NodeId| {
-            self.memory.reach.get(node, id).is_none()
-                && self.reports.ready(id).is_some_and(|report| report.dials_peers)
-        };
+        let is_untested =
+            |id: &&NodeId| self.memory.reach.get(node, id).is_none() && self.reports.ready(id).is_some();
         if keeper.is_none() && receivers.len() > 1 && is_untested(&target) {
             let receivers = receivers
                 .into_iter()

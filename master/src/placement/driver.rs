@@ -246,9 +246,6 @@ impl Driver {
                 ))
             })
         };
-        if result == Err(CallError::Unsupported) && path.is_none() {
-            return Outcome::Interrupted;
-        }
         let cause = result.as_ref().err().and_then(CallError::cause).cloned();
         self.conclude(check.conclude(result.map(drop)), cause).await
     }

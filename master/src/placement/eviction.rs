@@ -250,7 +250,7 @@ impl<'a> Round<'a> {
             return (adoptable && !self.failed_to_adopt(node, model)).then_some(Removal::Later);
         };
         // No keeper has the same bytes as a copy with other content.
-        if !state.has_lifecycle() || held.is_some_and(|held| holds_other_content(artifact, held)) {
+        if held.is_some_and(|held| holds_other_content(artifact, held)) {
             return None;
         }
         let generation = artifact.generation;

@@ -173,11 +173,6 @@ impl Planner {
             updates: None,
             handovers: BTreeMap::new(),
         };
-        if !state.has_lifecycle() {
-            // Only partial transfers can go.
-            round.evict();
-            return round.plan;
-        }
         round.check_for_jobs();
         round.delete();
         round.record_unknown_copies();

@@ -17,7 +17,7 @@ use mooncake_proto::{
     labels::{Distance, Location},
 };
 use mooncake_state::{
-    Artifact, Fence, NETWORKS_CLUSTER_VERSION, State, TaskKind,
+    Artifact, Fence, State, TaskKind,
     log::{Entry, Mutation},
 };
 use std::{
@@ -197,10 +197,8 @@ impl Round<'_> {
         let is_supplier = |node: &NodeId| {
             artifact.placements.get(node).is_some_and(|placement| {
                 let is_running = placement.state == PlacementState::Acquiring;
-                // An older node does not say whether it is isolated.
-                let is_supplied =
-                    !isolated.contains(node) && reports.ready(node).is_some_and(|report| report.dials_peers);
-                placement.whole || (is_running && (placement.kind == TaskKind::Acquire || is_supplied))
+                placement.whole
+                    || (is_running && (placement.kind == TaskKind::Acquire || !isolated.contains(node)))
             })
         };
         let suppliers = artifact
@@ -221,7 +219,6 @@ impl Round<'_> {
             let source = match state.first_source(&job.sources) {
                 None => Err(Obstacle::NoSource),
                 Some(source) if source == PUSH_SOURCE => Err(Obstacle::Pushed),
-                Some(_) if state.cluster_version() < NETWORKS_CLUSTER_VERSION => Err(Obstacle::OldMasters),
                 Some(source) => Ok(source),
             };
             (id, source)

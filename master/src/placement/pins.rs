@@ -128,7 +128,7 @@ impl<'a> Round<'a> {
             .or_else(|| self.advance(name, pin, &targets, &unavailable));
         let mut needs = self.needs(name, pin, &targets);
         let mut commands = Vec::from_iter(change);
-        if commands.is_empty() && state.has_rollouts() && !has_fault!(self, JobsIgnoreIntent) {
+        if commands.is_empty() && !has_fault!(self, JobsIgnoreIntent) {
             let changes = pin
                 .versions()
                 .flat_map(|version| pin_jobs::amendments(state, name, pin, version, &needs.urgent_jobs));

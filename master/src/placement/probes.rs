@@ -65,7 +65,7 @@ pub(crate) async fn run(ctx: &MasterContext) {
                 .filter(|(id, _)| is_due(*id))
                 .take(MAX_CONCURRENT_PROBES - running.len());
             let due = Vec::from_iter(due.map(|(id, session)| (id.clone(), session.opened_ms)));
-            let dialers = connected.filter(|(_, session)| session.dials_peers && !due.is_empty());
+            let dialers = connected.take_while(|_| !due.is_empty());
             let dialers = Vec::from_iter(dialers.map(|(id, _)| id.clone()));
             (due, dialers)
         };

@@ -9,7 +9,7 @@ use super::{
 };
 use mooncake_proto::{
     api::{JobStatus, PUSHED_COPIES},
-    ids::{JobId, NodeId},
+    ids::JobId,
 };
 use mooncake_state::{DeleteScope, Job, State, log::Mutation};
 
@@ -22,11 +22,11 @@ pub(crate) struct Copies<'a> {
     pub failed_job: Option<&'a JobId>,
 }
 
-pub(crate) fn copies<'a>(state: &'a State, push: &Job, can_check: impl Fn(&NodeId) -> bool) -> Copies<'a> {
+pub(crate) fn copies<'a>(state: &'a State, push: &Job) -> Copies<'a> {
     let model = &push.model;
     let nodes = || state.nodes().map(|(id, _)| id);
     let has_it = |id: &&_| state.is_staged(model, id) && state.is_in_service(id);
-    let able = nodes().filter(|id| has_it(id) || (state.takes_new_work(id) && can_check(id)));
+    let able = nodes().filter(|id| has_it(id) || state.takes_new_work(id));
     // A later version has replaced it, so the planner makes no second copy.
     let is_given_up = state.is_expendable(model) && state.live_jobs_of(model).next().is_none();
     let wanted = match state.is_pushed(model) && !is_given_up {

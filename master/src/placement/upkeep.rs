@@ -168,9 +168,6 @@ impl Round<'_> {
     /// Gives every published copy a placement. Intact copies of known models get theirs from [`crate::plan`].
     pub(super) fn record_unknown_copies(&mut self) {
         let (state, reports) = (self.state, self.reports);
-        if !state.has_placement() {
-            return;
-        }
         let inspected = self.memory.running.keys().filter_map(|lane| match lane {
             Lane::Call(_, Call::Inspect, model) => Some(model.clone()),
             _ => None,
@@ -362,9 +359,6 @@ impl Round<'_> {
                     .is_none_or(|ms| job.last_error.is_some() && ms + 2 * MAX_REPAIR_RETRY_MS > now_ms),
                 None => is_starting,
             });
-        if !state.has_placement() {
-            return;
-        }
         for (model, artifact) in state.artifacts().filter(|(_, artifact)| artifact.seal.is_some()) {
             // A damaged copy is recorded like an empty placement. Only its node can tell them apart.
             let is_empty = |node| {

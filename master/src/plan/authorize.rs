@@ -143,10 +143,8 @@ impl<'a> Round<'a> {
             && !self.state.is_deleting(model, node)
             && self.ready(node).is_some_and(|(_, session)| {
                 let held = session.holdings.get(model);
-                // An older client would copy files from any model and forward them, so it waits for the seal.
-                (session.obeys_scopes || self.state.download_scope(model).is_none())
-                    // `reconcile_inventories` records such a copy.
-                    && !held.is_some_and(|held| held.state == HeldState::Staged && holds_sealed(artifact, held))
+                // `reconcile_inventories` records such a copy.
+                !held.is_some_and(|held| held.state == HeldState::Staged && holds_sealed(artifact, held))
             })
     }
 

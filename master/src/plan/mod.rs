@@ -9,7 +9,6 @@
 mod active;
 mod assignment;
 mod authorize;
-mod compat;
 mod dispatch;
 mod nodes;
 mod observed;
@@ -21,7 +20,6 @@ mod space;
 mod stalls;
 
 pub use assignment::{Order, OrderBody, Peer};
-pub use compat::Intent;
 pub(crate) use nodes::OTHER_CONTENT;
 pub use observed::{
     Carried, Damage, Held, HeldState, Observed, PlanConfig, Sent, Session, Space, StagedReport,

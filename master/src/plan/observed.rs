@@ -89,20 +89,14 @@ pub struct Session {
     pub(crate) savings: BTreeMap<ModelRef, (u64, Option<ModelRef>)>,
     /// Published copies that need repair.
     pub damaged: BTreeMap<ModelRef, Damage>,
-    /// The node frees space when a task needs it, so its free bytes understate what fits.
-    pub reclaims_space: bool,
     /// The node can send deltas.
     pub(crate) compresses: bool,
     /// The node has trusted keys.
     pub(crate) requires_signatures: bool,
     /// By copy: the pins whose link its trusted keys keep from moving there.
     pub(crate) refused_pins: BTreeMap<ModelRef, Vec<String>>,
-    /// The node keeps a task within the scope of its assignment.
-    pub(crate) obeys_scopes: bool,
     /// Its `--upload-limit` in bytes per second, or 0.
     pub(crate) upload_limit: u64,
-    /// The node can be asked to connect to a peer.
-    pub(crate) dials_peers: bool,
     /// Whether other nodes can connect to it.
     pub(crate) inbound: Inbound,
     /// Of the running replications that have trouble connecting.
@@ -253,13 +247,10 @@ impl Observed {
             carried: BTreeMap::new(),
             savings: BTreeMap::new(),
             damaged: BTreeMap::new(),
-            reclaims_space: false,
             compresses: false,
             requires_signatures: false,
             refused_pins: BTreeMap::new(),
-            obeys_scopes: false,
             upload_limit: 0,
-            dials_peers: false,
             inbound: Inbound::default(),
             routes: BTreeMap::new(),
             waiters: Vec::new(),

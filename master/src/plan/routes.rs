@@ -37,7 +37,6 @@ pub(crate) enum Obstacle {
     NoSource,
     SourceChanged,
     NoReader,
-    OldMasters,
 }
 
 impl Obstacle {
@@ -63,15 +62,13 @@ impl Obstacle {
                     "no node that it reaches can read the source. Give one of them access, or open a route to such a node"
                 )
             }
-            Self::OldMasters => text!("a download per network needs cluster version 13. Upgrade all masters"),
         }
     }
 }
 
 impl Observed {
     /// By model: the targets from which no chain of connections leads to a node that has or downloads it. A model without
-    /// such a connected node is left out, because its seed downloads it again if they do not return. So is an older
-    /// node, which does not report its connections.
+    /// such a connected node is left out, because its seed downloads it again if they do not return.
     pub(crate) fn isolated_targets(&self) -> BTreeMap<ModelRef, BTreeSet<NodeId>> {
         let routes = self.sessions.values().flat_map(|session| session.routes.keys());
         let isolated = BTreeSet::from_iter(routes)
@@ -91,7 +88,7 @@ impl Observed {
             let task = session.sent.get(model).filter(|sent| sent.running.is_some());
             if is_whole || task.is_some_and(|sent| sent.running == Some(TaskKind::Acquire)) {
                 suppliers.push(id);
-            } else if let Some(sent) = task.filter(|_| session.dials_peers) {
+            } else if let Some(sent) = task {
                 isolated.insert(id);
                 let route = session.routes.get(model);
                 for peer in &sent.peers {

@@ -96,7 +96,7 @@ impl<'a> Slots<'a> {
                 let is_repair = session.damaged.contains_key(model);
                 // The placement planner starts a network's own download only a few times.
                 let can_resume = !is_download || (!is_available && can_resume(state, placement, timer));
-                let can_yield = is_fetching && is_known && can_resume && !is_repair && state.has_ranks();
+                let can_yield = is_fetching && is_known && can_resume && !is_repair;
                 let is_blocked = timer.is_some_and(|timer| timer.is_blocked(seed, now_ms));
                 // Without a supplier, it could otherwise keep the slot from the download that it waits for.
                 let needs_slot = is_fetching && !(is_blocked && (can_yield || !is_supplied));
@@ -108,9 +108,7 @@ impl<'a> Slots<'a> {
                     is_download: is_download && is_running && !placement.whole,
                     can_yield,
                     is_new: timer.is_none_or(|timer| timer.wait.is_none()),
-                    is_paused: can_yield
-                        && state.has_scheduling()
-                        && timer.is_some_and(|it| it.has_long_pause(now_ms)),
+                    is_paused: can_yield && timer.is_some_and(|it| it.has_long_pause(now_ms)),
                     is_supplied,
                     needs_space: is_fetching && !is_blocked && !session.holdings.contains_key(model),
                     unreported_bytes: if is_recent { artifact.total_size_bytes } else { 0 },

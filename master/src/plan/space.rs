@@ -64,7 +64,7 @@ impl<'a> Round<'a> {
         if free.is_none_or(|free| free >= bytes) {
             return Some(bytes);
         }
-        if session.reclaims_space && bytes <= node.about.capacity_bytes {
+        if bytes <= node.about.capacity_bytes {
             // Only the node knows how much it can free. It refuses the task if that is too little.
             return Some(0);
         }

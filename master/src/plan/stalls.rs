@@ -51,7 +51,7 @@ pub struct StallTimer {
     new_peers: u32,
     /// When it last stopped yielding its link.
     resumed_ms: Option<u64>,
-    /// `None` until the node has reported, and for an older client.
+    /// `None` until the node has reported.
     pub(crate) wait: Option<ReportedWait>,
 }
 
@@ -262,14 +262,14 @@ impl<'a> Round<'a> {
         timer: &StallTimer,
     ) -> bool {
         let state = self.state;
-        let is_movable = state.has_outcomes() && !state.is_available(artifact);
+        let is_movable = !state.is_available(artifact);
         let rank = self.ranks.of_model(state, model).filter(|_| is_movable);
         let Some((rank, sources)) = rank.zip(download.sources) else {
             return false;
         };
         self.possible_downloads(model, artifact, rank).any(|(id, job)| {
             let is_other = match timer.source_pause_ms(self.now_ms) {
-                0 => job.sources != sources || (job.seed != *seed && state.has_scheduling()),
+                0 => job.sources != sources || job.seed != *seed,
                 _ => !state.share_pauses(&job.sources, &sources),
             };
             is_other

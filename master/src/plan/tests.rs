@@ -8,7 +8,8 @@ use mooncake_proto::{
     manifest::{Checksum, Manifest, ManifestFile, ObjectIds, Seal, Sources},
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, Failure, Fence, Job, NodeAbout, Reply, ReportId, State, TaskKind, invariants,
+    BlobRef, CreateJob, Failure, Fence, Job, NodeAbout, Reply, ReportId, SUPPORTED_CLUSTER_VERSION, State,
+    TaskKind, invariants, log::JobRequest,
 };
 use std::collections::BTreeMap;
 
@@ -24,9 +25,15 @@ mod stalls;
 const MIB: u64 = 1 << 20;
 const BLOCK: u32 = 256 << 10;
 
-/// The decisions of a new scheduler, through the released API.
-fn plan(state: &State, observed: &Observed, now_ms: u64) -> Vec<Intent> {
-    Planner::default().plan(state, observed, now_ms)
+/// The decisions of a new scheduler.
+fn plan(state: &State, observed: &Observed, now_ms: u64) -> Schedule {
+    Planner::default().schedule(state, observed, now_ms)
+}
+
+impl Schedule {
+    fn is_empty(&self) -> bool {
+        self.mutations.is_empty() && self.assignments.is_empty()
+    }
 }
 
 fn node(i: usize) -> NodeId {
@@ -117,6 +124,8 @@ impl Sim {
             now,
             fakes: BTreeMap::new(),
         };
+        let version = SUPPORTED_CLUSTER_VERSION;
+        sim.commit(Mutation::SetClusterVersion { version });
         for i in 0..nodes {
             let fake = Fake {
                 alive: true,
@@ -131,25 +140,12 @@ impl Sim {
         sim
     }
 
-    /// A cluster at the latest version.
-    fn upgraded(nodes: usize) -> Self {
-        let mut sim = Self::new(nodes);
-        let version = mooncake_state::SUPPORTED_CLUSTER_VERSION;
-        sim.commit(Mutation::SetClusterVersion { version });
-        sim
-    }
-
     fn commit(&mut self, mutation: Mutation) -> Reply {
-        let bytes = mutation.at(self.now).encode(self.state.cluster_version());
-        self.apply(Command::decode(&bytes.unwrap()).unwrap())
-    }
-
-    fn apply(&mut self, command: Command) -> Reply {
-        let before = self.state.clone();
+        let (before, entry) = (self.state.clone(), mutation.at(self.now));
         self.index += 1;
-        let applied = self.state.apply(self.index, &command);
+        let applied = self.state.apply_entry(self.index, entry.clone());
         invariants::check(&self.state).unwrap();
-        invariants::check_command(&before, &command, &applied.reply, &self.state).unwrap();
+        invariants::check_command(&before, &entry.into(), &applied.reply, &self.state).unwrap();
         applied.reply
     }
 
@@ -165,12 +161,11 @@ impl Sim {
             ..NodeAbout::default()
         };
         let store_id = fake.store.clone();
-        let reply = self.apply(Command::RegisterNode {
+        let reply = self.commit(Mutation::RegisterNode {
             node: id.clone(),
             store_id,
             expected_incarnation,
             about,
-            now_ms: self.now,
         });
         let Reply::Registered { incarnation } = reply else {
             panic!("{reply:?}")
@@ -221,21 +216,25 @@ impl Sim {
         }
     }
 
+    fn submit(&mut self, create: CreateJob, priority: i8) -> Reply {
+        let request = Box::new(JobRequest {
+            priority,
+            ..JobRequest::new(Box::new(create))
+        });
+        self.commit(Mutation::CreateJob { request })
+    }
+
     fn create(&mut self, job: usize, m: usize, seed: usize, targets: &[usize]) {
         let create = self.create_command(job, m, seed, targets);
-        assert_eq!(
-            self.apply(Command::CreateJob(Box::new(create))),
-            Reply::Job { created: true }
-        );
+        assert_eq!(self.submit(create, 0), Reply::Job { created: true });
     }
 
     fn cancel(&mut self, job: usize) {
-        let command = Command::CancelJob {
+        let command = Mutation::CancelJob {
             job: JobId(format!("job-{job}")),
             progress: vec![],
-            now_ms: self.now,
         };
-        assert_eq!(self.apply(command), Reply::Done);
+        assert_eq!(self.commit(command), Reply::Done);
     }
 
     fn job(&self, job: usize) -> &Job {
@@ -255,27 +254,24 @@ impl Sim {
     }
 
     /// One round of the reconciler, without any work on the nodes. Returns what was planned.
-    fn reconcile(&mut self) -> Vec<Intent> {
+    fn reconcile(&mut self) -> Schedule {
         let (state, observed) = (&self.state, &self.observed);
-        let (intents, schedule) = (
-            plan(state, observed, self.now),
-            self.planner.schedule(state, observed, self.now),
-        );
+        let schedule = self.planner.schedule(state, observed, self.now);
         assert_eq!(
             schedule,
-            Planner::default().schedule(state, observed, self.now),
+            plan(state, observed, self.now),
             "what it remembers changes nothing"
         );
-        for mutation in schedule.mutations {
-            self.commit(mutation);
+        for mutation in &schedule.mutations {
+            self.commit(mutation.clone());
         }
         for (node, order) in &schedule.assignments {
             assert!(order.blobs().iter().all(|blob| self.state.blob(blob).is_some()));
             self.obey(node, order);
             self.observed.sent(node, order, self.now);
         }
-        self.levels = schedule.levels;
-        intents
+        self.levels = schedule.levels.clone();
+        schedule
     }
 
     fn obey(&mut self, id: &NodeId, order: &Order) {
@@ -398,7 +394,6 @@ impl Sim {
                     .get(model)
                     .is_some_and(|h| h.state >= HeldState::Whole)
         });
-        let now_ms = self.now;
         let fake = self.fakes.get_mut(id).unwrap();
         let held = fake.disk.get_mut(model).expect("a task has staging");
         let report = ReportId {
@@ -416,11 +411,11 @@ impl Sim {
             let session = self.observed.sessions.get_mut(id).unwrap();
             session.hold(model.clone(), Some(fake.disk[model].clone()));
             session.task_ended(model, fence, None);
-            self.apply(Command::ReportFailed {
+            self.commit(Mutation::ReportFailed {
                 report,
                 failure,
                 verified_bytes: 0,
-                now_ms,
+                source_pause_ms: 0,
             });
             return;
         }
@@ -458,19 +453,19 @@ impl Sim {
                     .get_mut(id)
                     .unwrap()
                     .task_ended(model, fence, Some(staged));
-                self.apply(Command::ReportStaged {
+                self.commit(Mutation::ReportStaged {
                     report,
                     seal,
                     local_path,
                     checksum_verified: true,
-                    now_ms,
                 });
             }
             None if kind == TaskKind::Acquire => {
-                self.apply(Command::Seal {
+                self.commit(Mutation::Seal {
                     report,
                     seal: seal(),
-                    now_ms,
+                    bucket_location: None,
+                    extra_digests: None,
                 });
             }
             None => {}

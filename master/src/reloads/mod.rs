@@ -12,7 +12,7 @@ pub(crate) use view::PinEngines;
 
 use crate::{context::MasterContext, proposals::propose_all};
 use mooncake_proto::{
-    api::{EngineAvailability, EngineReport},
+    api::EngineReport,
     ids::{ModelRef, NodeId},
 };
 use mooncake_raft_store::sabotage;
@@ -22,7 +22,6 @@ use mooncake_state::{
 };
 use rules::{Engines, NodeRole, Observed, holder};
 use std::{
-    borrow::Cow,
     cmp::max_by_key,
     collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
@@ -151,8 +150,6 @@ impl Gates {
 struct PinMemory {
     gates: Gates,
     rules: rules::Memory,
-    /// [`Reloads::members`], which the state cannot record before cluster version 21.
-    members: BTreeSet<u32>,
 }
 
 /// Runs for one term of leadership.
@@ -184,12 +181,8 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, PinMemory>) -> Vec<Mut
         ctx.sessions
             .resend_policy(&memory.gates.update(&state, name, pin, nodes));
         let [engines, foreign] = by_id(&state, &reports);
-        let mut effective = effective_reloads(&state, name, pin, &engines);
-        if !state.has_reload_budgets() {
-            effective.to_mut().members = std::mem::take(&mut memory.members);
-        }
         let observed = Observed {
-            reloads: &effective,
+            reloads,
             current: &pin.current.content.model,
             engines,
             foreign,
@@ -197,10 +190,7 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, PinMemory>) -> Vec<Mut
             node: &|node| role(&state, pin, node, &unreported),
             now: Instant::now(),
         };
-        let mut next = rules::decide(&observed, &mut memory.rules);
-        if !state.has_reload_budgets() {
-            memory.members = std::mem::take(&mut next.members);
-        }
+        let next = rules::decide(&observed, &mut memory.rules);
         changes.extend(change(&state, name, observed.current, next));
         pins.insert(name.clone(), memory);
     }
@@ -211,28 +201,6 @@ fn is_complete(state: &State, pin: &Pin, unreported: &BTreeSet<&NodeId>) -> bool
     !unreported
         .iter()
         .any(|node| state.will_catch_up(node) && state.is_selected(pin, node))
-}
-
-/// The pin's reloads, with what the state cannot record before cluster version 21. Until then, only the current version's
-/// outcomes show the reloaded engines, and a switch looks like a resumption: either forgives all but the reloads that are on time.
-fn effective_reloads<'a>(state: &'a State, name: &str, pin: &Pin, engines: &Engines<'_>) -> Cow<'a, Reloads> {
-    if state.has_reload_budgets() {
-        return Cow::Borrowed(state.reloads(name));
-    }
-    let mut reloads = state.reloads(name).clone();
-    let is_good = reloads.good.as_ref() == Some(&pin.current.content.model);
-    reloads.slots.retain(|slot| {
-        let report = engines.get(&holder(slot));
-        let is_on_time = report.is_some_and(|it| it.availability() != EngineAvailability::Unavailable);
-        !slot.is_inherited || (is_on_time && !is_good)
-    });
-    for (id, outcome) in &reloads.engines {
-        let is_asleep = engines.get(id).is_some_and(|report| report.is_asleep());
-        if matches!(outcome, EngineOutcome::Reloaded | EngineOutcome::Down) && !is_asleep {
-            reloads.reloaded.insert(id.clone());
-        }
-    }
-    Cow::Owned(reloads)
 }
 
 fn role(state: &State, pin: &Pin, node: &NodeId, unreported: &BTreeSet<&NodeId>) -> NodeRole {
@@ -247,21 +215,13 @@ fn role(state: &State, pin: &Pin, node: &NodeId, unreported: &BTreeSet<&NodeId>)
     }
 }
 
-/// The entry that takes the pin's reloads to `next`, as far as the cluster version can store that.
+/// The entry that takes the pin's reloads to `next`, if they differ.
 fn change(state: &State, name: &str, current: &ModelRef, mut next: Reloads) -> Option<Mutation> {
     let old = state.reloads(name);
-    if !state.has_reload_budgets() || sabotage::is_broken("forget_casualties") {
+    if sabotage::is_broken("forget_casualties") {
         next.reloaded.clear();
     }
-    let is_needed = match state.has_good_versions() {
-        true => next != *old,
-        false => {
-            next.slots != old.slots
-                || next.failure != old.failure
-                || (old.limit.is_limited() && next.rejected != old.rejected)
-        }
-    };
-    if !is_needed {
+    if next == *old {
         return None;
     }
     let ids = BTreeSet::from_iter(old.engines.keys().chain(next.engines.keys()));

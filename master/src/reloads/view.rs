@@ -1,6 +1,6 @@
 //! A pin's engines as the API and the metrics show them.
 
-use super::{by_id, effective_reloads, failure, is_complete, is_foreign, reports, rules::budget};
+use super::{by_id, failure, is_complete, is_foreign, reports, rules::budget};
 use crate::context::MasterContext;
 use mooncake_proto::{
     api::{EngineAvailability, EngineGroup, EngineHealth, EngineIds, EngineReport, EngineStatus},
@@ -151,7 +151,7 @@ fn blocking_casualties(
         return BTreeSet::new();
     }
     let [engines, _] = by_id(state, reports);
-    let (mut counted, size) = budget(&effective_reloads(state, name, pin, &engines), &engines);
+    let (mut counted, size) = budget(reloads, &engines);
     let mut others = engines.iter().filter(|(id, _)| !counted.contains(id));
     let is_awaited = others.any(|(_, it)| it.ticket.is_some() && it.status != EngineStatus::Loading);
     let is_on_time =

@@ -7,11 +7,9 @@ use crate::{
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     digest::Digest,
-    failure::Code,
     ids::NodeId,
     pb::session::{self as pb, master_frame::Body},
 };
-use mooncake_state::{Failure, log::Mutation};
 use std::{collections::HashSet, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -90,38 +88,7 @@ impl OrderSender {
             OrderBody::Acquire(download) => state.source_scope(&order.model, &download.sources),
             _ => shared().or(state.download_scope(&order.model)),
         };
-        let Some(scope) = scope else {
-            return Some(None);
-        };
-        if self.obeys_scopes() {
-            return Some(Some(scope.clone().into()));
-        }
-        if matches!(order.body, OrderBody::Replicate { .. }) && state.download_scope(&order.model).is_none() {
-            return Some(None);
-        }
-        let mut report = state.report_id(&order.model, &self.node)?;
-        report.fence = order.fence;
-        let failure = Failure {
-            code: Code::SourceNotAllowed.name().into(),
-            message: format!(
-                "the client on node {} is too old to download for a scoped token. Upgrade it",
-                self.node
-            ),
-            retryable: matches!(order.body, OrderBody::Replicate { .. }),
-        };
-        let command = Mutation::failed(report, failure, 0).at(self.ctx.now_ms());
-        self.ctx.sessions.facts_mut().put_back(vec![command]);
-        self.ctx.wake.notify_one();
-        None
-    }
-
-    fn obeys_scopes(&self) -> bool {
-        let facts = self.ctx.sessions.facts();
-        facts
-            .observed
-            .sessions
-            .get(&self.node)
-            .is_some_and(|session| session.obeys_scopes)
+        Some(scope.map(|scope| scope.clone().into()))
     }
 
     fn origin(&self, order: &Order) -> String {
@@ -196,9 +163,6 @@ impl OrderSender {
         let download = artifact.placements.get(main)?;
         let (id, sources) = download.job.as_ref().zip(download.sources)?;
         let (job, options) = state.job(id).zip(state.job_options(id))?;
-        if state.source_scope(&order.model, &sources).is_some() && !self.obeys_scopes() {
-            return None;
-        }
         let extra = options
             .spare_seeds
             .iter()

@@ -200,7 +200,7 @@ fn policy(
         rack: location.rack,
         zone: location.zone,
         has_zones: true,
-        has_names: state.has_placement(),
+        has_names: true,
         pins: pins
             .into_iter()
             .map(|(name, pin)| {

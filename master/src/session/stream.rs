@@ -176,9 +176,8 @@ impl Opening {
             }
             _ => return,
         };
-        let calls = Arc::new(Calls::new(&self.frames, &register, self.ctx.options.no_progress));
+        let calls = Arc::new(Calls::new(&self.frames, self.ctx.options.no_progress));
         let push_address = (register.push_url.clone(), register.push_secret.clone());
-        let dials_peers = register.dials_peers;
         let last_masters = register.master_disk_ids.clone();
         let (node, about) = match convert::register(&register) {
             Ok(checked) => checked,
@@ -211,7 +210,6 @@ impl Opening {
                     incarnation,
                     leadership,
                     calls,
-                    dials_peers,
                 };
                 self.serve(session, order_queue).await;
             }
@@ -250,7 +248,6 @@ impl Opening {
             incarnation,
             leadership,
             calls,
-            dials_peers,
         } = &session;
         let _closed = calls.closed.drop_guard_ref();
         tracing::info!(%node, incarnation, software = self.peer.software, "node connected");
@@ -267,7 +264,7 @@ impl Opening {
         self.ctx
             .sessions
             .facts_mut()
-            .accept_calls(node, *number, calls.clone(), *dials_peers);
+            .accept_calls(node, *number, calls.clone());
         self.ctx.sessions.reprobe.notify_one();
         let beats = tokio::spawn(beat(self.heartbeats.clone(), self.ctx.clone()));
         let sender = OrderSender {
@@ -514,7 +511,6 @@ struct Session {
     incarnation: u64,
     leadership: Leadership,
     calls: Arc<Calls>,
-    dials_peers: bool,
 }
 
 enum End {

@@ -63,6 +63,10 @@ pub fn register(id: &str, store_id: &str) -> pb::Register {
         version: "test".into(),
         capacity_bytes: 1 << 40,
         free_bytes: 1 << 40,
+        serves_requests: true,
+        obeys_scopes: true,
+        reports_progress: true,
+        dials_peers: true,
         ..Default::default()
     }
 }
@@ -227,7 +231,7 @@ impl Actor {
         self.log.send_modify(|log| log.push(what));
     }
 
-    /// Only for a node that registered with `serves_requests`. Every source is the RFC's example.
+    /// Every source is the RFC's example.
     async fn respond(&mut self, request: pb::Request) -> Result<()> {
         let mut response = pb::Response {
             id: request.id,

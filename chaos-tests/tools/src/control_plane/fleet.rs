@@ -198,7 +198,6 @@ async fn phases(
                 let register = Register {
                     capacity_bytes: FREE_BYTES,
                     free_bytes: FREE_BYTES,
-                    serves_requests: true,
                     ..NodeSession::registration(&id)
                 };
                 let session = NodeSession::join_as(&rpc, register, None).await;

@@ -248,9 +248,7 @@ async fn status(
         let tls = ctx.tls.as_ref().filter(|_| status.upload_url.is_some());
         status.upload_authorities = tls.map(mooncake_tls::Tls::authorities);
     }
-    let facts = ctx.sessions.facts();
-    let copies = pushed_copies(&state, job, |node| !facts.is_too_old_for_copies(node));
-    drop(facts);
+    let copies = pushed_copies(&state, job);
     (status.copies, status.wanted_copies) = (copies.staged as u64, copies.wanted as u64);
     // The job's other targets do not matter to the push once there is a copy.
     let failed = match copies.staged {

@@ -127,9 +127,6 @@ fn skip_parts(state: &State, catalog: &mut NodeCatalog, repo: &str, revision: &s
 impl Found {
     /// Resolves the revision from the state. This is slow, because it decodes manifests and a listing.
     pub fn in_cluster(state: State, repo: &str, revision: &str) -> Option<Self> {
-        if !state.has_placement() {
-            return None;
-        }
         let mut catalog = catalog(&state, repo);
         skip_parts(&state, &mut catalog, repo, revision);
         let names = catalog.names(repo).loadable();
@@ -423,7 +420,7 @@ fn is_worth_it(model: &ModelRef, files: &BTreeMap<String, u64>, needed_bytes: u6
         || (sets.len() == 1 && model.format != "gguf")
 }
 
-/// Builds the tree from an older node's listing of a whole commit.
+/// Builds the tree from the manifest, for a listing whose own tree is partial.
 pub(super) fn tree_of(manifest: ManifestSpec) -> CommitTree {
     let (model, mut tree) = (model_of(&manifest), CommitTree::default());
     tree.commit = hub_commit(&model).unwrap_or_default().to_owned();

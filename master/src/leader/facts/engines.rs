@@ -87,14 +87,6 @@ impl Facts {
             .as_ref()
     }
 
-    /// The planner gives such a node no second copy, because it cannot check one.
-    pub(crate) fn is_too_old_for_copies(&self, node: &NodeId) -> bool {
-        self.observed
-            .sessions
-            .get(node)
-            .is_some_and(|session| !session.reclaims_space)
-    }
-
     pub(crate) fn accepts_pushes(&self, node: &NodeId) -> bool {
         self.push_address(node).is_some()
     }

@@ -4,10 +4,16 @@ use super::{
 };
 use crate::metrics::Metrics;
 use mooncake_proto::pb::session as pb;
-use mooncake_state::Command;
+use mooncake_state::{SUPPORTED_CLUSTER_VERSION, log::JobRequest};
 
 fn node() -> NodeId {
     NodeId::parse("127.0.0.1:25001").unwrap()
+}
+
+fn new_state() -> State {
+    let (mut state, version) = (State::new(), SUPPORTED_CLUSTER_VERSION);
+    state.apply_entry(1, Mutation::SetClusterVersion { version }.at(0));
+    state
 }
 
 fn led() -> Facts {
@@ -63,19 +69,22 @@ fn one_client_per_node_id_and_the_same_client_replaces_itself() {
 
 #[test]
 fn a_node_is_not_suspected_between_its_registration_and_its_session() {
-    let (mut facts, mut state) = (led(), State::new());
+    let (mut facts, mut state) = (led(), new_state());
     let (Claim::Granted { number }, ..) = claim(&mut facts, "a") else {
         panic!("the id is free")
     };
-    let register = Command::RegisterNode {
+    let register = Mutation::RegisterNode {
         node: node(),
         store_id: "a".into(),
         expected_incarnation: 0,
         about: Default::default(),
-        now_ms: 1_000_000,
     };
-    state.apply(1, &register);
-    let plan = |facts: &Facts| crate::plan::Planner::default().plan(&state, &facts.observed, 1_000_000);
+    state.apply_entry(2, register.at(1_000_000));
+    let plan = |facts: &Facts| {
+        crate::plan::Planner::default()
+            .schedule(&state, &facts.observed, 1_000_000)
+            .mutations
+    };
     assert_eq!(plan(&facts), []);
     facts.release(&node(), number);
     assert_eq!(plan(&facts).len(), 1, "it is suspected once it gives up");
@@ -125,16 +134,15 @@ fn with_job() -> (Facts, State, u64) {
         panic!()
     };
     facts.open(&node(), number, 1, space(), 0);
-    let mut state = State::new();
+    let mut state = new_state();
     let about = mooncake_state::NodeAbout::default();
-    let register = Command::RegisterNode {
+    let register = Mutation::RegisterNode {
         node: node(),
         store_id: "a".into(),
         expected_incarnation: 0,
         about,
-        now_ms: 1,
     };
-    state.apply(1, &register);
+    state.apply_entry(2, register.at(1));
     let model = ModelRef {
         model_id: "m".into(),
         revision: "r".into(),
@@ -163,7 +171,9 @@ fn with_job() -> (Facts, State, u64) {
         warnings: vec![],
         now_ms: 2,
     };
-    let reply = state.apply(2, &Command::CreateJob(Box::new(create))).reply;
+    let reply = state
+        .apply_entry(3, JobRequest::new(Box::new(create)).into())
+        .reply;
     assert_eq!(reply, mooncake_state::Reply::Job { created: true });
     (facts, state, number)
 }
@@ -192,12 +202,11 @@ fn a_goodbye_only_costs_the_grace_when_it_costs_nobody_a_job() {
     facts.open(&node(), number, 1, space(), 4);
     assert!(!facts.has_left(&node()));
 
-    let cancel = Command::CancelJob {
+    let cancel = Mutation::CancelJob {
         job: mooncake_proto::ids::JobId("j".into()),
         progress: vec![],
-        now_ms: 5,
     };
-    state.apply(3, &cancel);
+    state.apply_entry(4, cancel.at(5));
     facts.goodbye(&state, &node(), number, "restarted", 6);
     let said = facts.take_pending();
     assert_eq!(said.iter().map(status).collect::<Vec<_>>(), [NodeStatus::Down]);

@@ -188,8 +188,7 @@ impl<'a> Waits<'a> {
             _ => {}
         }
         if let Some(seed) = other_seed
-            && (artifact.acquiring.is_none()
-                || (!session.obeys_scopes && state.download_scope(model).is_some()))
+            && artifact.acquiring.is_none()
         {
             return Cause::seed(seed);
         }

@@ -20,9 +20,9 @@ use mooncake_proto::{
     names::{Entry, NodeCatalog},
 };
 use mooncake_state::{
-    BlobRef, Command, CreateJob, NameChange, Naming, NodeAbout, Operation, PinContent, PinSettings, PinTerms,
-    PlacementChange, Purpose, Reply, SUPPORTED_CLUSTER_VERSION, State, blob_parts,
-    log::{self, Mutation},
+    BlobRef, CreateJob, Naming, NodeAbout, PinContent, PinSettings, PinTerms, Purpose, Reply,
+    SUPPORTED_CLUSTER_VERSION, State,
+    log::{self, JobRequest, Mutation, PinChange},
 };
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use std::collections::{BTreeMap, BTreeSet};
@@ -183,11 +183,11 @@ impl Sim {
             counter: 0,
         };
         let version = SUPPORTED_CLUSTER_VERSION;
-        assert!(sim.commit(Command::SetClusterVersion { version, now_ms }));
+        assert!(sim.commit(Mutation::SetClusterVersion { version }));
         if fault == Some(Fault::DeadNodesNeverExpire) {
             let mut limits = *sim.state.limits();
             limits.down_node_ttl_ms = u64::MAX;
-            assert!(sim.commit(Command::SetLimits { limits, now_ms }));
+            assert!(sim.commit(Mutation::SetLimits { limits }));
         }
         sim.fail_over();
         sim
@@ -198,11 +198,14 @@ impl Sim {
         self.counter
     }
 
-    /// Returns whether the command took effect.
-    pub fn commit(&mut self, entry: impl TryInto<log::Entry, Error: std::fmt::Debug>) -> bool {
-        let entry = entry.try_into().unwrap();
+    /// Returns whether the change took effect.
+    pub fn commit(&mut self, mutation: Mutation) -> bool {
+        self.commit_entry(mutation.at(self.now_ms))
+    }
+
+    pub fn commit_entry(&mut self, entry: log::Entry) -> bool {
         let placed = match &entry.mutation {
-            Mutation::PlacePin { name, .. } if self.state.has_rollouts() => Some(name.clone()),
+            Mutation::PlacePin { name, .. } => Some(name.clone()),
             _ => None,
         };
         // While a clone lives, each change copies what it touches.
@@ -249,16 +252,14 @@ impl Sim {
             ..NodeAbout::default()
         };
         let mut models = Vec::from_iter(node.disk.keys().cloned());
-        assert!(self.commit(Command::RegisterNode {
+        assert!(self.commit(Mutation::RegisterNode {
             node: id.clone(),
             store_id: node.store_id.clone(),
             expected_incarnation: self.state.node(id).map_or(0, |node| node.incarnation),
             about,
-            now_ms: self.now_ms,
         }));
         let incarnation = self.state.node(id).unwrap().incarnation;
         let session = self.observed.open(id.clone(), incarnation, self.now_ms);
-        (session.reclaims_space, session.dials_peers) = (true, !self.nodes[id].is_old);
         session.waiters.extend(
             self.nodes[id]
                 .awaited_pin
@@ -283,13 +284,12 @@ impl Sim {
     pub fn stop_cleanly(&mut self, id: &NodeId) {
         self.disconnect(id);
         let node = self.state.node(id).unwrap();
-        self.commit(Command::SetNodeStatus {
+        self.commit(Mutation::SetNodeStatus {
             node: id.clone(),
             incarnation: node.incarnation,
             seen_since_ms: node.since_ms,
             status: mooncake_proto::api::NodeStatus::Down,
             reason: "it was stopped".into(),
-            now_ms: self.now_ms,
         });
     }
 
@@ -321,9 +321,9 @@ impl Sim {
     }
 
     pub fn restore(&mut self, backup: &[u8]) {
-        let (epoch, now_ms) = (self.state.recovery_epoch() + 1, self.now_ms);
+        let epoch = self.state.recovery_epoch() + 1;
         self.state = State::decode_snapshot(backup).unwrap();
-        assert!(self.commit(Command::RaiseRecoveryEpoch { epoch, now_ms }));
+        assert!(self.commit(Mutation::RaiseRecoveryEpoch { epoch }));
         self.fail_over();
     }
 
@@ -336,15 +336,15 @@ impl Sim {
             total_size_bytes: MODEL_BYTES,
             listed_by: self.lister.clone(),
         };
-        let change = PlacementChange::PutPinWithTerms {
-            terms: self.terms,
-            name: name.into(),
-            generation: self.state.pin(name).map_or(0, |pin| pin.generation),
-            settings,
+        let generation = self.state.pin(name).map_or(0, |pin| pin.generation);
+        let change = Box::new(PinChange {
+            terms: Some(self.terms),
             content: Some(content),
-            keep_last_copy: keep_last_copy || self.fault == Some(Fault::OldVersionsStayProtected),
-        };
-        assert!(self.request(change), "pin {name} to {model}");
+            keep_last_copy: Some(keep_last_copy || self.fault == Some(Fault::OldVersionsStayProtected)),
+            naming: Some(Naming::default()),
+            ..PinChange::new(name.into(), generation, settings)
+        });
+        assert!(self.commit(Mutation::PutPin { change }), "pin {name} to {model}");
     }
 
     /// Creates a caller's job, which protects the model.
@@ -367,19 +367,13 @@ impl Sim {
             warnings: Vec::new(),
             now_ms: self.now_ms,
         });
-        assert!(self.request(PlacementChange::CreateJob {
-            create,
-            priority: 0,
-            options: Default::default(),
-            intent: Default::default(),
-        }));
+        let request = Box::new(JobRequest {
+            naming: Some(Naming::default()),
+            ..JobRequest::new(create)
+        });
+        assert!(self.commit(Mutation::CreateJob { request }));
         self.protected.insert(model.clone());
         job
-    }
-
-    fn request(&mut self, change: PlacementChange) -> bool {
-        let naming = Naming::default();
-        self.commit(NameChange::Request { change, naming }.at(self.now_ms))
     }
 
     /// The revision that the node serves as `main`, and whether that is a fallback. Its copies are in order of last use.
@@ -412,7 +406,7 @@ impl Sim {
 
     pub fn set_draining(&mut self, node: &NodeId, draining: bool) {
         let node = node.clone();
-        assert!(self.commit(Operation::SetDraining { node, draining }.at(self.now_ms)));
+        assert!(self.commit(Mutation::SetDraining { node, draining }));
     }
 
     /// Asks, as a caller does, which of the nodes can leave.
@@ -530,7 +524,7 @@ impl Sim {
         let mut is_busy = !schedule.assignments.is_empty();
         for mutation in schedule.mutations {
             is_busy |= mutation != Mutation::Prune {};
-            self.commit(mutation.at(now_ms));
+            self.commit(mutation);
         }
         for (node, order) in schedule.assignments {
             self.obey(&node, &order);
@@ -597,7 +591,6 @@ impl Sim {
                 } else {
                     Inbound::Open
                 },
-                dials_peers: !self.nodes[id].is_old,
                 policy_revision: self.state.policy_revision(),
                 space: self.nodes[id].space.as_ref().map(|(request, _)| request.clone()),
                 ..NodeReport::of(session, unrecorded.get(id))
@@ -672,7 +665,7 @@ impl Sim {
             }
         };
         for command in commands {
-            if !self.commit(command) && outcome == Outcome::Done {
+            if !self.commit_entry(command) && outcome == Outcome::Done {
                 outcome = Outcome::Interrupted;
             }
         }
@@ -697,7 +690,7 @@ impl Sim {
         if let Some(reader) = reader
             && !supply
                 .authorization(&self.state, reader, self.now_ms)
-                .is_some_and(|entry| self.commit(entry))
+                .is_some_and(|entry| self.commit_entry(entry))
         {
             return Outcome::Interrupted;
         }
@@ -749,7 +742,7 @@ impl Sim {
     }
 
     fn put_blob(&mut self, bytes: &[u8]) -> Digest {
-        for part in blob_parts(bytes, self.now_ms) {
+        for part in Mutation::put_blob(bytes) {
             self.commit(part);
         }
         Digest::sha256(bytes)

@@ -11,7 +11,10 @@ use mooncake_proto::{
     failure::Code,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Cause, Command, Failure, Fence, ReportId};
+use mooncake_state::{
+    Cause, Failure, Fence, ReportId,
+    log::{Entry, Mutation},
+};
 use std::{collections::BTreeMap, sync::Arc};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,8 +42,6 @@ pub struct Node {
     /// Nodes connect only within their network.
     pub network: usize,
     pub is_behind_nat: bool,
-    /// From its next session on, it does not report its connections.
-    pub is_old: bool,
     /// Its transfers make no progress.
     pub is_stuck: bool,
     /// Each transfer takes at least this long.
@@ -200,9 +201,7 @@ impl Sim {
                         .iter()
                         .any(|peer| self.reaches(id, peer) && self.serve(peer, model)) => {}
                 Some(peers) => {
-                    let unreachable = peers
-                        .iter()
-                        .filter(|peer| !self.nodes[id].is_old && !self.reaches(id, peer));
+                    let unreachable = peers.iter().filter(|peer| !self.reaches(id, peer));
                     let unreachable = Vec::from_iter(unreachable.map(|peer| peer.0.clone()));
                     let session = self.observed.sessions.get_mut(id).unwrap();
                     return session.set_unreachable(model, task.fence, &unreachable);
@@ -218,7 +217,13 @@ impl Sim {
         let (report, seal) = (self.report(id, model, task), seal());
         if !task.is_sealed {
             let is_download = task.peers.is_none();
-            return is_download && self.commit(Command::Seal { report, seal, now_ms });
+            return is_download
+                && self.commit(Mutation::Seal {
+                    report,
+                    seal,
+                    bucket_location: None,
+                    extra_digests: None,
+                });
         }
         let node = self.node(id);
         node.tasks.remove(model);
@@ -234,12 +239,11 @@ impl Sim {
         };
         let session = self.observed.sessions.get_mut(id).unwrap();
         session.task_ended(model, task.fence, Some(staged));
-        self.commit(Command::ReportStaged {
+        self.commit(Mutation::ReportStaged {
             report,
             seal,
             local_path,
             checksum_verified: true,
-            now_ms,
         });
         true
     }
@@ -421,7 +425,7 @@ impl Sim {
             .get_mut(id)
             .unwrap()
             .task_ended(model, task.fence, None);
-        let command = Command::ReportFailed {
+        let command = Mutation::ReportFailed {
             report: self.report(id, model, &task),
             failure: Failure {
                 code: code.into(),
@@ -429,9 +433,12 @@ impl Sim {
                 retryable: false,
             },
             verified_bytes: 0,
-            now_ms: self.now_ms,
+            source_pause_ms: 0,
         };
-        self.commit(self.state.with_cause(command, Cause::new(code, "")));
+        self.commit_entry(Entry {
+            cause: Some(Cause::new(code, "")),
+            ..command.at(self.now_ms)
+        });
     }
 
     fn report(&self, id: &NodeId, model: &ModelRef, task: &Task) -> ReportId {

@@ -5,7 +5,7 @@ use super::{
     node::Access,
 };
 use mooncake_proto::ids::{ModelRef, NodeId};
-use mooncake_state::{DeleteScope, Operation, PinSettings, PolicyChange};
+use mooncake_state::{DeleteScope, PinSettings, log::Mutation};
 use rand::{RngExt, seq::SliceRandom};
 
 const PIN: &str = "trouble";
@@ -43,7 +43,10 @@ impl<'a> Trouble<'a> {
         let Self {
             sim, nodes, versions, ..
         } = this;
-        sim.commit(PolicyChange::DeletePin { name: PIN.into() }.at(sim.now_ms));
+        sim.commit(Mutation::DeletePin {
+            name: PIN.into(),
+            owned: None,
+        });
         sim.broken.clear();
         for id in &nodes {
             (sim.node(id).transfer_ms, sim.node(id).is_read_only) = (0, false);
@@ -54,14 +57,11 @@ impl<'a> Trouble<'a> {
                 sim.state.artifact(&model).map_or(0, |a| a.generation),
                 DeleteScope::All,
             );
-            sim.commit(
-                Operation::DeleteModel {
-                    model,
-                    generation,
-                    scope,
-                }
-                .at(sim.now_ms),
-            );
+            sim.commit(Mutation::DeleteModel {
+                model,
+                generation,
+                scope,
+            });
         }
     }
 

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{placement::pin_view, plan::HeldState};
 use mooncake_proto::ids::{ModelRef, NodeId};
-use mooncake_state::{DeleteScope, Operation, PinSettings, Provenance, invariants};
+use mooncake_state::{DeleteScope, PinSettings, Provenance, invariants, log::Mutation};
 use rand::{RngExt, seq::IndexedRandom};
 
 /// The last pool scales to zero every week.
@@ -167,11 +167,11 @@ impl Year {
         }
         self.sim.destroy(&joiner);
         self.sim.run(MINUTE_MS);
-        let remove = Operation::RemoveNode {
+        let remove = Mutation::RemoveNode {
             node: joiner,
             force: false,
         };
-        self.sim.commit(remove.at(self.sim.now_ms));
+        self.sim.commit(remove);
     }
 
     /// Drains the slots' nodes together. Nobody polls until the work should be over.
@@ -212,14 +212,11 @@ impl Year {
         for (model, generation) in Vec::from_iter(old.map(|(model, a)| (model.clone(), a.generation))) {
             sim.protected.remove(&model);
             let scope = DeleteScope::All;
-            sim.commit(
-                Operation::DeleteModel {
-                    model,
-                    generation,
-                    scope,
-                }
-                .at(sim.now_ms),
-            );
+            sim.commit(Mutation::DeleteModel {
+                model,
+                generation,
+                scope,
+            });
         }
     }
 

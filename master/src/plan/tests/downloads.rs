@@ -8,11 +8,16 @@ fn targets_start_with_the_download_and_nothing_is_sent_twice() {
     sim.create(0, 0, 0, &[0, 1, 2]);
     let first = sim.reconcile();
     assert!(
-        matches!(&first[..], [Intent::Propose(Command::AuthoriseAcquire { .. }), Intent::Propose(Command::AuthoriseReplicate { nodes, .. })] if nodes.len() == 2),
+        first.assignments.is_empty()
+            && matches!(&first.mutations[..], [Mutation::AuthoriseAcquire { .. }, Mutation::AuthoriseReplicate { nodes, .. }] if nodes.len() == 2),
         "copies are authorised together with the download: {first:?}"
     );
     let second = sim.reconcile();
-    assert_eq!(second.len(), 3, "{second:?}");
+    assert_eq!(
+        (second.mutations.len(), second.assignments.len()),
+        (0, 3),
+        "{second:?}"
+    );
     assert_eq!(sim.fake(1).orders, ["replicate"]);
     assert_eq!(
         sim.fake(1).peers[&model(0)],
@@ -156,38 +161,9 @@ fn deadlines_and_retention_are_proposed() {
     sim.create(0, 0, 0, &[0]);
     sim.settle();
     sim.now += sim.state.limits().job_ttl_ms;
-    let intents = plan(&sim.state, &sim.observed, sim.now);
-    assert!(
-        matches!(&intents[..], [Intent::Propose(Command::Prune { .. })]),
-        "{intents:?}"
-    );
-}
-
-#[test]
-fn download_outlives_its_job_before_cluster_version_15() {
-    let mut sim = Sim::new(2);
-    sim.fake(0).paused = true;
-    sim.create(0, 0, 0, &[0]);
-    sim.settle();
-    sim.create(1, 0, 0, &[0, 1]);
-    sim.settle();
-    sim.cancel(0);
-    // Long after: nothing but the running download keeps the sources.
-    sim.now += 2 * sim.state.limits().blob_ttl_ms;
-    sim.observed.config.no_progress_ms = 0;
-    sim.settle();
-    sim.new_leader();
-    sim.connect(0);
-    sim.connect(1);
-    sim.settle();
-    assert_eq!(
-        sim.fake(0).orders,
-        ["acquire", "acquire"],
-        "never told to copy from nobody"
-    );
-    sim.fake(0).paused = false;
-    sim.settle();
-    assert_eq!((sim.status(1), sim.downloads()), (JobStatus::Completed, 1));
+    let schedule = plan(&sim.state, &sim.observed, sim.now);
+    assert_eq!(schedule.mutations, [Mutation::Prune {}]);
+    assert_eq!(schedule.assignments, []);
 }
 
 #[test]
@@ -207,10 +183,11 @@ fn restart_between_seal_and_publication_is_no_loss() {
             incarnation: 1,
             fence,
         };
-        sim.apply(Command::Seal {
+        sim.commit(Mutation::Seal {
             report,
             seal: seal(),
-            now_ms: sim.now,
+            bucket_location: None,
+            extra_digests: None,
         });
         sim.kill(0);
         // It has to reread its blocks.

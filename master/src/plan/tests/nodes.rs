@@ -108,15 +108,17 @@ fn wiped_node_replicates_again() {
 #[test]
 fn space_is_measured_again_before_a_refusal() {
     let mut sim = Sim::new(2);
-    let small = |free_bytes, now_ms| Command::SetNodeFree {
-        node: node(1),
-        incarnation: 1,
-        capacity_bytes: 1 << 30,
-        free_bytes,
-        measured_ms: now_ms,
-        now_ms,
+    // A node gets any task that its disk could hold, because it may be able to evict.
+    let shrink_disk = |sim: &mut Sim| {
+        sim.commit(Mutation::SetNodeFree {
+            node: node(1),
+            incarnation: 1,
+            capacity_bytes: MIB / 2,
+            free_bytes: 10,
+            measured_ms: sim.now,
+        })
     };
-    sim.apply(small(10, sim.now));
+    shrink_disk(&mut sim);
     sim.now += 1;
     let measured = Space {
         capacity_bytes: 1 << 30,
@@ -127,8 +129,7 @@ fn space_is_measured_again_before_a_refusal() {
     sim.create(0, 0, 0, &[0, 1]);
     sim.settle();
     assert_eq!(sim.status(0), JobStatus::Completed);
-    // Now the disk is full.
-    sim.apply(small(10, sim.now));
+    shrink_disk(&mut sim);
     sim.create(1, 1, 0, &[0, 1]);
     sim.settle();
     assert_eq!(sim.views(1), [PlacementState::Staged, PlacementState::Failed]);
@@ -150,34 +151,32 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
             data_address: node(i).0,
             ..NodeAbout::default()
         };
-        let command = Command::RegisterNode {
+        let command = Mutation::RegisterNode {
             node: node(i),
             store_id: "disk".into(),
             expected_incarnation: 0,
             about,
-            now_ms: sim.now,
         };
         sim.index += 1;
-        sim.state.apply(sim.index, &command);
+        sim.state.apply_entry(sim.index, command.at(sim.now));
         sim.observed.open(node(i), 1, sim.now).inventory_complete = true;
     }
     sim.create(0, 0, 0, &(0..NODES).collect::<Vec<_>>());
     let propose = |sim: &mut Sim| {
-        for intent in plan(&sim.state, &sim.observed, sim.now) {
-            if let Intent::Propose(command) = intent {
-                command.encode().expect("within one log entry");
-                sim.index += 1;
-                sim.state.apply(sim.index, &command);
-            }
+        for mutation in plan(&sim.state, &sim.observed, sim.now).mutations {
+            let entry = mutation.at(sim.now);
+            entry
+                .encode(sim.state.cluster_version())
+                .expect("within one log entry");
+            sim.index += 1;
+            sim.state.apply_entry(sim.index, entry);
         }
     };
     propose(&mut sim);
-    let intents = plan(&sim.state, &sim.observed, sim.now);
+    let schedule = plan(&sim.state, &sim.observed, sim.now);
+    assert_eq!(schedule.mutations, []);
     let mut lists = BTreeMap::new();
-    for intent in &intents {
-        let Intent::Send { node: id, order } = intent else {
-            panic!("{intent:?}")
-        };
+    for (id, order) in &schedule.assignments {
         if let OrderBody::Replicate { peers, .. } = &order.body {
             assert!((12..=MAX_PEERS).contains(&peers.len()), "{}", peers.len());
             assert!(peers.iter().all(|p| p.seed == (p.node == node(0))));
@@ -219,26 +218,25 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
         fence: sim.state.artifact(&model(0)).unwrap().placements[&node(i)].fence,
     };
     let id = report(0, &sim);
-    sim.apply(Command::Seal {
+    sim.commit(Mutation::Seal {
         report: id,
         seal: seal(),
-        now_ms: sim.now,
+        bucket_location: None,
+        extra_digests: None,
     });
-    for intent in plan(&sim.state, &sim.observed, sim.now) {
-        let Intent::Send { node: id, order } = &intent else {
-            panic!("{intent:?}")
-        };
-        assert!(matches!(order.body, OrderBody::Sealed { .. }), "{intent:?}");
+    let schedule = plan(&sim.state, &sim.observed, sim.now);
+    assert_eq!(schedule.mutations, []);
+    for (id, order) in &schedule.assignments {
+        assert!(matches!(order.body, OrderBody::Sealed { .. }), "{order:?}");
         sim.observed.sent(id, order, sim.now);
     }
     let id = report(500, &sim);
     let local_path = "/m".to_owned();
-    sim.apply(Command::ReportStaged {
+    sim.commit(Mutation::ReportStaged {
         report: id,
         seal: seal(),
         local_path,
         checksum_verified: true,
-        now_ms: sim.now,
     });
     let held = StagedReport {
         generation: 1,
@@ -253,7 +251,7 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
         .get_mut(&node(500))
         .unwrap()
         .task_ended(&model(0), fence, Some(held));
-    assert_eq!(plan(&sim.state, &sim.observed, sim.now), []);
+    assert!(plan(&sim.state, &sim.observed, sim.now).is_empty());
     // Only the neighbors of a node that is down get new lists.
     let knew: Vec<NodeId> = lists
         .iter()
@@ -262,22 +260,18 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
         .collect();
     sim.observed.close(&node(700));
     for status in [NodeStatus::Suspected, NodeStatus::Down] {
-        sim.apply(Command::SetNodeStatus {
+        sim.commit(Mutation::SetNodeStatus {
             node: node(700),
             incarnation: 1,
             seen_since_ms: sim.state.node(&node(700)).unwrap().since_ms,
             status,
             reason: "gone".into(),
-            now_ms: sim.now,
         });
     }
     let mut told = Vec::new();
-    for intent in plan(&sim.state, &sim.observed, sim.now) {
-        let Intent::Send { node: id, order } = &intent else {
-            continue;
-        };
+    for (id, order) in &plan(&sim.state, &sim.observed, sim.now).assignments {
         let OrderBody::PeersChanged { peers } = &order.body else {
-            panic!("{intent:?}")
+            panic!("{order:?}")
         };
         assert!(peers.iter().all(|p| p.node != node(700)));
         told.push(id.clone());
@@ -305,10 +299,11 @@ fn a_late_inventory_does_not_take_back_what_was_reported() {
             fence: sim.state.artifact(&model(0)).unwrap().placements[&node(0)].fence,
         };
         session.acquired(&model(0), seal());
-        sim.apply(Command::Seal {
+        sim.commit(Mutation::Seal {
             report: report(&sim),
             seal: seal(),
-            now_ms: sim.now,
+            bucket_location: None,
+            extra_digests: None,
         });
         if !sealed_only {
             let artifact = sim.state.artifact(&model(0)).unwrap();
@@ -322,19 +317,18 @@ fn a_late_inventory_does_not_take_back_what_was_reported() {
             let fence = artifact.placements[&node(0)].fence;
             let session = sim.observed.sessions.get_mut(&node(0)).unwrap();
             session.task_ended(&model(0), fence, Some(staged));
-            sim.apply(Command::ReportStaged {
+            sim.commit(Mutation::ReportStaged {
                 report: report(&sim),
                 seal: seal(),
                 local_path: "/m".into(),
                 checksum_verified: true,
-                now_ms: sim.now,
             });
         }
         let session = sim.observed.sessions.get_mut(&node(0)).unwrap();
         session.hold(model(0), Some(late));
         session.inventory_complete = true;
-        let lost = |i: &Intent| matches!(i, Intent::Propose(Command::ReportLost { .. }));
-        let intents = plan(&sim.state, &sim.observed, sim.now);
-        assert!(!intents.iter().any(lost), "{intents:?}");
+        let is_loss = |it: &Mutation| matches!(it, Mutation::ReportLost { .. });
+        let mutations = plan(&sim.state, &sim.observed, sim.now).mutations;
+        assert!(!mutations.iter().any(is_loss), "{mutations:?}");
     }
 }

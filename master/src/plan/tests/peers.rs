@@ -8,10 +8,7 @@ use std::collections::BTreeSet;
 fn sent_lists(sim: &mut Sim) -> BTreeMap<NodeId, (usize, Vec<NodeId>)> {
     let mut told = BTreeMap::new();
     for _ in 0..5 {
-        for intent in sim.reconcile() {
-            let Intent::Send { node, order } = intent else {
-                continue;
-            };
+        for (node, order) in sim.reconcile().assignments {
             let (OrderBody::Replicate { peers, .. } | OrderBody::PeersChanged { peers }) = order.body else {
                 continue;
             };

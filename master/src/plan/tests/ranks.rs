@@ -2,15 +2,10 @@
 
 use super::*;
 use mooncake_model_files::awaited::{Key, Waiter};
-use mooncake_state::{Operation, SUPPORTED_CLUSTER_VERSION};
 
 /// Node 0 has models 0 and 1, and the other nodes make no progress.
-fn with_holder(nodes: usize, version: u32) -> Sim {
+fn with_holder(nodes: usize) -> Sim {
     let mut sim = Sim::new(nodes);
-    sim.apply(Command::SetClusterVersion {
-        version,
-        now_ms: sim.now,
-    });
     (0..2).for_each(|m| sim.create(100 + m, m, 0, &[0]));
     sim.settle();
     (1..nodes).for_each(|i| sim.fake(i).paused = true);
@@ -37,7 +32,7 @@ fn report(sim: &mut Sim, i: usize, m: usize, reason: Option<WaitReason>) {
 
 #[test]
 fn slot_goes_to_a_drain_then_a_waiter_then_priority_and_costs_no_attempt() {
-    let mut sim = with_holder(3, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(3);
     sim.fake(2).paused = false;
     sim.create(102, 2, 2, &[2]);
     sim.limit(1, 1);
@@ -50,13 +45,10 @@ fn slot_goes_to_a_drain_then_a_waiter_then_priority_and_costs_no_attempt() {
         wait_for(&mut sim, 1, m, is_scoped);
         assert_eq!(sim.running(1), [model(running)]);
     }
-    sim.apply(
-        Operation::SetDraining {
-            node: node(2),
-            draining: true,
-        }
-        .at(sim.now),
-    );
+    sim.commit(Mutation::SetDraining {
+        node: node(2),
+        draining: true,
+    });
     sim.settle();
     assert_eq!(sim.running(1), [model(2)]);
     sim.fake(1).paused = false;
@@ -70,22 +62,20 @@ fn slot_goes_to_a_drain_then_a_waiter_then_priority_and_costs_no_attempt() {
 }
 
 #[test]
-fn transfers_yield_from_cluster_version_17() {
-    for (version, running) in [(16, 0), (17, 1), (SUPPORTED_CLUSTER_VERSION, 1)] {
-        let mut sim = with_holder(2, version);
-        sim.limit(1, 1);
-        for m in 0..2 {
-            sim.create_with(m, m, 0, &[1], m as i8);
-            sim.settle();
-        }
-        assert_eq!(sim.running(1), [model(running)]);
-        assert_eq!(sim.job(0).views[0].last_error, None);
+fn transfer_yields_to_a_higher_priority_without_an_error() {
+    let mut sim = with_holder(2);
+    sim.limit(1, 1);
+    for m in 0..2 {
+        sim.create_with(m, m, 0, &[1], m as i8);
+        sim.settle();
     }
+    assert_eq!(sim.running(1), [model(1)]);
+    assert_eq!(sim.job(0).views[0].last_error, None);
 }
 
 #[test]
 fn download_inherits_the_rank_of_a_waiting_target() {
-    let mut sim = with_holder(3, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(3);
     sim.create_with(0, 0, 0, &[1], 10);
     sim.create(1, 2, 1, &[2]);
     wait_for(&mut sim, 2, 2, false);
@@ -95,7 +85,7 @@ fn download_inherits_the_rank_of_a_waiting_target() {
 
 #[test]
 fn yielding_stops_the_stall_timers_of_a_relay_and_of_the_nodes_behind_it() {
-    let mut sim = with_holder(3, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(3);
     sim.create(0, 0, 0, &[1, 2]);
     sim.settle();
     let limit_ms = sim.observed.config.no_progress_ms;
@@ -113,7 +103,7 @@ fn yielding_stops_the_stall_timers_of_a_relay_and_of_the_nodes_behind_it() {
 
 #[test]
 fn waiter_among_yielding_neighbors_gets_a_holder() {
-    let mut sim = with_holder(70, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(70);
     sim.create(0, 0, 0, &Vec::from_iter(1..70));
     sim.settle();
     let knows_holder = |sim: &Sim, i| sim.fakes[&node(i)].peers[&model(0)].contains(&node(0));
@@ -134,7 +124,7 @@ fn blocked_transfer_holds_no_slot_and_takes_one_back_immediately() {
         (2, WaitReason::SourceBackoff),
     ] {
         for (low, priority) in [(1, -10), (1, 10), (3, -10)] {
-            let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+            let mut sim = with_holder(2);
             sim.limit(1, 1);
             sim.create_with(0, high, 1, &[1], 10);
             sim.create_with(1, low, 1, &[1], priority);
@@ -154,7 +144,7 @@ fn blocked_transfer_holds_no_slot_and_takes_one_back_immediately() {
 
 #[test]
 fn new_leader_stops_no_transfer_for_a_blocked_one() {
-    let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(2);
     sim.limit(1, 1);
     (0..2).for_each(|m| sim.create_with(m, m, 0, &[1], 0));
     report(&mut sim, 1, 0, Some(WaitReason::Peers));
@@ -168,7 +158,7 @@ fn new_leader_stops_no_transfer_for_a_blocked_one() {
 
 #[test]
 fn blocked_transfer_queues_again_behind_one_that_can_proceed() {
-    let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(2);
     sim.limit(1, 1);
     for m in 0..2 {
         sim.create_with(m, m, 0, &[1], 0);
@@ -183,7 +173,7 @@ fn blocked_transfer_queues_again_behind_one_that_can_proceed() {
 
 #[test]
 fn only_the_best_blocked_transfer_stays_beside_one_that_cannot_resume() {
-    let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(2);
     sim.limit(1, 1);
     for m in 0..2 {
         sim.create_with(m, m, 0, &[1], 0);
@@ -195,12 +185,18 @@ fn only_the_best_blocked_transfer_stays_beside_one_that_cannot_resume() {
 
 #[test]
 fn blocked_transfer_that_cannot_yield_keeps_its_slot() {
-    let mut sim = with_holder(2, 16);
+    let mut sim = with_holder(2);
     sim.limit(1, 1);
-    (0..2).for_each(|m| sim.create_with(m, m, 0, &[1], 0));
-    report(&mut sim, 1, 0, Some(WaitReason::PeerConnection));
+    let blocked = ReportedWait {
+        can_resume: false,
+        ..wait(WaitReason::SourceBackoff)
+    };
+    sim.fake(1).waits.insert(model(3), blocked);
+    sim.create_with(3, 3, 1, &[1], 0);
+    sim.settle();
+    sim.create_with(0, 0, 0, &[1], 0);
     sim.pass(10_000);
-    assert_eq!(sim.running(1), [model(0)]);
+    assert_eq!(sim.running(1), [model(3)]);
 }
 
 #[test]
@@ -212,7 +208,7 @@ fn repair_waits_for_no_lower_rank() {
 
 /// Model 0 is damaged on node 1, after `occupy` has taken its only slot.
 fn running_with_repair(occupy: fn(&mut Sim)) -> Vec<ModelRef> {
-    let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(2);
     sim.fake(1).paused = false;
     sim.create(0, 0, 0, &[1]);
     sim.settle();
@@ -246,7 +242,7 @@ fn start_unresumable(sim: &mut Sim) {
 
 #[test]
 fn transfer_that_cannot_resume_keeps_its_slot_even_under_a_new_leader() {
-    let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(2);
     sim.limit(1, 1);
     start_unresumable(&mut sim);
     sim.create_with(0, 0, 0, &[1], 10);
@@ -260,7 +256,7 @@ fn transfer_that_cannot_resume_keeps_its_slot_even_under_a_new_leader() {
 #[test]
 fn best_rank_continues_beside_a_transfer_that_took_its_slot_and_cannot_resume() {
     for has_failed in [false, true] {
-        let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+        let mut sim = with_holder(2);
         sim.limit(1, 1);
         sim.create_with(2, 2, 1, &[1], 10);
         sim.settle();
@@ -279,10 +275,7 @@ fn best_rank_continues_beside_a_transfer_that_took_its_slot_and_cannot_resume() 
 
 #[test]
 fn paused_download_makes_way_for_a_ninth_until_its_pause_ends() {
-    let (mut sim, most) = (
-        with_holder(2, SUPPORTED_CLUSTER_VERSION),
-        mooncake_proto::MAX_ACQUISITIONS,
-    );
+    let (mut sim, most) = (with_holder(2), mooncake_proto::MAX_ACQUISITIONS);
     (0..=most).for_each(|job| sim.create_with(job, 10 + job, 1, &[1], 0));
     sim.settle();
     let paused = ReportedWait {
@@ -301,10 +294,7 @@ fn paused_download_makes_way_for_a_ninth_until_its_pause_ends() {
 
 #[test]
 fn awaited_download_takes_the_slot_of_one_other() {
-    let (mut sim, most) = (
-        with_holder(2, SUPPORTED_CLUSTER_VERSION),
-        mooncake_proto::MAX_ACQUISITIONS,
-    );
+    let (mut sim, most) = (with_holder(2), mooncake_proto::MAX_ACQUISITIONS);
     (0..=most).for_each(|job| sim.create_with(job, 10 + job, 1, &[1], 0));
     sim.settle();
     wait_for(&mut sim, 1, 10 + most, false);
@@ -321,7 +311,7 @@ fn awaited_download_takes_the_slot_of_one_other() {
 
 #[test]
 fn slot_is_kept_against_a_model_that_does_not_fit_beside_it() {
-    let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(2);
     sim.limit(1, 1);
     session(&mut sim, 1).space = Some(Space {
         capacity_bytes: MIB,
@@ -337,7 +327,7 @@ fn slot_is_kept_against_a_model_that_does_not_fit_beside_it() {
 
 #[test]
 fn two_blocked_transfers_both_end() {
-    let mut sim = with_holder(2, SUPPORTED_CLUSTER_VERSION);
+    let mut sim = with_holder(2);
     sim.observed.config.no_progress_ms = 60_000;
     sim.limit(1, 1);
     (0..2).for_each(|m| sim.create(m, m, 0, &[1]));

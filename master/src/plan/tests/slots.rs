@@ -23,8 +23,8 @@ impl Sim {
     /// Creates a job with this priority, a millisecond after the last one.
     pub(super) fn create_with(&mut self, job: usize, m: usize, seed: usize, targets: &[usize], priority: i8) {
         self.now += 1;
-        let create = Box::new(self.create_command(job, m, seed, targets));
-        let reply = self.apply(Command::CreateJobWithPriority { create, priority });
+        let create = self.create_command(job, m, seed, targets);
+        let reply = self.submit(create, priority);
         assert_eq!(reply, Reply::Job { created: true });
     }
 
@@ -59,7 +59,7 @@ fn models(numbers: &[usize]) -> Vec<ModelRef> {
 
 #[test]
 fn transfers_beyond_the_limit_queue_by_age() {
-    let mut sim = Sim::upgraded(3);
+    let mut sim = Sim::new(3);
     sim.limit(1, 1);
     sim.fake(1).paused = true;
     for job in 0..3 {
@@ -107,7 +107,7 @@ fn transfers_beyond_the_limit_queue_by_age() {
 
 #[test]
 fn higher_priority_goes_first_then_the_older_job() {
-    let mut sim = Sim::upgraded(2);
+    let mut sim = Sim::new(2);
     sim.limit(1, 1);
     sim.fake(1).paused = true;
     sim.create_with(0, 0, 0, &[1], -10);
@@ -125,21 +125,20 @@ fn higher_priority_goes_first_then_the_older_job() {
 
 #[test]
 fn higher_priority_gets_the_space_if_both_do_not_fit() {
-    let mut sim = Sim::upgraded(3);
+    let mut sim = Sim::new(3);
     for job in 0..2 {
         sim.create_with(job, job, 0, &[0], 0);
     }
     sim.settle();
     let largest = (0..2).map(|m| manifest(m).total_size_bytes).max().unwrap();
-    let free = Command::SetNodeFree {
+    let free = Mutation::SetNodeFree {
         node: node(1),
         incarnation: 1,
         capacity_bytes: 1 << 30,
         free_bytes: largest + 1,
         measured_ms: sim.now,
-        now_ms: sim.now,
     };
-    sim.apply(free);
+    sim.commit(free);
     // By name, the lower priority comes first.
     sim.create_with(2, 0, 0, &[1], 0);
     sim.create_with(3, 1, 0, &[1], 1);
@@ -153,7 +152,7 @@ fn higher_priority_gets_the_space_if_both_do_not_fit() {
 
 #[test]
 fn priority_on_a_node_is_the_highest_of_its_jobs_there() {
-    let mut sim = Sim::upgraded(3);
+    let mut sim = Sim::new(3);
     sim.limit(1, 1);
     sim.limit(2, 1);
     for i in [1, 2] {
@@ -176,7 +175,7 @@ fn priority_on_a_node_is_the_highest_of_its_jobs_there() {
 
 #[test]
 fn downloads_and_replications_share_the_slots() {
-    let mut sim = Sim::upgraded(3);
+    let mut sim = Sim::new(3);
     sim.limit(0, 1);
     sim.fake(0).paused = true;
     sim.create_with(0, 0, 0, &[0], 0);
@@ -202,7 +201,7 @@ fn downloads_and_replications_share_the_slots() {
 #[test]
 fn higher_priority_takes_the_download_slot_of_the_lowest_rank() {
     const MOST: usize = mooncake_proto::MAX_ACQUISITIONS;
-    let mut sim = Sim::upgraded(1);
+    let mut sim = Sim::new(1);
     sim.fake(0).paused = true;
     for job in 0..MOST + 2 {
         sim.create_with(job, job, 0, &[0], i8::from(job == MOST + 1));
@@ -217,7 +216,7 @@ fn higher_priority_takes_the_download_slot_of_the_lowest_rank() {
 
 #[test]
 fn seed_of_the_higher_priority_downloads() {
-    let mut sim = Sim::upgraded(2);
+    let mut sim = Sim::new(2);
     sim.create_with(0, 0, 0, &[0, 1], 0);
     sim.create_with(1, 0, 1, &[0, 1], 1);
     sim.settle();
@@ -226,7 +225,7 @@ fn seed_of_the_higher_priority_downloads() {
 
 #[test]
 fn copy_that_only_needs_publishing_takes_no_slot() {
-    let mut sim = Sim::upgraded(3);
+    let mut sim = Sim::new(3);
     sim.create(0, 0, 0, &[0]);
     sim.create(1, 1, 0, &[0]);
     sim.settle();
@@ -261,7 +260,7 @@ fn copy_that_only_needs_publishing_takes_no_slot() {
 
 #[test]
 fn changed_limit_applies_from_the_next_registration() {
-    let mut sim = Sim::upgraded(2);
+    let mut sim = Sim::new(2);
     sim.fake(1).paused = true;
     for job in 0..6 {
         sim.now += 1;
@@ -299,7 +298,7 @@ fn changed_limit_applies_from_the_next_registration() {
 
 #[test]
 fn transfer_holds_no_slot_between_two_attempts_and_then_takes_it_back() {
-    let mut sim = Sim::upgraded(1);
+    let mut sim = Sim::new(1);
     sim.limit(0, 1);
     sim.fake(0).fails = Some(failure(true));
     sim.create_with(0, 0, 0, &[0], 5);
@@ -314,7 +313,7 @@ fn transfer_holds_no_slot_between_two_attempts_and_then_takes_it_back() {
 
 #[test]
 fn seed_keeps_no_slot_after_its_download_has_moved() {
-    let mut sim = Sim::upgraded(3);
+    let mut sim = Sim::new(3);
     sim.limit(0, 1);
     sim.fake(0).fails = Some(failure(true));
     sim.create_with(0, 0, 0, &[2], 0);
@@ -336,7 +335,7 @@ fn seed_keeps_no_slot_after_its_download_has_moved() {
 /// Each of two nodes has one slot, and replicates in it what the other would have to download.
 #[test]
 fn nodes_do_not_deadlock_after_losing_the_holder() {
-    let mut sim = Sim::upgraded(3);
+    let mut sim = Sim::new(3);
     sim.create(0, 0, 2, &[2]);
     sim.create(1, 1, 2, &[2]);
     sim.settle();
@@ -360,7 +359,6 @@ fn nodes_do_not_deadlock_after_losing_the_holder() {
             free_bytes: 0,
             measured_ms: 0,
         });
-        session.reclaims_space = true;
     }
     sim.kill(2);
     sim.settle();
@@ -399,7 +397,7 @@ fn slots_follow_ranks_and_every_job_ends() {
     for seed in 0..60 {
         // With downloads that cannot resume, the scheduler must still converge.
         let (mut dice, all_resume) = (Dice(seed), seed % 2 == 0);
-        let mut sim = Sim::upgraded(NODES);
+        let mut sim = Sim::new(NODES);
         sim.observed.config.no_progress_ms = 0;
         for i in 0..NODES {
             sim.limit(i, dice.roll(4) as u32);

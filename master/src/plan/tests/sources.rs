@@ -5,7 +5,7 @@ use super::*;
 /// Each job has node 2 as its target, and a seed and a source by number. Sources 0 and 100 differ only in their
 /// signature. The first job's download is running.
 fn with_jobs(jobs: &[(usize, usize)]) -> Sim {
-    let mut sim = Sim::upgraded(3);
+    let mut sim = Sim::new(3);
     (0..2).for_each(|i| sim.fake(i).paused = true);
     for (job, (seed, source)) in jobs.iter().enumerate() {
         let mut create = sim.create_command(job, 0, *seed, &[2]);
@@ -14,7 +14,7 @@ fn with_jobs(jobs: &[(usize, usize)]) -> Sim {
                 .encode()
                 .into(),
         );
-        sim.apply(Command::CreateJob(Box::new(create)));
+        sim.submit(create, 0);
         sim.settle();
     }
     sim

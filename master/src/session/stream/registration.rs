@@ -18,8 +18,6 @@ use tokio::sync::mpsc;
 const TAKE_OVER_WAIT: Duration = Duration::from_secs(10);
 /// The poll interval during that wait.
 const TAKE_OVER_CHECK: Duration = Duration::from_millis(100);
-/// How long a new cluster may take to raise its version from 1.
-const VERSION_WAIT: Duration = Duration::from_secs(3);
 
 /// Why a client does not get a session.
 pub(super) enum NoSession {
@@ -124,10 +122,9 @@ impl Opening {
         }
         facts.limit_transfers(node, NonZeroU32::new(register.max_transfers));
         if let Some(session) = facts.observed.sessions.get_mut(node) {
-            session.reclaims_space = register.serves_requests;
             session.compresses = register.compresses;
             session.requires_signatures = register.requires_signatures;
-            (session.obeys_scopes, session.upload_limit) = (register.obeys_scopes, register.upload_limit);
+            session.upload_limit = register.upload_limit;
         }
         let heard = (Instant::now(), self.ctx.now_ms());
         let named = facts.holdings(node, number, register.holdings.clone(), false, heard);
@@ -181,15 +178,6 @@ impl Opening {
         {
             return Ok(());
         }
-        let mut applied = consensus.applied();
-        let raised = async { while consensus.state().cluster_version() == 1 && applied.changed().await {} };
-        if tokio::time::timeout(VERSION_WAIT, raised).await.is_err() {
-            return Err(refused(
-                "not_registered",
-                "this new cluster takes over the nodes of another only once all its masters respond. Start or remove the missing ones",
-            ));
-        }
-        // A cluster whose version refuses this is being upgraded, and has merely forgotten the node.
         let command = Mutation::RaiseAttempts {
             floor: highest.attempt,
         }

@@ -91,7 +91,6 @@ pub async fn run(host: Host, stored: Arc<Mutex<Stored>>) -> Result<()> {
         max_transfers: scheduling::draw_limit(&id(host)),
         process_id: rand::random::<u64>().to_string(),
         store_id: format!("disk-{}", stored.lock().disk),
-        serves_requests: true,
         ..NodeSession::registration(&id(host))
     };
     let hello = Arc::new(HelloConfig {

@@ -71,23 +71,10 @@ fn a_drain_reaches_the_only_node_that_can_make_room() {
         sim.join(&last, "gpu", 1, Access::Real);
         put(sim, &model("own", 1), std::slice::from_ref(&last));
         // Keeps the other holder from making room instead.
-        sim.observed.sessions.get_mut(&nodes[1]).unwrap().reclaims_space = false;
+        sim.node(&nodes[1]).rejects = Some(model("own", 0));
         sim.set_draining(leaving, true);
         sim.run(3 * HOUR_MS);
         assert!(sim.state.is_staged(&model("own", 0), &last));
-    });
-}
-
-#[test]
-fn a_drain_sends_no_copies_to_clients_that_cannot_check_them() {
-    on_fleet::<3>(2, |sim, nodes| {
-        put(sim, &model("m", 1), &nodes[..1]);
-        for id in &nodes[1..] {
-            sim.observed.sessions.get_mut(id).unwrap().reclaims_space = false;
-        }
-        sim.set_draining(&nodes[0], true);
-        assert_eq!(sim.can_leave(&nodes[..1]), []);
-        assert_eq!(sim.intact_copies(&model("m", 1)), nodes[..1]);
     });
 }
 

@@ -67,12 +67,12 @@ fn delay_eviction(sim: &mut Sim, nodes: &[NodeId; 2]) -> ModelRef {
     put(sim, &old, nodes);
     sim.missing.insert(old.clone());
     sim.disconnect(&node);
-    let eviction = Operation::DeleteModel {
+    let eviction = Mutation::DeleteModel {
         model: old.clone(),
         generation: sim.state.artifact(&old).unwrap().generation,
         scope: DeleteScope::Evict { node, keeper },
     };
-    assert!(sim.commit(eviction.at(sim.now_ms)));
+    assert!(sim.commit(eviction));
     sim.run(2 * HOUR_MS);
     old
 }

@@ -18,7 +18,7 @@ use mooncake_proto::{
     digest::Digest,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{DeleteScope, Operation, PinSettings, PolicyChange, invariants};
+use mooncake_state::{DeleteScope, PinSettings, invariants, log::Mutation};
 
 /// Runs the test on `N` nodes of the pool `gpu`, whose disks hold `capacity` models each.
 fn on_fleet<const N: usize>(capacity: usize, test: impl Fn(&mut Sim, &[NodeId; N])) {

@@ -174,22 +174,6 @@ fn a_copy_behind_nat_lets_no_other_go() {
 }
 
 #[test]
-fn an_old_node_does_not_keep_its_network_from_downloading() {
-    on_fleet::<4>(3, |sim, nodes| {
-        split(sim, nodes, 2);
-        sim.node(&nodes[2]).is_old = true;
-        sim.fail_over();
-        sim.run(MINUTE_MS);
-        let job = sim.distribute(&model("m", 1), &nodes[0], nodes);
-        sim.run(5 * MINUTE_MS);
-        assert_eq!(
-            (sim.state.job(&job).unwrap().status, sim.downloads.len()),
-            (JobStatus::Completed, 2)
-        );
-    });
-}
-
-#[test]
 fn neither_a_download_nor_the_last_holder_can_be_deleted_while_targets_wait() {
     on_fleet::<3>(3, |sim, nodes| {
         let only = model("m", 1);

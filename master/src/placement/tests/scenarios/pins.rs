@@ -35,7 +35,10 @@ fn an_old_version_stays_protected_if_the_pin_opts_out_or_a_job_asked_for_it() {
 fn the_versions_of_a_deleted_pin_stay_protected() {
     on_fleet::<1>(1, |sim, nodes| {
         update(sim, 1);
-        assert!(sim.commit(PolicyChange::DeletePin { name: "chat".into() }.at(sim.now_ms)));
+        assert!(sim.commit(Mutation::DeletePin {
+            name: "chat".into(),
+            owned: None
+        }));
         assert_eq!(put(sim, &model("m", 1), nodes), JobStatus::Failed);
     });
 }
@@ -321,9 +324,13 @@ fn old_versions_are_released_by_opting_in_again_but_not_by_deleting_the_pin() {
             sim.run(MINUTE_MS);
         }
         let mut deleted = sim.state.clone();
-        deleted.apply(
+        deleted.apply_entry(
             sim.next_number(),
-            &PolicyChange::DeletePin { name: "chat".into() }.at(sim.now_ms),
+            Mutation::DeletePin {
+                name: "chat".into(),
+                owned: None,
+            }
+            .at(sim.now_ms),
         );
         assert!(!(1..=3).any(|revision| deleted.is_expendable(&model("chat", revision))));
         update(sim, 4);
@@ -348,16 +355,11 @@ fn main_moves_when_an_update_becomes_current_and_back_with_a_rollback() {
         assert_eq!(main(sim), "r2");
         let (name, generation) = ("chat".into(), sim.state.pin("chat").unwrap().generation);
         let model = model("chat", 1);
-        assert!(
-            sim.commit(
-                PolicyChange::SwitchPin {
-                    name,
-                    generation,
-                    model
-                }
-                .at(sim.now_ms)
-            )
-        );
+        assert!(sim.commit(Mutation::SwitchPin {
+            name,
+            generation,
+            model
+        }));
         assert_eq!(main(sim), "r1");
     });
 }

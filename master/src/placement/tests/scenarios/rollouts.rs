@@ -2,7 +2,6 @@
 
 use super::*;
 use mooncake_proto::{api::MinReady, labels::CORDONED};
-use mooncake_state::{MetadataChange, PlacementChange};
 
 fn counted(sim: &mut Sim, name: &str, revision: usize, count: u32) {
     let settings = PinSettings {
@@ -24,16 +23,11 @@ fn linked(sim: &mut Sim, nodes: &[NodeId]) -> Vec<NodeId> {
 
 fn label(sim: &mut Sim, node: &NodeId, key: &str, value: &str) {
     let (node, assigned) = (node.clone(), [(key.into(), Some(value.into()))].into());
-    assert!(
-        sim.commit(
-            MetadataChange::LabelNode {
-                node,
-                assigned,
-                managed: None
-            }
-            .at(sim.now_ms)
-        )
-    );
+    assert!(sim.commit(Mutation::LabelNode {
+        node,
+        assigned,
+        managed: None
+    }));
 }
 
 #[test]
@@ -254,15 +248,10 @@ fn nodes_that_use_a_version_get_it_beyond_the_count() {
         (1..=2).for_each(|revision| counted(sim, "chat", revision, 1));
         for (users, expected) in [(&nodes[1..], &nodes[1..]), (&nodes[2..], &nodes[2..])] {
             let in_use = [(model("chat", 1), users.iter().cloned().collect())].into();
-            assert!(
-                sim.commit(
-                    PlacementChange::UsePin {
-                        name: "chat".into(),
-                        in_use
-                    }
-                    .at(sim.now_ms)
-                )
-            );
+            assert!(sim.commit(Mutation::UsePin {
+                name: "chat".into(),
+                in_use
+            }));
             sim.run(5 * MINUTE_MS);
             assert_eq!(linked(sim, nodes), expected);
         }
@@ -278,7 +267,7 @@ fn a_version_in_use_outlasts_keep_until_the_next_update_after_its_use() {
                 "chat".into(),
                 [(model("chat", revision), [nodes[0].clone()].into())].into(),
             );
-            assert!(sim.commit(PlacementChange::UsePin { name, in_use }.at(sim.now_ms)));
+            assert!(sim.commit(Mutation::UsePin { name, in_use }));
         };
         let kept = |sim: &Sim| {
             let versions = sim.state.pin("chat").unwrap().versions();
@@ -384,14 +373,10 @@ fn main_returns_to_the_fleets_pin_when_a_canary_is_deleted() {
         sim.pin("canary", &model("chat", 2), on_pool("gpu"), false);
         sim.run(MINUTE_MS);
         assert_eq!(sim.main_on(node, "chat").unwrap().0, "r2");
-        assert!(
-            sim.commit(
-                PolicyChange::DeletePin {
-                    name: "canary".into()
-                }
-                .at(sim.now_ms)
-            )
-        );
+        assert!(sim.commit(Mutation::DeletePin {
+            name: "canary".into(),
+            owned: None
+        }));
         assert_eq!(sim.main_on(node, "chat").unwrap().0, "r1");
     });
 }

@@ -37,12 +37,12 @@ fn a_restore_does_not_repeat_a_deletion() {
     on_fleet::<1>(1, |sim, nodes| {
         let only = model("m", 1);
         put(sim, &only, nodes);
-        let deletion = Operation::DeleteModel {
+        let deletion = Mutation::DeleteModel {
             model: only.clone(),
             generation: 1,
             scope: DeleteScope::All,
         };
-        assert!(sim.commit(deletion.at(sim.now_ms)));
+        assert!(sim.commit(deletion));
         let backup = sim.state.encode_snapshot();
         put(sim, &only, nodes);
         sim.restore(&backup);
@@ -70,7 +70,7 @@ fn forget_node_and_its_versions(sim: &mut Sim, nodes: &[NodeId; 2]) {
     sim.disconnect(&nodes[1]);
     sim.run(5 * MINUTE_MS);
     let (node, force) = (nodes[1].clone(), false);
-    assert!(sim.commit(Operation::RemoveNode { node, force }.at(sim.now_ms)));
+    assert!(sim.commit(Mutation::RemoveNode { node, force }));
     (4..=7).for_each(|revision| update(sim, revision));
     assert!(sim.state.artifact(&model("chat", 3)).is_none());
 }
