@@ -8,7 +8,7 @@ const MASTER: &[&str] = &[
     "config consensus",
     "backup offline problem work",
     "request",
-    "compat",
+    "stored_errors",
     "plan",
     "cluster_report context leader metrics",
     "audit caller",

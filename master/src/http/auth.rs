@@ -17,8 +17,8 @@ use super::{
 };
 use crate::{
     caller::{Access, Caller},
-    compat::without_foreign_details,
     context::MasterContext,
+    stored_errors::without_foreign_details,
 };
 use axum::{
     extract::{Request, State},

@@ -12,12 +12,12 @@ use super::{
 };
 use crate::{
     caller::{Access, Caller},
-    compat::is_signature_refusal,
     context::MasterContext,
     leader::CallError,
     placement::is_available,
     problem::ApiError,
     proposals::put_blob,
+    stored_errors::is_signature_refusal,
     work::at_most,
 };
 use mooncake_model_files::awaited::{Key, Waiter};

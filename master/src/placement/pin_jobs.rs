@@ -7,7 +7,7 @@ use super::{
     pin_status::{Progress, progress},
     rank::{Candidates, Download, is_path},
 };
-use crate::compat::is_signature_refusal;
+use crate::stored_errors::is_signature_refusal;
 use mooncake_proto::{
     api::{PIN_JOB_PREFIX, PlacementState},
     ids::{JobId, MAX_NODE_ID_BYTES, NodeId},

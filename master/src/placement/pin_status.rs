@@ -1,7 +1,7 @@
 //! Derives the progress of a pin from the replicated state, so every master reports the same.
 
 use super::{backoff_ms, is_available};
-use crate::{caller::Access, compat::is_signature_refusal};
+use crate::{caller::Access, stored_errors::is_signature_refusal};
 use mooncake_proto::{
     api::{
         JobPolicy, MinReady, NodeStatus, PinFailure, PinRollout, PinSpec, PinStatus, PinVersionView, PinView,

@@ -1,4 +1,4 @@
-//! Conversions to and from what earlier releases define, store or send.
+//! Handles the errors that earlier releases stored as plain text. They stay in the state for as long as their jobs do.
 
 use axum::{body::to_bytes, http::header, response::Response};
 use mooncake_model_files::signature;
@@ -14,7 +14,8 @@ pub(crate) fn is_signature_refusal(cause: Option<&Cause>, error: &str) -> bool {
     )
 }
 
-/// Nodes up to release 0.2.0 put the private detail of an error into its message, which appears in many responses.
+/// Hides the details of other teams from a caller with a scope. Nodes up to release 0.2.0 put the private detail of an
+/// error into its message, which appears in many responses.
 pub(crate) async fn without_foreign_details(response: Response) -> Response {
     fn shorten(value: &mut Value) {
         match value {
