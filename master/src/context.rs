@@ -4,7 +4,7 @@ pub use crate::serving::Serving;
 
 use crate::{
     clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
-    plan::PlanConfig, waiters::JobWaiters, work::Slots,
+    scheduler::SchedulerConfig, waiters::JobWaiters, work::Slots,
 };
 use mooncake_proto::digest::Algorithm;
 use mooncake_runtime::{anonymous::AnonymousFlags, audit_log::AuditLog};
@@ -165,7 +165,7 @@ impl MasterContext {
     pub(crate) fn begin(&self, term: u64) {
         let mut facts = self.sessions.facts_mut();
         if facts.is_new(term) {
-            let config = PlanConfig {
+            let config = SchedulerConfig {
                 reconnect_window_ms: self.options.reconnect_window.as_millis() as u64,
                 grace_ms: self.options.node_grace.as_millis() as u64,
                 no_progress_ms: self.options.no_progress.as_millis() as u64,

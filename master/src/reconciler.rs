@@ -1,18 +1,18 @@
 //! The reconciler: what the leader does by itself.
 //!
 //! It runs only while this master leads: wakes on an applied entry, a session's news or a tick, reads the state and
-//! the facts, asks the pure [`Planner`], sends orders and proposes commands. Nothing it holds is worth saving: it
+//! the facts, asks the pure [`Scheduler`], sends orders and proposes commands. Nothing it holds is worth saving: it
 //! begins every term with a look at everything.
 //!
 //! Guaranteed: reports of one artifact reach the log in the order in which they came; what a report says is in the
-//! log before the planner looks again; a report without an outcome is proposed again until it has one or this
+//! log before the scheduler looks again; a report without an outcome is proposed again until it has one or this
 //! master leads no more (then the node tells it to the next leader). A master that stood still does not hold its
 //! own silence against the nodes. Not guaranteed: that a cycle ends quickly: without a quorum it waits for one.
 
 use crate::{
     context::MasterContext,
-    plan::{Order, Planner},
     proposals::{propose_all, propose_chain},
+    scheduler::{Order, Scheduler},
     threads::thread_time,
 };
 use mooncake_proto::ids::{ModelRef, NodeId};
@@ -68,13 +68,13 @@ pub(crate) async fn run(ctx: Arc<MasterContext>, cancel: CancellationToken) {
 async fn lead(ctx: &MasterContext) {
     let mut applied = ctx.consensus.applied();
     let tick = ctx.options.tick;
-    let (mut planner, mut planned_at) = (Planner::default(), Instant::now());
+    let (mut scheduler, mut planned_at) = (Scheduler::default(), Instant::now());
     loop {
         let (began, mut accounted) = (Instant::now(), Duration::ZERO);
         let mut planned_in = Duration::ZERO;
         let worked = cycle(
             ctx,
-            &mut planner,
+            &mut scheduler,
             &mut accounted,
             &mut planned_in,
             &mut planned_at,
@@ -144,7 +144,7 @@ enum Worked {
 
 async fn cycle(
     ctx: &MasterContext,
-    planner: &mut Planner,
+    scheduler: &mut Scheduler,
     accounted: &mut Duration,
     planned_in: &mut Duration,
     planned_at: &mut Instant,
@@ -183,9 +183,9 @@ async fn cycle(
         let (schedule, unrecorded) = {
             let facts = ctx.sessions.facts();
             mooncake_raft_store::sabotage::stall("scheduler");
-            let mut schedule = planner.schedule(&ctx.consensus.state(), &facts.observed, now_ms);
+            let mut schedule = scheduler.schedule(&ctx.consensus.state(), &facts.observed, now_ms);
             facts.send_levels(std::mem::take(&mut schedule.levels));
-            (schedule, planner.unrecorded(&facts.observed))
+            (schedule, scheduler.unrecorded(&facts.observed))
         };
         if ctx.sessions.facts_mut().set_unrecorded(unrecorded) {
             ctx.sessions.replan.notify_one();

@@ -9,7 +9,7 @@ const MASTER: &[&str] = &[
     "backup offline problem work",
     "request",
     "stored_errors",
-    "plan",
+    "scheduler",
     "cluster_report context leader metrics",
     "audit caller",
     "proposals",

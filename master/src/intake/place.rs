@@ -8,8 +8,8 @@ use crate::{
     context::MasterContext,
     leader::CallError,
     placement::{Download, is_available, is_path},
-    plan::Inbound,
     problem::ApiError,
+    scheduler::Inbound,
 };
 use mooncake_proto::{
     api::{Warning, WarningCode},

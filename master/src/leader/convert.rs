@@ -1,6 +1,6 @@
 //! From the wire to the planner's types. An error is a sentence about what the node sent.
 
-use crate::plan::{Held, HeldState};
+use crate::scheduler::{Held, HeldState};
 use mooncake_proto::{
     digest::Digest,
     ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
@@ -133,8 +133,8 @@ pub(crate) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), S
     Ok((node, about))
 }
 
-pub(super) fn wait(wait: pb::Wait, pause_end_ms: u64, can_resume: bool) -> crate::plan::ReportedWait {
-    crate::plan::ReportedWait {
+pub(super) fn wait(wait: pb::Wait, pause_end_ms: u64, can_resume: bool) -> crate::scheduler::ReportedWait {
+    crate::scheduler::ReportedWait {
         reason: mooncake_proto::api::WaitReason::named(&wait.reason),
         detail: bounded(wait.detail),
         peer: mooncake_proto::ids::NodeId::parse(&wait.peer).ok(),
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn the_largest_order_fits_into_a_frame() {
-        use crate::plan::{MAX_PEERS, Order, OrderBody, Peer};
+        use crate::scheduler::{MAX_PEERS, Order, OrderBody, Peer};
         use prost::Message as _;
         let long = "x".repeat(MAX_LABEL_BYTES);
         let host = |c: &str| format!("{}:65535", c.repeat(247));

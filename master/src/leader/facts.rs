@@ -10,7 +10,9 @@ mod waits;
 pub(crate) use waits::Waits;
 
 use super::{Fallbacks, Inquiry, SpaceRequest, calls::Calls, convert, meter::Meter};
-use crate::plan::{Carried, HeldState, Level, Levels, Observed, Order, PlanConfig, ReportedWait, Space};
+use crate::scheduler::{
+    Carried, HeldState, Level, Levels, Observed, Order, ReportedWait, SchedulerConfig, Space,
+};
 use mooncake_model_files::awaited::{Key, MAX_KEYS, Waiter};
 use mooncake_proto::{
     api::{EngineReport, NodeStatus},
@@ -120,7 +122,7 @@ impl Default for Facts {
         Self {
             term: 0,
             ended: 0,
-            observed: Observed::new(0, PlanConfig::default()),
+            observed: Observed::new(0, SchedulerConfig::default()),
             connected: BTreeMap::new(),
             tasks: BTreeMap::new(),
             pending: VecDeque::new(),
@@ -142,7 +144,7 @@ impl Facts {
     }
 
     /// This master leads in `term`: forgets everything, unless it is already at it or past it.
-    pub(crate) fn begin(&mut self, term: u64, now_ms: u64, config: PlanConfig) {
+    pub(crate) fn begin(&mut self, term: u64, now_ms: u64, config: SchedulerConfig) {
         if self.is_new(term) {
             self.clear();
             self.term = term;

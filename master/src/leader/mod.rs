@@ -14,7 +14,7 @@ pub(crate) use facts::{Claim, Violation, Waits};
 pub(crate) use inquiry::{Departure, Inquiry};
 pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
 
-use crate::plan::Peer;
+use crate::scheduler::Peer;
 use facts::Facts;
 use futures_util::future::join_all;
 use mooncake_proto::{

@@ -1,7 +1,7 @@
 //! What the planner knows beyond the replicated state.
 
 use super::Inquiry;
-use crate::plan::{Damage, Held, Inbound, Session};
+use crate::scheduler::{Damage, Held, Inbound, Session};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ pub(crate) struct Reports {
     pub leader_since_ms: u64,
     /// The nodes for which callers have asked whether they can leave.
     pub departures: BTreeMap<NodeId, Inquiry>,
-    /// See [`crate::plan::Observed::isolated_targets`]. Only the planner's driver fills it in.
+    /// See [`crate::scheduler::Observed::isolated_targets`]. Only the planner's driver fills it in.
     pub isolated: BTreeMap<ModelRef, BTreeSet<NodeId>>,
 }
 

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     leader::Departure,
-    plan::{Inbound, holds_sealed},
+    scheduler::{Inbound, holds_sealed},
 };
 use mooncake_proto::{
     api::{JobKind, NodeStatus},

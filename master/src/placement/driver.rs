@@ -8,8 +8,8 @@ use super::{
 use crate::{
     context::MasterContext,
     leader::{CallError, Reports},
-    plan::Obstacle,
     proposals::{propose, put_blob},
+    scheduler::Obstacle,
 };
 use futures_util::{StreamExt, stream::FuturesOrdered};
 use mooncake_proto::{

@@ -6,7 +6,7 @@ use super::{
     has_fault, is_path, job_on,
     keepers::{CHECK_VALID_MS, Cover, Recency},
 };
-use crate::{leader::SpaceRequest, plan::holds_other_content};
+use crate::{leader::SpaceRequest, scheduler::holds_other_content};
 use mooncake_proto::{
     api::PlacementState,
     failure::Code,

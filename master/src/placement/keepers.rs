@@ -8,7 +8,7 @@ use super::{
     Round, Started,
     action::{Action, Call, Check, Lane, Outcome},
 };
-use crate::plan::Inbound;
+use crate::scheduler::Inbound;
 use mooncake_proto::{
     api::{NodeStatus, PUSHED_COPIES},
     ids::{ModelRef, NodeId},

@@ -2,7 +2,7 @@
 //!
 //! [`Planner::plan`] is pure. It reads the replicated state, the nodes' [`Reports`] and the time, and returns
 //! [`Action`]s. The [`driver`] carries them out and reports each [`Outcome`]. Handlers and sessions only record
-//! intent. The jobs that result are scheduled by [`crate::plan`].
+//! intent. The jobs that result are scheduled by [`crate::scheduler`].
 //!
 //! Guaranteed:
 //! - A copy is evicted, or its node reported as drained or removable, only if the model is expendable or another copy

@@ -9,7 +9,7 @@ use super::{
     action::{Action, Lane, Outcome},
     has_fault,
 };
-use crate::plan::{Inbound, Obstacle};
+use crate::scheduler::{Inbound, Obstacle};
 use mooncake_proto::{
     MAX_ACQUISITIONS,
     api::{PUSH_SOURCE, PlacementState},

@@ -7,7 +7,7 @@ use super::{
     pin_status::{Progress, Quorum, has_failed, selected},
     wants::{Standing, Update, wants},
 };
-use crate::plan::Ranks;
+use crate::scheduler::Ranks;
 use mooncake_proto::{
     api::JobKind,
     ids::{JobId, NodeId},

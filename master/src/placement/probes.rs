@@ -4,7 +4,7 @@
 //! task reports it as unreachable.
 
 use super::{backoff_ms, networks::proximity};
-use crate::{context::MasterContext, plan::Inbound};
+use crate::{context::MasterContext, scheduler::Inbound};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{failure::Code, ids::NodeId, mesh::hash_id};
 use mooncake_state::State;
@@ -30,7 +30,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(10);
 
 /// The latest probe of a node.
 struct Probe {
-    /// The [`crate::plan::Session::opened_ms`] that it applies to.
+    /// The [`crate::scheduler::Session::opened_ms`] that it applies to.
     session_ms: u64,
     /// `u64::MAX` while it runs.
     next_ms: u64,

@@ -1,7 +1,7 @@
 //! The order in which nodes are chosen to receive a model or to download it.
 
 use super::Reports;
-use crate::plan::{Inbound, REPORT_LAG_MS};
+use crate::scheduler::{Inbound, REPORT_LAG_MS};
 use mooncake_proto::source::Scheme;
 use mooncake_proto::{
     api::PlacementState,

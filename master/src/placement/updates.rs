@@ -8,7 +8,7 @@ use super::{
     Round,
     pin_status::{failures, progress, selected},
 };
-use crate::plan::REPORT_LAG_MS;
+use crate::scheduler::REPORT_LAG_MS;
 use mooncake_proto::{api::PlacementState, ids::NodeId};
 use mooncake_state::{Pin, PinVersion, State};
 use std::{cell::OnceCell, collections::BTreeMap, ptr};

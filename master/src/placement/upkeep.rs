@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     caller::Access,
-    plan::{Held, OTHER_CONTENT, holds_other_content, holds_sealed},
+    scheduler::{Held, OTHER_CONTENT, holds_other_content, holds_sealed},
 };
 use mooncake_proto::{
     api::{JobStatus, PlacementState},

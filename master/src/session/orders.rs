@@ -2,7 +2,7 @@
 
 use crate::{
     context::MasterContext,
-    plan::{Order, OrderBody, Peer},
+    scheduler::{Order, OrderBody, Peer},
 };
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,

@@ -8,7 +8,7 @@ use crate::{
     context::MasterContext,
     intake::pull::{self, Listings},
     leader::{Calls, Violation, convert},
-    plan::Order,
+    scheduler::Order,
 };
 use futures_util::{
     FutureExt, Stream, StreamExt,

@@ -3,7 +3,7 @@
 use super::{Facts, Violation, convert};
 use crate::{
     leader::{NodeReport, Reports, SpaceRequest},
-    plan::Inbound,
+    scheduler::Inbound,
 };
 use mooncake_proto::{
     ids::{ModelRef, NodeId},

@@ -3,7 +3,7 @@
 use super::{Facts, Task, Violation, convert};
 use crate::{
     metrics::{self, Metrics},
-    plan::{Carried, Damage, HeldState, Reported, StagedReport},
+    scheduler::{Carried, Damage, HeldState, Reported, StagedReport},
 };
 use mooncake_proto::{
     MAX_SOURCE_PAUSE,

@@ -18,7 +18,7 @@ fn new_state() -> State {
 
 fn led() -> Facts {
     let mut facts = Facts::default();
-    facts.begin(3, 1000, PlanConfig::default());
+    facts.begin(3, 1000, SchedulerConfig::default());
     facts
 }
 
@@ -81,7 +81,7 @@ fn a_node_is_not_suspected_between_its_registration_and_its_session() {
     };
     state.apply_entry(2, register.at(1_000_000));
     let plan = |facts: &Facts| {
-        crate::plan::Planner::default()
+        crate::scheduler::Scheduler::default()
             .schedule(&state, &facts.observed, 1_000_000)
             .mutations
     };
@@ -94,14 +94,14 @@ fn a_node_is_not_suspected_between_its_registration_and_its_session() {
 fn a_claim_belongs_to_a_term_and_the_end_of_it_ends_sessions() {
     let mut facts = led();
     let (_, cancel, _rx) = claim(&mut facts, "a");
-    facts.begin(3, 2000, PlanConfig::default());
+    facts.begin(3, 2000, SchedulerConfig::default());
     assert!(!cancel.is_cancelled(), "the same term begins once");
     facts.end(2);
     assert!(!cancel.is_cancelled());
     facts.end(3);
     assert!(cancel.is_cancelled());
     assert_eq!(claim(&mut facts, "a").0, Claim::NotLeader);
-    facts.begin(3, 3000, PlanConfig::default());
+    facts.begin(3, 3000, SchedulerConfig::default());
     assert_eq!(
         claim(&mut facts, "a").0,
         Claim::NotLeader,

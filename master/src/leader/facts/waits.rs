@@ -2,7 +2,7 @@
 //! costs no log entry, and nothing while nobody asks.
 
 use super::Facts;
-use crate::plan::{Inbound, Obstacle, Sent, Session};
+use crate::scheduler::{Inbound, Obstacle, Sent, Session};
 use mooncake_proto::{
     MAX_ACQUISITIONS,
     api::{NO_PEER_SENDS, PlacementState, Wait, WaitReason as Reason},

@@ -9,7 +9,7 @@ use crate::{
         action::{Action, Lane, NewJob, Outcome, Owner},
         networks::Supply,
     },
-    plan::{self, Inbound, Observed, Obstacle, PlanConfig},
+    scheduler::{self, Inbound, Observed, Obstacle, SchedulerConfig},
 };
 use mooncake_model_files::awaited::{Key, Waiter};
 use mooncake_proto::{
@@ -95,7 +95,7 @@ pub struct Sim {
 /// What is lost in a failover.
 #[derive(Default)]
 struct Leader {
-    jobs: plan::Planner,
+    jobs: scheduler::Scheduler,
     placement: Planner,
     /// With the session of the node that is called.
     queue: Vec<(Lane, Action, Option<u64>)>,
@@ -162,7 +162,7 @@ impl Sim {
             fault,
             now_ms,
             state: State::new(),
-            observed: Observed::new(now_ms, PlanConfig::default()),
+            observed: Observed::new(now_ms, SchedulerConfig::default()),
             nodes: BTreeMap::new(),
             fallbacks: Fallbacks::new(),
             protected: BTreeSet::new(),

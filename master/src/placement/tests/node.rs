@@ -4,7 +4,7 @@ use super::cluster::{MODEL_BYTES, Sim, seal};
 use crate::{
     leader::{CallError, SpaceRequest},
     placement::action::Check,
-    plan::{Damage, Held, HeldState, Order, OrderBody, Space, StagedReport},
+    scheduler::{Damage, Held, HeldState, Order, OrderBody, Space, StagedReport},
 };
 use mooncake_proto::{
     digest::Digest,
@@ -117,7 +117,8 @@ impl Sim {
 
     pub fn obey(&mut self, id: &NodeId, order: &Order) {
         let (node, model) = (self.node(id), &order.model);
-        let ids = |peers: &[crate::plan::Peer]| Some(peers.iter().map(|peer| peer.node.clone()).collect());
+        let ids =
+            |peers: &[crate::scheduler::Peer]| Some(peers.iter().map(|peer| peer.node.clone()).collect());
         let task = |manifest, peers, is_sealed| Task {
             fence: order.fence,
             generation: order.generation,

@@ -5,7 +5,7 @@ use super::{
     node::Access,
     troubles::{self, Trouble},
 };
-use crate::{placement::pin_view, plan::HeldState};
+use crate::{placement::pin_view, scheduler::HeldState};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{DeleteScope, PinSettings, Provenance, invariants, log::Mutation};
 use rand::{RngExt, seq::IndexedRandom};

@@ -4,7 +4,7 @@ use super::Opening;
 use crate::{
     consensus::{Leadership, ProposeError},
     leader::{Claim, Violation},
-    plan::{Order, Space},
+    scheduler::{Order, Space},
 };
 use mooncake_proto::{api::NodeStatus, ids::NodeId, pb::session as pb};
 use mooncake_state::{Fence, NodeAbout, Reply, log::Mutation};

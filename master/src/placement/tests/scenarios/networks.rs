@@ -1,7 +1,7 @@
 //! Fleets whose nodes do not all reach each other.
 
 use super::*;
-use crate::plan::Obstacle;
+use crate::scheduler::Obstacle;
 
 /// Puts each run of `size` nodes in a network of its own.
 fn split(sim: &mut Sim, nodes: &[NodeId], size: usize) {

@@ -28,7 +28,7 @@ pub struct Observed {
     /// When this master became leader, or noticed that it had been frozen. No timeout counts earlier time.
     pub leader_since_ms: u64,
     /// The timeouts.
-    pub config: PlanConfig,
+    pub config: SchedulerConfig,
     /// The nodes with an open session, whose registration is committed.
     pub sessions: BTreeMap<NodeId, Session>,
     /// The nodes whose session ended since [`Observed::leader_since_ms`]. They get no reconnect window.
@@ -43,7 +43,7 @@ pub struct Observed {
 
 /// The scheduler's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PlanConfig {
+pub struct SchedulerConfig {
     /// How long a new leader waits for nodes before it suspects them, or downloads a sealed model again.
     pub reconnect_window_ms: u64,
     /// How long a suspected node has to come back before it is down.
@@ -52,7 +52,7 @@ pub struct PlanConfig {
     pub no_progress_ms: u64,
 }
 
-impl Default for PlanConfig {
+impl Default for SchedulerConfig {
     fn default() -> Self {
         Self {
             reconnect_window_ms: 5_000,
@@ -213,7 +213,7 @@ pub struct Sent {
 
 impl Observed {
     /// The view of a new leader, which knows no node.
-    pub fn new(leader_since_ms: u64, config: PlanConfig) -> Self {
+    pub fn new(leader_since_ms: u64, config: SchedulerConfig) -> Self {
         Self {
             leader_since_ms,
             config,
@@ -566,7 +566,7 @@ mod tests {
             assert_eq!(carried(1, bytes, rdma_bytes).transports(), expected);
         }
 
-        let mut observed = Observed::new(0, PlanConfig::default());
+        let mut observed = Observed::new(0, SchedulerConfig::default());
         let session = observed.open(NodeId::parse("127.0.0.1:25001").unwrap(), 1, 0);
         let model = ModelRef {
             model_id: "org/m".into(),

@@ -27,7 +27,7 @@ const BLOCK: u32 = 256 << 10;
 
 /// The decisions of a new scheduler.
 fn plan(state: &State, observed: &Observed, now_ms: u64) -> Schedule {
-    Planner::default().schedule(state, observed, now_ms)
+    Scheduler::default().schedule(state, observed, now_ms)
 }
 
 impl Schedule {
@@ -105,7 +105,7 @@ struct Fake {
 struct Sim {
     state: State,
     observed: Observed,
-    planner: Planner,
+    scheduler: Scheduler,
     levels: Levels,
     index: u64,
     now: u64,
@@ -117,9 +117,9 @@ impl Sim {
         let now = 1_800_000_000_000;
         let mut sim = Self {
             state: State::new(),
-            planner: Planner::default(),
+            scheduler: Scheduler::default(),
             levels: Levels::new(),
-            observed: Observed::new(now, PlanConfig::default()),
+            observed: Observed::new(now, SchedulerConfig::default()),
             index: 0,
             now,
             fakes: BTreeMap::new(),
@@ -256,7 +256,7 @@ impl Sim {
     /// One round of the reconciler, without any work on the nodes. Returns what was planned.
     fn reconcile(&mut self) -> Schedule {
         let (state, observed) = (&self.state, &self.observed);
-        let schedule = self.planner.schedule(state, observed, self.now);
+        let schedule = self.scheduler.schedule(state, observed, self.now);
         assert_eq!(
             schedule,
             plan(state, observed, self.now),
@@ -370,7 +370,7 @@ impl Sim {
                 let session = self.observed.sessions.get_mut(&id).unwrap();
                 session.set_wait(&model, fence, reported, self.now);
             }
-            // The placement planner would have it check its existing copies.
+            // The placement scheduler would have it check its existing copies.
             let jobs = self.state.live_jobs_on(&id);
             let checks = jobs.filter(|(_, job)| self.state.pending_checks(job).any(|(node, _)| *node == id));
             for (job, model) in Vec::from_iter(checks.map(|(id, job)| (id.clone(), job.model.clone()))) {

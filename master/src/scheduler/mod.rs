@@ -22,7 +22,7 @@ mod stalls;
 pub use assignment::{Order, OrderBody, Peer};
 pub(crate) use nodes::OTHER_CONTENT;
 pub use observed::{
-    Carried, Damage, Held, HeldState, Observed, PlanConfig, Sent, Session, Space, StagedReport,
+    Carried, Damage, Held, HeldState, Observed, SchedulerConfig, Sent, Session, Space, StagedReport,
 };
 pub use peers::MAX_PEERS;
 pub(crate) use peers::{holds_other_content, holds_sealed};
@@ -42,7 +42,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The scheduler. What it keeps between two rounds saves work, and changes no decision.
 #[derive(Debug, Default)]
-pub struct Planner {
+pub struct Scheduler {
     /// Of the models that are being replicated.
     graphs: BTreeMap<ModelRef, peers::Graph>,
     active: active::ActivePlacements,
@@ -58,7 +58,7 @@ pub(crate) struct Schedule {
     pub levels: Levels,
 }
 
-impl Planner {
+impl Scheduler {
     pub(crate) fn schedule(&mut self, state: &State, observed: &Observed, now_ms: u64) -> Schedule {
         self.active.update(state, observed);
         let sessions = observed.sessions.iter();
@@ -108,7 +108,7 @@ impl Planner {
     }
 }
 
-/// One call of [`Planner::schedule`].
+/// One call of [`Scheduler::schedule`].
 struct Round<'a> {
     state: &'a State,
     observed: &'a Observed,
