@@ -4,7 +4,7 @@ pub use crate::serving::Serving;
 
 use crate::{
     clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
-    scheduler::SchedulerConfig, waiters::JobWaiters, work::Slots,
+    scheduler::SchedulerConfig, waiters::JobWaiters, work::WorkSlots,
 };
 use mooncake_proto::digest::Algorithm;
 use mooncake_runtime::{anonymous::AnonymousFlags, audit_log::AuditLog};
@@ -106,7 +106,7 @@ pub struct MasterContext {
     pub(crate) writes: Arc<Semaphore>,
     pub(crate) reads: Arc<Semaphore>,
     pub(crate) long_polls: Arc<Semaphore>,
-    pub(crate) slots: Slots,
+    pub(crate) slots: WorkSlots,
     draining: AtomicBool,
     /// Makes long polls return immediately.
     pub(crate) stopping: CancellationToken,
@@ -133,7 +133,7 @@ impl MasterContext {
             reads: Arc::new(Semaphore::new(MAX_REQUESTS)),
             long_polls: Arc::new(Semaphore::new(MAX_LONG_POLLS)),
             stopping: CancellationToken::new(),
-            slots: Slots::default(),
+            slots: WorkSlots::default(),
             draining: AtomicBool::new(false),
             consensus,
             options,

@@ -12,7 +12,7 @@ const INLINE_PARSE_BYTES: usize = 32 << 10;
 const SMALL_PARSE_BYTES: usize = 1 << 20;
 
 /// How much of each kind of work one master does concurrently.
-pub(crate) struct Slots {
+pub(crate) struct WorkSlots {
     small_parses: Arc<Semaphore>,
     /// Of bodies, listings and manifests. Each takes a few times its size.
     pub large_parses: Arc<Semaphore>,
@@ -40,7 +40,7 @@ pub(crate) struct Slots {
     pub unknown_tokens: Arc<Semaphore>,
 }
 
-impl Default for Slots {
+impl Default for WorkSlots {
     fn default() -> Self {
         let slots = |count| Arc::new(Semaphore::new(count));
         Self {
@@ -62,7 +62,7 @@ impl Default for Slots {
     }
 }
 
-impl Slots {
+impl WorkSlots {
     /// Runs `work`, whose time and memory grow with `bytes`, where it does not hold up smaller requests.
     pub async fn parse<T: Send + 'static>(
         &self,

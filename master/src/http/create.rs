@@ -23,7 +23,7 @@ use crate::{
     context::MasterContext,
     intake::{self, Digests, Identity, Outcome, Request, Resolved, SeedChoice, SlowListings},
     request::{JobRequest, json::read_json},
-    work::Slots,
+    work::WorkSlots,
 };
 use axum::{
     Extension,
@@ -219,7 +219,7 @@ fn digests(job: &mut ValidJob, extra_seeds: u32) -> Digests {
 }
 
 /// The job id in a body that is not otherwise parsed.
-pub(super) async fn peek_job_id(slots: &Slots, body: &HeldBody) -> Option<String> {
+pub(super) async fn peek_job_id(slots: &WorkSlots, body: &HeldBody) -> Option<String> {
     let held = body.clone();
     slots
         .parse(body.bytes.len(), move || peek(&held.bytes))

@@ -26,7 +26,7 @@ use super::{
 use crate::{
     consensus::{Leadership, ReadError},
     context::{LEADER_WITHIN, MasterContext},
-    work::Slots,
+    work::WorkSlots,
 };
 use axum::{
     body::Body,
@@ -517,7 +517,7 @@ fn hides_outcome(kind: Kind, maybe_done: bool, status: StatusCode) -> bool {
 }
 
 async fn given_up(
-    slots: &Slots,
+    slots: &WorkSlots,
     kind: Kind,
     maybe_done: bool,
     last: &str,

@@ -16,7 +16,7 @@ const MAX_JOBS_PER_ENTRY: usize = 1024;
 
 /// Each lane runs one action at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Lane {
+pub(super) enum ActionLane {
     Call(NodeId, Call, ModelRef),
     /// Changes to the set of a model's copies.
     Model(ModelRef),

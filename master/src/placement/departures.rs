@@ -2,7 +2,7 @@
 
 use super::{
     Round,
-    action::{Action, Lane},
+    action::{Action, ActionLane},
     backoff_ms,
     choice::Stage,
     keepers::{Cover, Recency},
@@ -341,7 +341,7 @@ impl<'a> Round<'a> {
                 .cloned()
                 .collect();
             self.start(
-                Lane::Reach(node.clone()),
+                ActionLane::Reach(node.clone()),
                 Action::Reach {
                     holder: node.clone(),
                     receivers,
@@ -353,7 +353,7 @@ impl<'a> Round<'a> {
         if let Some(mut job) = self.derive_job(subject, target) {
             job.create.seed = keeper.unwrap_or(node).clone();
             job.options.reread = true;
-            self.start(Lane::Model(model.clone()), Action::Start(vec![job]));
+            self.start(ActionLane::Model(model.clone()), Action::Start(vec![job]));
         }
         Progress::Checking
     }

@@ -2,7 +2,7 @@
 
 use super::{
     Round,
-    action::{Action, Lane},
+    action::{Action, ActionLane},
     has_fault, is_path, job_on,
     keepers::{CHECK_VALID_MS, Cover, Recency},
 };
@@ -86,20 +86,23 @@ impl<'a> Round<'a> {
                     staging: Vec::new(),
                 });
             } else if let Some(evicting) = self.memory.evicting.get(node) {
-                let is_committing =
-                    |model: &ModelRef| self.memory.running.contains_key(&Lane::Model(model.clone()));
+                let is_committing = |model: &ModelRef| {
+                    self.memory
+                        .running
+                        .contains_key(&ActionLane::Model(model.clone()))
+                };
                 if !evicting.models.iter().any(is_committing) {
                     self.respond(node, request, evicting.staging.clone());
                 }
             } else if is_wanted(state, node, request)
-                && !self.is_busy(&Lane::Space(node.clone()))
+                && !self.is_busy(&ActionLane::Space(node.clone()))
                 && !self.stop_doomed_download(node, request)
             {
                 self.free_space(node, request, &mut commands);
             }
         }
         for (model, commands) in commands {
-            self.start(Lane::Model(model.clone()), Action::Commit(commands));
+            self.start(ActionLane::Model(model.clone()), Action::Commit(commands));
         }
     }
 
@@ -137,7 +140,7 @@ impl<'a> Round<'a> {
             ),
             retryable: false,
         };
-        let (lane, now_ms) = (Lane::Space(node.clone()), self.now_ms);
+        let (lane, now_ms) = (ActionLane::Space(node.clone()), self.now_ms);
         self.start(
             lane.clone(),
             Action::Commit(vec![Mutation::failed(report, failure, 0).at(now_ms)]),
@@ -256,7 +259,7 @@ impl<'a> Round<'a> {
         let generation = artifact.generation;
         if state.is_expendable(model) {
             state.plan_expendable_eviction(model, generation, node).ok()?;
-            return Some(match self.is_busy(&Lane::Model(model.clone())) {
+            return Some(match self.is_busy(&ActionLane::Model(model.clone())) {
                 true => Removal::Later,
                 false => Removal::Expendable(generation),
             });
@@ -289,7 +292,7 @@ impl<'a> Round<'a> {
             progress: true,
             last_copies: Vec::new(),
         };
-        self.start(Lane::Space(node.clone()), action);
+        self.start(ActionLane::Space(node.clone()), action);
     }
 
     fn refuse(&mut self, node: &NodeId, request: &SpaceRequest, last_copies: &[&ModelRef]) {
@@ -301,6 +304,6 @@ impl<'a> Round<'a> {
             progress: false,
             last_copies: last_copies.iter().copied().take(MAX_NAMED).cloned().collect(),
         };
-        self.start(Lane::Space(node.clone()), action);
+        self.start(ActionLane::Space(node.clone()), action);
     }
 }

@@ -6,7 +6,7 @@
 
 use super::{
     Round, Started,
-    action::{Action, Call, Check, Lane, Outcome},
+    action::{Action, ActionLane, Call, Check, Outcome},
 };
 use crate::scheduler::Inbound;
 use mooncake_proto::{
@@ -120,7 +120,7 @@ pub(super) enum Cover<'a> {
 impl<'a> Round<'a> {
     /// The cover for the copy on `node`.
     pub(super) fn cover(&mut self, model: &'a ModelRef, node: &NodeId, recency: Recency) -> Cover<'a> {
-        if self.is_busy(&Lane::Model(model.clone())) {
+        if self.is_busy(&ActionLane::Model(model.clone())) {
             return Cover::Unknown;
         }
         let keepers = self.keepers(model);
@@ -182,7 +182,7 @@ impl<'a> Round<'a> {
 
     pub(super) fn verify(&mut self, model: &ModelRef, keeper: &NodeId, reread: bool) {
         let call = if reread { Call::Reread } else { Call::Check };
-        let lane = Lane::Call(keeper.clone(), call, model.clone());
+        let lane = ActionLane::Call(keeper.clone(), call, model.clone());
         if let Some(started) = self.memory.running.get_mut(&lane) {
             started.for_jobs = false;
         } else if let Some(copy) = self.state.report_id(model, keeper) {
@@ -247,7 +247,7 @@ impl<'a> Round<'a> {
             let runs = |call| {
                 self.memory
                     .running
-                    .contains_key(&Lane::Call(node.clone(), call, model.clone()))
+                    .contains_key(&ActionLane::Call(node.clone(), call, model.clone()))
             };
             let checked = self.checked(model, node);
             Reverse((

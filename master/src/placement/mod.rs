@@ -39,7 +39,7 @@ pub(crate) use pushes::copies as pushed_copies;
 pub(crate) use rank::{Download, Ranking, evictable_bytes, is_path, loads};
 
 use crate::leader::{Departure, Fallbacks, Reports};
-use action::{Action, Call, Lane, Outcome};
+use action::{Action, ActionLane, Call, Outcome};
 use mooncake_proto::{
     MAX_NODE_REQUESTS,
     api::NodeStatus,
@@ -89,9 +89,9 @@ struct Config {
 #[derive(Default)]
 struct Planner {
     config: Config,
-    running: BTreeMap<Lane, Started>,
+    running: BTreeMap<ActionLane, Started>,
     /// Lanes whose last action failed, and when they resume.
-    paused: BTreeMap<Lane, u64>,
+    paused: BTreeMap<ActionLane, u64>,
     checks: keepers::Checks,
     retries: upkeep::Retries,
     networks: networks::Networks,
@@ -121,9 +121,9 @@ struct Started {
 /// What to do now.
 #[derive(Default)]
 struct Plan {
-    actions: Vec<(Lane, Action)>,
+    actions: Vec<(ActionLane, Action)>,
     /// Running actions that nothing needs any more.
-    cancel: Vec<Lane>,
+    cancel: Vec<ActionLane>,
     departures: BTreeMap<NodeId, Departure>,
     fallbacks: Fallbacks,
     /// Until then, the same inputs need no further actions, apart from the sweep.
@@ -154,7 +154,7 @@ impl Planner {
         self.reach.expire(now_ms);
         let mut calls = BTreeMap::new();
         for lane in self.running.keys() {
-            if let Lane::Call(node, call, _) = lane {
+            if let ActionLane::Call(node, call, _) = lane {
                 *calls.entry((node.clone(), *call)).or_default() += 1;
             }
         }
@@ -190,26 +190,26 @@ impl Planner {
         round.plan
     }
 
-    fn finish(&mut self, lane: Lane, outcome: Outcome, now_ms: u64) {
+    fn finish(&mut self, lane: ActionLane, outcome: Outcome, now_ms: u64) {
         let Some(started) = self.running.remove(&lane) else {
             return;
         };
-        if let Lane::Call(node, call @ (Call::Check | Call::Reread), model) = &lane {
+        if let ActionLane::Call(node, call @ (Call::Check | Call::Reread), model) = &lane {
             let reread = *call == Call::Reread;
             self.checks
                 .record(model, node, &started, reread, &outcome, now_ms);
         }
-        if let Lane::Network(model) = &lane {
+        if let ActionLane::Network(model) = &lane {
             self.networks.finish(model, &outcome, now_ms);
         }
         let pause_ms = match (&outcome, &lane) {
-            (Outcome::Reached(results), Lane::Reach(holder)) => {
+            (Outcome::Reached(results), ActionLane::Reach(holder)) => {
                 return self.reach.record(holder, results, now_ms);
             }
             (Outcome::Done | Outcome::Downloads(_), _) => return,
-            (Outcome::Failed(_), Lane::Call(_, Call::Purge, _)) => 5_000,
-            (Outcome::Failed(_), Lane::Call(_, Call::Inspect, _)) => 60_000,
-            (_, Lane::Pin(_)) => 1_000,
+            (Outcome::Failed(_), ActionLane::Call(_, Call::Purge, _)) => 5_000,
+            (Outcome::Failed(_), ActionLane::Call(_, Call::Inspect, _)) => 60_000,
+            (_, ActionLane::Pin(_)) => 1_000,
             _ => 250,
         };
         self.paused.insert(lane, now_ms + pause_ms);
@@ -217,17 +217,17 @@ impl Planner {
 }
 
 impl Round<'_> {
-    fn is_busy(&self, lane: &Lane) -> bool {
+    fn is_busy(&self, lane: &ActionLane) -> bool {
         self.memory.running.contains_key(lane) || self.memory.paused.contains_key(lane)
     }
 
     /// Adds the action to the plan, unless its lane is busy or its node has enough calls of that kind.
-    fn start(&mut self, lane: Lane, action: Action) {
+    fn start(&mut self, lane: ActionLane, action: Action) {
         if self.is_busy(&lane) {
             return;
         }
         let mut session = None;
-        if let Lane::Call(node, call, _) = &lane {
+        if let ActionLane::Call(node, call, _) = &lane {
             let calls = self.calls.entry((node.clone(), *call)).or_default();
             session = self.reports.ready(node).map(|report| report.session);
             if session.is_none() || *calls >= MAX_CALLS_PER_KIND {

@@ -6,7 +6,7 @@
 
 use super::{
     Download, Round,
-    action::{Action, Lane, Outcome},
+    action::{Action, ActionLane, Outcome},
     has_fault,
 };
 use crate::scheduler::{Inbound, Obstacle};
@@ -163,7 +163,7 @@ impl Round<'_> {
             if let Some(artifact) = state
                 .artifact(model)
                 .filter(|artifact| state.is_available(artifact))
-                && !self.is_busy(&Lane::Network(model.clone()))
+                && !self.is_busy(&ActionLane::Network(model.clone()))
                 && !has_fault!(self, NetworksShareOneDownload)
             {
                 let patience_ms = self.memory.config.isolation_ms;
@@ -179,7 +179,7 @@ impl Round<'_> {
                 {
                     let handling = (supply.target.clone(), supply.job.clone());
                     self.memory.networks.handling.insert(model.clone(), handling);
-                    self.start(Lane::Network(model.clone()), Action::Supply(supply));
+                    self.start(ActionLane::Network(model.clone()), Action::Supply(supply));
                 }
             }
             self.memory.networks.since_ms.insert(model.clone(), since_ms);

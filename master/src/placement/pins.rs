@@ -2,7 +2,7 @@
 
 use super::{
     Round,
-    action::{Action, Lane},
+    action::{Action, ActionLane},
     has_fault, is_available, pin_jobs,
     pin_status::{Progress, Quorum, has_failed, selected},
     wants::{Standing, Update, wants},
@@ -120,7 +120,7 @@ impl<'a> Round<'a> {
         recent_targets: &mut usize,
         due: &mut Vec<DueJob<'a>>,
     ) -> Option<Rest> {
-        let (state, lane) = (self.state, Lane::Pin(name.to_owned()));
+        let (state, lane) = (self.state, ActionLane::Pin(name.to_owned()));
         let (targets, unavailable) = selected(state, name, pin);
         let placing = self.place(name, pin, targets.iter().chain(&unavailable).copied());
         let change = placing
@@ -178,7 +178,7 @@ impl<'a> Round<'a> {
             }
         }
         for of_pin in due.chunk_by(|a, b| a.name == b.name) {
-            let (lane, mut jobs) = (Lane::Pin(of_pin[0].name.to_owned()), Vec::new());
+            let (lane, mut jobs) = (ActionLane::Pin(of_pin[0].name.to_owned()), Vec::new());
             if self.is_busy(&lane) {
                 continue;
             }

@@ -2,7 +2,7 @@
 
 use super::{
     Round,
-    action::{Action, Lane},
+    action::{Action, ActionLane},
     departures::IMMEDIATE_TRIES,
     is_available,
     upkeep::{SECOND_COPY_PREFIX, Subject},
@@ -69,7 +69,7 @@ impl Round<'_> {
                         scope,
                     };
                     self.start(
-                        Lane::Model(model.clone()),
+                        ActionLane::Model(model.clone()),
                         Action::Commit(vec![delete.at(self.now_ms)]),
                     );
                 }
@@ -84,7 +84,7 @@ impl Round<'_> {
             if let [holder] = Vec::from_iter(holders.take(PUSHED_COPIES))[..]
                 && is_available(state, model)
                 && !state.is_expendable(model)
-                && !self.is_busy(&Lane::Model(model.clone()))
+                && !self.is_busy(&ActionLane::Model(model.clone()))
             {
                 self.copy_elsewhere(Subject::SecondCopy(model.clone()), model, holder, None, &mut jobs);
             }

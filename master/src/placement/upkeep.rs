@@ -2,7 +2,7 @@
 
 use super::{
     Round,
-    action::{Action, Call, Check, Lane, NewJob, Owner, Purge},
+    action::{Action, ActionLane, Call, Check, NewJob, Owner, Purge},
     backoff_ms,
     departures::MAX_PLANNER_JOBS,
     is_available, job_on,
@@ -103,7 +103,7 @@ impl Round<'_> {
             }
         }
         for (lane, started) in &self.memory.running {
-            if let Lane::Call(node, Call::Reread, model) = lane
+            if let ActionLane::Call(node, Call::Reread, model) = lane
                 && started.for_jobs
                 && !due.contains_key(&(node, true, model))
             {
@@ -113,7 +113,7 @@ impl Round<'_> {
         for ((node, reread, model), jobs) in due {
             let call = if reread { Call::Reread } else { Call::Check };
             if let Some(copy) = state.report_id(model, node) {
-                let lane = Lane::Call(node.clone(), call, model.clone());
+                let lane = ActionLane::Call(node.clone(), call, model.clone());
                 self.start(lane, Action::Check(Check { copy, reread, jobs }));
             }
         }
@@ -124,7 +124,7 @@ impl Round<'_> {
     pub(super) fn delete(&mut self) {
         let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
         for (node, model, tombstone) in state.tombstones() {
-            let lane = Lane::Call(node.clone(), Call::Purge, model.clone());
+            let lane = ActionLane::Call(node.clone(), Call::Purge, model.clone());
             let Some(report) = reports.ready(node).filter(|_| !self.is_busy(&lane)) else {
                 continue;
             };
@@ -169,7 +169,7 @@ impl Round<'_> {
     pub(super) fn record_unknown_copies(&mut self) {
         let (state, reports) = (self.state, self.reports);
         let inspected = self.memory.running.keys().filter_map(|lane| match lane {
-            Lane::Call(_, Call::Inspect, model) => Some(model.clone()),
+            ActionLane::Call(_, Call::Inspect, model) => Some(model.clone()),
             _ => None,
         });
         let mut adopting: BTreeSet<_> = inspected.collect();
@@ -185,7 +185,7 @@ impl Round<'_> {
                 .filter(|(model, _)| !state.is_deleting(model, node))
             {
                 if state.can_adopt(model, held.manifest) {
-                    let lane = Lane::Call(node.clone(), Call::Inspect, model.clone());
+                    let lane = ActionLane::Call(node.clone(), Call::Inspect, model.clone());
                     if adopting.len() < MAX_ADOPTIONS
                         && !self.is_busy(&lane)
                         && adopting.insert(model.clone())
@@ -212,12 +212,12 @@ impl Round<'_> {
             }
         }
         for (model, commands) in unusable {
-            self.start(Lane::Model(model.clone()), Action::Commit(commands));
+            self.start(ActionLane::Model(model.clone()), Action::Commit(commands));
         }
     }
 
     pub(super) fn failed_to_adopt(&self, node: &NodeId, model: &ModelRef) -> bool {
-        let inspect = Lane::Call(node.clone(), Call::Inspect, model.clone());
+        let inspect = ActionLane::Call(node.clone(), Call::Inspect, model.clone());
         self.memory.paused.contains_key(&inspect)
     }
 
@@ -244,7 +244,7 @@ impl Round<'_> {
                 let artifact = repairable(state, model, held);
                 let placement = artifact.and_then(|artifact| artifact.placements.get(node));
                 let available = is_available(state, model);
-                let lane = Lane::Repair(node.clone(), model.clone());
+                let lane = ActionLane::Repair(node.clone(), model.clone());
                 if !placement
                     .is_some_and(|p| matches!(p.state, PlacementState::Planned | PlacementState::Failed))
                     || job_on(state, model, node).is_some()
@@ -349,7 +349,7 @@ impl Round<'_> {
             .memory
             .running
             .keys()
-            .any(|lane| matches!(lane, Lane::Model(_) | Lane::Repair(..)));
+            .any(|lane| matches!(lane, ActionLane::Model(_) | ActionLane::Repair(..)));
         self.memory
             .retries
             .0
@@ -381,7 +381,7 @@ impl Round<'_> {
                     generation: artifact.generation,
                 };
                 self.start(
-                    Lane::Model(model.clone()),
+                    ActionLane::Model(model.clone()),
                     Action::Commit(vec![change.at(now_ms)]),
                 );
             }

@@ -67,7 +67,7 @@ impl Scheduler {
             _ => Ranks::new(state, sessions.map(|(id, session)| (id, session.all_waiters()))),
         };
         let mut round = Round {
-            slots: slots::Slots::new(state, observed, &ranks, now_ms),
+            slots: slots::TransferSlots::new(state, observed, &ranks, now_ms),
             space: BTreeMap::new(),
             ranks,
             active: &self.active,
@@ -115,7 +115,7 @@ struct Round<'a> {
     active: &'a active::ActivePlacements,
     now_ms: u64,
     ranks: Ranks<'a>,
-    slots: slots::Slots<'a>,
+    slots: slots::TransferSlots<'a>,
     /// Of the nodes on which this round has tried to start a transfer.
     space: BTreeMap<&'a NodeId, space::Claims>,
     schedule: Schedule,

@@ -49,14 +49,14 @@ pub(super) struct Transfer<'a> {
 }
 
 /// The transfers that have begun, including those that this round starts.
-pub(super) struct Slots<'a> {
+pub(super) struct TransferSlots<'a> {
     state: &'a State,
     observed: &'a Observed,
     /// By node, best rank first.
     transfers: BTreeMap<&'a NodeId, Vec<Transfer<'a>>>,
 }
 
-impl<'a> Slots<'a> {
+impl<'a> TransferSlots<'a> {
     pub fn new(state: &'a State, observed: &'a Observed, ranks: &Ranks<'_>, now_ms: u64) -> Self {
         let mut transfers = BTreeMap::<_, Vec<_>>::new();
         for (model, artifact) in state

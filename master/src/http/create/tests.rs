@@ -55,7 +55,7 @@ fn peeking_finds_only_the_outer_id() {
 async fn peeking_into_a_large_body_waits_for_a_parser() {
     let text = format!(r#"{{"x": "{}", "job_id": "late"}}"#, " ".repeat(1 << 20));
     let body = HeldBody::for_tests(text.into_bytes().into());
-    let slots = Slots::default();
+    let slots = WorkSlots::default();
     let busy = slots.large_parses.acquire().await.unwrap();
     let mut peeked = Box::pin(peek_job_id(&slots, &body));
     assert!(futures_util::poll!(peeked.as_mut()).is_pending());

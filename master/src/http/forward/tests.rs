@@ -51,7 +51,7 @@ async fn giving_up_tells_whether_something_may_have_happened() {
     };
     let case = async |kind, maybe_done, text| {
         let error = given_up(
-            &Slots::default(),
+            &WorkSlots::default(),
             kind,
             maybe_done,
             "it broke",

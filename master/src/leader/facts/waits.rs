@@ -23,11 +23,11 @@ pub(crate) struct Waits<'a> {
     facts: Option<&'a Facts>,
     now_ms: u64,
     /// Finding these takes a look at all of a node's models.
-    slots: HashMap<NodeId, Slots<'a>>,
+    slots: HashMap<NodeId, SlotUsage<'a>>,
 }
 
 #[derive(Clone, Copy)]
-struct Slots<'a> {
+struct SlotUsage<'a> {
     has_transfer_slot: bool,
     has_download_slot: bool,
     oldest_job: Option<&'a JobId>,
@@ -227,7 +227,7 @@ impl<'a> Waits<'a> {
         }
     }
 
-    fn slots(&mut self, facts: &Facts, node: &NodeId) -> Slots<'a> {
+    fn slots(&mut self, facts: &Facts, node: &NodeId) -> SlotUsage<'a> {
         let state = self.state;
         if let Some(slots) = self.slots.get(node) {
             return *slots;
@@ -242,7 +242,7 @@ impl<'a> Waits<'a> {
                 jobs.filter(|(_, job)| job.position(node).is_some())
                     .take(MAX_JOBS_COMPARED)
             });
-            Slots {
+            SlotUsage {
                 has_transfer_slot: facts
                     .transfers(state, node)
                     .is_none_or(|transfers| !transfers.is_full()),

@@ -6,7 +6,7 @@ use crate::{
     leader::{Departure, Fallbacks, Inquiry, MAX_SEED_CANDIDATES, NodeReport, Reports},
     placement::{
         Config, Planner,
-        action::{Action, Lane, NewJob, Outcome, Owner},
+        action::{Action, ActionLane, NewJob, Outcome, Owner},
         networks::Supply,
     },
     scheduler::{self, Inbound, Observed, Obstacle, SchedulerConfig},
@@ -98,7 +98,7 @@ struct Leader {
     jobs: scheduler::Scheduler,
     placement: Planner,
     /// With the session of the node that is called.
-    queue: Vec<(Lane, Action, Option<u64>)>,
+    queue: Vec<(ActionLane, Action, Option<u64>)>,
     asked: BTreeMap<NodeId, Inquiry>,
     departures: BTreeMap<NodeId, Departure>,
     /// When the planner last asked to be woken.
@@ -571,9 +571,9 @@ impl Sim {
         is_busy || !is_idle
     }
 
-    fn session_of(&self, lane: &Lane) -> Option<u64> {
+    fn session_of(&self, lane: &ActionLane) -> Option<u64> {
         match lane {
-            Lane::Call(id, ..) | Lane::Space(id) if self.observed.sessions.contains_key(id) => {
+            ActionLane::Call(id, ..) | ActionLane::Space(id) if self.observed.sessions.contains_key(id) => {
                 Some(self.nodes[id].session)
             }
             _ => None,
