@@ -25,7 +25,7 @@ pub const MAX_REQUESTS: usize = 1024;
 /// Maximum concurrent long polls, which all masters forward to the leader. Higher than the request limit, since each
 /// costs only a task and tens of KiB with its connection, and no body buffer. Both limits together fit the HTTP
 /// connection limit.
-pub const MAX_LONG_POLLS: usize = 16_384;
+pub(crate) const MAX_LONG_POLLS: usize = 16_384;
 
 /// A master stays ready this long after leader contact, so that it remains in service during an election.
 pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(5);
@@ -86,16 +86,13 @@ impl Default for Options {
 
 /// See the module docs.
 pub struct MasterContext {
-    /// Consensus.
-    pub consensus: Handle,
-    /// Configuration.
-    pub options: Options,
-    /// What `/metrics` shows.
-    pub metrics: Metrics,
+    pub(crate) consensus: Handle,
+    pub(crate) options: Options,
+    pub(crate) metrics: Metrics,
     /// Connected nodes and their reported state.
     pub sessions: Sessions,
     /// Wakes the reconciler.
-    pub wake: Notify,
+    pub(crate) wake: Notify,
     pub(crate) tls: Option<Tls>,
     pub(crate) audit: OnceLock<AuditLog>,
     pub(crate) waiters: JobWaiters,
@@ -141,7 +138,7 @@ impl MasterContext {
     }
 
     /// Cluster time, for commands: see [`crate::clock`].
-    pub fn now_ms(&self) -> u64 {
+    pub(crate) fn now_ms(&self) -> u64 {
         self.consensus.clock().now_ms().unwrap_or_else(wall_ms)
     }
 
@@ -175,7 +172,7 @@ impl MasterContext {
     }
 
     /// Whether this master should get requests.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         !self.is_draining()
             && self.consensus.sickness().is_none()
             && self.consensus.readiness(LEADER_WITHIN).is_ok()
@@ -187,7 +184,7 @@ impl MasterContext {
     }
 
     /// See [`MasterContext::drain`].
-    pub fn is_draining(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Acquire)
     }
 }

@@ -1,9 +1,9 @@
 //! The master: Raft, HTTP API, node sessions, reconciler.
 
 mod audit;
-pub(crate) mod backup;
+mod backup;
 mod caller;
-pub(crate) mod clock;
+mod clock;
 mod cluster_report;
 pub mod config;
 pub mod consensus;
@@ -12,7 +12,7 @@ pub mod http;
 mod intake;
 mod leader;
 mod manifests;
-pub mod metrics;
+mod metrics;
 pub mod offline;
 mod pin_metrics;
 mod pin_watch;
@@ -20,14 +20,14 @@ mod placement;
 mod problem;
 pub mod program;
 mod proposals;
-pub(crate) mod reconciler;
+mod reconciler;
 mod reloads;
 mod request;
 pub mod resources;
 mod scheduler;
 pub mod server;
 mod serving;
-pub mod session;
+mod session;
 mod stored_errors;
 mod threads;
 mod waiters;

@@ -44,7 +44,7 @@ struct FromLabels {
 
 /// Where fetched bytes came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum From {
+pub(crate) enum From {
     /// Outside the cluster.
     Source,
     /// Another node.
@@ -52,7 +52,7 @@ pub enum From {
 }
 
 /// The registry and every metric in it.
-pub struct Metrics {
+pub(crate) struct Metrics {
     registry: Registry,
     requests: Family<RequestLabels, Counter>,
     request_seconds: Histogram,
@@ -76,18 +76,7 @@ pub struct Metrics {
     pub bad_sources: Counter,
 }
 
-impl Default for Metrics {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl Metrics {
-    /// Registers everything.
-    pub fn new() -> Self {
-        Self::register(Versions::default())
-    }
-
     pub(crate) fn register(versions: Versions) -> Self {
         let mut registry = Registry::default();
         let build = Info::new(vec![

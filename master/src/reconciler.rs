@@ -1,13 +1,14 @@
-//! The reconciler: what the leader does by itself.
+//! The reconciler, which drives the [`Scheduler`] while this master leads.
 //!
-//! It runs only while this master leads: wakes on an applied entry, a session's news or a tick, reads the state and
-//! the facts, asks the pure [`Scheduler`], sends orders and proposes commands. Nothing it holds is worth saving: it
-//! begins every term with a look at everything.
+//! It wakes on an applied entry, a node's report or a tick. It then runs the scheduler, sends its assignments and proposes its
+//! entries. It stores nothing, and begins each term by examining the whole state.
 //!
-//! Guaranteed: reports of one artifact reach the log in the order in which they came; what a report says is in the
-//! log before the scheduler looks again; a report without an outcome is proposed again until it has one or this
-//! master leads no more (then the node tells it to the next leader). A master that stood still does not hold its
-//! own silence against the nodes. Not guaranteed: that a cycle ends quickly: without a quorum it waits for one.
+//! Guaranteed:
+//! - The reports about one model version reach the log in their order of arrival, and before the scheduler's next round.
+//! - A report is proposed until its result is known or the term ends. The node then sends it to the next leader.
+//! - Time for which this process was frozen does not count against the nodes.
+//!
+//! A cycle can take any time, because it waits for a quorum.
 
 use crate::{
     context::MasterContext,
@@ -24,7 +25,7 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Least time between two cycles: news that come together are looked at together.
+/// The minimum time between two cycles, so that one cycle handles a burst of reports.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
 /// After a long plan the pause is this multiple of its duration, up to the maximum, which leaves the sessions their turn.
 const PAUSE_FACTOR: u32 = 2;
@@ -33,7 +34,7 @@ const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// would otherwise queue behind a whole fleet's.
 const ORDERS_PER_BATCH: usize = 32;
 const BATCH_PAUSE: Duration = Duration::from_millis(12);
-/// A tick that comes this late says that this process stood still.
+/// A tick that comes this late means that this process was frozen.
 const OWN_STALL: Duration = Duration::from_secs(1);
 
 /// Runs until `cancel`.
@@ -64,7 +65,7 @@ pub(crate) async fn run(ctx: Arc<MasterContext>, cancel: CancellationToken) {
     }
 }
 
-/// One term's work; never returns by itself.
+/// Runs cycles for one term. Never returns.
 async fn lead(ctx: &MasterContext) {
     let mut applied = ctx.consensus.applied();
     let tick = ctx.options.tick;
@@ -72,7 +73,7 @@ async fn lead(ctx: &MasterContext) {
     loop {
         let (began, mut accounted) = (Instant::now(), Duration::ZERO);
         let mut planned_in = Duration::ZERO;
-        let worked = cycle(
+        let result = cycle(
             ctx,
             &mut scheduler,
             &mut accounted,
@@ -80,8 +81,8 @@ async fn lead(ctx: &MasterContext) {
             &mut planned_at,
         )
         .await;
-        if worked == Worked::InVain {
-            // The log refused everything: the state will not be asked the same again at once.
+        if result == CycleResult::Refused {
+            // Without a pause, the next cycle would immediately propose the same entries.
             tokio::time::sleep(tick).await;
         } else {
             tokio::select! {
@@ -91,9 +92,9 @@ async fn lead(ctx: &MasterContext) {
             }
             tokio::time::sleep((planned_in * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }
-        if let Some(stood) = stood(began.elapsed(), accounted, tick) {
+        if let Some(frozen) = frozen_for(began.elapsed(), accounted, tick) {
             tracing::warn!(
-                stood_ms = stood.as_millis() as u64,
+                stood_ms = frozen.as_millis() as u64,
                 "this process stood still: the nodes get a new reconnect window"
             );
             ctx.metrics.stalls.inc();
@@ -102,14 +103,14 @@ async fn lead(ctx: &MasterContext) {
     }
 }
 
-/// How long this process stood still in a round that took `elapsed`, if that is more than a late tick: what was spent on
-/// waiting for others and on working is `accounted` for.
-fn stood(elapsed: Duration, accounted: Duration, tick: Duration) -> Option<Duration> {
+/// How long this process was frozen in a cycle that took `elapsed`, unless a late tick explains it. `accounted` is the time
+/// that it spent waiting for others or computing.
+fn frozen_for(elapsed: Duration, accounted: Duration, tick: Duration) -> Option<Duration> {
     let rest = elapsed.saturating_sub(accounted);
     (rest > tick + OWN_STALL).then_some(rest)
 }
 
-/// Others decide how long `work` takes.
+/// Accounts for all of the time that `work` takes, because it waits for others.
 async fn awaited<T>(accounted: &mut Duration, work: impl Future<Output = T>) -> T {
     let began = Instant::now();
     let done = work.await;
@@ -117,7 +118,7 @@ async fn awaited<T>(accounted: &mut Duration, work: impl Future<Output = T>) -> 
     done
 }
 
-/// `work` takes the time that it computes; what it takes beyond that, it stood still.
+/// Accounts only for the CPU time of `work`. For the rest, the process was frozen.
 fn computed<T>(accounted: &mut Duration, work: impl FnOnce() -> T) -> T {
     let began = thread_time();
     let done = work();
@@ -135,11 +136,11 @@ async fn set_limits(ctx: &MasterContext) {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Worked {
+enum CycleResult {
     /// Something was done, or there was nothing to do.
-    Well,
+    Done,
     /// Everything that was proposed was refused.
-    InVain,
+    Refused,
 }
 
 async fn cycle(
@@ -148,7 +149,7 @@ async fn cycle(
     accounted: &mut Duration,
     planned_in: &mut Duration,
     planned_at: &mut Instant,
-) -> Worked {
+) -> CycleResult {
     awaited(accounted, set_limits(ctx)).await;
     let reports = {
         let _busy = ctx.consensus.health().busy();
@@ -165,7 +166,7 @@ async fn cycle(
         let outcome = awaited(accounted, propose_all(ctx, reports)).await;
         if !outcome.unsettled.is_empty() {
             ctx.sessions.facts_mut().put_back(outcome.unsettled);
-            return Worked::InVain;
+            return CycleResult::Refused;
         }
     }
     let busy = ctx.consensus.health().busy();
@@ -200,13 +201,13 @@ async fn cycle(
     }));
     awaited(accounted, send(ctx, schedule.assignments, now_ms)).await;
     if commands.is_empty() {
-        return Worked::Well;
+        return CycleResult::Done;
     }
     let outcome = awaited(accounted, propose_all(ctx, commands)).await;
     if outcome.effective == 0 {
-        Worked::InVain
+        CycleResult::Refused
     } else {
-        Worked::Well
+        CycleResult::Done
     }
 }
 
@@ -266,7 +267,7 @@ mod tests {
             (1.0, 1.1, None),
         ];
         for (elapsed, accounted, stall) in cases {
-            let found = stood(s(elapsed), s(accounted), s(0.25));
+            let found = frozen_for(s(elapsed), s(accounted), s(0.25));
             assert_eq!(found, stall.map(s), "{elapsed} {accounted}");
         }
         let mut accounted = Duration::ZERO;
@@ -276,7 +277,7 @@ mod tests {
         });
         assert_eq!(sum, 499_999_500_000);
         assert!(accounted > Duration::ZERO && accounted <= thread_time() - began);
-        // What sleeps does not compute.
+        // Sleeping takes no CPU time.
         let before = accounted;
         let asleep = Duration::from_millis(50);
         computed(&mut accounted, || std::thread::sleep(asleep));

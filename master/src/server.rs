@@ -66,11 +66,6 @@ impl RunError {
     }
 }
 
-/// Runs the master until a signal or a failure.
-pub async fn run(config: Config) -> Result<(), RunError> {
-    serve(config, Resources::default(), signals()?).await
-}
-
 /// The signals that stop this process.
 pub(crate) fn signals() -> Result<BoxStream<'static, Stop>, RunError> {
     let signals = Signals::new().map_err(|error| RunError::Setup(format!("waiting for signals: {error}")))?;

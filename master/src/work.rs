@@ -14,7 +14,7 @@ const SMALL_PARSE_BYTES: usize = 1 << 20;
 /// How much of each kind of work one master does concurrently.
 pub(crate) struct WorkSlots {
     small_parses: Arc<Semaphore>,
-    /// Of bodies, listings and manifests. Each takes a few times its size.
+    /// Each parse of a body, listing or manifest needs several times its size in memory.
     pub large_parses: Arc<Semaphore>,
     /// Each can be as large as a request body.
     pub listings: Arc<Semaphore>,
@@ -103,7 +103,7 @@ mod tests {
     use std::sync::mpsc;
 
     #[tokio::test]
-    async fn work_is_counted_until_it_ends_whoever_waits_for_it() {
+    async fn work_keeps_its_slot_after_its_caller_is_canceled() {
         let slots = Arc::new(Semaphore::new(1));
         let (began, has_begun) = tokio::sync::oneshot::channel();
         let (end, ended) = mpsc::channel::<()>();
@@ -116,12 +116,12 @@ mod tests {
         assert!(caller.await.unwrap_err().is_cancelled());
         assert_eq!(slots.available_permits(), 0, "the work goes on");
         drop(end);
-        // Only now is there room for the next.
+        // The slot is free only now.
         assert_eq!(at_most(slots.clone(), "test", || 7).await.unwrap(), 7);
     }
 
     #[tokio::test]
-    async fn a_panic_is_an_internal_error_and_gives_the_room_back() {
+    async fn a_panic_is_an_internal_error_and_releases_the_slot() {
         let slots = Arc::new(Semaphore::new(1));
         let failed: Result<(), _> = at_most(slots.clone(), "test", || panic!("on purpose")).await;
         let error = failed.unwrap_err();

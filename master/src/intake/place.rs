@@ -201,7 +201,9 @@ fn prefer_base(ctx: &MasterContext, version: &Authorized, targets: &[NodeId], se
     let (facts, state) = (ctx.sessions.facts(), ctx.consensus.state());
     let senders = targets.iter().chain(seeds.first()).filter(|node| {
         let session = facts.observed.sessions.get(*node);
-        session.is_some_and(|session| session.compresses && session.inbound < Inbound::Silent)
+        session.is_some_and(|session| {
+            session.summary.capabilities.compresses && session.summary.inbound < Inbound::Silent
+        })
     });
     let named = version.name.as_ref().and_then(|name| name.naming.base.as_ref());
     let ranks = state.base_ranks((&version.model, version.size_bytes), named, senders);

@@ -452,7 +452,7 @@ struct Awaited<'a> {
 impl<'a> Awaited<'a> {
     fn begin(ctx: &'a MasterContext, node: &'a NodeId, id: u64, waiter: Waiter) -> Self {
         if let Some(session) = ctx.sessions.facts_mut().observed.sessions.get_mut(node) {
-            session.pulls.insert(id, waiter);
+            session.summary.pulls.insert(id, waiter);
         }
         ctx.wake.notify_one();
         Self { ctx, node, id }
@@ -462,7 +462,7 @@ impl<'a> Awaited<'a> {
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         if let Some(session) = self.ctx.sessions.facts_mut().observed.sessions.get_mut(self.node) {
-            session.pulls.remove(&self.id);
+            session.summary.pulls.remove(&self.id);
         }
     }
 }

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 const QUICK_TIMEOUT: Duration = Duration::from_secs(30);
 /// A node fails a request itself after ten minutes without progress, and its error says more.
 const DISK_TIMEOUT: Duration = Duration::from_secs(660);
-/// Several of a node's progress reports.
+/// Long enough for several of a node's progress reports.
 const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a call produced no data.

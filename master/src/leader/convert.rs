@@ -1,6 +1,6 @@
-//! From the wire to the planner's types. An error is a sentence about what the node sent.
+//! Validates what a node sends, and converts it to the leader's types. An error is a sentence for the node's log.
 
-use crate::scheduler::{Held, HeldState};
+use crate::scheduler::{Capabilities, Held, HeldState, ReportedWait};
 use mooncake_proto::{
     digest::Digest,
     ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
@@ -8,6 +8,7 @@ use mooncake_proto::{
     pb::session as pb,
 };
 use mooncake_state::{NodeAbout, NodeTransports};
+use std::num::NonZeroU32;
 
 /// Longest free text that is kept of what a node sends (error messages, paths).
 const MAX_TEXT_BYTES: usize = 4096;
@@ -18,10 +19,10 @@ const MAX_LABEL_BYTES: usize = 256;
 const MAX_LABELS_BYTES: usize = 4096;
 /// Transports a node may name.
 const MAX_TRANSPORTS: usize = 8;
-/// What keeps them from being used: more than these is not kept.
+/// The most problems of a node's transports that are kept.
 const MAX_TRANSPORT_PROBLEMS: usize = 8;
 
-/// Cuts a text to what is kept.
+/// Truncates a text to [`MAX_TEXT_BYTES`].
 pub(super) fn bounded(mut text: String) -> String {
     if text.len() > MAX_TEXT_BYTES {
         let end = (0..=MAX_TEXT_BYTES)
@@ -38,7 +39,7 @@ pub(super) fn seal(seal: pb::Seal) -> Result<Seal, String> {
     Seal::try_from(seal).map_err(str::to_owned)
 }
 
-/// The name of a model version. Longer ones than a job can have are nobody's.
+/// Refuses a name that is longer than a job can have.
 pub(super) fn model(model: pb::ModelRef) -> Result<ModelRef, String> {
     let model = ModelRef::from(model);
     let parts = [&model.model_id, &model.revision, &model.format, &model.provider];
@@ -89,7 +90,6 @@ fn check_transports(names: &[String]) -> Result<(), String> {
     }
 }
 
-/// How blocks can go to and from a node.
 pub(super) fn transports(told: pb::Transports) -> Result<NodeTransports, String> {
     check_transports(&told.names)?;
     let problems = told.problems.into_iter().take(MAX_TRANSPORT_PROBLEMS);
@@ -99,7 +99,7 @@ pub(super) fn transports(told: pb::Transports) -> Result<NodeTransports, String>
     })
 }
 
-/// Checks what a node says of itself.
+/// Validates a node's registration.
 pub(crate) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), String> {
     let node = NodeId::parse(&register.node_id).map_err(|e| format!("node id: {e}"))?;
     if register.store_id.is_empty() || register.store_id.len() > 128 {
@@ -133,8 +133,17 @@ pub(crate) fn register(register: &pb::Register) -> Result<(NodeId, NodeAbout), S
     Ok((node, about))
 }
 
-pub(super) fn wait(wait: pb::Wait, pause_end_ms: u64, can_resume: bool) -> crate::scheduler::ReportedWait {
-    crate::scheduler::ReportedWait {
+pub(crate) fn capabilities(register: &pb::Register) -> Capabilities {
+    Capabilities {
+        compresses: register.compresses,
+        requires_signatures: register.requires_signatures,
+        max_transfers: NonZeroU32::new(register.max_transfers),
+        upload_limit: register.upload_limit,
+    }
+}
+
+pub(super) fn wait(wait: pb::Wait, pause_end_ms: u64, can_resume: bool) -> ReportedWait {
+    ReportedWait {
         reason: mooncake_proto::api::WaitReason::named(&wait.reason),
         detail: bounded(wait.detail),
         peer: mooncake_proto::ids::NodeId::parse(&wait.peer).ok(),
@@ -148,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_node_says_is_checked() {
+    fn registration_is_validated() {
         let good = pb::Register {
             node_id: "127.0.0.1:25001".into(),
             store_id: "s".into(),
@@ -179,7 +188,7 @@ mod tests {
 
     #[test]
     fn the_largest_order_fits_into_a_frame() {
-        use crate::scheduler::{MAX_PEERS, Order, OrderBody, Peer};
+        use crate::scheduler::{Order, OrderBody, Peer, tests::MAX_PEERS};
         use prost::Message as _;
         let long = "x".repeat(MAX_LABEL_BYTES);
         let host = |c: &str| format!("{}:65535", c.repeat(247));
@@ -231,14 +240,14 @@ mod tests {
     }
 
     #[test]
-    fn texts_are_cut_at_characters() {
+    fn text_is_truncated_at_a_character_boundary() {
         assert_eq!(bounded("short".into()), "short");
         let cut = bounded("ä".repeat(MAX_TEXT_BYTES));
         assert!(cut.len() <= MAX_TEXT_BYTES + 3 && cut.ends_with('…'));
     }
 
     #[test]
-    fn absent_is_nothing_and_unspecified_is_an_error() {
+    fn inventory_entry_may_be_absent_but_needs_a_state() {
         let model = Some(pb::ModelRef {
             model_id: "m".into(),
             ..Default::default()

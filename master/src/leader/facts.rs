@@ -1,6 +1,6 @@
-//! The facts that connected nodes told the leader, and who is connected.
+//! The nodes that are connected to the leader, and what they have reported.
 //!
-//! Nothing here is worth saving. It belongs to one term: a new one begins with nothing and hears it all again.
+//! None of it is stored. Each term starts empty, and the nodes report everything again.
 
 pub(super) mod engines;
 mod planning;
@@ -9,23 +9,22 @@ mod waits;
 
 pub(crate) use waits::Waits;
 
-use super::{Fallbacks, Inquiry, SpaceRequest, calls::Calls, convert, meter::Meter};
+use super::{Fallbacks, Inquiry, calls::Calls, convert};
 use crate::scheduler::{
-    Carried, HeldState, Level, Levels, Observed, Order, ReportedWait, SchedulerConfig, Space,
+    Carried, HeldState, Level, Levels, Observed, Order, SchedulerConfig, Session, Summary,
 };
 use mooncake_model_files::awaited::{Key, MAX_KEYS, Waiter};
 use mooncake_proto::{
-    api::{EngineReport, NodeStatus},
+    api::NodeStatus,
     ids::{ModelRef, NodeId},
     pb::session as pb,
 };
 use mooncake_state::{
-    Fence, Live, LiveProgress, NodeTransports, State, Transfers,
+    Live, LiveProgress, NodeTransports, State, Transfers,
     log::{Entry, Mutation},
 };
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    num::NonZeroU32,
     sync::{Arc, atomic::AtomicU64},
     time::{Duration, Instant},
 };
@@ -34,13 +33,13 @@ use tokio_util::sync::CancellationToken;
 
 /// See the module docs.
 pub(crate) struct Facts {
-    /// The term these facts belong to; 0: this master does not lead.
+    /// The term that these facts belong to, or 0 if this master does not lead.
     term: u64,
     /// The last term that ended: it does not begin again.
     ended: u64,
     pub(crate) observed: Observed,
-    connected: BTreeMap<NodeId, Connected>,
-    tasks: BTreeMap<NodeId, BTreeMap<ModelRef, Task>>,
+    connections: BTreeMap<NodeId, Connection>,
+    /// The entries that wait to be proposed, oldest first.
     pending: VecDeque<Entry>,
     /// Nodes that said goodbye. Bounded by those that were connected in this term.
     left: BTreeSet<NodeId>,
@@ -55,51 +54,28 @@ pub(crate) struct Facts {
     pub(crate) has_new_routes: bool,
 }
 
-/// A client under a node id: from its claim on, even if its registration is not committed yet.
-struct Connected {
-    /// Which session; later ones of the same node have higher numbers.
+/// The means of reaching the process that has claimed a node id. What the node reports is in its [`Session`], which opens
+/// only once the registration is committed.
+struct Connection {
+    /// The [`Summary::session_number`] of its session.
     number: u64,
     /// Distinguishes client processes, including those whose disks were cloned.
     instance: String,
     orders: mpsc::Sender<Order>,
-    /// Ends the session.
-    cancel: CancellationToken,
-    /// What it said of its transports since it registered.
-    transports: Option<NodeTransports>,
+    /// The levels of the node's transfers, for the stream to send.
+    levels: watch::Sender<Vec<(Key, Level)>>,
     /// Set once the node has been welcomed.
     calls: Option<Arc<Calls>>,
-    /// Why it could not carry out a pending deletion.
-    deletion_errors: BTreeMap<ModelRef, String>,
-    /// The reconciler has compared its whole inventory with the state.
-    is_examined: bool,
-    /// The policy revision that it was last sent, or that changed nothing for it.
-    policy_revision: Arc<AtomicU64>,
-    engines: Vec<EngineReport>,
-    /// From when `engines` is taken to be complete.
-    engines_due: Instant,
-    /// See [`mooncake_proto::names::NodeCatalog::passed_over`].
-    passed_over: Vec<ModelRef>,
-    /// The levels of its transfers, for its session to send.
-    levels: watch::Sender<Vec<(Key, Level)>>,
-    /// Set if it accepts pushes.
+    /// Set if the node accepts pushes.
     push_address: Option<engines::PushAddress>,
-    /// Its open request for space.
-    space: Option<Arc<SpaceRequest>>,
-    /// The stream ended: the session is only kept so that a short interruption is no event.
+    /// The policy revision that the node was last sent, or that changed nothing for it.
+    policy_revision: Arc<AtomicU64>,
+    /// By this time, all of the node's engines have had time to report.
+    engines_due: Instant,
+    /// Ends the stream.
+    cancel: CancellationToken,
+    /// When the stream ended. The session is kept for a while, so that a quick reconnection changes nothing.
     lost: Option<Instant>,
-}
-
-/// What a node said of one of its tasks.
-#[derive(Default)]
-struct Task {
-    fence: Fence,
-    verified_bytes: u64,
-    objects_done: u64,
-    fetched_bytes: u64,
-    refetched_bytes: u64,
-    /// As last reported.
-    wait: Option<ReportedWait>,
-    meter: Meter,
 }
 
 /// What became of a claim to a node id.
@@ -123,8 +99,7 @@ impl Default for Facts {
             term: 0,
             ended: 0,
             observed: Observed::new(0, SchedulerConfig::default()),
-            connected: BTreeMap::new(),
-            tasks: BTreeMap::new(),
+            connections: BTreeMap::new(),
             pending: VecDeque::new(),
             left: BTreeSet::new(),
             next_number: 1,
@@ -143,7 +118,7 @@ impl Facts {
         term > self.term.max(self.ended)
     }
 
-    /// This master leads in `term`: forgets everything, unless it is already at it or past it.
+    /// Starts `term` with no facts, unless that term or a later one has already begun.
     pub(crate) fn begin(&mut self, term: u64, now_ms: u64, config: SchedulerConfig) {
         if self.is_new(term) {
             self.clear();
@@ -153,7 +128,7 @@ impl Facts {
         }
     }
 
-    /// This master leads no more.
+    /// Forgets the facts of `term`, in which this master no longer leads.
     pub(crate) fn end(&mut self, term: u64) {
         if self.term == term {
             self.clear();
@@ -161,8 +136,8 @@ impl Facts {
     }
 
     fn clear(&mut self) {
-        for connected in self.connected.values() {
-            connected.cancel.cancel();
+        for connection in self.connections.values() {
+            connection.cancel.cancel();
         }
         let ended = self.ended.max(self.term);
         *self = Self {
@@ -173,7 +148,7 @@ impl Facts {
     }
 
     pub(crate) fn count(&self) -> usize {
-        self.connected.values().filter(|c| c.lost.is_none()).count()
+        self.connections.values().filter(|c| c.lost.is_none()).count()
     }
 
     pub(crate) fn claim(
@@ -187,7 +162,7 @@ impl Facts {
         if self.term != term {
             return Claim::NotLeader;
         }
-        if let Some(old) = self.connected.get(node) {
+        if let Some(old) = self.connections.get(node) {
             if old.lost.is_none() && old.instance != instance {
                 return Claim::Taken;
             }
@@ -196,147 +171,137 @@ impl Facts {
         }
         let number = self.next_number;
         self.next_number += 1;
-        let connected = Connected {
+        let connection = Connection {
             number,
             instance: instance.to_owned(),
             calls: None,
-            deletion_errors: BTreeMap::new(),
-            is_examined: false,
             policy_revision: Arc::default(),
-            engines: Vec::new(),
             engines_due: Instant::now() + engines::ABSENCE_GRACE,
-            passed_over: Vec::new(),
             levels: watch::Sender::default(),
             push_address: None,
-            space: None,
             orders,
             cancel,
-            transports: None,
             lost: None,
         };
-        self.connected.insert(node.clone(), connected);
+        self.connections.insert(node.clone(), connection);
         self.observed.registering.insert(node.clone());
         Claim::Granted { number }
     }
 
     /// Whether some live client has this node id.
     pub(crate) fn is_connected(&self, node: &NodeId) -> bool {
-        self.connected.get(node).is_some_and(|c| c.lost.is_none())
+        self.live_connection(node).is_some()
     }
 
-    /// Gives a claim up whose registration was not committed.
+    /// Gives up a claim whose registration was not committed.
     pub(crate) fn release(&mut self, node: &NodeId, number: u64) {
         if self.is_current(node, number) {
             self.forget(node);
         }
     }
 
-    /// Whether the node said goodbye and has not registered since: the verdict on it may still be on its way into the
-    /// log, and only a registration after it, in the log too, makes it void.
+    /// Whether the node said goodbye and has not registered since. Its change of status may not be committed yet, and only
+    /// a later registration in the log undoes that.
     pub(crate) fn has_left(&self, node: &NodeId) -> bool {
         self.left.contains(node)
     }
 
     fn is_current(&self, node: &NodeId, number: u64) -> bool {
-        self.connected.get(node).is_some_and(|c| c.number == number)
+        self.connections.get(node).is_some_and(|c| c.number == number)
     }
 
-    /// The node's registration is committed. `false`: the session was replaced meanwhile.
-    pub(crate) fn open(
-        &mut self,
-        node: &NodeId,
-        number: u64,
-        incarnation: u64,
-        space: Space,
-        now_ms: u64,
-    ) -> bool {
-        if !self.is_current(node, number) {
+    fn live_connection(&self, node: &NodeId) -> Option<&Connection> {
+        self.connections.get(node).filter(|c| c.lost.is_none())
+    }
+
+    /// `None` if a later connection has replaced this one.
+    fn connection_mut(&mut self, node: &NodeId, number: u64) -> Option<&mut Connection> {
+        self.connections.get_mut(node).filter(|c| c.number == number)
+    }
+
+    fn session(&self, node: &NodeId) -> Option<&Session> {
+        self.observed.sessions.get(node)
+    }
+
+    /// `None` if a later connection has replaced that of this session.
+    fn session_mut(&mut self, node: &NodeId, number: u64) -> Option<&mut Session> {
+        let is_current = self.is_current(node, number);
+        self.observed.sessions.get_mut(node).filter(|_| is_current)
+    }
+
+    /// The sessions whose stream is open.
+    fn live_sessions(&self) -> impl Iterator<Item = (&NodeId, &Session, &Connection)> {
+        self.observed.sessions.iter().filter_map(|(node, session)| {
+            let connection = self.live_connection(node)?;
+            (connection.number == session.summary.session_number).then_some((node, session, connection))
+        })
+    }
+
+    /// Opens the session of a node whose registration is committed. Returns `false` if its connection was replaced meanwhile.
+    pub(crate) fn open(&mut self, node: &NodeId, incarnation: u64, summary: Summary, now_ms: u64) -> bool {
+        if !self.is_current(node, summary.session_number) {
             return false;
         }
-        if let Some(connected) = self.connected.get_mut(node) {
-            connected.is_examined = false;
-        }
-        self.tasks.remove(node);
         self.left.remove(node);
         self.observed.registering.remove(node);
-        self.observed.open(node.clone(), incarnation, now_ms).space = Some(space);
+        self.observed.open(node.clone(), incarnation, now_ms).summary = summary;
         true
     }
 
-    /// The node wants to fetch only so many model versions at once; none: as many as there are.
-    pub(crate) fn limit_transfers(&mut self, node: &NodeId, most: Option<NonZeroU32>) {
-        if let Some(session) = self.observed.sessions.get_mut(node) {
-            session.max_transfers = most;
-        }
-    }
-
     pub(crate) fn accept_calls(&mut self, node: &NodeId, number: u64, calls: Arc<Calls>) {
-        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
-            connected.calls = Some(calls);
+        if let Some(connection) = self.connection_mut(node, number) {
+            connection.calls = Some(calls);
         }
     }
 
     pub(crate) fn calls(&self, node: &NodeId) -> Option<Arc<Calls>> {
-        self.connected
-            .get(node)
-            .filter(|c| c.lost.is_none())?
-            .calls
-            .clone()
+        self.live_connection(node)?.calls.clone()
     }
 
     pub(crate) fn deletion_error(&self, model: &ModelRef, node: &NodeId) -> Option<&String> {
-        self.connected.get(node)?.deletion_errors.get(model)
+        self.session(node)?.summary.deletion_errors.get(model)
     }
 
     pub(crate) fn set_deletion_error(&mut self, model: &ModelRef, node: &NodeId, error: Option<String>) {
-        let Some(connected) = self.connected.get_mut(node) else {
+        let Some(session) = self.observed.sessions.get_mut(node) else {
             return;
         };
-        let previous = connected.deletion_errors.remove(model);
+        let errors = &mut session.summary.deletion_errors;
+        let previous = errors.remove(model);
         if let Some(error) = error {
             if previous.is_none() {
                 tracing::warn!(%node, %model, error, "a deletion failed and will be retried");
             }
-            connected.deletion_errors.insert(model.clone(), error);
+            errors.insert(model.clone(), error);
         }
     }
 
     /// The model's directory, if the node's inventory has it as staged.
     pub(crate) fn staged_path(&self, model: &ModelRef, node: &NodeId) -> Option<String> {
-        let held = self
-            .observed
-            .sessions
-            .get(node)
-            .and_then(|s| s.holdings.get(model));
-        Some(
-            held.filter(|held| held.state == HeldState::Staged)?
-                .local_path
-                .clone(),
-        )
+        let held = self.session(node)?.holdings.get(model)?;
+        (held.state == HeldState::Staged).then(|| held.local_path.clone())
     }
 
     /// Whether the node's inventory has a published copy of the model that needs repair.
     pub(crate) fn lists_as_damaged(&self, model: &ModelRef, node: &NodeId) -> bool {
-        self.observed
-            .sessions
-            .get(node)
-            .is_some_and(|s| s.damaged.contains_key(model))
+        self.session(node)
+            .is_some_and(|s| s.summary.damaged.contains_key(model))
     }
 
     /// The stream ended.
     pub(crate) fn lost(&mut self, node: &NodeId, number: u64, now: Instant) {
-        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
-            connected.lost = Some(now);
+        if let Some(connection) = self.connection_mut(node, number) {
+            connection.lost = Some(now);
         }
     }
 
-    /// The node said goodbye. It is down at once if nobody would notice; else it is only suspected: it may be back
-    /// after a moment, as after a crash, and goes on within the grace.
+    /// Handles a node's goodbye. The node is down immediately if no job needs it. Otherwise it is only suspected, so that it
+    /// can continue if it returns within the grace period.
     pub(crate) fn goodbye(&mut self, state: &State, node: &NodeId, number: u64, reason: &str, now_ms: u64) {
         if !self.is_current(node, number) {
             return;
         }
-        // Both together, under this lock: the planner must not see it gone and call it suspected.
+        // The session ends and the entry is queued under one lock, or the scheduler would suspect the node in between.
         self.keep_progress(state, node);
         self.forget(node);
         self.left.insert(node.clone());
@@ -361,7 +326,7 @@ impl Facts {
 
     /// Puts a disconnected node's last progress into the log, so that its jobs still show it.
     fn keep_progress(&mut self, state: &State, node: &NodeId) {
-        /// With the longest ids, they fill a quarter of an entry.
+        /// With the longest ids, this many jobs fill a quarter of an entry.
         const MAX_JOBS: usize = 1_000;
         let jobs = state.live_jobs_on(node).filter(|(_, job)| job.is_open(node));
         let progress =
@@ -375,16 +340,15 @@ impl Facts {
     }
 
     fn forget(&mut self, node: &NodeId) {
-        self.connected.remove(node);
+        self.connections.remove(node);
         self.observed.close(node);
-        self.tasks.remove(node);
     }
 
-    /// Forgets sessions that ended `after` ago and did not come back. Returns whose.
+    /// Forgets sessions that ended `after` ago and did not come back. Returns their nodes.
     pub(crate) fn close_lost(&mut self, state: &State, now: Instant, after: Duration) -> Vec<NodeId> {
-        let gone = |c: &Connected| c.lost.is_some_and(|at| now.duration_since(at) >= after);
+        let gone = |c: &Connection| c.lost.is_some_and(|at| now.duration_since(at) >= after);
         let nodes: Vec<_> = self
-            .connected
+            .connections
             .iter()
             .filter(|(_, c)| gone(c))
             .map(|(n, _)| n.clone())
@@ -396,14 +360,15 @@ impl Facts {
         nodes
     }
 
-    /// Hands an order to the node's session. `false`: it cannot take one now.
+    /// Queues an assignment for the node. Returns `false` if it is not connected, or its queue is full.
     pub(crate) fn send(&mut self, node: &NodeId, order: &Order, now_ms: u64) -> bool {
-        let connected = self.connected.get(node).filter(|c| c.lost.is_none());
-        let sent = connected.is_some_and(|c| c.orders.try_send(order.clone()).is_ok());
+        let sent = self
+            .live_connection(node)
+            .is_some_and(|c| c.orders.try_send(order.clone()).is_ok());
         if let Some(session) = self.observed.sessions.get_mut(node).filter(|_| sent) {
             session.sent(order, now_ms);
             // A new session reports a running task before that is assigned again, and then only when it changes.
-            if let Some(task) = self.tasks.get(node).and_then(|tasks| tasks.get(&order.model)) {
+            if let Some(task) = session.tasks.get(&order.model) {
                 session.set_wait(&order.model, task.fence, task.wait.clone(), now_ms);
             }
         }
@@ -414,22 +379,20 @@ impl Facts {
         let mut waiters: Vec<Waiter> = serde_json::from_slice(json)
             .map_err(|_| Violation("its list of awaited names is unreadable".into()))?;
         waiters.truncate(MAX_KEYS);
-        if self.is_current(node, number)
-            && let Some(session) = self.observed.sessions.get_mut(node)
-        {
-            session.waiters = waiters;
+        if let Some(session) = self.session_mut(node, number) {
+            session.summary.waiters = waiters;
         }
         Ok(())
     }
 
     pub(crate) fn watch_levels(&self, node: &NodeId) -> Option<watch::Receiver<Vec<(Key, Level)>>> {
-        Some(self.connected.get(node)?.levels.subscribe())
+        Some(self.connections.get(node)?.levels.subscribe())
     }
 
     pub(crate) fn send_levels(&self, mut levels: Levels) {
-        for (node, connected) in &self.connected {
+        for (node, connection) in &self.connections {
             let own = levels.remove(node).unwrap_or_default();
-            connected
+            connection
                 .levels
                 .send_if_modified(|sent| std::mem::replace(sent, own) != *sent);
         }
@@ -440,7 +403,7 @@ impl Facts {
         self.pending.drain(..).collect()
     }
 
-    /// Puts back what found no way into the log, before what came since.
+    /// Returns entries that were not committed to the front of the queue.
     pub(crate) fn put_back(&mut self, commands: Vec<Entry>) {
         commands
             .into_iter()
@@ -449,15 +412,14 @@ impl Facts {
     }
 
     pub(crate) fn heartbeat(&mut self, node: &NodeId, number: u64, free_bytes: u64, now_ms: u64) {
-        let connected = self.connected.get(node).filter(|c| c.number == number);
-        let Some((connected, session)) = connected.zip(self.observed.sessions.get_mut(node)) else {
+        let Some(session) = self.session_mut(node, number) else {
             return;
         };
-        if let Some(space) = &mut session.space {
+        if let Some(space) = &mut session.summary.space {
             space.free_bytes = free_bytes;
             space.measured_ms = now_ms;
         }
-        if connected.space.is_some() {
+        if session.summary.space_request.is_some() {
             session
                 .sent
                 .values_mut()
@@ -465,16 +427,16 @@ impl Facts {
         }
     }
 
-    /// How blocks can go to and from the node by now.
+    /// Records the node's current transports.
     pub(crate) fn transports_changed(
         &mut self,
         node: &NodeId,
         number: u64,
-        told: pb::Transports,
+        transports: pb::Transports,
     ) -> Result<(), Violation> {
-        let transports = convert::transports(told).map_err(Violation)?;
-        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
-            connected.transports = Some(transports);
+        let transports = convert::transports(transports).map_err(Violation)?;
+        if let Some(session) = self.session_mut(node, number) {
+            session.transports = Some(transports);
         }
         Ok(())
     }
@@ -482,12 +444,8 @@ impl Facts {
 
 impl Live for Facts {
     fn progress(&self, model: &ModelRef, node: &NodeId) -> Option<LiveProgress> {
-        let held = self
-            .observed
-            .sessions
-            .get(node)
-            .and_then(|s| s.holdings.get(model));
-        let task = self.tasks.get(node).and_then(|tasks| tasks.get(model));
+        let session = self.session(node)?;
+        let (held, task) = (session.holdings.get(model), session.tasks.get(model));
         if held.is_none() && task.is_none() {
             return None;
         }
@@ -503,8 +461,7 @@ impl Live for Facts {
     }
 
     fn transports(&self, model: &ModelRef, node: &NodeId) -> Vec<&'static str> {
-        let session = self.observed.sessions.get(node);
-        session
+        self.session(node)
             .and_then(|session| session.carried.get(model))
             .map(Carried::transports)
             .unwrap_or_default()
@@ -516,10 +473,7 @@ impl Live for Facts {
         node: &NodeId,
         attempt: u64,
     ) -> Option<mooncake_proto::api::Transfer> {
-        let (session, mut transfer) = (
-            self.observed.sessions.get(node)?,
-            mooncake_proto::api::Transfer::default(),
-        );
+        let (session, mut transfer) = (self.session(node)?, mooncake_proto::api::Transfer::default());
         transfer.wire_bytes = session
             .carried
             .get(model)
@@ -532,11 +486,11 @@ impl Live for Facts {
     }
 
     fn free_bytes(&self, node: &NodeId) -> Option<u64> {
-        Some(self.observed.sessions.get(node)?.space?.free_bytes)
+        Some(self.session(node)?.summary.space?.free_bytes)
     }
 
     fn node_transports(&self, node: &NodeId) -> Option<NodeTransports> {
-        self.connected.get(node)?.transports.clone()
+        self.session(node)?.transports.clone()
     }
 
     fn transfers(&self, state: &State, node: &NodeId) -> Option<Transfers> {

@@ -1,18 +1,18 @@
 //! What the leader knows beyond the replicated state: which nodes are connected, what they report, and how to call them.
 //!
-//! Node sessions write it. The planners, intake and the HTTP API read it, and so need not know the sessions or each other.
+//! Node sessions write it. The scheduler, the planner, intake and the HTTP API read it, and so need not know the sessions
+//! or each other.
 
 mod calls;
 pub(crate) mod convert;
 mod facts;
 mod inquiry;
-mod meter;
 mod reports;
 
 pub(crate) use calls::{CallError, Calls};
 pub(crate) use facts::{Claim, Violation, Waits};
 pub(crate) use inquiry::{Departure, Inquiry};
-pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
+pub(crate) use reports::{NodeReport, Reports};
 
 use crate::scheduler::Peer;
 use facts::Facts;
@@ -45,8 +45,8 @@ pub(crate) type Fallbacks = BTreeMap<NodeId, BTreeMap<String, PinContent>>;
 /// The sessions of this master.
 #[derive(Default)]
 pub struct Sessions {
-    /// Written by every session for each frame and by the reconciler, read by requests and the planner; each time
-    /// for a moment, never across an await.
+    /// The sessions and the reconciler write this, and requests and the planner read it. Nobody holds the lock across an
+    /// await.
     facts: RwLock<Facts>,
     /// The reconciler holds this exclusively while it plans from `facts`, which can take long. Sessions wait here instead
     /// of on that lock, so that their threads stay free for heartbeats.
@@ -129,7 +129,7 @@ impl Sessions {
         let mut sessions = nodes
             .into_iter()
             .filter_map(|node| facts.observed.sessions.get(node));
-        sessions.any(|session| session.requires_signatures)
+        sessions.any(|session| session.summary.capabilities.requires_signatures)
     }
 
     /// Asks a node about its published copy.
@@ -156,15 +156,15 @@ impl Sessions {
         }
     }
 
-    /// Has the planner check again whether the node can leave, and waits until it has, but no longer than `patience`.
+    /// Has the planner check again whether the node can leave, and waits until it has, but no longer than `max_wait`.
     /// `None` if it has not even begun.
     pub(crate) async fn check_departure(
         &self,
         node: &NodeId,
         now_ms: u64,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Option<Departure> {
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + max_wait;
         {
             let inquiries = &mut self.facts_mut().departures;
             inquiries.insert(node.clone(), Inquiry::poll(inquiries.get(node).copied(), now_ms));
@@ -228,7 +228,7 @@ impl Sessions {
     }
 
     /// Nodes connected now.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.facts.read().count()
     }
 }

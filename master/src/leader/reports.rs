@@ -1,11 +1,11 @@
 //! What the planner knows beyond the replicated state.
 
 use super::Inquiry;
-use crate::scheduler::{Damage, Held, Inbound, Session};
+use crate::scheduler::{Held, Inbound, Session, Summary};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    ops::Deref,
 };
 
 /// A snapshot of the leader's sessions. It leaves out the copies on which inventory and state agree.
@@ -21,76 +21,42 @@ pub(crate) struct Reports {
     pub isolated: BTreeMap<ModelRef, BTreeSet<NodeId>>,
 }
 
-#[derive(Clone, Debug, Default)]
+/// One node's [`Summary`], to which it dereferences, and the part of its inventory that needs a decision.
+#[derive(Clone, Debug)]
 pub(crate) struct NodeReport {
-    /// Changes when the node reconnects.
-    pub session: u64,
-    pub inventory_complete: bool,
-    /// It can send deltas.
-    pub compresses: bool,
-    pub inbound: Inbound,
-    pub waiters: Vec<mooncake_model_files::awaited::Waiter>,
-    pub free_bytes: u64,
-    pub max_transfers: Option<std::num::NonZeroU32>,
-    /// The policy revision that its links follow.
-    pub policy_revision: u64,
-    /// Published copies that need repair.
-    pub damaged: BTreeMap<ModelRef, Damage>,
+    pub summary: Summary,
     /// The inventory's entries for damaged copies, and for published ones that are not recorded as staged.
     pub unsettled: BTreeMap<ModelRef, Held>,
-    /// By copy: the pins whose link its trusted keys keep from moving there.
-    pub refused_pins: BTreeMap<ModelRef, Vec<String>>,
-    /// Pending deletions that the node cannot carry out.
-    pub failed_deletions: BTreeSet<ModelRef>,
-    pub space: Option<Arc<SpaceRequest>>,
+    /// The policy revision that its links follow.
+    pub policy_revision: u64,
 }
 
-/// A node's request to free space.
-#[derive(Debug, Default)]
-pub(crate) struct SpaceRequest {
-    pub id: u64,
-    pub received_ms: u64,
-    pub needed_bytes: u64,
-    /// Less than `needed_bytes` is useful too.
-    pub best_effort: bool,
-    /// What the node would give up, in its order of preference: the model, its size, and whether it is published.
-    pub candidates: Vec<(ModelRef, u64, bool)>,
-}
-
-impl SpaceRequest {
-    /// Why its transfer waits. A node without `--evict` offers no published model.
-    pub fn explanation(&self) -> &'static str {
-        match self.candidates.iter().any(|(.., is_published)| *is_published) {
-            true => "waiting for space: other models are being checked and evicted",
-            false => {
-                "waiting for space: the node can evict no model, so only deletions and unfinished downloads can free any"
-            }
+impl NodeReport {
+    /// `unrecorded` are the node's published copies that are not recorded as staged.
+    pub fn new(session: &Session, unrecorded: Option<&BTreeSet<ModelRef>>, policy_revision: u64) -> Self {
+        let unsettled = unrecorded
+            .into_iter()
+            .flatten()
+            .chain(session.summary.damaged.keys());
+        let held = |model: &ModelRef| Some((model.clone(), session.holdings.get(model)?.clone()));
+        Self {
+            summary: session.summary.clone(),
+            unsettled: unsettled.filter_map(held).collect(),
+            policy_revision,
         }
     }
 }
 
-impl NodeReport {
-    /// The part that follows from the inventory. `unrecorded` are its published copies that are not recorded as staged.
-    pub fn of(session: &Session, unrecorded: Option<&BTreeSet<ModelRef>>) -> Self {
-        let unsettled = unrecorded.into_iter().flatten().chain(session.damaged.keys());
-        let held = |model: &ModelRef| Some((model.clone(), session.holdings.get(model)?.clone()));
-        Self {
-            inventory_complete: session.inventory_complete,
-            compresses: session.compresses,
-            inbound: session.inbound,
-            waiters: session.all_waiters(),
-            free_bytes: session.space.map_or(0, |space| space.free_bytes),
-            max_transfers: session.max_transfers,
-            damaged: session.damaged.clone(),
-            refused_pins: session.refused_pins.clone(),
-            unsettled: unsettled.filter_map(held).collect(),
-            ..Self::default()
-        }
+impl Deref for NodeReport {
+    type Target = Summary;
+
+    fn deref(&self) -> &Summary {
+        &self.summary
     }
 }
 
 impl Reports {
-    /// Nothing speaks against a node that is not connected.
+    /// A node that is not connected counts as open.
     pub fn inbound(&self, node: &NodeId) -> Inbound {
         self.nodes
             .get(node)
@@ -99,26 +65,6 @@ impl Reports {
 
     /// The report of a node that is connected and has sent its inventory.
     pub fn ready(&self, node: &NodeId) -> Option<&NodeReport> {
-        self.nodes.get(node).filter(|report| report.inventory_complete)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_node_that_offers_a_published_model_is_said_to_evict() {
-        for is_published in [false, true] {
-            let model = ModelRef::from(mooncake_proto::pb::session::ModelRef::default());
-            let request = SpaceRequest {
-                candidates: vec![(model, 1, is_published)],
-                ..Default::default()
-            };
-            assert_eq!(
-                request.explanation().contains("being checked and evicted"),
-                is_published
-            );
-        }
+        self.nodes.get(node).filter(|report| report.is_ready)
     }
 }

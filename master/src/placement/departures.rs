@@ -212,7 +212,7 @@ impl<'a> Round<'a> {
             .reports
             .nodes
             .get(node)
-            .and_then(|report| report.max_transfers);
+            .and_then(|report| report.capabilities.max_transfers);
         limit.is_some_and(|limit| {
             let running = state
                 .models_on(node)

@@ -6,7 +6,7 @@ use super::{
     has_fault, is_path, job_on,
     keepers::{CHECK_VALID_MS, Cover, Recency},
 };
-use crate::{leader::SpaceRequest, scheduler::holds_other_content};
+use crate::scheduler::{SpaceRequest, holds_other_content};
 use mooncake_proto::{
     api::PlacementState,
     failure::Code,
@@ -53,7 +53,11 @@ fn is_wanted(state: &State, node: &NodeId, request: &SpaceRequest) -> bool {
 impl<'a> Round<'a> {
     pub(super) fn evict(&mut self) {
         let (state, reports) = (self.state, self.reports);
-        let request_of = |node: &NodeId| reports.ready(node).and_then(|report| report.space.as_deref());
+        let request_of = |node: &NodeId| {
+            reports
+                .ready(node)
+                .and_then(|report| report.space_request.as_deref())
+        };
         let is_current =
             |node: &NodeId, evicting: &mut Evicting| request_of(node).is_some_and(|r| r.id == evicting.id);
         self.memory.evicting.retain(is_current);
@@ -71,7 +75,7 @@ impl<'a> Round<'a> {
             .filter(|(node, model, _)| {
                 reports
                     .ready(node)
-                    .is_some_and(|r| !r.failed_deletions.contains(*model))
+                    .is_some_and(|r| !r.deletion_errors.contains_key(*model))
             })
             .map(|(node, ..)| node)
             .collect();

@@ -194,7 +194,7 @@ impl<'a> Round<'a> {
     /// The copy's latest check in its node's current session.
     fn checked(&self, model: &ModelRef, node: &NodeId) -> Option<&Checked> {
         let checked = self.memory.checks.0.get(model)?.get(node)?;
-        (self.reports.ready(node)?.session == checked.session).then_some(checked)
+        (self.reports.ready(node)?.session_number == checked.session).then_some(checked)
     }
 
     fn keepers(&mut self, model: &'a ModelRef) -> &mut Keepers<'a> {
@@ -241,7 +241,7 @@ impl<'a> Round<'a> {
         // The same keeper serves every request for as long as possible. The hash spreads models over nodes.
         keepers.staying.sort_by_cached_key(|&node| {
             let report = reports.ready(node);
-            let request = report.and_then(|report| report.space.as_ref());
+            let request = report.and_then(|report| report.space_request.as_ref());
             let offers_it =
                 request.is_some_and(|request| request.candidates.iter().any(|(other, ..)| other == model));
             let runs = |call| {

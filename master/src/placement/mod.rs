@@ -58,7 +58,7 @@ const MAX_CALLS_PER_KIND: usize = MAX_NODE_REQUESTS / 8;
 /// How often models without copies, and the planner's own records, are looked through.
 const SWEEP_INTERVAL_MS: u64 = 10_000;
 
-/// Whether the simulator has put this fault back. Always false outside tests.
+/// Whether a unit test has injected this bug. In any other build it is the constant `false`.
 macro_rules! has_fault {
     ($round:expr, $fault:ident) => {{
         #[cfg(test)]
@@ -229,7 +229,7 @@ impl Round<'_> {
         let mut session = None;
         if let ActionLane::Call(node, call, _) = &lane {
             let calls = self.calls.entry((node.clone(), *call)).or_default();
-            session = self.reports.ready(node).map(|report| report.session);
+            session = self.reports.ready(node).map(|report| report.session_number);
             if session.is_none() || *calls >= MAX_CALLS_PER_KIND {
                 return;
             }

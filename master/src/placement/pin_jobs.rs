@@ -109,7 +109,7 @@ impl Round<'_> {
             self.reports
                 .nodes
                 .get(*node)
-                .is_some_and(|report| report.compresses)
+                .is_some_and(|report| report.capabilities.compresses)
         };
         let ranks = state.base_ranks(
             (model, content.total_size_bytes),

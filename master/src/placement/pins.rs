@@ -75,7 +75,7 @@ impl<'a> Round<'a> {
             self.reports
                 .nodes
                 .iter()
-                .map(|(id, report)| (id, report.waiters.clone())),
+                .map(|(id, report)| (id, report.all_waiters())),
         );
         for (name, pin) in pins {
             let may_start = has_capacity(state, recent_targets)

@@ -161,7 +161,7 @@ async fn probe(
             .get_mut(node)
             .filter(|session| session.opened_ms == session_ms);
         let before = session.map_or(inbound, |session| {
-            std::mem::replace(&mut session.inbound, inbound)
+            std::mem::replace(&mut session.summary.inbound, inbound)
         });
         if before != inbound {
             ctx.sessions.replan.notify_one();

@@ -215,7 +215,8 @@ impl<'a> Ranking<'a> {
     }
 
     pub(super) fn reported_free_bytes(&self, node: &NodeId) -> u64 {
-        self.reports.nodes.get(node).map_or(0, |report| report.free_bytes)
+        let space = self.reports.nodes.get(node).and_then(|report| report.space);
+        space.map_or(0, |space| space.free_bytes)
     }
 
     fn load(&self, node: &NodeId) -> Load {

@@ -156,7 +156,10 @@ impl<'a> Round<'a> {
             return false;
         }
         // The free space accounts for transfers that began before this time, unless one is still asking for space.
-        let report = self.reports.ready(node).filter(|report| report.space.is_none());
+        let report = self
+            .reports
+            .ready(node)
+            .filter(|report| report.space_request.is_none());
         let reported_ms = report.map(|_| self.now_ms.saturating_sub(REPORT_LAG_MS));
         let mut needed_bytes = own.content.total_size_bytes;
         let earlier = updates

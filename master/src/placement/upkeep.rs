@@ -142,7 +142,7 @@ impl Round<'_> {
             let undeletable = report
                 .unsettled
                 .get(model)
-                .filter(|_| report.failed_deletions.contains(model));
+                .filter(|_| report.deletion_errors.contains_key(model));
             let is_pinned_again = undeletable.is_some_and(|held| {
                 state.pins_of(model).any(|(_, pin)| {
                     let version = pin.version(model);
@@ -165,7 +165,7 @@ impl Round<'_> {
         }
     }
 
-    /// Gives every published copy a placement. Intact copies of known models get theirs from [`crate::plan`].
+    /// Gives every published copy a placement. Intact copies of known models get theirs from [`crate::scheduler`].
     pub(super) fn record_unknown_copies(&mut self) {
         let (state, reports) = (self.state, self.reports);
         let inspected = self.memory.running.keys().filter_map(|lane| match lane {
@@ -174,11 +174,7 @@ impl Round<'_> {
         });
         let mut adopting: BTreeSet<_> = inspected.collect();
         let mut unusable = BTreeMap::<_, Vec<_>>::new();
-        for (node, report) in reports
-            .nodes
-            .iter()
-            .filter(|(_, report)| report.inventory_complete)
-        {
+        for (node, report) in reports.nodes.iter().filter(|(_, report)| report.is_ready) {
             for (model, held) in report
                 .unsettled
                 .iter()

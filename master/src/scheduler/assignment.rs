@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// A message to a node about one of its tasks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub(crate) struct Order {
     /// The model version.
     pub model: ModelRef,
     /// The model's generation.
@@ -25,7 +25,7 @@ pub struct Order {
 
 /// What a node is to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum OrderBody {
+pub(crate) enum OrderBody {
     /// Download from the source (`MODEL_DOWNLOAD` in the API).
     Acquire(DownloadPayload),
     /// Replicate from peers (the copy tasks in the API).
@@ -65,7 +65,7 @@ pub enum OrderBody {
 
 /// A node that can supply blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub(crate) struct Peer {
     /// The node's id.
     pub node: NodeId,
     /// The address of its data port.

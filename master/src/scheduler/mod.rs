@@ -1,7 +1,7 @@
 //! The task scheduler: what the leader does next, as a pure function of the replicated state and the nodes' reports.
 //!
 //! It has no clock and no I/O. It only proposes what the state lacks, so it converges: once its entries are applied, its
-//! assignments are recorded with [`Observed::sent`] and the nodes report nothing new, it returns nothing.
+//! assignments are recorded with [`Session::sent`] and the nodes report nothing new, it returns nothing.
 //!
 //! An entry that no longer matches the state is refused as stale, and an assignment that is lost is sent again in the node's
 //! next session. A caller that schedules again before the entries are applied gets the same entries again.
@@ -10,6 +10,7 @@ mod active;
 mod assignment;
 mod authorize;
 mod dispatch;
+mod meter;
 mod nodes;
 mod observed;
 mod peers;
@@ -18,20 +19,21 @@ mod routes;
 mod slots;
 mod space;
 mod stalls;
+mod summary;
 
-pub use assignment::{Order, OrderBody, Peer};
+pub(crate) use assignment::{Order, OrderBody, Peer};
 pub(crate) use nodes::OTHER_CONTENT;
-pub use observed::{
-    Carried, Damage, Held, HeldState, Observed, SchedulerConfig, Sent, Session, Space, StagedReport,
+pub(crate) use observed::{
+    Carried, Damage, Held, HeldState, Observed, SchedulerConfig, Sent, Session, Space, StagedReport, Task,
 };
-pub use peers::MAX_PEERS;
 pub(crate) use peers::{holds_other_content, holds_sealed};
 pub(crate) use ranks::{Level, Ranks};
 pub(crate) use routes::{Inbound, Obstacle};
 pub(crate) use slots::Levels;
 pub(crate) use space::REPORT_LAG_MS;
+pub(crate) use stalls::Reported;
 pub(crate) use stalls::ReportedWait;
-pub use stalls::{Reported, StallTimer as Standstill};
+pub(crate) use summary::{Capabilities, SpaceRequest, Summary};
 
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{
@@ -42,8 +44,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The scheduler. What it keeps between two rounds saves work, and changes no decision.
 #[derive(Debug, Default)]
-pub struct Scheduler {
-    /// Of the models that are being replicated.
+pub(crate) struct Scheduler {
+    /// The peer graphs of the models that are being replicated.
     graphs: BTreeMap<ModelRef, peers::Graph>,
     active: active::ActivePlacements,
 }
@@ -51,7 +53,7 @@ pub struct Scheduler {
 /// The decisions of one round.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Schedule {
-    /// For the log.
+    /// To be proposed to the log.
     pub mutations: Vec<Mutation>,
     /// To be sent in this order, each after the blobs that it names.
     pub assignments: Vec<(NodeId, Order)>,
@@ -64,7 +66,10 @@ impl Scheduler {
         let sessions = observed.sessions.iter();
         let ranks = match state.live_job_count() {
             0 => Ranks::default(),
-            _ => Ranks::new(state, sessions.map(|(id, session)| (id, session.all_waiters()))),
+            _ => Ranks::new(
+                state,
+                sessions.map(|(id, session)| (id, session.summary.all_waiters())),
+            ),
         };
         let mut round = Round {
             slots: slots::TransferSlots::new(state, observed, &ranks, now_ms),
@@ -116,7 +121,7 @@ struct Round<'a> {
     now_ms: u64,
     ranks: Ranks<'a>,
     slots: slots::TransferSlots<'a>,
-    /// Of the nodes on which this round has tried to start a transfer.
+    /// The claims on the disks of the nodes on which this round has tried to start a transfer.
     space: BTreeMap<&'a NodeId, space::Claims>,
     schedule: Schedule,
 }
@@ -148,4 +153,4 @@ impl Round<'_> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -169,7 +169,7 @@ impl<'a> Round<'a> {
                 held.state == HeldState::Partial && (held.from_inventory || (lacks_blocks && !may_be_late))
             }
         };
-        let damage = session.damaged.get(model);
+        let damage = session.summary.damaged.get(model);
         if !gone && damage.is_none() {
             return None;
         }

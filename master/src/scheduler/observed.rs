@@ -5,26 +5,27 @@
 
 use super::{
     assignment::{Order, OrderBody, Peer},
-    routes::{Inbound, Route},
+    meter::Meter,
+    routes::Route,
     stalls::{Reported, ReportedWait, StallTimer},
+    summary::Summary,
 };
-use mooncake_model_files::awaited::Waiter;
 use mooncake_proto::{
+    api::EngineReport,
     digest::Digest,
     ids::{ModelRef, NodeId},
     manifest::Seal,
     transport::{RDMA, TCP},
 };
-use mooncake_state::{Fence, TaskKind};
+use mooncake_state::{Fence, NodeTransports, TaskKind};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    num::NonZeroU32,
     sync::atomic::{AtomicU64, Ordering},
 };
 
 /// The leader's view of the nodes.
 #[derive(Clone, Debug)]
-pub struct Observed {
+pub(crate) struct Observed {
     /// When this master became leader, or noticed that it had been frozen. No timeout counts earlier time.
     pub leader_since_ms: u64,
     /// The timeouts.
@@ -34,16 +35,16 @@ pub struct Observed {
     /// The nodes whose session ended since [`Observed::leader_since_ms`]. They get no reconnect window.
     lost: BTreeSet<NodeId>,
     /// The nodes that are connected, and whose registration may be committed before their session opens.
-    pub(crate) registering: BTreeSet<NodeId>,
+    pub registering: BTreeSet<NodeId>,
     /// The nodes that do not reach this leader, each with the id of a master that it does reach.
-    pub(crate) cut_off: BTreeMap<NodeId, u64>,
+    pub cut_off: BTreeMap<NodeId, u64>,
     /// Leadership is about to move to a master that those nodes reach.
-    pub(crate) is_bypassed: bool,
+    pub is_bypassed: bool,
 }
 
 /// The scheduler's timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SchedulerConfig {
+pub(crate) struct SchedulerConfig {
     /// How long a new leader waits for nodes before it suspects them, or downloads a sealed model again.
     pub reconnect_window_ms: u64,
     /// How long a suspected node has to come back before it is down.
@@ -62,19 +63,16 @@ impl Default for SchedulerConfig {
     }
 }
 
-/// One open session.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Session {
+/// The leader's one record of a connected node: what the node has reported, and what it was sent.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Session {
     /// The incarnation that the node registered as.
     pub incarnation: u64,
     /// When it was opened.
     pub opened_ms: u64,
     /// The node has sent its whole inventory.
     pub inventory_complete: bool,
-    /// The last measurement of its disk.
-    pub space: Option<Space>,
-    /// Its `--max-transfers`, if it has a limit.
-    pub max_transfers: Option<NonZeroU32>,
+    pub summary: Summary,
     /// Its inventory.
     pub holdings: BTreeMap<ModelRef, Held>,
     /// The models that it has reported as absent in this session.
@@ -86,25 +84,16 @@ pub struct Session {
     /// The traffic of each model's latest replication. A node reports it again in each session, until it restarts.
     pub carried: BTreeMap<ModelRef, Carried>,
     /// For each of these: the bytes that compression saved, and the base of its deltas.
-    pub(crate) savings: BTreeMap<ModelRef, (u64, Option<ModelRef>)>,
-    /// Published copies that need repair.
-    pub damaged: BTreeMap<ModelRef, Damage>,
-    /// The node can send deltas.
-    pub(crate) compresses: bool,
-    /// The node has trusted keys.
-    pub(crate) requires_signatures: bool,
-    /// By copy: the pins whose link its trusted keys keep from moving there.
-    pub(crate) refused_pins: BTreeMap<ModelRef, Vec<String>>,
-    /// Its `--upload-limit` in bytes per second, or 0.
-    pub(crate) upload_limit: u64,
-    /// Whether other nodes can connect to it.
-    pub(crate) inbound: Inbound,
-    /// Of the running replications that have trouble connecting.
-    pub(crate) routes: BTreeMap<ModelRef, Route>,
-    /// The names that its engines wait for.
-    pub(crate) waiters: Vec<Waiter>,
-    /// The versions that its hub endpoint waits for, by the id of the pull.
-    pub(crate) pulls: BTreeMap<u64, Waiter>,
+    pub savings: BTreeMap<ModelRef, (u64, Option<ModelRef>)>,
+    /// The routes of the running replications that have trouble connecting.
+    pub routes: BTreeMap<ModelRef, Route>,
+    /// The tasks that the node has reported as running.
+    pub tasks: BTreeMap<ModelRef, Task>,
+    /// Its transports, if they have changed since it registered.
+    pub transports: Option<NodeTransports>,
+    pub engines: Vec<EngineReport>,
+    /// See [`mooncake_proto::names::NodeCatalog::passed_over`].
+    pub passed_over: Vec<ModelRef>,
     /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
     pub revision: u64,
     /// The models of the latest revisions, oldest first. It is complete from `recent_since` on.
@@ -115,9 +104,21 @@ pub struct Session {
 /// Changes that a session remembers, so that the scheduler need not look at its whole inventory again.
 const MAX_RECENT: usize = 32;
 
+/// The progress that a node has reported for the latest attempt of a task.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Task {
+    pub fence: Fence,
+    pub verified_bytes: u64,
+    pub objects_done: u64,
+    pub fetched_bytes: u64,
+    pub refetched_bytes: u64,
+    pub wait: Option<ReportedWait>,
+    pub meter: Meter,
+}
+
 /// What a node found wrong with a published copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Damage {
+pub(crate) struct Damage {
     /// Names the first damaged file.
     pub reason: String,
     /// Differs each time an intact copy becomes damaged.
@@ -126,7 +127,7 @@ pub struct Damage {
 
 /// The bytes that one replication has received from peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Carried {
+pub(crate) struct Carried {
     /// The attempt's fencing token.
     pub fence: Fence,
     /// All bytes, including those that were fetched twice.
@@ -151,7 +152,7 @@ impl Carried {
 
 /// A measurement of a node's disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Space {
+pub(crate) struct Space {
     /// Size of the filesystem.
     pub capacity_bytes: u64,
     /// Its free space.
@@ -162,7 +163,7 @@ pub struct Space {
 
 /// One model in a node's inventory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Held {
+pub(crate) struct Held {
     /// The model's generation.
     pub generation: u64,
     /// The manifest's digest.
@@ -185,7 +186,7 @@ pub struct Held {
 
 /// How complete a copy is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum HeldState {
+pub(crate) enum HeldState {
     /// Some verified blocks.
     Partial,
     /// Every block, not published.
@@ -196,7 +197,7 @@ pub enum HeldState {
 
 /// The last assignment of one model to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sent {
+pub(crate) struct Sent {
     /// Its fencing token.
     pub fence: Fence,
     /// The kind of its task. `None` once that was revoked or has reported its end.
@@ -237,27 +238,9 @@ impl Observed {
         let session = Session {
             incarnation,
             opened_ms: now_ms,
-            inventory_complete: false,
-            space: None,
-            max_transfers: None,
-            holdings: BTreeMap::new(),
-            absent: BTreeSet::new(),
-            reported: BTreeSet::new(),
-            sent: BTreeMap::new(),
-            carried: BTreeMap::new(),
-            savings: BTreeMap::new(),
-            damaged: BTreeMap::new(),
-            compresses: false,
-            requires_signatures: false,
-            refused_pins: BTreeMap::new(),
-            upload_limit: 0,
-            inbound: Inbound::default(),
-            routes: BTreeMap::new(),
-            waiters: Vec::new(),
-            pulls: BTreeMap::new(),
             revision,
-            recent: VecDeque::new(),
             recent_since: revision,
+            ..Session::default()
         };
         self.lost.remove(&node);
         self.sessions.insert(node.clone(), session);
@@ -269,13 +252,6 @@ impl Observed {
         self.registering.remove(node);
         if self.sessions.remove(node).is_some() {
             self.lost.insert(node.clone());
-        }
-    }
-
-    /// Records that an assignment was handed to the node's session.
-    pub fn sent(&mut self, node: &NodeId, order: &Order, now_ms: u64) {
-        if let Some(session) = self.sessions.get_mut(node) {
-            session.sent(order, now_ms);
         }
     }
 
@@ -310,10 +286,6 @@ fn next_revision() -> u64 {
 }
 
 impl Session {
-    pub(crate) fn all_waiters(&self) -> Vec<Waiter> {
-        self.waiters.iter().chain(self.pulls.values()).copied().collect()
-    }
-
     fn note_change(&mut self, model: &ModelRef) {
         self.revision = next_revision();
         self.recent.retain(|(_, other)| other != model);
@@ -374,7 +346,7 @@ impl Session {
                 from_inventory: false,
             };
             self.holdings.insert(model.clone(), held);
-            self.damaged.remove(model);
+            self.summary.damaged.remove(model);
             self.absent.remove(model);
             self.reported(model);
         }
@@ -399,7 +371,7 @@ impl Session {
         }
     }
 
-    /// See [`Observed::sent`].
+    /// Records that an assignment was handed to the node's connection.
     pub fn sent(&mut self, order: &Order, now_ms: u64) {
         let begun = Sent::new(order.fence, now_ms);
         let begun = match &order.body {
@@ -515,7 +487,7 @@ impl Session {
 
 /// A task's report of a published copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct StagedReport {
+pub(crate) struct StagedReport {
     /// The model's generation.
     pub generation: u64,
     /// The manifest's digest.

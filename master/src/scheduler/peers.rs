@@ -1,7 +1,7 @@
 //! Chooses a node's peers: its neighbors in the [`Mesh`] of all nodes that have or fetch the model.
 //!
-//! A model's graph is rebuilt only when a member comes or goes. Each round compares every running replication's list, of at most
-//! [`MAX_PEERS`], with the one that it was sent.
+//! A model's graph is rebuilt only when a member comes or goes. Each round compares every running replication's list, whose length
+//! the mesh bounds, with the one that it was sent.
 
 use super::{
     assignment::Peer,
@@ -15,13 +15,6 @@ use mooncake_proto::{
 };
 use mooncake_state::{Artifact, Placement, State, TaskKind};
 use std::collections::{BTreeMap, BTreeSet};
-
-/// The most peers of one node. A swarm needs no more to use its links, and the leader's work per node stays constant.
-pub const MAX_PEERS: usize = if mesh::MAX_NEIGHBOURS > mesh::EVERYBODY {
-    mesh::MAX_NEIGHBOURS
-} else {
-    mesh::EVERYBODY
-};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
@@ -93,7 +86,7 @@ impl<'a> Candidates<'a> {
             let session = observed
                 .sessions
                 .get(id)
-                .filter(|session| !session.damaged.contains_key(model));
+                .filter(|session| !session.summary.damaged.contains_key(model));
             let held = session.and_then(|session| session.holdings.get(model));
             placement.state == PlacementState::Planned
                 && placement.kind == TaskKind::Replicate

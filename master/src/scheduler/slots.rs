@@ -93,7 +93,7 @@ impl<'a> TransferSlots<'a> {
                 let is_fetching = is_running && !placement.whole && !session.has_every_byte(model, artifact);
                 let is_known = placement.authorised_ms >= session.opened_ms
                     || now_ms >= session.opened_ms + RECONNECT_MS;
-                let is_repair = session.damaged.contains_key(model);
+                let is_repair = session.summary.damaged.contains_key(model);
                 // The placement planner starts a network's own download only a few times.
                 let can_resume = !is_download || (!is_available && can_resume(state, placement, timer));
                 let can_yield = is_fetching && is_known && can_resume && !is_repair;
@@ -146,7 +146,7 @@ impl<'a> TransferSlots<'a> {
             .unwrap_or(usize::MAX)
     }
 
-    /// Whether a queued transfer may start. If it has begun or is a repair, and has the best rank, no lower one keeps it waiting.
+    /// Whether a queued transfer may start. A started transfer or a repair that has the best rank never waits for lower ranks.
     pub fn admits(&self, node: &NodeId, queued: &Transfer<'_>) -> bool {
         let (limit, session) = (self.limit(node), &self.observed.sessions[node]);
         if !queued.is_download && (!queued.needs_slot || limit == usize::MAX) {
@@ -155,7 +155,8 @@ impl<'a> TransferSlots<'a> {
         let others = || self.on(node).iter().filter(|other| other.model != queued.model);
         let is_ahead = |other: &&Transfer<'_>| other.rank <= queued.rank;
         let staying = || others().filter(|other| is_ahead(other) || !other.can_yield);
-        let has_begun = others().count() < self.on(node).len() || session.damaged.contains_key(queued.model);
+        let has_begun =
+            others().count() < self.on(node).len() || session.summary.damaged.contains_key(queued.model);
         let has_slot = staying().filter(|other| other.needs_slot).count() < limit
             || (has_begun && !others().filter(is_ahead).any(|other| other.needs_slot));
         let can_download = |others: usize| !queued.is_download || others < MAX_ACQUISITIONS;
@@ -167,7 +168,10 @@ impl<'a> TransferSlots<'a> {
                 sum.saturating_add(it.unreported_bytes)
             });
             session.holdings.contains_key(queued.model)
-                || session.space.is_none_or(|space| space.free_bytes >= needed_bytes)
+                || session
+                    .summary
+                    .space
+                    .is_none_or(|space| space.free_bytes >= needed_bytes)
         };
         has_slot
             && can_download(staying().filter(|it| it.is_download && !it.is_paused).count())
@@ -199,7 +203,7 @@ impl<'a> TransferSlots<'a> {
     }
 }
 
-/// Of one node's transfers, best rank first: those to stop.
+/// Chooses which of one node's transfers to stop. They are sorted by rank, best first.
 fn over_limit<'a>(transfers: &[Transfer<'a>], limit: usize) -> BTreeSet<&'a ModelRef> {
     // The best rank always runs, even beside lower ones that took its slot and cannot yield.
     let lowest = |running: &[&Transfer<'a>], limit: usize| {
@@ -262,7 +266,7 @@ impl Session {
 impl Observed {
     fn max_transfers(&self, state: &State, node: &NodeId) -> Option<usize> {
         let session = self.sessions.get(node)?;
-        let limit = session.max_transfers?.get() as usize;
+        let limit = session.summary.capabilities.max_transfers?.get() as usize;
         (state.node(node)?.incarnation == session.incarnation).then_some(limit)
     }
 

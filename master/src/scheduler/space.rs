@@ -45,7 +45,7 @@ impl<'a> Round<'a> {
             return Some(0);
         }
         let (bytes, level) = (artifact.total_size_bytes, Some(transfer.rank.level()));
-        if let Some(space) = session.space.filter(|_| claims.level > level) {
+        if let Some(space) = session.summary.space.filter(|_| claims.level > level) {
             let sizes = state.live_jobs_on(id).map(|(_, job)| job.total_size_bytes);
             if *claims
                 .wanted_bytes
@@ -68,7 +68,11 @@ impl<'a> Round<'a> {
             // Only the node knows how much it can free. It refuses the task if that is too little.
             return Some(0);
         }
-        let Some(space) = session.space.filter(|space| space.measured_ms > node.free_at_ms) else {
+        let Some(space) = session
+            .summary
+            .space
+            .filter(|space| space.measured_ms > node.free_at_ms)
+        else {
             // The state machine fails the attempt, and gives the figures.
             return Some(bytes);
         };

@@ -40,7 +40,7 @@ const MAX_FRUITLESS_DOWNLOADS: u32 = 3;
 
 /// When a running attempt last made progress, and what it waits for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StallTimer {
+pub(crate) struct StallTimer {
     since_ms: u64,
     /// When bytes last arrived, even if they completed no block.
     pub(super) fetched_ms: u64,
@@ -52,7 +52,7 @@ pub struct StallTimer {
     /// When it last stopped yielding its link.
     resumed_ms: Option<u64>,
     /// `None` until the node has reported.
-    pub(crate) wait: Option<ReportedWait>,
+    pub wait: Option<ReportedWait>,
 }
 
 /// What a node says that an attempt waits for.
@@ -69,7 +69,7 @@ pub(crate) struct ReportedWait {
 
 /// What a node reports of a running attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reported {
+pub(crate) struct Reported {
     /// The bytes that matched their block digests. It falls when some of them prove wrong.
     pub verified_bytes: u64,
     /// The bytes that this attempt has hashed for declared checksums. It only grows.

@@ -6,6 +6,7 @@ use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::{JobId, ModelRef, NodeId},
     manifest::{Checksum, Manifest, ManifestFile, ObjectIds, Seal, Sources},
+    mesh,
 };
 use mooncake_state::{
     BlobRef, CreateJob, Failure, Fence, Job, NodeAbout, Reply, ReportId, SUPPORTED_CLUSTER_VERSION, State,
@@ -22,6 +23,12 @@ mod slots;
 mod sources;
 mod stalls;
 
+/// The most peers that the mesh gives one node.
+pub(crate) const MAX_PEERS: usize = if mesh::MAX_NEIGHBOURS > mesh::EVERYBODY {
+    mesh::MAX_NEIGHBOURS
+} else {
+    mesh::EVERYBODY
+};
 const MIB: u64 = 1 << 20;
 const BLOCK: u32 = 256 << 10;
 
@@ -175,7 +182,7 @@ impl Sim {
             session.hold(model.clone(), Some(held.clone()));
         }
         session.inventory_complete = true;
-        session.max_transfers = self.fakes[&id].max_transfers;
+        session.summary.capabilities.max_transfers = self.fakes[&id].max_transfers;
     }
 
     /// The process dies: tasks are gone, the disk stays.
@@ -268,7 +275,11 @@ impl Sim {
         for (node, order) in &schedule.assignments {
             assert!(order.blobs().iter().all(|blob| self.state.blob(blob).is_some()));
             self.obey(node, order);
-            self.observed.sent(node, order, self.now);
+            self.observed
+                .sessions
+                .get_mut(&node)
+                .unwrap()
+                .sent(order, self.now);
         }
         self.levels = schedule.levels.clone();
         schedule
@@ -370,7 +381,7 @@ impl Sim {
                 let session = self.observed.sessions.get_mut(&id).unwrap();
                 session.set_wait(&model, fence, reported, self.now);
             }
-            // The placement scheduler would have it check its existing copies.
+            // The placement planner would have it check its existing copies.
             let jobs = self.state.live_jobs_on(&id);
             let checks = jobs.filter(|(_, job)| self.state.pending_checks(job).any(|(node, _)| *node == id));
             for (job, model) in Vec::from_iter(checks.map(|(id, job)| (id.clone(), job.model.clone()))) {

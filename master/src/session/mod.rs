@@ -2,7 +2,7 @@
 //!
 //! Guaranteed: one live client per node id; assignments go only to sessions with a committed registration; an
 //! assignment's blobs precede it, once per session; heartbeats overtake other frames in both directions. Not
-//! guaranteed: that an assignment arrives. Sends count for one session only, and the planner resends in the next.
+//! guaranteed: that an assignment arrives. Sends count for one session only, and the scheduler resends in the next.
 
 mod identity;
 mod names;
@@ -11,6 +11,5 @@ mod policy;
 mod standby;
 mod stream;
 
-pub use crate::leader::Sessions;
 pub(crate) use policy::announce_policy;
-pub use stream::serve;
+pub(crate) use stream::serve;

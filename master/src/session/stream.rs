@@ -45,7 +45,7 @@ const MAX_SESSIONS: usize = 10_000;
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Frames that wait for the network, per session: with blobs at most a few MiB.
 const FRAME_QUEUE: usize = 8;
-/// Assignments queued behind blobs, per session. A full queue makes the planner retry.
+/// Assignments queued behind blobs, per session. A full queue makes the scheduler retry.
 const ORDER_QUEUE: usize = 256;
 /// Queued heartbeats: one in flight, one due, and the response to the node's.
 const HEARTBEAT_QUEUE: usize = 3;
@@ -57,7 +57,7 @@ const SILENCE_CHECKS: u32 = 4;
 const OWN_STALL: Duration = Duration::from_secs(1);
 
 /// Serves the sessions that come in until `cancel`.
-pub async fn serve<S>(
+pub(crate) async fn serve<S>(
     ctx: Arc<MasterContext>,
     incoming: S,
     cancel: CancellationToken,
@@ -178,7 +178,6 @@ impl Opening {
         };
         let calls = Arc::new(Calls::new(&self.frames, self.ctx.options.no_progress));
         let push_address = (register.push_url.clone(), register.push_secret.clone());
-        let last_masters = register.master_disk_ids.clone();
         let (node, about) = match convert::register(&register) {
             Ok(checked) => checked,
             Err(why) => return self.refuse("invalid_register", &why).await,
@@ -192,10 +191,7 @@ impl Opening {
         }
         let (orders, order_queue) = mpsc::channel(ORDER_QUEUE);
         let is_new = self.ctx.consensus.state().node(&node).is_none();
-        match self
-            .register(&node, &register, &last_masters, about, orders)
-            .await
-        {
+        match self.register(&node, &register, about, orders).await {
             Ok((number, leadership, incarnation)) => {
                 self.ctx
                     .sessions
@@ -204,7 +200,7 @@ impl Opening {
                 if is_new {
                     self.ctx.sessions.facts_mut().expect_no_engines(&node, number);
                 }
-                let session = Session {
+                let session = Registered {
                     node,
                     number,
                     incarnation,
@@ -241,8 +237,8 @@ impl Opening {
             .await;
     }
 
-    async fn serve(mut self, session: Session, order_queue: mpsc::Receiver<Order>) {
-        let Session {
+    async fn serve(mut self, session: Registered, order_queue: mpsc::Receiver<Order>) {
+        let Registered {
             node,
             number,
             incarnation,
@@ -320,7 +316,7 @@ impl Opening {
     }
 
     /// Takes frames in until the session ends. Heartbeats get their response even while the frames before them wait.
-    async fn listen(&mut self, session: &Session) -> End {
+    async fn listen(&mut self, session: &Registered) -> End {
         let (ctx, mut backlog) = (self.ctx.clone(), VecDeque::new());
         // Set when the stream has ended. The frames before the end still count.
         let mut closed = None;
@@ -417,8 +413,8 @@ impl Opening {
         }));
     }
 
-    fn take(&mut self, session: &Session, frame: pb::NodeFrame) -> Result<Option<End>, Violation> {
-        let Session { node, number, .. } = session;
+    fn take(&mut self, session: &Registered, frame: pb::NodeFrame) -> Result<Option<End>, Violation> {
+        let Registered { node, number, .. } = session;
         let (ctx, number) = (&self.ctx, *number);
         match frame.body {
             Some(node_frame::Body::Heartbeat(beat)) => {
@@ -505,7 +501,8 @@ impl Opening {
     }
 }
 
-struct Session {
+/// A stream whose node has been registered.
+struct Registered {
     node: NodeId,
     number: u64,
     incarnation: u64,

@@ -23,29 +23,29 @@ impl Facts {
         let engines = engines.filter(|engines| engines.len() <= MAX_NODE_ENGINES);
         let engines =
             engines.ok_or_else(|| Violation("its list of engines is unreadable or too long".into()))?;
-        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
-            connected.engines = engines;
+        if let Some(session) = self.session_mut(node, number) {
+            session.engines = engines;
         }
         Ok(())
     }
 
     /// Whether the node has been connected for long enough that all of its engines have reported.
     pub(crate) fn knows_engines_of(&self, node: &NodeId) -> bool {
-        let connected = self.connected.get(node);
-        connected.is_some_and(|c| c.lost.is_none() && c.engines_due <= Instant::now())
+        self.live_connection(node)
+            .is_some_and(|c| c.engines_due <= Instant::now())
     }
 
     /// For a node that is new to the cluster, and so has no engines from an earlier session.
     pub(crate) fn expect_no_engines(&mut self, node: &NodeId, number: u64) {
-        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
-            connected.engines_due = Instant::now();
+        if let Some(connection) = self.connection_mut(node, number) {
+            connection.engines_due = Instant::now();
         }
     }
 
     /// The engines of the connected nodes.
     pub(crate) fn engine_reports(&self) -> impl Iterator<Item = (&NodeId, &EngineReport)> {
-        let connected = self.connected.iter().filter(|(_, c)| c.lost.is_none());
-        connected.flat_map(|(node, connected)| connected.engines.iter().map(move |report| (node, report)))
+        self.live_sessions()
+            .flat_map(|(node, session, _)| session.engines.iter().map(move |report| (node, report)))
     }
 
     pub(crate) fn set_passed_over(
@@ -56,17 +56,17 @@ impl Facts {
     ) -> Result<(), Violation> {
         let models = serde_json::from_slice(json)
             .map_err(|_| Violation("its list of incomplete versions is unreadable".into()))?;
-        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
-            connected.passed_over = models;
+        if let Some(session) = self.session_mut(node, number) {
+            session.passed_over = models;
         }
         Ok(())
     }
 
-    /// By version: the nodes that serve engines an earlier one by its name.
+    /// By version: the nodes that resolve its name to an earlier version, because their copy of it is incomplete.
     pub(crate) fn passed_over(&self) -> BTreeMap<ModelRef, Vec<NodeId>> {
         let mut nodes = BTreeMap::<_, Vec<_>>::new();
-        for (node, connected) in &self.connected {
-            for model in &connected.passed_over {
+        for (node, session) in &self.observed.sessions {
+            for model in &session.passed_over {
                 nodes.entry(model.clone()).or_default().push(node.clone());
             }
         }
@@ -74,17 +74,13 @@ impl Facts {
     }
 
     pub(crate) fn set_push_address(&mut self, node: &NodeId, number: u64, address: PushAddress) {
-        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
-            connected.push_address = Some(address).filter(|(url, _)| !url.is_empty());
+        if let Some(connection) = self.connection_mut(node, number) {
+            connection.push_address = Some(address).filter(|(url, _)| !url.is_empty());
         }
     }
 
     fn push_address(&self, node: &NodeId) -> Option<&PushAddress> {
-        self.connected
-            .get(node)
-            .filter(|c| c.lost.is_none())?
-            .push_address
-            .as_ref()
+        self.live_connection(node)?.push_address.as_ref()
     }
 
     pub(crate) fn accepts_pushes(&self, node: &NodeId) -> bool {

@@ -2,8 +2,8 @@
 
 use super::{Facts, Violation, convert};
 use crate::{
-    leader::{NodeReport, Reports, SpaceRequest},
-    scheduler::Inbound,
+    leader::{NodeReport, Reports},
+    scheduler::{Inbound, SpaceRequest},
 };
 use mooncake_proto::{
     ids::{ModelRef, NodeId},
@@ -20,20 +20,12 @@ use std::{
 impl Facts {
     /// Takes time in proportion to the nodes, not to their copies.
     pub(crate) fn reports(&self) -> Reports {
-        let nodes = self.observed.sessions.iter().filter_map(|(id, session)| {
-            let connected = self
-                .connected
-                .get(id)
-                .filter(|connected| connected.lost.is_none())?;
-            let report = NodeReport {
-                session: connected.number,
-                inventory_complete: session.inventory_complete && connected.is_examined,
-                failed_deletions: connected.deletion_errors.keys().cloned().collect(),
-                space: connected.space.clone(),
-                policy_revision: connected.policy_revision.load(Relaxed),
-                ..NodeReport::of(session, self.unrecorded.get(id))
-            };
-            Some((id.clone(), report))
+        let nodes = self.live_sessions().map(|(id, session, connection)| {
+            let policy_revision = connection.policy_revision.load(Relaxed);
+            (
+                id.clone(),
+                NodeReport::new(session, self.unrecorded.get(id), policy_revision),
+            )
         });
         Reports {
             nodes: nodes.collect(),
@@ -46,28 +38,24 @@ impl Facts {
     /// The connected nodes that accept no connections.
     pub(crate) fn outbound_only_nodes(&self) -> Vec<NodeId> {
         let sessions = self.observed.sessions.iter();
-        let closed =
-            sessions.filter(|(id, session)| session.inbound == Inbound::Closed && self.is_connected(id));
+        let closed = sessions
+            .filter(|(id, session)| session.summary.inbound == Inbound::Closed && self.is_connected(id));
         closed.map(|(id, _)| id.clone()).collect()
     }
 
     /// Where the node's session records [`NodeReport::policy_revision`].
     pub(crate) fn policy_revision(&self, node: &NodeId) -> Arc<AtomicU64> {
-        let connected = self.connected.get(node);
-        connected.map_or_else(Arc::default, |connected| connected.policy_revision.clone())
+        let connection = self.connections.get(node);
+        connection.map_or_else(Arc::default, |connection| connection.policy_revision.clone())
     }
 
-    /// Takes the result of comparing the inventories, as they are now, with the state. Returns whether it is news.
+    /// Takes the result of comparing the inventories, as they are now, with the state. Returns whether it has changed.
     pub(crate) fn set_unrecorded(&mut self, unrecorded: BTreeMap<NodeId, BTreeSet<ModelRef>>) -> bool {
         let mut changed = self.unrecorded != unrecorded;
         self.unrecorded = unrecorded;
-        for (id, connected) in self.connected.iter_mut().filter(|(_, c)| !c.is_examined) {
-            connected.is_examined = self
-                .observed
-                .sessions
-                .get(id)
-                .is_some_and(|s| s.inventory_complete);
-            changed |= connected.is_examined;
+        for session in self.observed.sessions.values_mut() {
+            changed |= session.inventory_complete && !session.summary.is_ready;
+            session.summary.is_ready = session.inventory_complete;
         }
         changed
     }
@@ -94,15 +82,15 @@ impl Facts {
             best_effort: request.best_effort,
             candidates,
         };
-        if let Some(connected) = self.connected.get_mut(node).filter(|c| c.number == number) {
-            connected.space = (request.needed_bytes > 0).then(|| Arc::new(request));
+        if let Some(session) = self.session_mut(node, number) {
+            session.summary.space_request = (request.needed_bytes > 0).then(|| Arc::new(request));
         }
         Ok(())
     }
 
     pub(crate) fn close_space_request(&mut self, node: &NodeId, id: u64) {
-        if let Some(connected) = self.connected.get_mut(node) {
-            connected.space.take_if(|request| request.id == id);
+        if let Some(session) = self.observed.sessions.get_mut(node) {
+            session.summary.space_request.take_if(|request| request.id == id);
         }
     }
 }

@@ -1,47 +1,36 @@
 //! Takes in the nodes' inventories and task reports.
 
-use super::{Facts, Task, Violation, convert};
+use super::{Facts, Violation, convert};
 use crate::{
     metrics::{self, Metrics},
-    scheduler::{Carried, Damage, HeldState, Reported, StagedReport},
+    scheduler::{Carried, Damage, HeldState, Reported, ReportedWait, Session, StagedReport, Task},
 };
 use mooncake_proto::{
     MAX_SOURCE_PAUSE,
     failure::Code,
     ids::{ModelRef, NodeId},
-    manifest::MAX_URL_BYTES,
+    manifest::{MAX_URL_BYTES, Seal},
     pb::session as pb,
     text::cut,
 };
 use mooncake_state::{
-    Cause, Failure, Fence, ReportId, State,
+    Artifact, Cause, Failure, Fence, ReportId, State,
     log::{Entry, ExtraDigests, Mutation},
 };
 use std::time::Instant;
 
-/// Reports that wait for the log, over all nodes: each is a task's end, so this is the number of tasks that may
-/// end at one moment. A session that would exceed it is closed and reports again.
+/// The most tasks, over all nodes, whose end can wait for the log. A session that would exceed it is closed, and its node
+/// reports again.
 const MAX_PENDING_REPORTS: usize = 65_536;
-/// Model versions one node may name.
+/// The most model versions in one node's inventory.
 pub(super) const MAX_HOLDINGS: usize = 100_000;
-/// Tasks of one node that have not ended: more than live jobs could want of it.
+/// The most running tasks of one node. Live jobs cannot assign it that many.
 pub(super) const MAX_TASKS: usize = 100_000;
 /// Bad sources of one report that are logged.
 const MAX_BAD_SOURCES: usize = 16;
 
-fn contradiction(path: &str) -> pb::Failure {
-    pb::Failure {
-        code: Code::ChecksumMismatch.name().into(),
-        message: format!(
-            "'{}' does not have the declared checksum. Restore the file, or correct the manifest",
-            cut(path)
-        ),
-        ..pb::Failure::default()
-    }
-}
-
 impl Facts {
-    /// What the node holds.
+    /// Records a part of the node's inventory, or changes to it.
     pub(crate) fn holdings(
         &mut self,
         node: &NodeId,
@@ -50,17 +39,14 @@ impl Facts {
         complete: bool,
         (now, now_ms): (Instant, u64),
     ) -> Result<(), Violation> {
-        if !self.is_current(node, number) {
-            return Ok(());
-        }
-        let Some(session) = self.observed.sessions.get_mut(node) else {
+        let Some(session) = self.session_mut(node, number) else {
             return Ok(());
         };
         for mut holding in holdings {
             let (damage, mut pins) = (holding.damage.take(), std::mem::take(&mut holding.refused_pins));
             let (model, held) = convert::holding(holding).map_err(Violation)?;
             if let Some(held) = held.as_ref().filter(|h| h.state == HeldState::Partial)
-                && let Some(task) = self.tasks.get_mut(node).and_then(|tasks| tasks.get_mut(&model))
+                && let Some(task) = session.tasks.get_mut(&model)
             {
                 task.verified_bytes = held.verified_bytes;
                 task.meter.add(now, held.verified_bytes);
@@ -68,22 +54,23 @@ impl Facts {
                     verified_bytes: held.verified_bytes,
                     ..Reported::default()
                 };
-                session.moved(&model, task.fence, reported, now_ms);
+                let fence = task.fence;
+                session.moved(&model, fence, reported, now_ms);
             }
             match damage.filter(|_| held.is_some()) {
-                Some(pb::Damage { reason, id }) => session.damaged.insert(
+                Some(pb::Damage { reason, id }) => session.summary.damaged.insert(
                     model.clone(),
                     Damage {
                         reason: convert::bounded(reason),
                         id,
                     },
                 ),
-                None => session.damaged.remove(&model),
+                None => session.summary.damaged.remove(&model),
             };
             pins.truncate(mooncake_state::MAX_PINS);
             match pins.is_empty() {
-                true => session.refused_pins.remove(&model),
-                false => session.refused_pins.insert(model.clone(), pins),
+                true => session.summary.refused_pins.remove(&model),
+                false => session.summary.refused_pins.insert(model.clone(), pins),
             };
             session.hold(model, held);
         }
@@ -96,7 +83,7 @@ impl Facts {
         Ok(())
     }
 
-    /// A task's progress, or its end: the end waits for the log.
+    /// Records a task's progress. If the task has ended, it also queues the entry that says so.
     pub(crate) fn report(
         &mut self,
         state: &State,
@@ -106,209 +93,261 @@ impl Facts {
         report: pb::TaskReport,
         (now, now_ms): (Instant, u64),
     ) -> Result<(), Violation> {
-        if !self.is_current(node, number) {
-            return Ok(());
-        }
-        let Some(session) = self.observed.sessions.get_mut(node) else {
+        let Some(session) = self.session_mut(node, number) else {
             return Ok(());
         };
-        let (outcome, kind) = (report.outcome(), report.kind());
-        let model = report
-            .model
-            .ok_or_else(|| Violation("a report without a model".into()))?;
-        let model = convert::model(model).map_err(Violation)?;
-        let fence: Fence = report
-            .fence
-            .ok_or_else(|| Violation("a report without a fence".into()))?
-            .into();
-        let seal = report.seal.map(convert::seal).transpose().map_err(Violation)?;
-        let id = ReportId {
-            model: model.clone(),
-            generation: report.generation,
-            node: node.clone(),
-            incarnation: session.incarnation,
-            fence,
-        };
-        for bad in report.bad_sources.iter().take(MAX_BAD_SOURCES) {
+        let report = Report::parse(report, state, now_ms).map_err(Violation)?;
+        for bad in report.wire.bad_sources.iter().take(MAX_BAD_SOURCES) {
             metrics.bad_sources.inc();
-            tracing::warn!(%node, %model, source = bad.source, reason = bad.reason, "a node reports a bad source");
+            tracing::warn!(%node, model = %report.model, source = bad.source, reason = bad.reason, "a node reports a bad source");
         }
+        report.record_progress(session, metrics, now, now_ms)?;
+        report.record_traffic(session, state);
+        let has_new_routes =
+            session.set_unreachable(&report.model, report.fence, &report.wire.unreachable_peers);
+        let entry = report.decide(node).map(|end| {
+            report.record_end(session, &end);
+            report.entry(end, node, session.incarnation, now_ms)
+        });
+        self.has_new_routes |= has_new_routes;
+        if entry.is_some() && self.pending.len() >= MAX_PENDING_REPORTS {
+            return Err(Violation("too many reports wait for the log".into()));
+        }
+        self.pending.extend(entry);
+        Ok(())
+    }
+}
 
-        let artifact = state
-            .artifact(&model)
-            .filter(|a| a.generation == report.generation);
-        // More than there is is no progress of anything.
+/// A task report that has been validated.
+struct Report<'a> {
+    model: ModelRef,
+    /// `None` unless the state has the generation that the report is about.
+    artifact: Option<&'a Artifact>,
+    fence: Fence,
+    /// At most the model's size.
+    verified_bytes: u64,
+    source_pause_ms: u64,
+    wait: Option<ReportedWait>,
+    /// `None` while the task runs.
+    end: Option<End>,
+    /// The remaining fields.
+    wire: pb::TaskReport,
+}
+
+/// How a task has ended. After `Acquired`, the node still has to publish the copy.
+#[derive(Clone)]
+enum End {
+    Acquired(Seal),
+    Staged { seal: Seal, local_path: String },
+    Failed(pb::Failure),
+}
+
+impl<'a> Report<'a> {
+    fn parse(mut wire: pb::TaskReport, state: &'a State, now_ms: u64) -> Result<Self, String> {
+        let model = convert::model(wire.model.take().ok_or("a report without a model")?)?;
+        let fence = wire.fence.ok_or("a report without a fence")?.into();
+        let seal = wire.seal.take().map(convert::seal).transpose()?;
+        let outcome = wire.outcome();
+        let missing = |what: &str| format!("a report of {outcome:?} without {what}");
+        let end = match outcome {
+            pb::TaskOutcome::Unspecified => return Err("a report without an outcome".into()),
+            pb::TaskOutcome::Running => None,
+            pb::TaskOutcome::Acquired => Some(End::Acquired(seal.ok_or_else(|| missing("a seal"))?)),
+            pb::TaskOutcome::Staged => Some(End::Staged {
+                seal: seal.ok_or_else(|| missing("a seal"))?,
+                local_path: convert::bounded(std::mem::take(&mut wire.local_path)),
+            }),
+            pb::TaskOutcome::Failed => Some(End::Failed(
+                wire.failure.take().ok_or_else(|| missing("a reason"))?,
+            )),
+        };
+        let artifact = state.artifact(&model).filter(|a| a.generation == wire.generation);
         let total_bytes = artifact.map_or(u64::MAX, |a| a.total_size_bytes);
-        let verified_bytes = report.verified_bytes.min(total_bytes);
-        let tasks = self.tasks.entry(node.clone()).or_default();
-        if tasks.len() >= MAX_TASKS && !tasks.contains_key(&model) {
+        let source_pause_ms = u64::from(wire.source_pause_s).min(MAX_SOURCE_PAUSE.as_secs()) * 1000;
+        let wait = wire.wait.take();
+        Ok(Self {
+            model,
+            artifact,
+            fence,
+            verified_bytes: wire.verified_bytes.min(total_bytes),
+            source_pause_ms,
+            wait: wait.map(|wait| convert::wait(wait, now_ms + source_pause_ms, wire.can_resume)),
+            end,
+            wire,
+        })
+    }
+
+    /// Updates the task's counters, the metrics and the stall timer.
+    fn record_progress(
+        &self,
+        session: &mut Session,
+        metrics: &Metrics,
+        now: Instant,
+        now_ms: u64,
+    ) -> Result<(), Violation> {
+        let (model, fence, wire) = (&self.model, self.fence, &self.wire);
+        if session.tasks.len() >= MAX_TASKS && !session.tasks.contains_key(model) {
             return Err(Violation(format!(
                 "it reports more than {MAX_TASKS} tasks at once"
             )));
         }
-        let task = tasks.entry(model.clone()).or_default();
-        // The refusal of an order that a later one has overtaken says nothing of the task that runs.
-        let is_overtaken = fence < task.fence;
+        let task = session.tasks.entry(model.clone()).or_default();
         if fence > task.fence {
             *task = Task {
                 fence,
                 ..Task::default()
             };
         }
-        let from = if kind == pb::TaskKind::Acquire {
-            metrics::From::Source
-        } else {
-            metrics::From::Peer
-        };
-        if report.fetched_bytes > task.fetched_bytes {
-            session.fetched(&model, fence, now_ms);
-        }
-        if !is_overtaken {
-            metrics.fetched(from, report.fetched_bytes.saturating_sub(task.fetched_bytes));
+        let has_fetched = wire.fetched_bytes > task.fetched_bytes;
+        // A report with a lower token refuses an outdated assignment, and says nothing about the running task.
+        if fence == task.fence {
+            let from = match wire.kind() {
+                pb::TaskKind::Acquire => metrics::From::Source,
+                _ => metrics::From::Peer,
+            };
+            metrics.fetched(from, wire.fetched_bytes.saturating_sub(task.fetched_bytes));
             metrics
                 .refetched_bytes
-                .inc_by(report.refetched_bytes.saturating_sub(task.refetched_bytes));
-            task.fetched_bytes = task.fetched_bytes.max(report.fetched_bytes);
-            task.refetched_bytes = task.refetched_bytes.max(report.refetched_bytes);
-            task.verified_bytes = verified_bytes;
-            task.objects_done = report.objects_done;
+                .inc_by(wire.refetched_bytes.saturating_sub(task.refetched_bytes));
+            task.fetched_bytes = task.fetched_bytes.max(wire.fetched_bytes);
+            task.refetched_bytes = task.refetched_bytes.max(wire.refetched_bytes);
+            task.verified_bytes = self.verified_bytes;
+            task.objects_done = wire.objects_done;
+            task.wait.clone_from(&self.wait);
             // A task reports zero until it has opened its partial copy, whose bytes are no throughput.
-            if verified_bytes > 0
-                || session
-                    .holdings
-                    .get(&model)
-                    .is_none_or(|held| held.verified_bytes == 0)
-            {
-                task.meter.add(now, verified_bytes);
+            let held_bytes = session.holdings.get(model).map_or(0, |held| held.verified_bytes);
+            if self.verified_bytes > 0 || held_bytes == 0 {
+                task.meter.add(now, self.verified_bytes);
             }
         }
-        let reported = Reported {
-            verified_bytes,
-            checked_bytes: report.checked_bytes,
-        };
-        session.moved(&model, fence, reported, now_ms);
-        let source_pause_ms = u64::from(report.source_pause_s).min(MAX_SOURCE_PAUSE.as_secs()) * 1000;
-        let wait = report
-            .wait
-            .map(|wait| convert::wait(wait, now_ms + source_pause_ms, report.can_resume));
-        if !is_overtaken {
-            task.wait.clone_from(&wait);
+        if has_fetched {
+            session.fetched(model, fence, now_ms);
         }
-        session.set_wait(&model, fence, wait, now_ms);
-        self.has_new_routes |= session.set_unreachable(&model, fence, &report.unreachable_peers);
+        let reported = Reported {
+            verified_bytes: self.verified_bytes,
+            checked_bytes: wire.checked_bytes,
+        };
+        session.moved(model, fence, reported, now_ms);
+        session.set_wait(model, fence, self.wait.clone(), now_ms);
+        Ok(())
+    }
 
-        if kind == pb::TaskKind::Acquire {
-            session.read_from_source(&model, fence);
-        } else if kind == pb::TaskKind::Replicate && artifact.is_some() {
+    /// Records how many bytes a replication has received, and how many compression has saved.
+    fn record_traffic(&self, session: &mut Session, state: &State) {
+        let (model, fence, wire) = (&self.model, self.fence, &self.wire);
+        if wire.kind() == pb::TaskKind::Acquire {
+            session.read_from_source(model, fence);
+        } else if wire.kind() == pb::TaskKind::Replicate && self.artifact.is_some() {
             let carried = Carried {
                 fence,
-                bytes: report.fetched_bytes,
-                rdma_bytes: report.rdma_bytes,
+                bytes: wire.fetched_bytes,
+                rdma_bytes: wire.rdma_bytes,
             };
-            session.carried(&model, carried);
-            if session.carried[&model].fence == fence {
-                match report.saved_bytes {
-                    0 => session.savings.remove(&model),
-                    bytes => {
-                        let base = report
-                            .base
-                            .map(ModelRef::from)
-                            .filter(|base| state.artifact(base).is_some());
-                        session.savings.insert(model.clone(), (bytes, base))
-                    }
+            session.carried(model, carried);
+            if session.carried[model].fence == fence {
+                let base = wire.base.clone().map(ModelRef::from);
+                let base = base.filter(|base| state.artifact(base).is_some());
+                match wire.saved_bytes {
+                    0 => session.savings.remove(model),
+                    bytes => session.savings.insert(model.clone(), (bytes, base)),
                 };
             }
         }
+    }
 
-        // A seed of 0.6.0 only mentions a file that contradicts its base64 SHA-256.
-        let is_contradicted = !report.unmatched_file.is_empty() && artifact.is_some_and(|a| a.seal.is_none());
-        let (outcome, failure) = match is_contradicted {
-            true => (
-                pb::TaskOutcome::Failed,
-                Some(contradiction(&report.unmatched_file)),
-            ),
-            false => (outcome, report.failure),
+    /// The end that the log must record, if any.
+    fn decide(&self, node: &NodeId) -> Option<End> {
+        // A seed of 0.6.0 names a file that contradicts its base64 SHA-256, but does not fail the download.
+        if !self.wire.unmatched_file.is_empty() && self.artifact.is_some_and(|a| a.seal.is_none()) {
+            return Some(End::Failed(contradiction(&self.wire.unmatched_file)));
+        }
+        if let Some(End::Acquired(seal)) = self.end {
+            // The node goes on reporting this with its progress while it rereads the files, which can take hours.
+            let sealed = self.artifact.filter(|a| a.seal == Some(seal));
+            let placement = sealed.and_then(|a| a.placements.get(node));
+            if placement.is_some_and(|p| p.whole && p.fence == self.fence) {
+                return None;
+            }
+        }
+        self.end.clone()
+    }
+
+    /// Updates the inventory before the entry is proposed, so that it never lags behind the state.
+    fn record_end(&self, session: &mut Session, end: &End) {
+        let (model, fence) = (&self.model, self.fence);
+        let staged = match end {
+            End::Acquired(seal) => return session.acquired(model, *seal),
+            End::Staged { seal, local_path } => self.artifact.map(|a| StagedReport {
+                generation: a.generation,
+                manifest: a.manifest,
+                total_size_bytes: a.total_size_bytes,
+                seal: *seal,
+                local_path: local_path.clone(),
+            }),
+            End::Failed(_) => None,
         };
-        let missing = |what: &str| Violation(format!("a report of {outcome:?} without {what}"));
-        let command = match outcome {
-            pb::TaskOutcome::Running => return Ok(()),
-            pb::TaskOutcome::Unspecified => return Err(Violation("a report without an outcome".into())),
-            pb::TaskOutcome::Acquired => {
-                let seal = seal.ok_or_else(|| missing("a seal"))?;
-                // The node goes on reporting this with its progress while it rereads the files, which can take hours.
-                let placement = artifact
-                    .filter(|a| a.seal == Some(seal))
-                    .and_then(|a| a.placements.get(node));
-                if placement.is_some_and(|p| p.whole && p.fence == fence) {
-                    return Ok(());
-                }
-                session.acquired(&model, seal);
-                let bucket_location =
-                    Some(report.bucket_location).filter(|text| (1..=MAX_URL_BYTES).contains(&text.len()));
-                let extra_digests = report.extra_digests_checked.then_some(ExtraDigests::Matched);
-                Mutation::Seal {
-                    report: id,
-                    seal,
-                    bucket_location,
-                    extra_digests,
-                }
-                .at(now_ms)
+        session.task_ended(model, fence, staged);
+        if session.tasks.get(model).is_some_and(|task| task.fence == fence) {
+            session.tasks.remove(model);
+        }
+    }
+
+    fn entry(self, end: End, node: &NodeId, incarnation: u64, now_ms: u64) -> Entry {
+        let wire = self.wire;
+        let report = ReportId {
+            model: self.model,
+            generation: wire.generation,
+            node: node.clone(),
+            incarnation,
+            fence: self.fence,
+        };
+        match end {
+            End::Acquired(seal) => Mutation::Seal {
+                report,
+                seal,
+                bucket_location: Some(wire.bucket_location)
+                    .filter(|text| (1..=MAX_URL_BYTES).contains(&text.len())),
+                extra_digests: wire.extra_digests_checked.then_some(ExtraDigests::Matched),
             }
-            pb::TaskOutcome::Staged => {
-                let seal = seal.ok_or_else(|| missing("a seal"))?;
-                let local_path = convert::bounded(report.local_path);
-                let staged = artifact.map(|a| StagedReport {
-                    generation: a.generation,
-                    manifest: a.manifest,
-                    total_size_bytes: a.total_size_bytes,
-                    seal,
-                    local_path: local_path.clone(),
-                });
-                session.task_ended(&model, fence, staged);
-                if !is_overtaken {
-                    tasks.remove(&model);
-                }
-                let checksum_verified = report.checksum_verified;
-                Mutation::ReportStaged {
-                    report: id,
-                    seal,
-                    local_path,
-                    checksum_verified,
-                }
-                .at(now_ms)
+            .at(now_ms),
+            End::Staged { seal, local_path } => Mutation::ReportStaged {
+                report,
+                seal,
+                local_path,
+                checksum_verified: wire.checksum_verified,
             }
-            pb::TaskOutcome::Failed => {
-                let failure = failure.ok_or_else(|| missing("a reason"))?;
-                session.task_ended(&model, fence, None);
-                if !is_overtaken {
-                    tasks.remove(&model);
-                }
+            .at(now_ms),
+            End::Failed(failure) => {
                 let cause = Cause::new(
                     convert::bounded(failure.code),
                     convert::bounded(failure.private_detail),
                 );
-                let failure = Failure {
-                    code: cause.code.clone(),
-                    message: convert::bounded(failure.message),
-                    retryable: failure.retryable,
+                let mutation = Mutation::ReportFailed {
+                    report,
+                    failure: Failure {
+                        code: cause.code.clone(),
+                        message: convert::bounded(failure.message),
+                        retryable: failure.retryable,
+                    },
+                    verified_bytes: self.verified_bytes,
+                    source_pause_ms: self.source_pause_ms,
                 };
-                let command = Mutation::ReportFailed {
-                    report: id,
-                    failure,
-                    verified_bytes,
-                    source_pause_ms,
-                }
-                .at(now_ms);
                 Entry {
                     cause: Some(cause),
-                    ..command
+                    ..mutation.at(now_ms)
                 }
             }
-        };
-        if self.pending.len() >= MAX_PENDING_REPORTS {
-            return Err(Violation("too many reports wait for the log".into()));
         }
-        self.pending.push_back(command);
-        Ok(())
+    }
+}
+
+fn contradiction(path: &str) -> pb::Failure {
+    pb::Failure {
+        code: Code::ChecksumMismatch.name().into(),
+        message: format!(
+            "'{}' does not have the declared checksum. Restore the file, or correct the manifest",
+            cut(path)
+        ),
+        ..pb::Failure::default()
     }
 }

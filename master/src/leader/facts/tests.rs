@@ -3,7 +3,7 @@ use super::{
     *,
 };
 use crate::metrics::Metrics;
-use mooncake_proto::pb::session as pb;
+use mooncake_proto::{failure::Code, pb::session as pb};
 use mooncake_state::{SUPPORTED_CLUSTER_VERSION, log::JobRequest};
 
 fn node() -> NodeId {
@@ -28,16 +28,15 @@ fn claim(facts: &mut Facts, store: &str) -> (Claim, CancellationToken, mpsc::Rec
     (facts.claim(3, &node(), store, tx, cancel.clone()), cancel, rx)
 }
 
-fn space() -> Space {
-    Space {
-        capacity_bytes: 10,
-        free_bytes: 5,
-        measured_ms: 1,
+fn summary(session_number: u64) -> Summary {
+    Summary {
+        session_number,
+        ..Summary::default()
     }
 }
 
 #[test]
-fn one_client_per_node_id_and_the_same_client_replaces_itself() {
+fn node_id_is_refused_to_a_second_process_but_not_to_a_reconnection() {
     let mut facts = led();
     let (first, cancel, _rx) = claim(&mut facts, "a");
     let Claim::Granted { number } = first else {
@@ -49,10 +48,10 @@ fn one_client_per_node_id_and_the_same_client_replaces_itself() {
     assert_eq!(again, Claim::Granted { number: number + 1 });
     assert!(cancel.is_cancelled(), "the old session ends");
     assert!(
-        !facts.open(&node(), number, 1, space(), 0),
+        !facts.open(&node(), 1, summary(number), 0),
         "and can no longer open"
     );
-    assert!(facts.open(&node(), number + 1, 1, space(), 0));
+    assert!(facts.open(&node(), 1, summary(number + 1), 0));
     facts.lost(&node(), number, Instant::now());
     assert_eq!(
         facts.count(),
@@ -91,7 +90,7 @@ fn a_node_is_not_suspected_between_its_registration_and_its_session() {
 }
 
 #[test]
-fn a_claim_belongs_to_a_term_and_the_end_of_it_ends_sessions() {
+fn end_of_a_term_ends_its_sessions_and_refuses_claims() {
     let mut facts = led();
     let (_, cancel, _rx) = claim(&mut facts, "a");
     facts.begin(3, 2000, SchedulerConfig::default());
@@ -110,13 +109,13 @@ fn a_claim_belongs_to_a_term_and_the_end_of_it_ends_sessions() {
 }
 
 #[test]
-fn a_short_interruption_is_no_event() {
+fn session_outlives_its_stream_until_the_timeout() {
     let mut facts = led();
     let (claimed, _, _rx) = claim(&mut facts, "a");
     let Claim::Granted { number } = claimed else {
         panic!()
     };
-    facts.open(&node(), number, 1, space(), 0);
+    facts.open(&node(), 1, summary(number), 0);
     let at = Instant::now();
     facts.lost(&node(), number, at);
     let second = Duration::from_secs(1);
@@ -126,14 +125,14 @@ fn a_short_interruption_is_no_event() {
     assert!(!facts.observed.sessions.contains_key(&node()));
 }
 
-/// A node under a claim and a registration, and one job that names it.
+/// A registered node with an open session, and one job that it seeds.
 fn with_job() -> (Facts, State, u64) {
     use mooncake_proto::{digest::Digest, manifest::*};
     let mut facts = led();
     let (Claim::Granted { number }, ..) = claim(&mut facts, "a") else {
         panic!()
     };
-    facts.open(&node(), number, 1, space(), 0);
+    facts.open(&node(), 1, summary(number), 0);
     let mut state = new_state();
     let about = mooncake_state::NodeAbout::default();
     let register = Mutation::RegisterNode {
@@ -179,7 +178,7 @@ fn with_job() -> (Facts, State, u64) {
 }
 
 #[test]
-fn a_goodbye_only_costs_the_grace_when_it_costs_nobody_a_job() {
+fn goodbye_marks_a_node_down_only_if_no_job_needs_it() {
     let status = |entry: &Entry| match &entry.mutation {
         Mutation::SetNodeStatus { status, reason, .. } => {
             assert!(reason.contains("it left: restarted"), "{reason}");
@@ -194,12 +193,12 @@ fn a_goodbye_only_costs_the_grace_when_it_costs_nobody_a_job() {
         said.iter().map(status).collect::<Vec<_>>(),
         [NodeStatus::Suspected]
     );
-    // The verdict is on its way while the client is back already: it must write its registration.
+    // The node is back before its change of status is committed, so it must commit a registration.
     assert!(facts.has_left(&node()));
     let (Claim::Granted { number }, ..) = claim(&mut facts, "a") else {
         panic!()
     };
-    facts.open(&node(), number, 1, space(), 4);
+    facts.open(&node(), 1, summary(number), 4);
     assert!(!facts.has_left(&node()));
 
     let cancel = Mutation::CancelJob {
@@ -214,7 +213,7 @@ fn a_goodbye_only_costs_the_grace_when_it_costs_nobody_a_job() {
 
 /// A device may fail long after the node has registered, and be mended.
 #[test]
-fn a_nodes_transports_are_those_that_it_said_last() {
+fn node_view_shows_the_latest_transports() {
     let (mut facts, state, number) = with_job();
     let told = |names: &[&str], problems: &[&str]| pb::Transports {
         names: names.iter().map(ToString::to_string).collect(),
@@ -242,12 +241,12 @@ fn a_nodes_transports_are_those_that_it_said_last() {
 }
 
 #[test]
-fn what_a_node_names_is_bounded() {
+fn inventory_tasks_and_model_names_are_bounded() {
     let mut facts = led();
     let (Claim::Granted { number }, ..) = claim(&mut facts, "a") else {
         panic!()
     };
-    facts.open(&node(), number, 1, space(), 0);
+    facts.open(&node(), 1, summary(number), 0);
     let named = |i: usize| pb::ModelRef {
         model_id: format!("m{i}"),
         ..Default::default()
@@ -264,7 +263,7 @@ fn what_a_node_names_is_bounded() {
             .is_err()
     );
 
-    let (metrics, state) = (Metrics::new(), State::new());
+    let (metrics, state) = (Metrics::register(Default::default()), State::new());
     let mut report = |model: pb::ModelRef| {
         let report = pb::TaskReport {
             model: Some(model),
@@ -286,9 +285,9 @@ fn what_a_node_names_is_bounded() {
 
 /// The node refuses the order of a leader that was replaced, while it works for the next one.
 #[test]
-fn a_refusal_of_what_was_overtaken_leaves_the_running_task_alone() {
+fn refusal_of_an_outdated_assignment_keeps_the_running_task() {
     let (mut facts, state, number) = with_job();
-    let metrics = Metrics::new();
+    let metrics = Metrics::register(Default::default());
     let model = state.wanted_models().next().unwrap().clone();
     let mut report = |attempt: u64, outcome: pb::TaskOutcome, verified_bytes: u64| {
         let report = pb::TaskReport {
@@ -324,13 +323,13 @@ fn a_refusal_of_what_was_overtaken_leaves_the_running_task_alone() {
 #[test]
 fn reports_are_checked_and_ends_wait_for_the_log_in_order() {
     let mut facts = led();
-    let metrics = Metrics::new();
+    let metrics = Metrics::register(Default::default());
     let state = State::new();
     let (claimed, _, _rx) = claim(&mut facts, "a");
     let Claim::Granted { number } = claimed else {
         panic!()
     };
-    facts.open(&node(), number, 7, space(), 0);
+    facts.open(&node(), 7, summary(number), 0);
     let model = pb::ModelRef {
         model_id: "m".into(),
         revision: "r".into(),
@@ -389,9 +388,66 @@ fn reports_are_checked_and_ends_wait_for_the_log_in_order() {
         .collect();
     assert_eq!(names, ["seal", "report_staged"]);
     assert!(facts.take_pending().is_empty());
-    // Of a session that was replaced nothing counts.
+    // Reports from another session are ignored.
     facts
         .report(&state, &metrics, &node(), number + 1, base, now)
         .unwrap();
     assert!(facts.progress(&model.into(), &node()).is_none());
+}
+
+#[test]
+fn unmatched_file_fails_a_download_only_if_the_model_is_not_sealed() {
+    let (mut facts, mut state, number) = with_job();
+    let model = state.wanted_models().next().unwrap().clone();
+    let schedule = crate::scheduler::Scheduler::default().schedule(&state, &facts.observed, 100_000);
+    let mut index = 3;
+    let mut commit = |state: &mut State, entry: Entry| {
+        index += 1;
+        state.apply_entry(index, entry);
+    };
+    for mutation in schedule.mutations {
+        commit(&mut state, mutation.at(100_000));
+    }
+    let id = state.report_id(&model, &node()).unwrap();
+    let mut acquired = |state: &State, unmatched_file: &str| {
+        let report = pb::TaskReport {
+            model: Some(model.clone().into()),
+            generation: id.generation,
+            fence: Some(id.fence.into()),
+            kind: pb::TaskKind::Acquire as i32,
+            outcome: pb::TaskOutcome::Acquired as i32,
+            seal: Some(pb::Seal {
+                block_size_bytes: 1 << 18,
+                algorithm: 1,
+                root: vec![1; 32].into(),
+            }),
+            extra_digests_checked: true,
+            unmatched_file: unmatched_file.into(),
+            ..Default::default()
+        };
+        let now = (Instant::now(), 100_001);
+        facts
+            .report(
+                state,
+                &Metrics::register(Default::default()),
+                &node(),
+                number,
+                report,
+                now,
+            )
+            .unwrap();
+        facts.take_pending().pop()
+    };
+
+    let entry = acquired(&state, "weights.bin").unwrap();
+    let Mutation::ReportFailed { failure, .. } = &entry.mutation else {
+        panic!("{entry:?}")
+    };
+    assert_eq!(failure.code, Code::ChecksumMismatch.name());
+    assert!(failure.message.contains("'weights.bin'") && !failure.retryable);
+
+    let entry = acquired(&state, "").unwrap();
+    commit(&mut state, entry);
+    assert!(state.is_sealed(&model));
+    assert!(acquired(&state, "weights.bin").is_none());
 }

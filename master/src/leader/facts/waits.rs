@@ -13,7 +13,7 @@ use std::collections::HashMap;
 
 /// A node that has this share of the seed's bytes is held up by the seed rather than by its peers.
 const CAUGHT_UP: f64 = 0.9;
-/// Of the jobs that share one transfer, to find the oldest.
+/// How many of a transfer's jobs are compared to find the oldest.
 const MAX_JOBS_COMPARED: usize = 16;
 
 /// The reasons at one instant.
@@ -107,7 +107,7 @@ impl<'a> Waits<'a> {
         let rest = cause.rest.or(cause.peer.map(NodeId::as_str)).unwrap_or_default();
         let mut wait = Wait::new(node.clone(), cause.reason, format!("{}{rest}", cause.text));
         (wait.peer, wait.behind_job) = (cause.peer.cloned(), cause.behind.cloned());
-        let session = self.facts.and_then(|facts| facts.observed.sessions.get(node));
+        let session = self.facts.and_then(|facts| facts.session(node));
         let sent = session.and_then(|session| session.sent.get(&job.model));
         // The stall timer does not run while the node frees space.
         let sent = sent.filter(|_| cause.reason != Reason::Space);
@@ -149,12 +149,7 @@ impl<'a> Waits<'a> {
         'a: 'j,
     {
         let (state, model) = (self.state, &job.model);
-        let Some(session) = facts
-            .observed
-            .sessions
-            .get(node)
-            .filter(|_| facts.is_connected(node))
-        else {
+        let Some(session) = facts.session(node).filter(|_| facts.is_connected(node)) else {
             let text = match facts.observed.cut_off.contains_key(node) {
                 true => "the node is running and reaches another master, but cannot reach the leader",
                 false => "the node is not connected to the leader",
@@ -211,10 +206,10 @@ impl<'a> Waits<'a> {
             "queued: the node has reached its --max-transfers"
         } else if !slots.has_download_slot && seed == Some(node) {
             "queued: the node is running as many downloads as it can"
-        } else if let Some(request) = facts
-            .connected
-            .get(node)
-            .and_then(|connected| connected.space.as_ref())
+        } else if let Some(request) = session
+            .summary
+            .space_request
+            .as_ref()
             .filter(|request| !request.best_effort)
         {
             return Cause::new(Reason::Space, request.explanation());
@@ -284,9 +279,8 @@ fn running<'a>(
         };
     }
     let request = facts
-        .connected
-        .get(node)
-        .and_then(|connected| connected.space.as_ref());
+        .session(node)
+        .and_then(|session| session.summary.space_request.as_ref());
     let has_begun = reported.map_or(own.verified_bytes > 0, |wait| wait.reason != Reason::Starting);
     if let Some(request) = request.filter(|_| !has_begun) {
         return Cause::new(Reason::Space, request.explanation());
@@ -299,11 +293,7 @@ fn running<'a>(
         };
         if own.verified_bytes as f64 >= progress(seed).verified_bytes as f64 * share {
             // The seed of another job has no entry in this one.
-            let session = facts
-                .observed
-                .sessions
-                .get(seed)
-                .filter(|_| job.position(seed).is_none());
+            let session = facts.session(seed).filter(|_| job.position(seed).is_none());
             let wait = session.and_then(|session| session.sent.get(&job.model)?.standstill.wait.as_ref());
             return wait.map_or(Cause::seed(seed), |wait| Cause {
                 text: "waiting for the seed of another job: ",
@@ -315,9 +305,7 @@ fn running<'a>(
     let sent = sent.filter(|_| cause.reason == Reason::Peers);
     let is_yielding = |peer: &&NodeId| {
         let task = facts
-            .observed
-            .sessions
-            .get(*peer)
+            .session(*peer)
             .and_then(|session| session.sent.get(&job.model));
         task.is_some_and(|task| task.standstill.is_yielding())
     };
@@ -343,7 +331,7 @@ fn network_cause(facts: &Facts, job: &Job, node: &NodeId, peer: Option<&NodeId>)
         .get(&job.model)
         .and_then(|route| route.obstacle);
     obstacle.map(Obstacle::explanation).or_else(|| {
-        (sessions.get(peer?)?.inbound == Inbound::Closed)
+        (sessions.get(peer?)?.summary.inbound == Inbound::Closed)
             .then_some("the peer accepts no connections, as behind NAT or a firewall: ")
     })
 }
@@ -363,8 +351,13 @@ fn limiter<'a>(
         };
         match session.sent.get(&job.model).and_then(|sent| sent.running) {
             Some(TaskKind::Replicate) => receivers += 1,
-            _ if session.upload_limit == 0 => return None,
-            _ => (supplier, supply) = (Some(&peer.node), supply.saturating_add(session.upload_limit)),
+            _ if session.summary.capabilities.upload_limit == 0 => return None,
+            _ => {
+                (supplier, supply) = (
+                    Some(&peer.node),
+                    supply.saturating_add(session.summary.capabilities.upload_limit),
+                )
+            }
         }
     }
     supplier.filter(|_| bytes_per_second >= supply / receivers / 2)

@@ -260,7 +260,7 @@ impl Sim {
         }));
         let incarnation = self.state.node(id).unwrap().incarnation;
         let session = self.observed.open(id.clone(), incarnation, self.now_ms);
-        session.waiters.extend(
+        session.summary.waiters.extend(
             self.nodes[id]
                 .awaited_pin
                 .iter()
@@ -528,7 +528,11 @@ impl Sim {
         }
         for (node, order) in schedule.assignments {
             self.obey(&node, &order);
-            self.observed.sent(&node, &order, now_ms);
+            self.observed
+                .sessions
+                .get_mut(&node)
+                .unwrap()
+                .sent(&order, now_ms);
         }
 
         let plan = self.leader.placement.plan(&self.state, &reports, now_ms);
@@ -583,18 +587,17 @@ impl Sim {
     fn reports(&self) -> Reports {
         let unrecorded = self.leader.jobs.unrecorded(&self.observed);
         let nodes = self.observed.sessions.iter().map(|(id, session)| {
-            let report = NodeReport {
-                session: self.nodes[id].session,
-                compresses: true,
-                inbound: if self.nodes[id].is_behind_nat {
-                    Inbound::Closed
-                } else {
-                    Inbound::Open
-                },
-                policy_revision: self.state.policy_revision(),
-                space: self.nodes[id].space.as_ref().map(|(request, _)| request.clone()),
-                ..NodeReport::of(session, unrecorded.get(id))
+            let mut report = NodeReport::new(session, unrecorded.get(id), self.state.policy_revision());
+            let (node, summary) = (&self.nodes[id], &mut report.summary);
+            summary.session_number = node.session;
+            summary.is_ready = session.inventory_complete;
+            summary.capabilities.compresses = true;
+            summary.inbound = if node.is_behind_nat {
+                Inbound::Closed
+            } else {
+                Inbound::Open
             };
+            summary.space_request = node.space.as_ref().map(|(request, _)| request.clone());
             (id.clone(), report)
         });
         Reports {

@@ -2,9 +2,9 @@
 
 use super::cluster::{MODEL_BYTES, Sim, seal};
 use crate::{
-    leader::{CallError, SpaceRequest},
+    leader::CallError,
     placement::action::Check,
-    scheduler::{Damage, Held, HeldState, Order, OrderBody, Space, StagedReport},
+    scheduler::{Damage, Held, HeldState, Order, OrderBody, Space, SpaceRequest, StagedReport},
 };
 use mooncake_proto::{
     digest::Digest,
@@ -104,11 +104,11 @@ impl Sim {
         };
         let copy = node.disk.get(model);
         match copy.and_then(|copy| copy.damage.clone()) {
-            Some(damage) => session.damaged.insert(model.clone(), damage),
-            None => session.damaged.remove(model),
+            Some(damage) => session.summary.damaged.insert(model.clone(), damage),
+            None => session.summary.damaged.remove(model),
         };
         session.hold(model.clone(), copy.map(|copy| copy.held.clone()));
-        session.space = Some(Space {
+        session.summary.space = Some(Space {
             capacity_bytes: node.capacity as u64 * MODEL_BYTES,
             free_bytes: (node.capacity - node.disk.len()) as u64 * MODEL_BYTES,
             measured_ms: self.now_ms,

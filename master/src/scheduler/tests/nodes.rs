@@ -125,7 +125,7 @@ fn space_is_measured_again_before_a_refusal() {
         free_bytes: 2 * MIB,
         measured_ms: sim.now,
     };
-    sim.observed.sessions.get_mut(&node(1)).unwrap().space = Some(measured);
+    sim.observed.sessions.get_mut(&node(1)).unwrap().summary.space = Some(measured);
     sim.create(0, 0, 0, &[0, 1]);
     sim.settle();
     assert_eq!(sim.status(0), JobStatus::Completed);
@@ -186,7 +186,7 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
                 peers.iter().map(|p| p.node.clone()).collect::<Vec<_>>(),
             );
         }
-        sim.observed.sent(id, order, sim.now);
+        sim.observed.sessions.get_mut(id).unwrap().sent(order, sim.now);
     }
     assert_eq!(lists.len(), NODES - 1);
     let pullers = lists.values().filter(|l| l.contains(&node(0))).count();
@@ -228,7 +228,7 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
     assert_eq!(schedule.mutations, []);
     for (id, order) in &schedule.assignments {
         assert!(matches!(order.body, OrderBody::Sealed { .. }), "{order:?}");
-        sim.observed.sent(id, order, sim.now);
+        sim.observed.sessions.get_mut(id).unwrap().sent(order, sim.now);
     }
     let id = report(500, &sim);
     let local_path = "/m".to_owned();

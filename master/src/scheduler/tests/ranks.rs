@@ -17,7 +17,8 @@ fn session(sim: &mut Sim, i: usize) -> &mut Session {
 }
 
 fn wait_for(sim: &mut Sim, i: usize, m: usize, is_scoped: bool) {
-    session(sim, i).waiters = vec![Waiter::new(Key::of_revision(&model(m).model_id, "r1"), is_scoped)];
+    session(sim, i).summary.waiters =
+        vec![Waiter::new(Key::of_revision(&model(m).model_id, "r1"), is_scoped)];
     sim.settle();
 }
 
@@ -221,6 +222,7 @@ fn running_with_repair(occupy: fn(&mut Sim)) -> Vec<ModelRef> {
     let (held, reason) = (held.clone(), "model.bin has changed".into());
     session(&mut sim, 1).hold(model(0), Some(held));
     session(&mut sim, 1)
+        .summary
         .damaged
         .insert(model(0), Damage { reason, id: 1 });
     sim.settle();
@@ -313,7 +315,7 @@ fn awaited_download_takes_the_slot_of_one_other() {
 fn slot_is_kept_against_a_model_that_does_not_fit_beside_it() {
     let mut sim = with_holder(2);
     sim.limit(1, 1);
-    session(&mut sim, 1).space = Some(Space {
+    session(&mut sim, 1).summary.space = Some(Space {
         capacity_bytes: MIB,
         free_bytes: MIB,
         measured_ms: sim.now,

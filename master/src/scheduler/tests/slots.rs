@@ -354,7 +354,7 @@ fn nodes_do_not_deadlock_after_losing_the_holder() {
     // Their stores are full of models that they would have to evict.
     for i in 0..2 {
         let session = sim.observed.sessions.get_mut(&node(i)).unwrap();
-        session.space = Some(Space {
+        session.summary.space = Some(Space {
             capacity_bytes: 1 << 30,
             free_bytes: 0,
             measured_ms: 0,

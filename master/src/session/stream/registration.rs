@@ -3,15 +3,12 @@
 use super::Opening;
 use crate::{
     consensus::{Leadership, ProposeError},
-    leader::{Claim, Violation},
-    scheduler::{Order, Space},
+    leader::{Claim, Violation, convert},
+    scheduler::{Order, Space, Summary},
 };
 use mooncake_proto::{api::NodeStatus, ids::NodeId, pb::session as pb};
 use mooncake_state::{Fence, NodeAbout, Reply, log::Mutation};
-use std::{
-    num::NonZeroU32,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 /// How long a client may wait for a node id whose former owner may still come back.
@@ -30,13 +27,11 @@ fn refused(code: &'static str, message: impl Into<String>) -> NoSession {
 }
 
 impl Opening {
-    /// Claims the node id and commits the registration. `last_masters` holds the disk ids of the node's previous
-    /// masters.
+    /// Claims the node id and commits the registration.
     pub(super) async fn register(
         &self,
         node: &NodeId,
         register: &pb::Register,
-        last_masters: &[String],
         about: NodeAbout,
         orders: mpsc::Sender<Order>,
     ) -> Result<(u64, Leadership, u64), NoSession> {
@@ -53,7 +48,7 @@ impl Opening {
             let message = format!("{}. Give this node the addresses of those masters", problem.cause);
             return Err(refused("old_recovery_epoch", message));
         }
-        self.outrank_earlier_masters(node, register, last_masters).await?;
+        self.outrank_earlier_masters(node, register).await?;
         self.ctx.begin(leadership.term);
         let give_up = Instant::now() + TAKE_OVER_WAIT;
         let taken = || {
@@ -117,14 +112,14 @@ impl Opening {
                 return Err(why);
             }
         };
-        if !facts.open(node, number, incarnation, space, self.ctx.now_ms()) {
+        let summary = Summary {
+            session_number: number,
+            capabilities: convert::capabilities(register),
+            space: Some(space),
+            ..Summary::default()
+        };
+        if !facts.open(node, incarnation, summary, self.ctx.now_ms()) {
             return Err(NoSession::Redirect);
-        }
-        facts.limit_transfers(node, NonZeroU32::new(register.max_transfers));
-        if let Some(session) = facts.observed.sessions.get_mut(node) {
-            session.compresses = register.compresses;
-            session.requires_signatures = register.requires_signatures;
-            session.upload_limit = register.upload_limit;
         }
         let heard = (Instant::now(), self.ctx.now_ms());
         let named = facts.holdings(node, number, register.holdings.clone(), false, heard);
@@ -156,18 +151,14 @@ impl Opening {
     }
 
     /// A node that has obeyed the masters of another cluster, lost or created by mistake, would refuse lower fencing tokens than theirs.
-    async fn outrank_earlier_masters(
-        &self,
-        node: &NodeId,
-        register: &pb::Register,
-        last_masters: &[String],
-    ) -> Result<(), NoSession> {
+    async fn outrank_earlier_masters(&self, node: &NodeId, register: &pb::Register) -> Result<(), NoSession> {
         let (consensus, highest) = (&self.ctx.consensus, register.highest_fence.unwrap_or_default());
         let state = consensus.state();
         let is_known = state
             .node(node)
             .is_some_and(|known| known.store_id == register.store_id);
         let membership = consensus.stored_membership();
+        let last_masters = &register.master_disk_ids;
         let has_stayed = last_masters.is_empty()
             || membership
                 .nodes()

@@ -1,22 +1,22 @@
-//! How fast a task moves: a short window of its own counts.
+//! Measures a task's throughput over the last few seconds.
 
 use std::{
     collections::VecDeque,
     time::{Duration, Instant},
 };
 
-/// The rate is over about this long.
+/// The rate is averaged over about this time.
 const WINDOW: Duration = Duration::from_secs(5);
 /// Samples kept: reports come about once a second.
 const MAX_SAMPLES: usize = 16;
 
 /// A windowed meter over a running total.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Meter(VecDeque<(Instant, u64)>);
+pub(crate) struct Meter(VecDeque<(Instant, u64)>);
 
 impl Meter {
-    /// The total is `bytes` now. A total that went back (blocks that proved wrong) starts the window anew.
-    pub(super) fn add(&mut self, now: Instant, bytes: u64) {
+    /// Records the current total. It falls when blocks prove corrupt, which restarts the window.
+    pub(crate) fn add(&mut self, now: Instant, bytes: u64) {
         if self.0.back().is_some_and(|(_, last)| bytes < *last) {
             self.0.clear();
         }
@@ -32,15 +32,15 @@ impl Meter {
         self.0.push_back((now, bytes));
     }
 
-    /// Bytes per second; 0 when nothing was heard for a window.
-    pub(super) fn rate(&self, now: Instant) -> u64 {
+    /// Bytes per second, or 0 if the window has no sample.
+    pub(crate) fn rate(&self, now: Instant) -> u64 {
         let (Some((from, first)), Some((to, last))) = (self.0.front(), self.0.back()) else {
             return 0;
         };
         if now.duration_since(*to) > WINDOW {
             return 0;
         }
-        // Up to now, not to the last sample: a task that stands still slows down before it is silent.
+        // The interval ends now, not at the last sample, so that the rate of a stalled task falls gradually.
         let seconds = now.duration_since(*from).as_secs_f64();
         if seconds < 0.05 {
             0
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_steady_flow_has_its_rate_and_silence_none() {
+    fn rate_follows_steady_progress_and_is_zero_without_samples() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut meter = Meter::default();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_step_back_is_no_negative_rate() {
+    fn falling_total_restarts_the_window() {
         let start = Instant::now();
         let at = |ms: u64| start + Duration::from_millis(ms);
         let mut meter = Meter::default();

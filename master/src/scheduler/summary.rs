@@ -1,0 +1,95 @@
+//! The part of a node's session whose size does not grow with its inventory.
+
+use super::{Damage, Inbound, Space};
+use mooncake_model_files::awaited::Waiter;
+use mooncake_proto::ids::ModelRef;
+use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc};
+
+/// The placement planner runs without a lock on the sessions, so it gets a clone of this for each plan.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Summary {
+    /// A node's later sessions have higher numbers.
+    pub session_number: u64,
+    /// The scheduler has compared the node's whole inventory with the state.
+    pub is_ready: bool,
+    pub capabilities: Capabilities,
+    /// Whether other nodes can connect to the node.
+    pub inbound: Inbound,
+    /// The last measurement of its disk.
+    pub space: Option<Space>,
+    /// Its open request for space.
+    pub space_request: Option<Arc<SpaceRequest>>,
+    /// Published copies that need repair.
+    pub damaged: BTreeMap<ModelRef, Damage>,
+    /// By copy: the pins that the node does not link to it, because its trusted keys refuse the copy.
+    pub refused_pins: BTreeMap<ModelRef, Vec<String>>,
+    /// Why it could not carry out a pending deletion.
+    pub deletion_errors: BTreeMap<ModelRef, String>,
+    /// The names that its engines wait for.
+    pub waiters: Vec<Waiter>,
+    /// The versions that its hub endpoint waits for, by the id of the pull.
+    pub pulls: BTreeMap<u64, Waiter>,
+}
+
+impl Summary {
+    pub fn all_waiters(&self) -> Vec<Waiter> {
+        self.waiters.iter().chain(self.pulls.values()).copied().collect()
+    }
+}
+
+/// The settings with which a node registered. They hold for the whole session.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Capabilities {
+    /// The node can send deltas.
+    pub compresses: bool,
+    /// The node has trusted keys.
+    pub requires_signatures: bool,
+    /// Its `--max-transfers`, if it has a limit.
+    pub max_transfers: Option<NonZeroU32>,
+    /// Its `--upload-limit` in bytes per second, or 0.
+    pub upload_limit: u64,
+}
+
+/// A node's request to free space.
+#[derive(Debug, Default)]
+pub(crate) struct SpaceRequest {
+    pub id: u64,
+    pub received_ms: u64,
+    pub needed_bytes: u64,
+    /// Less than `needed_bytes` is useful too.
+    pub best_effort: bool,
+    /// What the node would give up, in its order of preference: the model, its size, and whether it is published.
+    pub candidates: Vec<(ModelRef, u64, bool)>,
+}
+
+impl SpaceRequest {
+    /// Why its transfer waits. A node without `--evict` offers no published model.
+    pub fn explanation(&self) -> &'static str {
+        match self.candidates.iter().any(|(.., is_published)| *is_published) {
+            true => "waiting for space: other models are being checked and evicted",
+            false => {
+                "waiting for space: the node can evict no model, so only deletions and unfinished downloads can free any"
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_node_that_offers_a_published_model_is_said_to_evict() {
+        for is_published in [false, true] {
+            let model = ModelRef::from(mooncake_proto::pb::session::ModelRef::default());
+            let request = SpaceRequest {
+                candidates: vec![(model, 1, is_published)],
+                ..Default::default()
+            };
+            assert_eq!(
+                request.explanation().contains("being checked and evicted"),
+                is_published
+            );
+        }
+    }
+}
