@@ -1,24 +1,25 @@
 //! What the leader knows beyond the replicated state: which nodes are connected, what they report, and how to call them.
 //!
-//! Node sessions write it. The planners, intake and the HTTP API read it, and so need not know the sessions or each other.
+//! Node sessions write it. The scheduler, the planner, intake and the HTTP API read it, and so need not know the sessions
+//! or each other.
 
 mod calls;
 pub(crate) mod convert;
 mod facts;
 mod inquiry;
-mod meter;
 mod reports;
 
 pub(crate) use calls::{CallError, Calls};
 pub(crate) use facts::{Claim, Violation, Waits};
 pub(crate) use inquiry::{Departure, Inquiry};
-pub(crate) use reports::{NodeReport, Reports, SpaceRequest};
+pub(crate) use reports::{NodeReport, Reports};
 
-use crate::plan::Peer;
+use crate::scheduler::Peer;
 use facts::Facts;
 use futures_util::future::join_all;
 use mooncake_proto::{
     digest::Digest,
+    failure::Code,
     ids::{ModelRef, NodeId},
     pb::session as pb,
     pb::session::{master_frame, request},
@@ -44,8 +45,8 @@ pub(crate) type Fallbacks = BTreeMap<NodeId, BTreeMap<String, PinContent>>;
 /// The sessions of this master.
 #[derive(Default)]
 pub struct Sessions {
-    /// Written by every session for each frame and by the reconciler, read by requests and the planner; each time
-    /// for a moment, never across an await.
+    /// The sessions and the reconciler write this, and requests and the planner read it. Nobody holds the lock across an
+    /// await.
     facts: RwLock<Facts>,
     /// The reconciler holds this exclusively while it plans from `facts`, which can take long. Sessions wait here instead
     /// of on that lock, so that their threads stay free for heartbeats.
@@ -128,7 +129,7 @@ impl Sessions {
         let mut sessions = nodes
             .into_iter()
             .filter_map(|node| facts.observed.sessions.get(node));
-        sessions.any(|session| session.requires_signatures)
+        sessions.any(|session| session.summary.capabilities.requires_signatures)
     }
 
     /// Asks a node about its published copy.
@@ -137,12 +138,13 @@ impl Sessions {
         node: &NodeId,
         model: &ModelRef,
         with_manifest: bool,
-    ) -> Result<mooncake_proto::pb::session::CopyInfo, CallError> {
+    ) -> Result<pb::CopyInfo, CallError> {
         let model = Some(model.clone().into());
         let data = self
             .call(node, request::Body::Inspect(pb::Inspect { model, with_manifest }))
             .await?;
-        mooncake_proto::pb::session::CopyInfo::decode(&*data).map_err(|_| CallError::Unsupported)
+        pb::CopyInfo::decode(&*data)
+            .map_err(|_| CallError::failed(Code::InternalError, "its response is unreadable"))
     }
 
     /// Responds to the node's request for space.
@@ -154,15 +156,15 @@ impl Sessions {
         }
     }
 
-    /// Has the planner check again whether the node can leave, and waits until it has, but no longer than `patience`.
+    /// Has the planner check again whether the node can leave, and waits until it has, but no longer than `max_wait`.
     /// `None` if it has not even begun.
     pub(crate) async fn check_departure(
         &self,
         node: &NodeId,
         now_ms: u64,
-        patience: Duration,
+        max_wait: Duration,
     ) -> Option<Departure> {
-        let deadline = tokio::time::Instant::now() + patience;
+        let deadline = tokio::time::Instant::now() + max_wait;
         {
             let inquiries = &mut self.facts_mut().departures;
             inquiries.insert(node.clone(), Inquiry::poll(inquiries.get(node).copied(), now_ms));
@@ -226,7 +228,7 @@ impl Sessions {
     }
 
     /// Nodes connected now.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.facts.read().count()
     }
 }

@@ -8,8 +8,8 @@ use super::{
 use crate::{
     context::MasterContext,
     leader::{CallError, Reports},
-    plan::Obstacle,
     proposals::{propose, put_blob},
+    scheduler::Obstacle,
 };
 use futures_util::{StreamExt, stream::FuturesOrdered};
 use mooncake_proto::{
@@ -246,9 +246,6 @@ impl Driver {
                 ))
             })
         };
-        if result == Err(CallError::Unsupported) && path.is_none() {
-            return Outcome::Interrupted;
-        }
         let cause = result.as_ref().err().and_then(CallError::cause).cloned();
         self.conclude(check.conclude(result.map(drop)), cause).await
     }

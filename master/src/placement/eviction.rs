@@ -2,11 +2,11 @@
 
 use super::{
     Round,
-    action::{Action, Lane},
+    action::{Action, ActionLane},
     has_fault, is_path, job_on,
     keepers::{CHECK_VALID_MS, Cover, Recency},
 };
-use crate::{leader::SpaceRequest, plan::holds_other_content};
+use crate::scheduler::{SpaceRequest, holds_other_content};
 use mooncake_proto::{
     api::PlacementState,
     failure::Code,
@@ -53,7 +53,11 @@ fn is_wanted(state: &State, node: &NodeId, request: &SpaceRequest) -> bool {
 impl<'a> Round<'a> {
     pub(super) fn evict(&mut self) {
         let (state, reports) = (self.state, self.reports);
-        let request_of = |node: &NodeId| reports.ready(node).and_then(|report| report.space.as_deref());
+        let request_of = |node: &NodeId| {
+            reports
+                .ready(node)
+                .and_then(|report| report.space_request.as_deref())
+        };
         let is_current =
             |node: &NodeId, evicting: &mut Evicting| request_of(node).is_some_and(|r| r.id == evicting.id);
         self.memory.evicting.retain(is_current);
@@ -71,7 +75,7 @@ impl<'a> Round<'a> {
             .filter(|(node, model, _)| {
                 reports
                     .ready(node)
-                    .is_some_and(|r| !r.failed_deletions.contains(*model))
+                    .is_some_and(|r| !r.deletion_errors.contains_key(*model))
             })
             .map(|(node, ..)| node)
             .collect();
@@ -86,20 +90,23 @@ impl<'a> Round<'a> {
                     staging: Vec::new(),
                 });
             } else if let Some(evicting) = self.memory.evicting.get(node) {
-                let is_committing =
-                    |model: &ModelRef| self.memory.running.contains_key(&Lane::Model(model.clone()));
+                let is_committing = |model: &ModelRef| {
+                    self.memory
+                        .running
+                        .contains_key(&ActionLane::Model(model.clone()))
+                };
                 if !evicting.models.iter().any(is_committing) {
                     self.respond(node, request, evicting.staging.clone());
                 }
             } else if is_wanted(state, node, request)
-                && !self.is_busy(&Lane::Space(node.clone()))
+                && !self.is_busy(&ActionLane::Space(node.clone()))
                 && !self.stop_doomed_download(node, request)
             {
                 self.free_space(node, request, &mut commands);
             }
         }
         for (model, commands) in commands {
-            self.start(Lane::Model(model.clone()), Action::Commit(commands));
+            self.start(ActionLane::Model(model.clone()), Action::Commit(commands));
         }
     }
 
@@ -137,7 +144,7 @@ impl<'a> Round<'a> {
             ),
             retryable: false,
         };
-        let (lane, now_ms) = (Lane::Space(node.clone()), self.now_ms);
+        let (lane, now_ms) = (ActionLane::Space(node.clone()), self.now_ms);
         self.start(
             lane.clone(),
             Action::Commit(vec![Mutation::failed(report, failure, 0).at(now_ms)]),
@@ -250,13 +257,13 @@ impl<'a> Round<'a> {
             return (adoptable && !self.failed_to_adopt(node, model)).then_some(Removal::Later);
         };
         // No keeper has the same bytes as a copy with other content.
-        if !state.has_lifecycle() || held.is_some_and(|held| holds_other_content(artifact, held)) {
+        if held.is_some_and(|held| holds_other_content(artifact, held)) {
             return None;
         }
         let generation = artifact.generation;
         if state.is_expendable(model) {
             state.plan_expendable_eviction(model, generation, node).ok()?;
-            return Some(match self.is_busy(&Lane::Model(model.clone())) {
+            return Some(match self.is_busy(&ActionLane::Model(model.clone())) {
                 true => Removal::Later,
                 false => Removal::Expendable(generation),
             });
@@ -289,7 +296,7 @@ impl<'a> Round<'a> {
             progress: true,
             last_copies: Vec::new(),
         };
-        self.start(Lane::Space(node.clone()), action);
+        self.start(ActionLane::Space(node.clone()), action);
     }
 
     fn refuse(&mut self, node: &NodeId, request: &SpaceRequest, last_copies: &[&ModelRef]) {
@@ -301,6 +308,6 @@ impl<'a> Round<'a> {
             progress: false,
             last_copies: last_copies.iter().copied().take(MAX_NAMED).cloned().collect(),
         };
-        self.start(Lane::Space(node.clone()), action);
+        self.start(ActionLane::Space(node.clone()), action);
     }
 }

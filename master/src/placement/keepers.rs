@@ -6,9 +6,9 @@
 
 use super::{
     Round, Started,
-    action::{Action, Call, Check, Lane, Outcome},
+    action::{Action, ActionLane, Call, Check, Outcome},
 };
-use crate::plan::Inbound;
+use crate::scheduler::Inbound;
 use mooncake_proto::{
     api::{NodeStatus, PUSHED_COPIES},
     ids::{ModelRef, NodeId},
@@ -120,7 +120,7 @@ pub(super) enum Cover<'a> {
 impl<'a> Round<'a> {
     /// The cover for the copy on `node`.
     pub(super) fn cover(&mut self, model: &'a ModelRef, node: &NodeId, recency: Recency) -> Cover<'a> {
-        if self.is_busy(&Lane::Model(model.clone())) {
+        if self.is_busy(&ActionLane::Model(model.clone())) {
             return Cover::Unknown;
         }
         let keepers = self.keepers(model);
@@ -182,7 +182,7 @@ impl<'a> Round<'a> {
 
     pub(super) fn verify(&mut self, model: &ModelRef, keeper: &NodeId, reread: bool) {
         let call = if reread { Call::Reread } else { Call::Check };
-        let lane = Lane::Call(keeper.clone(), call, model.clone());
+        let lane = ActionLane::Call(keeper.clone(), call, model.clone());
         if let Some(started) = self.memory.running.get_mut(&lane) {
             started.for_jobs = false;
         } else if let Some(copy) = self.state.report_id(model, keeper) {
@@ -194,7 +194,7 @@ impl<'a> Round<'a> {
     /// The copy's latest check in its node's current session.
     fn checked(&self, model: &ModelRef, node: &NodeId) -> Option<&Checked> {
         let checked = self.memory.checks.0.get(model)?.get(node)?;
-        (self.reports.ready(node)?.session == checked.session).then_some(checked)
+        (self.reports.ready(node)?.session_number == checked.session).then_some(checked)
     }
 
     fn keepers(&mut self, model: &'a ModelRef) -> &mut Keepers<'a> {
@@ -241,13 +241,13 @@ impl<'a> Round<'a> {
         // The same keeper serves every request for as long as possible. The hash spreads models over nodes.
         keepers.staying.sort_by_cached_key(|&node| {
             let report = reports.ready(node);
-            let request = report.and_then(|report| report.space.as_ref());
+            let request = report.and_then(|report| report.space_request.as_ref());
             let offers_it =
                 request.is_some_and(|request| request.candidates.iter().any(|(other, ..)| other == model));
             let runs = |call| {
                 self.memory
                     .running
-                    .contains_key(&Lane::Call(node.clone(), call, model.clone()))
+                    .contains_key(&ActionLane::Call(node.clone(), call, model.clone()))
             };
             let checked = self.checked(model, node);
             Reverse((

@@ -2,12 +2,12 @@
 
 use super::{
     Round,
-    action::{Action, Lane},
+    action::{Action, ActionLane},
     has_fault, is_available, pin_jobs,
     pin_status::{Progress, Quorum, has_failed, selected},
     wants::{Standing, Update, wants},
 };
-use crate::plan::Ranks;
+use crate::scheduler::Ranks;
 use mooncake_proto::{
     api::JobKind,
     ids::{JobId, NodeId},
@@ -75,7 +75,7 @@ impl<'a> Round<'a> {
             self.reports
                 .nodes
                 .iter()
-                .map(|(id, report)| (id, report.waiters.clone())),
+                .map(|(id, report)| (id, report.all_waiters())),
         );
         for (name, pin) in pins {
             let may_start = has_capacity(state, recent_targets)
@@ -120,7 +120,7 @@ impl<'a> Round<'a> {
         recent_targets: &mut usize,
         due: &mut Vec<DueJob<'a>>,
     ) -> Option<Rest> {
-        let (state, lane) = (self.state, Lane::Pin(name.to_owned()));
+        let (state, lane) = (self.state, ActionLane::Pin(name.to_owned()));
         let (targets, unavailable) = selected(state, name, pin);
         let placing = self.place(name, pin, targets.iter().chain(&unavailable).copied());
         let change = placing
@@ -128,7 +128,7 @@ impl<'a> Round<'a> {
             .or_else(|| self.advance(name, pin, &targets, &unavailable));
         let mut needs = self.needs(name, pin, &targets);
         let mut commands = Vec::from_iter(change);
-        if commands.is_empty() && state.has_rollouts() && !has_fault!(self, JobsIgnoreIntent) {
+        if commands.is_empty() && !has_fault!(self, JobsIgnoreIntent) {
             let changes = pin
                 .versions()
                 .flat_map(|version| pin_jobs::amendments(state, name, pin, version, &needs.urgent_jobs));
@@ -178,7 +178,7 @@ impl<'a> Round<'a> {
             }
         }
         for of_pin in due.chunk_by(|a, b| a.name == b.name) {
-            let (lane, mut jobs) = (Lane::Pin(of_pin[0].name.to_owned()), Vec::new());
+            let (lane, mut jobs) = (ActionLane::Pin(of_pin[0].name.to_owned()), Vec::new());
             if self.is_busy(&lane) {
                 continue;
             }

@@ -4,7 +4,7 @@
 //! task reports it as unreachable.
 
 use super::{backoff_ms, networks::proximity};
-use crate::{context::MasterContext, plan::Inbound};
+use crate::{context::MasterContext, scheduler::Inbound};
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{failure::Code, ids::NodeId, mesh::hash_id};
 use mooncake_state::State;
@@ -30,7 +30,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(10);
 
 /// The latest probe of a node.
 struct Probe {
-    /// The [`crate::plan::Session::opened_ms`] that it applies to.
+    /// The [`crate::scheduler::Session::opened_ms`] that it applies to.
     session_ms: u64,
     /// `u64::MAX` while it runs.
     next_ms: u64,
@@ -65,7 +65,7 @@ pub(crate) async fn run(ctx: &MasterContext) {
                 .filter(|(id, _)| is_due(*id))
                 .take(MAX_CONCURRENT_PROBES - running.len());
             let due = Vec::from_iter(due.map(|(id, session)| (id.clone(), session.opened_ms)));
-            let dialers = connected.filter(|(_, session)| session.dials_peers && !due.is_empty());
+            let dialers = connected.take_while(|_| !due.is_empty());
             let dialers = Vec::from_iter(dialers.map(|(id, _)| id.clone()));
             (due, dialers)
         };
@@ -161,7 +161,7 @@ async fn probe(
             .get_mut(node)
             .filter(|session| session.opened_ms == session_ms);
         let before = session.map_or(inbound, |session| {
-            std::mem::replace(&mut session.inbound, inbound)
+            std::mem::replace(&mut session.summary.inbound, inbound)
         });
         if before != inbound {
             ctx.sessions.replan.notify_one();

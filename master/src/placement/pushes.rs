@@ -2,14 +2,14 @@
 
 use super::{
     Round,
-    action::{Action, Lane},
+    action::{Action, ActionLane},
     departures::IMMEDIATE_TRIES,
     is_available,
     upkeep::{SECOND_COPY_PREFIX, Subject},
 };
 use mooncake_proto::{
     api::{JobStatus, PUSHED_COPIES},
-    ids::{JobId, NodeId},
+    ids::JobId,
 };
 use mooncake_state::{DeleteScope, Job, State, log::Mutation};
 
@@ -22,11 +22,11 @@ pub(crate) struct Copies<'a> {
     pub failed_job: Option<&'a JobId>,
 }
 
-pub(crate) fn copies<'a>(state: &'a State, push: &Job, can_check: impl Fn(&NodeId) -> bool) -> Copies<'a> {
+pub(crate) fn copies<'a>(state: &'a State, push: &Job) -> Copies<'a> {
     let model = &push.model;
     let nodes = || state.nodes().map(|(id, _)| id);
     let has_it = |id: &&_| state.is_staged(model, id) && state.is_in_service(id);
-    let able = nodes().filter(|id| has_it(id) || (state.takes_new_work(id) && can_check(id)));
+    let able = nodes().filter(|id| has_it(id) || state.takes_new_work(id));
     // A later version has replaced it, so the planner makes no second copy.
     let is_given_up = state.is_expendable(model) && state.live_jobs_of(model).next().is_none();
     let wanted = match state.is_pushed(model) && !is_given_up {
@@ -69,7 +69,7 @@ impl Round<'_> {
                         scope,
                     };
                     self.start(
-                        Lane::Model(model.clone()),
+                        ActionLane::Model(model.clone()),
                         Action::Commit(vec![delete.at(self.now_ms)]),
                     );
                 }
@@ -84,7 +84,7 @@ impl Round<'_> {
             if let [holder] = Vec::from_iter(holders.take(PUSHED_COPIES))[..]
                 && is_available(state, model)
                 && !state.is_expendable(model)
-                && !self.is_busy(&Lane::Model(model.clone()))
+                && !self.is_busy(&ActionLane::Model(model.clone()))
             {
                 self.copy_elsewhere(Subject::SecondCopy(model.clone()), model, holder, None, &mut jobs);
             }

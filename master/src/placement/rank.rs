@@ -1,7 +1,7 @@
 //! The order in which nodes are chosen to receive a model or to download it.
 
 use super::Reports;
-use crate::plan::{Inbound, REPORT_LAG_MS};
+use crate::scheduler::{Inbound, REPORT_LAG_MS};
 use mooncake_proto::source::Scheme;
 use mooncake_proto::{
     api::PlacementState,
@@ -215,7 +215,8 @@ impl<'a> Ranking<'a> {
     }
 
     pub(super) fn reported_free_bytes(&self, node: &NodeId) -> u64 {
-        self.reports.nodes.get(node).map_or(0, |report| report.free_bytes)
+        let space = self.reports.nodes.get(node).and_then(|report| report.space);
+        space.map_or(0, |space| space.free_bytes)
     }
 
     fn load(&self, node: &NodeId) -> Load {

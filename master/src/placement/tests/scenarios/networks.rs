@@ -1,7 +1,7 @@
 //! Fleets whose nodes do not all reach each other.
 
 use super::*;
-use crate::plan::Obstacle;
+use crate::scheduler::Obstacle;
 
 /// Puts each run of `size` nodes in a network of its own.
 fn split(sim: &mut Sim, nodes: &[NodeId], size: usize) {
@@ -170,22 +170,6 @@ fn a_copy_behind_nat_lets_no_other_go() {
         sim.join(&open, "gpu", 1, Access::None);
         assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);
         assert!(sim.intact_copies(&only).contains(&open));
-    });
-}
-
-#[test]
-fn an_old_node_does_not_keep_its_network_from_downloading() {
-    on_fleet::<4>(3, |sim, nodes| {
-        split(sim, nodes, 2);
-        sim.node(&nodes[2]).is_old = true;
-        sim.fail_over();
-        sim.run(MINUTE_MS);
-        let job = sim.distribute(&model("m", 1), &nodes[0], nodes);
-        sim.run(5 * MINUTE_MS);
-        assert_eq!(
-            (sim.state.job(&job).unwrap().status, sim.downloads.len()),
-            (JobStatus::Completed, 2)
-        );
     });
 }
 

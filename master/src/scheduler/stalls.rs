@@ -40,7 +40,7 @@ const MAX_FRUITLESS_DOWNLOADS: u32 = 3;
 
 /// When a running attempt last made progress, and what it waits for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct StallTimer {
+pub(crate) struct StallTimer {
     since_ms: u64,
     /// When bytes last arrived, even if they completed no block.
     pub(super) fetched_ms: u64,
@@ -51,8 +51,8 @@ pub struct StallTimer {
     new_peers: u32,
     /// When it last stopped yielding its link.
     resumed_ms: Option<u64>,
-    /// `None` until the node has reported, and for an older client.
-    pub(crate) wait: Option<ReportedWait>,
+    /// `None` until the node has reported.
+    pub wait: Option<ReportedWait>,
 }
 
 /// What a node says that an attempt waits for.
@@ -69,7 +69,7 @@ pub(crate) struct ReportedWait {
 
 /// What a node reports of a running attempt.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Reported {
+pub(crate) struct Reported {
     /// The bytes that matched their block digests. It falls when some of them prove wrong.
     pub verified_bytes: u64,
     /// The bytes that this attempt has hashed for declared checksums. It only grows.
@@ -262,14 +262,14 @@ impl<'a> Round<'a> {
         timer: &StallTimer,
     ) -> bool {
         let state = self.state;
-        let is_movable = state.has_outcomes() && !state.is_available(artifact);
+        let is_movable = !state.is_available(artifact);
         let rank = self.ranks.of_model(state, model).filter(|_| is_movable);
         let Some((rank, sources)) = rank.zip(download.sources) else {
             return false;
         };
         self.possible_downloads(model, artifact, rank).any(|(id, job)| {
             let is_other = match timer.source_pause_ms(self.now_ms) {
-                0 => job.sources != sources || (job.seed != *seed && state.has_scheduling()),
+                0 => job.sources != sources || job.seed != *seed,
                 _ => !state.share_pauses(&job.sources, &sources),
             };
             is_other
