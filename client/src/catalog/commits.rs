@@ -210,7 +210,7 @@ impl Finding {
         let mut wanted = BTreeSet::<PathBuf>::new();
         for (file, (holder, _)) in union(artifacts) {
             let up = "../".repeat(2 + file.matches('/').count());
-            let version = holder.final_path.strip_prefix(root).map_err(io::Error::other)?;
+            let version = holder.final_path().strip_prefix(root).map_err(io::Error::other)?;
             links::link(&dir.join(file), &Path::new(&up).join(version).join(file))?;
             wanted.insert(dir.join(file));
         }

@@ -260,8 +260,7 @@ impl Publisher {
         artifacts.retain(|a| a.is_published() && !state.deleting.contains(a.model()));
         artifacts.sort_by_cached_key(|a| {
             Reverse(
-                a.dir
-                    .metadata()
+                a.dir_metadata()
                     .and_then(|meta| meta.created().or_else(|_| meta.modified()))
                     .ok(),
             )
@@ -332,7 +331,7 @@ impl Publisher {
         let version = Version {
             model: model.clone(),
             path: artifact
-                .final_path
+                .final_path()
                 .strip_prefix(self.store.root())
                 .ok()?
                 .to_owned(),

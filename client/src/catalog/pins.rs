@@ -72,8 +72,8 @@ fn make_way(store: &Store, link: &Path, versions: &[Entry]) -> io::Result<()> {
 
 fn staged<'a>(store: &Store, pin: &pb::PinLink, versions: &'a [Entry]) -> Option<(Arc<Artifact>, &'a Entry)> {
     let artifact = store.find(&pin.model.clone()?.into())?;
-    let usable =
-        artifact.manifest_digest().as_bytes()[..] == pin.manifest_digest[..] && artifact.final_path.is_dir();
+    let usable = artifact.manifest_digest().as_bytes()[..] == pin.manifest_digest[..]
+        && artifact.final_path().is_dir();
     let version = versions
         .iter()
         .find(|v| usable && v.intact && v.model == *artifact.model())?;

@@ -30,26 +30,9 @@ pub(super) struct Survey {
     stamps: Vec<Option<Stamp>>,
 }
 
-/// Part of an artifact whose `dir` is the adopted directory.
-#[derive(Debug)]
-pub(crate) struct Adoption {
-    pub(super) survey: Survey,
-    /// The files that the directory lacks.
-    missing: Manifest,
-    /// The data folder in staging, which holds those files.
-    data: File,
-}
-
-impl Adoption {
-    pub(super) fn new(survey: Survey, manifest: &Manifest, data: File) -> Self {
-        let mut missing = manifest.clone();
-        let mut stamps = survey.stamps.iter();
-        missing.files.retain(|_| stamps.next() == Some(&None));
-        Self {
-            survey,
-            missing,
-            data,
-        }
+impl Survey {
+    pub(super) fn has_file(&self, index: usize) -> bool {
+        self.stamps[index].is_some()
     }
 }
 
@@ -87,43 +70,14 @@ pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, S
 }
 
 impl Artifact {
-    /// Whether the adopted directory already had this file.
-    pub(super) fn was_adopted(&self, index: usize) -> bool {
-        self.adoption
-            .as_ref()
-            .is_some_and(|adoption| adoption.survey.stamps[index].is_some())
-    }
-
     /// Whether the file's blocks are compared instead of written. Once published, it is repaired like any other.
     pub(super) fn is_adopted(&self, index: usize) -> bool {
-        self.was_adopted(index) && !self.is_published()
+        self.dir.had_file(index) && !self.is_published()
     }
 
     /// Anything in an adopted directory that is neither a directory nor one of the model's files. Blocking.
     pub(crate) fn foreign_file(&self) -> Option<std::path::PathBuf> {
-        self.adoption.as_ref()?;
-        let own = std::collections::HashSet::<_>::from_iter(
-            self.manifest.files.iter().map(|file| Path::new(&file.path)),
-        );
-        walkdir::WalkDir::new(&self.final_path)
-            .into_iter()
-            .find_map(|entry| {
-                let path = match &entry {
-                    Ok(entry) if entry.file_type().is_dir() => return None,
-                    Ok(entry) => entry.path(),
-                    Err(error) => error.path().unwrap_or(&self.final_path),
-                };
-                let path = path.strip_prefix(&self.final_path).unwrap_or(path);
-                (!own.contains(path)).then(|| path.to_owned())
-            })
-    }
-
-    /// The data folder in staging and the files that belong there.
-    pub(super) fn staging_tree(&self) -> (&File, &Manifest) {
-        match &self.adoption {
-            Some(adoption) => (&adoption.data, &adoption.missing),
-            None => (&self.dir, &self.manifest),
-        }
+        self.dir.foreign_file()
     }
 
     /// Takes the place of a write to an adopted file.
@@ -139,26 +93,26 @@ impl Artifact {
 
     /// Takes the blocks of an adopted file that matches its declared checksum, so that they need no transfer.
     pub(super) fn take_adopted_file(self: &Arc<Self>, index: usize, pace: Pace<'_>) -> Option<()> {
-        let entry = &self.manifest.files[index];
+        let entry = &self.layout.files()[index];
         let mut hasher = checksum::FileCheck::declared(&entry.checksum, entry.size_bytes)?;
         let (file, mut bytes) = (
             self.descriptor(&*self.bind(index).ok()?, Access::Read).ok()?,
             Vec::new(),
         );
         let read = |block, bytes: &mut Vec<u8>| {
-            let range = self.blocks.locate(block)?;
+            let range = self.blocks().locate(block)?;
             pace(range.len.into()).then_some(())?;
             bytes.resize(range.len as usize, 0);
             file.read_exact_at(bytes, range.offset).ok()
         };
-        for block in self.blocks.of_file(index) {
+        for block in self.blocks().of_file(index) {
             read(block, &mut bytes)?;
             hasher.update(&bytes);
         }
         hasher.finish().ok()?;
-        for block in self.blocks.of_file(index) {
+        for block in self.blocks().of_file(index) {
             read(block, &mut bytes)?;
-            self.write_block(block, &self.algorithm.digest(&bytes), &bytes)
+            self.write_block(block, &self.algorithm().digest(&bytes), &bytes)
                 .ok()?;
         }
         Some(())
@@ -166,15 +120,15 @@ impl Artifact {
 
     /// Fails unless the final path is as it was when the transfer began: free, or the unchanged adopted directory.
     pub(super) fn check_final_path(&self) -> Result<(), StoreError> {
-        let path = self.final_path.clone();
-        let Some(adoption) = &self.adoption else {
+        let path = self.final_path().to_owned();
+        let Some(adopted) = self.dir.survey() else {
             return match path.symlink_metadata() {
                 Ok(_) => Err(StoreError::FinalFolderExists { path }),
                 Err(_) => Ok(()),
             };
         };
-        match survey(&path, &self.manifest)? {
-            Some((_, now)) if now == adoption.survey => Ok(()),
+        match survey(&path, self.manifest())? {
+            Some((_, now)) if now == *adopted => Ok(()),
             _ => Err(self.disturbed(&path)),
         }
     }

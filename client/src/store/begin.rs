@@ -1,14 +1,16 @@
 //! Starts or resumes the staging of a model, or the repair of its published copy.
 
 use super::{
-    Depth, NewArtifact, Reusable, STAGED, STAGING, Store,
-    adopt::{self, Adoption},
-    artifact::{Artifact, DATA, JOURNAL, Parts, RECORD},
-    crash, create_dir, durable,
+    Depth, NewArtifact, Reusable, STAGED, STAGING, Store, adopt,
+    artifact::Artifact,
+    crash, create_dir,
+    data_dir::DataDir,
+    durable,
     error::{self, StoreError, io_error},
-    journal::{self, Journal},
+    journal::Journal,
+    layout::{JOURNAL, Layout, RECORD},
     naming,
-    records::{StagedRecord, StagingRecord},
+    records::StagedRecord,
     recover,
     space::Unallocated,
     tree,
@@ -64,14 +66,14 @@ impl Store {
         let old = self.inner.artifacts.lock().get(&new.model).cloned();
         let Some(old) = old.filter(|old| {
             old.is_published()
-                && old.manifest != new.manifest
-                && etag::is_same_version(&old.manifest, &new.manifest)
+                && *old.manifest() != new.manifest
+                && etag::is_same_version(old.manifest(), &new.manifest)
         }) else {
             return Ok(());
         };
         old.abandon_repair();
         // The old handle must not write its record again. It closes last, so that no link loses its copy meanwhile.
-        let _locks = (old.journal.lock(), old.directory.lock());
+        let _locks = old.locks.journal_and_directory();
         let path = self.inner.plumbing.own.join(STAGED).join(naming::key(&new.model));
         if let Some((record, _)) = StagedRecord::read(&path)? {
             let manifest = new.manifest.encode();
@@ -87,14 +89,14 @@ impl Store {
         let manifest_digest = new.manifest.digest();
         let existing = self.inner.artifacts.lock().get(&new.model).cloned();
         if let Some(artifact) = existing {
-            let same_manifest = artifact.manifest_digest == manifest_digest;
+            let same_manifest = artifact.manifest_digest() == manifest_digest;
             let same = same_manifest
-                && artifact.blocks.block_size() == new.block_size
-                && artifact.algorithm == new.algorithm;
+                && artifact.blocks().block_size() == new.block_size
+                && artifact.algorithm() == new.algorithm;
             if artifact.is_published() {
                 if !same_manifest {
                     return Err(StoreError::FinalFolderExists {
-                        path: artifact.final_path.clone(),
+                        path: artifact.final_path().to_owned(),
                     });
                 }
                 self.renew(&artifact, new.generation)?;
@@ -114,7 +116,7 @@ impl Store {
                     tracing::info!(model = %new.model, "staging is opened again from its journal");
                 } else {
                     tracing::info!(model = %new.model, "staging of another manifest or layout is removed");
-                    recover::discard(&self.inner.plumbing, &artifact.staging)?;
+                    recover::discard(&self.inner.plumbing, artifact.layout.staging_path())?;
                 }
                 self.inner.plumbing.bump();
             } else {
@@ -123,7 +125,7 @@ impl Store {
                     Ok(artifact)
                 } else {
                     Err(StoreError::FinalFolderExists {
-                        path: artifact.final_path.clone(),
+                        path: artifact.final_path().to_owned(),
                     })
                 };
             }
@@ -136,7 +138,7 @@ impl Store {
             drop(space);
             // The journal is empty, so nothing is lost.
             artifact.close("it could not be prepared");
-            recover::discard(&self.inner.plumbing, &artifact.staging)?;
+            recover::discard(&self.inner.plumbing, artifact.layout.staging_path())?;
         } else {
             self.inner
                 .artifacts
@@ -174,56 +176,44 @@ impl Store {
     /// Creates or opens the staging directory, with its record and journal.
     fn open_staging(&self, new: &NewArtifact) -> Result<Artifact, StoreError> {
         let plumbing = &self.inner.plumbing;
-        let final_path = self.root().join(naming::final_path(&new.model));
-        let found = adopt::survey(&final_path, &new.manifest)?;
+        let layout = Layout::new(
+            self.root(),
+            new.model.clone(),
+            new.manifest.clone(),
+            new.block_size,
+            new.algorithm,
+        );
+        let found = adopt::survey(layout.final_path(), &new.manifest)?;
         let stagings = plumbing.own.join(STAGING);
-        check_same_mount(&stagings, &final_path).map_err(|why| StoreError::Invalid {
+        check_same_mount(&stagings, layout.final_path()).map_err(|why| StoreError::Invalid {
             model: Box::new(new.model.clone()),
             why,
         })?;
-        let staging = stagings.join(naming::key(&new.model));
+        let staging = layout.staging_path();
         crash::step("begin::before_create_folder");
-        fs::create_dir_all(&staging).map_err(io_error("create", &staging))?;
+        fs::create_dir_all(staging).map_err(io_error("create", staging))?;
         crash::step("begin::after_create_folder");
-        let record = StagingRecord {
-            model: new.model.clone(),
-            generation: new.generation,
-            block_size: new.block_size,
-            algorithm: new.algorithm,
-            manifest: new.manifest.encode(),
-        };
+        let record = layout.staging_record(new.generation);
         // The space is checked before anything large is written; a record that does not fit says so itself.
         record.write(&staging.join(RECORD))?;
-        let data = staging.join(DATA);
+        let data = layout.data_path();
         create_dir(&data)?;
         let data = File::open(&data).map_err(io_error("open", &data))?;
-        let (dir, adoption) = match found {
-            Some((dir, survey)) => (dir, Some(Adoption::new(survey, &new.manifest, data))),
-            None => (data, None),
+        let dir = match found {
+            Some((dir, survey)) => DataDir::adopted(layout.clone(), dir, survey, data),
+            None => DataDir::new(layout.clone(), data),
         };
-        let parts = Parts {
-            model: new.model.clone(),
-            generation: new.generation,
-            manifest: new.manifest.clone(),
-            manifest_digest: new.manifest.digest(),
-            block_size: new.block_size,
-            algorithm: new.algorithm,
-            staging: staging.clone(),
-            final_path,
-            dir,
-        };
-        let binding = journal::Binding {
-            manifest_digest: parts.manifest_digest,
-            block_size: parts.block_size,
-            algorithm: parts.algorithm,
-        };
-        let (journal, recorded) = Journal::open(&staging.join(JOURNAL), &binding)?;
-        durable::sync_dir(&staging)?;
+        let (journal, recorded) = Journal::open(&staging.join(JOURNAL), &layout.journal_binding())?;
+        durable::sync_dir(staging)?;
         durable::sync_dir(&stagings)?;
         crash::step("begin::after_journal");
-        let mut artifact = Artifact::staging(plumbing.clone(), parts, journal, recorded);
-        artifact.adoption = adoption;
-        Ok(artifact)
+        Ok(Artifact::staging(
+            plumbing.clone(),
+            dir,
+            new.generation,
+            journal,
+            recorded,
+        ))
     }
 
     /// Reserves the space and creates the files, once per handle.
@@ -234,7 +224,7 @@ impl Store {
         self.check_limit(artifact)?;
         let needed_bytes = self.check_space(artifact)?;
         crash::step("begin::before_tree");
-        let (data, files) = artifact.staging_tree();
+        let (data, files) = artifact.dir.staging_tree();
         let sparse = tree::create(data, files).map_err(|(what, path, e)| {
             if error::io_code(&e) == "disk_full" && e.kind() != std::io::ErrorKind::FileTooLarge {
                 return self.disk_full(artifact, needed_bytes, self.free_bytes().unwrap_or(0));
@@ -242,14 +232,14 @@ impl Store {
             io_error(what, artifact.folder().join(path))(e)
         })?;
         crash::step("begin::after_tree");
-        let mut state = artifact.state.lock();
-        let files = artifact.manifest.files.iter().enumerate();
+        let mut state = artifact.locks.state();
+        let files = artifact.layout.files().iter().enumerate();
         let blocks = files
             .filter(|(_, file)| sparse.contains(&*file.path))
-            .flat_map(|(index, _)| artifact.blocks.of_file(index));
-        let mut unallocated = Unallocated::new(artifact.blocks.len());
-        for block in blocks.filter(|block| !state.held.has(*block)) {
-            unallocated.insert(block, artifact.block_range(block).len);
+            .flat_map(|(index, _)| artifact.blocks().of_file(index));
+        let mut unallocated = Unallocated::new(artifact.blocks().len());
+        for block in blocks.filter(|block| !state.held().has(*block)) {
+            unallocated.insert(block, artifact.layout.block_range(block).len);
         }
         if let Some(staging) = state.phase.staging() {
             staging.set_prepared(unallocated);
@@ -263,23 +253,17 @@ impl Store {
             return Ok(());
         }
         // The journal's lock keeps publish away from the records meanwhile.
-        let _journal = artifact.journal.lock();
+        let _journal = artifact.locks.journal();
         if artifact.is_published() {
-            let directory = artifact.directory.lock();
+            let directory = artifact.locks.directory();
             let earlier = artifact.generation.swap(generation, Ordering::Relaxed);
             if !artifact.is_foreign() {
                 let restore = |_: &_| artifact.generation.store(earlier, Ordering::Relaxed);
                 artifact.save_record(&directory).inspect_err(restore)?;
             }
         } else {
-            let record = StagingRecord {
-                model: artifact.model.clone(),
-                generation,
-                block_size: artifact.blocks.block_size(),
-                algorithm: artifact.algorithm,
-                manifest: artifact.manifest.encode(),
-            };
-            record.write(&artifact.staging.join(RECORD))?;
+            let record = artifact.layout.staging_record(generation);
+            record.write(&artifact.layout.staging_path().join(RECORD))?;
         }
         artifact.generation.store(generation, Ordering::Relaxed);
         self.inner.plumbing.bump();

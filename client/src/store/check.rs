@@ -5,13 +5,14 @@
 
 use super::{
     Store,
-    artifact::{Artifact, Place},
+    artifact::Artifact,
     bulk::Buffer,
     checker::{Reason, Ticket},
     crash::broken,
     error::StoreError,
-    phase::{Finding, MAX_SUSPECTS},
+    phase::Finding,
     recover::{self, Fault},
+    state::Place,
     tree,
     version::{Stamp, Version},
 };
@@ -90,7 +91,7 @@ impl Store {
         let files = artifact.damaged_files().into_iter();
         let bad = Vec::from_iter(
             files
-                .flat_map(|index| artifact.blocks.of_file(index))
+                .flat_map(|index| artifact.blocks().of_file(index))
                 .filter(is_bad),
         );
         artifact.checker.push(bad);
@@ -109,7 +110,7 @@ impl Store {
         };
         let mut in_place = Ok(());
         if !broken("check::skip") {
-            match recover::is_in_place(&artifact, &artifact.final_path) {
+            match artifact.dir.check_at(artifact.final_path()) {
                 Ok(()) => {}
                 Err(Fault::Unknown(error)) => in_place = Err(error),
                 Err(Fault::Wrong(why)) => match self.reopen(&artifact, &why)? {
@@ -117,16 +118,16 @@ impl Store {
                     None => return Ok(None),
                 },
             }
-            let files = files.start..files.end.min(artifact.manifest.files.len());
+            let files = files.start..files.end.min(artifact.layout.files().len());
             self.inner
                 .plumbing
                 .checked_files
                 .fetch_add(files.len() as u64, Ordering::Relaxed);
             let looked = files.into_iter().try_for_each(|index| artifact.look(index));
             if depth == Depth::Full {
-                artifact.checker.push_all(artifact.blocks.len());
+                artifact.checker.push_all(artifact.blocks().len());
             }
-            artifact.conclude_check(&artifact.directory.lock());
+            artifact.conclude_check(&artifact.locks.directory());
             in_place.and(looked)?;
         }
         let ticket = artifact.checker.ticket(match depth {
@@ -138,12 +139,12 @@ impl Store {
 
     /// Gives up a copy whose directory is gone, and takes what is at its path now.
     fn reopen(&self, artifact: &Artifact, why: &str) -> Result<Option<Arc<Artifact>>, StoreError> {
-        let _model = self.inner.models.lock(&artifact.model);
+        let _model = self.inner.models.lock(artifact.model());
         if artifact.closed().is_some() {
-            return Ok(self.find(&artifact.model).filter(|other| other.is_published()));
+            return Ok(self.find(artifact.model()).filter(|other| other.is_published()));
         }
         self.unlist(artifact, why);
-        self.look_again(&artifact.model)
+        self.look_again(artifact.model())
     }
 
     /// Runs a [`Depth::Changed`] check. `false`: nothing is held, or the copy is damaged.
@@ -177,17 +178,17 @@ impl Store {
 impl Artifact {
     /// Has a block checked that could not be read, or that a reader found corrupt. Does not block.
     pub(crate) fn suspect(&self, block: u32) {
-        let mut state = self.state.lock();
-        if state.held.has(block) && state.reported.len() < MAX_SUSPECTS && state.reported.insert(block) {
+        let mut state = self.locks.state();
+        if state.report(block) {
             self.plumbing.suspected.notify_one();
         }
     }
 
     /// Checks the reported blocks that are in staging, and queues the others. Blocking.
     pub(crate) fn check_suspects(self: &Arc<Self>) -> Result<(), StoreError> {
-        let reported = std::mem::take(&mut self.state.lock().reported);
+        let reported = self.locks.state().take_reported();
         let result = reported.into_iter().try_for_each(|block| {
-            let index = self.block_range(block).file;
+            let index = self.layout.block_range(block).file;
             match self
                 .version(Place::Staging, index)
                 .filter(|version| version.has(block))
@@ -218,15 +219,15 @@ impl Artifact {
     pub(crate) fn check_file(self: &Arc<Self>, index: usize) -> Result<Option<Ticket>, StoreError> {
         self.look(index)?;
         self.plumbing.checkers.wake(self);
-        let is_pending = self.checker.covers(Reason::Doubt, self.blocks.of_file(index));
+        let is_pending = self.checker.covers(Reason::Doubt, self.blocks().of_file(index));
         Ok(is_pending.then(|| self.checker.ticket(Reason::Doubt)))
     }
 
     /// Compares what is at a file's final path with the version that was there.
     pub(super) fn look(&self, index: usize) -> Result<(), StoreError> {
-        let directory = self.directory.lock();
+        let directory = self.locks.directory();
         self.check_open()?;
-        let (found, size_bytes) = (self.stamp(index)?, self.manifest.files[index].size_bytes);
+        let (found, size_bytes) = (self.stamp(index)?, self.layout.files()[index].size_bytes);
         let known = self.version(Place::Final, index);
         let was_modified = known.as_ref().is_some_and(|known| known.is_racy())
             || known.as_ref().map(|known| known.stamp().mtime_ns) != found.map(|stamp| stamp.mtime_ns);
@@ -241,7 +242,7 @@ impl Artifact {
                 }
                 if stamp.size_bytes != size_bytes {
                     let cut = self
-                        .blocks
+                        .blocks()
                         .overlapping(index, stamp.size_bytes.min(size_bytes)..size_bytes);
                     self.mark_damaged(&directory, index, cut, Finding::Size);
                 }
@@ -253,7 +254,7 @@ impl Artifact {
         }
         self.void_record(&directory);
         if found.is_some() {
-            self.checker.push(self.blocks.of_file(index));
+            self.checker.push(self.blocks().of_file(index));
         }
         self.clear_damage(&directory, index);
         Ok(())
@@ -261,8 +262,10 @@ impl Artifact {
 
     /// Of what is at a file's final path.
     pub(super) fn stamp(&self, index: usize) -> Result<Option<Stamp>, StoreError> {
-        let meta =
-            self.tolerate_damage(index, tree::metadata(&self.dir, &self.manifest.files[index].path))?;
+        let meta = self.tolerate_damage(
+            index,
+            tree::metadata(self.dir.handle(), &self.layout.files()[index].path),
+        )?;
         Ok(meta.as_ref().and_then(Stamp::of))
     }
 
@@ -284,7 +287,7 @@ impl Artifact {
     /// Reads a block of a published copy and applies the result to the version that was read.
     pub(super) fn check_block(&self, block: u32, buffer: &mut Buffer) -> Result<(), StoreError> {
         self.check_open()?;
-        let range = self.block_range(block);
+        let range = self.layout.block_range(block);
         let Some(version) = self.version(Place::Final, range.file) else {
             return Ok(());
         };
@@ -299,14 +302,14 @@ impl Artifact {
         if !is_intact {
             self.look(range.file)?;
         }
-        let directory = self.directory.lock();
+        let directory = self.locks.directory();
         if !self.is_current(Place::Final, &version) {
             return Ok(());
         }
         if !is_intact {
             let is_unexplained = is_suspect && version.has(block) && version.stamp() == stamp;
-            if is_unexplained && !self.checker.covers(Reason::Full, 0..self.blocks.len()) {
-                self.checker.push_all(self.blocks.len());
+            if is_unexplained && !self.checker.covers(Reason::Full, 0..self.blocks().len()) {
+                self.checker.push_all(self.blocks().len());
             }
             self.mark_damaged(
                 &directory,
@@ -316,7 +319,7 @@ impl Artifact {
             );
         } else if version.stamp() == stamp && (is_suspect || !version.has(block)) {
             self.if_published(|copy| copy.clear_suspects(block..block + 1));
-            self.set_verified(&mut self.state.lock(), &version, block, true);
+            self.locks.state().set_verified(&version, block, true);
             self.clear_damage(&directory, range.file);
             self.bump();
         }
@@ -326,7 +329,7 @@ impl Artifact {
     /// Reads a block for the scrub, and reports it if it is bad. Blocking.
     pub(crate) fn scrub_block(&self, block: u32) -> Result<(), StoreError> {
         self.check_open()?;
-        let range = self.block_range(block);
+        let range = self.layout.block_range(block);
         if let Some(version) = self
             .version(Place::Final, range.file)
             .filter(|version| version.has(block))
@@ -369,8 +372,10 @@ impl Artifact {
         block: u32,
         read: impl FnOnce(&File, BlockRange, &mut Hasher) -> io::Result<()>,
     ) -> Result<bool, StoreError> {
-        let mut hasher = self.algorithm.hasher();
-        let read = self.with_own_file(version, |file| read(file, self.block_range(block), &mut hasher))?;
-        Ok(read.is_some() && self.state.lock().held.digests()[block as usize] == hasher.finish())
+        let mut hasher = self.algorithm().hasher();
+        let read = self.with_own_file(version, |file| {
+            read(file, self.layout.block_range(block), &mut hasher)
+        })?;
+        Ok(read.is_some() && self.locks.state().held().digests()[block as usize] == hasher.finish())
     }
 }

@@ -201,9 +201,9 @@ impl Artifact {
                 checker.wait_until(ticket, Instant::now() + RETRY_PAUSE);
                 continue;
             };
-            if !pace(self.block_range(read.1.1).len.into()) {
+            if !pace(self.layout.block_range(read.1.1).len.into()) {
                 checker.put_back(read);
-                return Err(recover::unexamined(&self.final_path)(
+                return Err(recover::unexamined(self.final_path())(
                     io::ErrorKind::Interrupted.into(),
                 ));
             }
@@ -219,13 +219,13 @@ impl Artifact {
             return Err(error);
         }
         // Under this lock, so that whoever sees the read finished and then looks at the copy also finds it recorded.
-        let directory = self.directory.lock();
+        let directory = self.locks.directory();
         self.checker.work.lock().queues[reason as usize]
             .unfinished
             .remove(&(number, block));
         self.conclude_check(&directory);
         drop(directory);
-        self.checker.announce(self.block_range(block).len.into());
+        self.checker.announce(self.layout.block_range(block).len.into());
         Ok(())
     }
 }
@@ -267,7 +267,7 @@ impl Checkers {
             if let Err(error) = artifact.run_read(read, &mut buffer)
                 && artifact.closed().is_none()
             {
-                tracing::warn!(model = %artifact.model, %error, "cannot check a published model; retrying");
+                tracing::warn!(model = %artifact.model(), %error, "cannot check a published model; retrying");
                 std::thread::sleep(RETRY_PAUSE);
             }
             self.wake(&artifact);

@@ -10,13 +10,14 @@
 //! Only the last step excludes flushes, checks and deletion.
 
 use super::{
-    artifact::{Artifact, DATA, Place},
+    artifact::Artifact,
     bulk::{self, bytes_of},
     crash::{broken, step},
     descriptors::Access,
     error::{PublishError, StoreError, io_error},
     phase::Finding,
     recover::{self, Fault},
+    state::Place,
     version::{Stamp, Version},
 };
 use mooncake_proto::manifest::Seal;
@@ -41,12 +42,12 @@ impl Artifact {
 
     /// [`Self::publish`] with progress.
     pub(crate) fn commit(&self, seal: &Seal, progress: Progress<'_>) -> Result<PathBuf, PublishError> {
-        let _committing = self.committing.lock();
+        let _committing = self.locks.commit();
         self.check_seal(seal)?;
         let is_repair = self.is_published();
         let files = match is_repair {
             true => self.damaged_files(),
-            false => Vec::from_iter(0..self.manifest.files.len()),
+            false => Vec::from_iter(0..self.layout.files().len()),
         };
         if !is_repair || !files.is_empty() {
             self.flush()?;
@@ -64,7 +65,7 @@ impl Artifact {
             self.make_durable(&versions).inspect_err(|error| {
                 // A failed sync may have dropped dirty pages: only the journal is to be believed.
                 if !is_repair {
-                    self.fail(&mut self.journal.lock(), error);
+                    self.fail(&mut self.locks.journal(), error);
                 }
             })?;
             self.reread(&versions, progress)?;
@@ -73,7 +74,7 @@ impl Artifact {
         self.finish_publishing()?;
         match self.damage() {
             Some(_) => Err(self.not_whole()),
-            None => Ok(self.final_path.clone()),
+            None => Ok(self.final_path().to_owned()),
         }
     }
 
@@ -91,14 +92,14 @@ impl Artifact {
     }
 
     pub(super) fn not_whole(&self) -> PublishError {
-        let missing = self.blocks.len() - self.have_count();
+        let missing = self.blocks().len() - self.have_count();
         PublishError::NotWhole { missing }
     }
 
     /// Retryable: the next attempt starts from what is there then.
     pub(super) fn disturbed(&self, path: &Path) -> StoreError {
         StoreError::Closed {
-            model: Box::new(self.model.clone()),
+            model: Box::new(self.model().clone()),
             why: format!("{} changed during the transfer", path.display()),
         }
     }
@@ -112,13 +113,13 @@ impl Artifact {
 
     /// Fails unless the directory that will hold the model is still at its path.
     pub(super) fn check_directory(&self) -> Result<(), StoreError> {
-        let is_final = self.is_published() || self.adoption.is_some();
+        let is_final = self.is_published() || self.dir.is_adopted();
         let path = if is_final {
-            self.final_path.clone()
+            self.final_path().to_owned()
         } else {
-            self.staging.join(DATA)
+            self.layout.data_path()
         };
-        recover::is_in_place(self, &path).map_err(|fault| match fault {
+        self.dir.check_at(&path).map_err(|fault| match fault {
             Fault::Unknown(error) => error,
             Fault::Wrong(_) => self.disturbed(&path),
         })
@@ -127,10 +128,11 @@ impl Artifact {
     /// Fails unless a version is at its path, as this node left it.
     pub(super) fn check_untouched(&self, version: &Version) -> Result<(), StoreError> {
         let stamp = self
+            .dir
             .open_version(version, false)
             .and_then(|file| Stamp::of_open(&file));
         let stamp = stamp.map_err(|error| self.lost(version.index, error))?;
-        if stamp.follows(version.stamp()) && stamp.size_bytes == self.manifest.files[version.index].size_bytes
+        if stamp.follows(version.stamp()) && stamp.size_bytes == self.layout.files()[version.index].size_bytes
         {
             return Ok(());
         }
@@ -140,9 +142,9 @@ impl Artifact {
 
     fn proceed(&self, block: u32, progress: Progress<'_>) -> Result<(), StoreError> {
         self.check_open()?;
-        match progress(self.block_range(block).len.into()) {
+        match progress(self.layout.block_range(block).len.into()) {
             true => Ok(()),
-            false => Err(recover::unexamined(&self.final_path)(
+            false => Err(recover::unexamined(self.final_path())(
                 io::ErrorKind::Interrupted.into(),
             )),
         }
@@ -165,7 +167,7 @@ impl Artifact {
             let file = self
                 .descriptor(to, Access::Write)
                 .map_err(|error| self.lost(to.index, error))?;
-            let (range, mut written) = (self.block_range(*block), Ok(()));
+            let (range, mut written) = (self.layout.block_range(*block), Ok(()));
             self.with_own_file(from, |from| {
                 if to.change(&file, || Ok(bulk::clone_range(from, &file, bytes_of(range))))? {
                     return Ok(());
@@ -188,10 +190,11 @@ impl Artifact {
         for version in versions {
             let failed = |what| io_error(what, self.file_path(version.index));
             let file = self
+                .dir
                 .open_version(version, false)
                 .map_err(|error| self.lost(version.index, error))?;
             let meta = file.metadata().map_err(failed("examine"))?;
-            if meta.len() != self.manifest.files[version.index].size_bytes {
+            if meta.len() != self.layout.files()[version.index].size_bytes {
                 return Err(self.disturbed(&self.file_path(version.index)));
             }
             // Who may read it was decided by the umask when it was created; only writing is taken away.
@@ -241,7 +244,7 @@ impl Artifact {
             doubted.iter().for_each(|version| version.set_doubted(false));
             return Ok(());
         }
-        tracing::warn!(model = %self.model, blocks = bad.len(), "staged blocks are wrong on the disk; they are fetched again");
+        tracing::warn!(model = %self.model(), blocks = bad.len(), "staged blocks are wrong on the disk; they are fetched again");
         self.discard(&bad)?;
         Err(self.not_whole())
     }
@@ -249,24 +252,30 @@ impl Artifact {
     /// Only a repair has such blocks. In a first copy, the block was forgotten while it was being read.
     fn verify_copied(&self, version: &Version, block: u32) {
         if self.is_published() {
-            self.set_verified(&mut self.state.lock(), version, block, true);
+            self.locks.state().set_verified(version, block, true);
         }
     }
 
     /// Takes back blocks that turned out to be wrong in staging, and in the file that they were copied from.
     pub(super) fn discard(&self, blocks: &[u32]) -> Result<(), StoreError> {
-        let ranges = || blocks.iter().map(|&block| (block, self.block_range(block)));
+        let ranges = || {
+            blocks
+                .iter()
+                .map(|&block| (block, self.layout.block_range(block)))
+        };
         if !self.is_published() {
             for (_, range) in ranges() {
-                let donor = self.state.lock().donors.distrust(range.file);
+                let donor = self.locks.state().donors.distrust(range.file);
                 donor.inspect(|donor| donor.suspect(range));
             }
             match self.forget(blocks) {
                 Err(_) if self.is_published() => {}
-                result => return result.map_err(io_error("update the journal in", &self.staging)),
+                result => {
+                    return result.map_err(io_error("update the journal in", self.layout.staging_path()));
+                }
             }
         }
-        let directory = self.directory.lock();
+        let directory = self.locks.directory();
         for (block, range) in ranges() {
             if self
                 .version(Place::Final, range.file)
@@ -280,7 +289,7 @@ impl Artifact {
                 );
             }
             if let Some(version) = self.version(Place::Staging, range.file) {
-                self.set_verified(&mut self.state.lock(), &version, block, false);
+                self.locks.state().set_verified(&version, block, false);
             }
         }
         self.conclude_check(&directory);

@@ -7,17 +7,18 @@
 //! reread the whole copy. When the checker is done, the record is written with an impossible time for each damaged file.
 
 use super::{
-    artifact::{Artifact, Place},
+    artifact::Artifact,
     checker::Reason,
     crash::broken,
     error::StoreError,
+    locks::FinalDirectory,
     phase::{Finding, Phase, Published, RecordUpdate},
     records::{FolderIdentity, StagedFile, StagedRecord},
     recover,
+    state::Place,
     version::{Stamp, Version},
 };
-use mooncake_proto::manifest::{self, Seal};
-use parking_lot::MutexGuard;
+use mooncake_proto::manifest::Seal;
 use std::{
     collections::BTreeSet,
     fs::File,
@@ -39,29 +40,26 @@ pub(super) enum Origin {
     Foreign,
 }
 
-/// Proves that [`Artifact::directory`] is held.
-pub(super) type Directory<'a> = MutexGuard<'a, ()>;
-
 impl Artifact {
     /// What is wrong with the published copy, and an id of this occurrence.
     pub fn damage(&self) -> Option<(String, u64)> {
-        let state = self.state.lock();
+        let state = self.locks.state();
         let damage = state.phase.damage()?;
         Some((damage.reason.clone(), damage.id))
     }
 
     /// Whether some file is known to be wrong, and not just waiting for a reread.
     pub(crate) fn has_wrong_file(&self) -> bool {
-        self.state
-            .lock()
+        self.locks
+            .state()
             .phase
             .damage()
             .is_some_and(|damage| !damage.wrong.is_empty())
     }
 
     pub(super) fn is_wrong(&self, index: usize) -> bool {
-        self.state
-            .lock()
+        self.locks
+            .state()
             .phase
             .damage()
             .is_some_and(|damage| damage.wrong.contains(&index))
@@ -69,7 +67,7 @@ impl Artifact {
 
     /// `None` if the file needs no repair.
     pub(super) fn repairs_in_place(&self, index: usize) -> Option<bool> {
-        let state = self.state.lock();
+        let state = self.locks.state();
         let damage = state
             .phase
             .damage()
@@ -78,7 +76,7 @@ impl Artifact {
     }
 
     pub(super) fn damaged_files(&self) -> Vec<usize> {
-        let state = self.state.lock();
+        let state = self.locks.state();
         Vec::from_iter(
             state
                 .phase
@@ -91,8 +89,8 @@ impl Artifact {
 
     /// Takes the files as the record describes them. Those that differ from it count only after a reread.
     pub(super) fn load(&self, record: &StagedRecord, origin: Origin) -> Result<(), StoreError> {
-        let directory = self.directory.lock();
-        let stored = self.staged_record().metadata().ok();
+        let directory = self.locks.directory();
+        let stored = self.layout.published_record_path().metadata().ok();
         let modified = stored.as_ref().and_then(|meta| meta.modified().ok());
         let reread_at = modified.filter(|at| origin == Origin::Published && *at != UNIX_EPOCH);
         let is_newer = |stamp: &Stamp| {
@@ -101,16 +99,19 @@ impl Artifact {
                 .is_some_and(|meta| stamp.identity.is_younger_than(FolderIdentity::of(meta)))
         };
         let is_usable = reread_at.is_some();
-        self.state.lock().phase =
+        self.locks.state().phase =
             Phase::Published(Published::recovered(origin == Origin::Foreign, reread_at));
-        for (index, (entry, recorded)) in self.manifest.files.iter().zip(&record.files).enumerate() {
-            let (found, blocks) = (self.stamp(index)?, self.blocks.of_file(index));
+        for (index, (entry, recorded)) in self.layout.files().iter().zip(&record.files).enumerate() {
+            let (found, blocks) = (self.stamp(index)?, self.blocks().of_file(index));
             let is_unchanged =
                 |stamp: &Stamp| (stamp.size_bytes, stamp.mtime_ns) == (entry.size_bytes, recorded.mtime_ns);
             if let Some(stamp) = found.filter(|stamp| is_usable && is_unchanged(stamp) && !is_newer(stamp)) {
                 let version = Version::new(&self.plumbing.descriptors, index, blocks.clone(), stamp, false);
                 blocks.for_each(|block| version.set(block, true));
-                let _none = self.swap_version(&mut self.state.lock(), Place::Final, index, Some(version));
+                let _none = self
+                    .locks
+                    .state()
+                    .swap_version(Place::Final, index, Some(version));
             } else {
                 self.adopt_version(&directory, index, found);
                 self.checker
@@ -121,7 +122,7 @@ impl Artifact {
         }
         if !is_usable {
             // Every block is queued, so this start counts as a full read.
-            self.state.lock().reread_at = Some(SystemTime::now());
+            self.locks.state().reread_at = Some(SystemTime::now());
         }
         if origin == Origin::Copied {
             // The next start can no longer tell a copy, so the record must name the new directory.
@@ -132,31 +133,31 @@ impl Artifact {
     }
 
     /// Takes what was found at a file's final path as a new version, of which nothing is verified.
-    pub(super) fn adopt_version(&self, directory: &Directory<'_>, index: usize, found: Option<Stamp>) {
-        let blocks = self.blocks.of_file(index);
+    pub(super) fn adopt_version(&self, directory: &FinalDirectory, index: usize, found: Option<Stamp>) {
+        let blocks = self.blocks().of_file(index);
         let finding = match found {
             None => Finding::Missing,
-            Some(stamp) if stamp.size_bytes != self.manifest.files[index].size_bytes => Finding::Size,
+            Some(stamp) if stamp.size_bytes != self.layout.files()[index].size_bytes => Finding::Size,
             Some(_) => Finding::Unread,
         };
         self.mark_damaged(directory, index, blocks.clone(), finding);
         let version =
             found.map(|stamp| Version::new(&self.plumbing.descriptors, index, blocks, stamp, false));
-        let old = self.swap_version(&mut self.state.lock(), Place::Final, index, version);
+        let old = self.locks.state().swap_version(Place::Final, index, version);
         drop(old);
     }
 
     /// Marks a published file as damaged, and takes these blocks of it back.
     pub(super) fn mark_damaged(
         &self,
-        directory: &Directory<'_>,
+        directory: &FinalDirectory,
         index: usize,
         blocks: Range<u32>,
         finding: Finding,
     ) {
-        let reason = finding.describe(&self.manifest.files[index]);
-        let mut state = self.state.lock();
-        let was_held = state.held.has(blocks.start);
+        let reason = finding.describe(&self.layout.files()[index]);
+        let mut state = self.locks.state();
+        let was_held = state.held().has(blocks.start);
         let Some(published) = state.phase.published() else {
             return;
         };
@@ -166,8 +167,8 @@ impl Artifact {
             published.add_rotten(blocks.start);
             self.plumbing.suspected.notify_one();
         }
-        if let Some(version) = state.files[index].at(Place::Final).clone() {
-            blocks.for_each(|block| self.set_verified(&mut state, &version, block, false));
+        if let Some(version) = state.files()[index].at(Place::Final).clone() {
+            blocks.for_each(|block| state.set_verified(&version, block, false));
         }
         drop(state);
         if is_newly_wrong && is_foreign {
@@ -175,7 +176,7 @@ impl Artifact {
         }
         if is_newly_wrong {
             self.plumbing.damaged_files.fetch_add(1, Ordering::Relaxed);
-            tracing::error!(model = %self.model, reason, "a published model is damaged");
+            tracing::error!(model = %self.model(), reason, "a published model is damaged");
         }
         if is_rot {
             self.void_record(directory);
@@ -187,8 +188,8 @@ impl Artifact {
     }
 
     /// Ends the damage of a file if its published version is verified.
-    pub(super) fn clear_damage(&self, _directory: &Directory<'_>, index: usize) {
-        let size_bytes = self.manifest.files[index].size_bytes;
+    pub(super) fn clear_damage(&self, _directory: &FinalDirectory, index: usize) {
+        let size_bytes = self.layout.files()[index].size_bytes;
         let is_intact = |version: &Version| version.is_whole() && version.stamp().size_bytes == size_bytes;
         if !self
             .version(Place::Final, index)
@@ -196,8 +197,8 @@ impl Artifact {
         {
             return;
         }
-        let mut state = self.state.lock();
-        let is_being_repaired = state.files[index].at(Place::Staging).is_some();
+        let mut state = self.locks.state();
+        let is_being_repaired = state.files()[index].at(Place::Staging).is_some();
         if !is_being_repaired
             && state
                 .phase
@@ -211,10 +212,10 @@ impl Artifact {
     /// Another directory was at the final path, and it is not the model. It is neither repaired nor deleted.
     fn disown(&self, why: &str) {
         tracing::error!(
-            model = %self.model, path = %self.final_path.display(), why,
+            model = %self.model(), path = %self.final_path().display(), why,
             "another folder is where the model was published, and it is not the model: it is left alone"
         );
-        if let Err(error) = recover::move_to_quarantine(&self.plumbing, &self.staged_record()) {
+        if let Err(error) = recover::move_to_quarantine(&self.plumbing, self.layout.published_record_path()) {
             tracing::error!(%error, "its record stays where it is");
         }
         self.close_state(why.to_owned());
@@ -222,7 +223,7 @@ impl Artifact {
 
     pub(super) fn is_disowned(&self) -> bool {
         matches!(
-            self.state.lock().phase,
+            self.locks.state().phase,
             Phase::Closed {
                 is_disowned: true,
                 ..
@@ -236,7 +237,7 @@ impl Artifact {
     }
 
     /// Records what the reads have found, once none is left.
-    pub(super) fn conclude_check(&self, directory: &Directory<'_>) {
+    pub(super) fn conclude_check(&self, directory: &FinalDirectory) {
         if let Some(requested) = self.checker.take_finished_full() {
             self.note_reread(directory, Some(requested));
         }
@@ -255,29 +256,29 @@ impl Artifact {
     /// When every byte was last read. The record keeps that as its modification time.
     pub(crate) fn last_reread(&self) -> SystemTime {
         let recorded = self.if_published(|copy| copy.record.reread_at()).flatten();
-        self.state.lock().reread_at.or(recorded).unwrap_or(UNIX_EPOCH)
+        self.locks.state().reread_at.or(recorded).unwrap_or(UNIX_EPOCH)
     }
 
     /// The scrub has read every byte since `began`. Blocking.
     pub(crate) fn scrubbed(&self, began: SystemTime) {
-        self.note_reread(&self.directory.lock(), Some(began));
+        self.note_reread(&self.locks.directory(), Some(began));
     }
 
-    fn note_reread(&self, _directory: &Directory<'_>, began: Option<SystemTime>) {
-        let mut state = self.state.lock();
+    fn note_reread(&self, _directory: &FinalDirectory, began: Option<SystemTime>) {
+        let mut state = self.locks.state();
         state.reread_at = began.or(state.reread_at);
         if state.phase.published().is_some_and(|copy| !copy.record.is_void()) {
             drop(state);
-            let _ =
-                File::open(self.staged_record()).and_then(|record| record.set_modified(self.last_reread()));
+            let _ = File::open(self.layout.published_record_path())
+                .and_then(|record| record.set_modified(self.last_reread()));
         }
     }
 
     /// Best effort: a read-only store keeps its findings in memory.
-    pub(super) fn void_record(&self, _directory: &Directory<'_>) {
+    pub(super) fn void_record(&self, _directory: &FinalDirectory) {
         if self.if_published(|copy| copy.record.mark_void()) == Some(true) && !broken("damage::forget") {
             let zero = |record: File| record.set_modified(UNIX_EPOCH).and_then(|()| record.sync_all());
-            let _ = File::open(self.staged_record()).and_then(zero);
+            let _ = File::open(self.layout.published_record_path()).and_then(zero);
         }
     }
 
@@ -286,19 +287,19 @@ impl Artifact {
     }
 
     /// Writes the record if it can.
-    pub(super) fn try_save_record(&self, directory: &Directory<'_>) {
+    pub(super) fn try_save_record(&self, directory: &FinalDirectory) {
         if broken("damage::forget") || self.is_foreign() {
             return;
         }
         if let Err(error) = self.save_record(directory)
             && self.if_published(|copy| copy.record.mark_failed(Instant::now())) == Some(true)
         {
-            tracing::warn!(model = %self.model, %error, "cannot record the result of a check");
+            tracing::warn!(model = %self.model(), %error, "cannot record the result of a check");
         }
     }
 
     /// Rewrites the record of a published copy.
-    pub(super) fn save_record(&self, _directory: &Directory<'_>) -> Result<(), StoreError> {
+    pub(super) fn save_record(&self, _directory: &FinalDirectory) -> Result<(), StoreError> {
         let (Some(seal), true) = (self.published_seal(), self.is_published()) else {
             return self.check_open();
         };
@@ -310,9 +311,9 @@ impl Artifact {
         let is_pending = |index: &usize| {
             reasons
                 .iter()
-                .any(|reason| self.checker.covers(*reason, self.blocks.of_file(*index)))
+                .any(|reason| self.checker.covers(*reason, self.blocks().of_file(*index)))
         };
-        unknown.extend((0..self.manifest.files.len()).filter(is_pending));
+        unknown.extend((0..self.layout.files().len()).filter(is_pending));
         let mtime_ns = |index| {
             let version = self
                 .version(Place::Final, index)
@@ -331,43 +332,44 @@ impl Artifact {
         last_reread: SystemTime,
     ) -> Result<(), StoreError> {
         let files = self
-            .manifest
-            .files
+            .layout
+            .files()
             .iter()
             .enumerate()
             .map(|(index, file)| StagedFile {
                 mtime_ns: mtime_ns(index),
                 sha256: file.checksum.sha256(),
             });
-        let digests = self.state.lock().held.digests().to_vec();
+        let digests = self.locks.state().held().digests().to_vec();
         let record = StagedRecord {
-            model: self.model.clone(),
+            model: self.model().clone(),
             generation: self.generation(),
             seal,
-            manifest: self.manifest.encode(),
+            manifest: self.manifest().encode(),
             digests,
             files: files.collect(),
-            folder: FolderIdentity::of(&self.dir.metadata().map_err(recover::unexamined(&self.folder()))?),
+            folder: FolderIdentity::of(
+                &self
+                    .dir
+                    .handle()
+                    .metadata()
+                    .map_err(recover::unexamined(&self.folder()))?,
+            ),
         };
-        let path = self.staged_record();
-        record.write(&path)?;
-        let _ = File::open(&path).and_then(|record| record.set_modified(last_reread));
+        let path = self.layout.published_record_path();
+        record.write(path)?;
+        let _ = File::open(path).and_then(|record| record.set_modified(last_reread));
         Ok(())
     }
 
     /// The seal that the copy was published under, also if it is damaged.
     pub(crate) fn published_seal(&self) -> Option<Seal> {
         self.seal_if_whole().or_else(|| {
-            let state = self.state.lock();
+            let state = self.locks.state();
             let digests =
-                matches!(state.phase, Phase::Published(_)).then(|| state.held.digests().to_vec())?;
+                matches!(state.phase, Phase::Published(_)).then(|| state.held().digests().to_vec())?;
             drop(state);
-            let (algorithm, block_size_bytes) = (self.algorithm, self.blocks.block_size());
-            Some(Seal {
-                block_size_bytes,
-                algorithm,
-                root: manifest::root(algorithm, block_size_bytes, &self.manifest_digest, &digests),
-            })
+            Some(self.layout.seal(&digests))
         })
     }
 }

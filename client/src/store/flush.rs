@@ -12,22 +12,22 @@ impl Artifact {
     /// Durably marks blocks as no longer held, after their digests proved wrong.
     pub fn forget(&self, blocks: &[u32]) -> io::Result<()> {
         // Lock the journal first, so that no concurrent flush records these blocks after their tombstones.
-        let mut journal = self.journal.lock();
+        let mut journal = self.locks.journal();
         let journal_ref = journal.as_mut().ok_or_else(|| {
             io::Error::other(format!(
                 "{} is published or closed: its blocks cannot be forgotten",
-                self.model
+                self.model()
             ))
         })?;
         let mut gone = BTreeSet::new();
         let mut freed = 0;
         {
-            let mut state = self.state.lock();
+            let mut state = self.locks.state();
             for &block in blocks {
-                if state.held.has(block) {
-                    let slot = state.files[self.block_range(block).file].clone();
-                    slot.versions()
-                        .for_each(|version| self.set_verified(&mut state, version, block, false));
+                if state.held().has(block) {
+                    let file = state.files()[self.layout.block_range(block).file].clone();
+                    file.versions()
+                        .for_each(|version| state.set_verified(version, block, false));
                     gone.insert(block);
                 }
             }
@@ -55,13 +55,13 @@ impl Artifact {
 
     /// Makes every verified block durable and journaled.
     pub fn flush(&self) -> Result<(), StoreError> {
-        let mut journal = self.journal.lock();
+        let mut journal = self.locks.journal();
         self.flush_locked(&mut journal)
     }
 
     /// Like [`Self::flush`], but returns `None` if the journal is locked.
     pub(crate) fn try_flush(&self) -> Option<Result<(), StoreError>> {
-        let mut journal = self.journal.try_lock()?;
+        let mut journal = self.locks.try_journal()?;
         Some(self.flush_locked(&mut journal))
     }
 
@@ -69,14 +69,14 @@ impl Artifact {
         let Some(open) = journal.as_mut() else {
             return match self.closed() {
                 Some(why) => Err(StoreError::Closed {
-                    model: Box::new(self.model.clone()),
+                    model: Box::new(self.model().clone()),
                     why,
                 }),
                 None => Ok(()), // published: nothing is pending
             };
         };
         let (batch, bytes, entries) = {
-            let mut state = self.state.lock();
+            let mut state = self.locks.state();
             let unjournaled = state
                 .phase
                 .staging()
@@ -84,7 +84,7 @@ impl Artifact {
             let (batch, bytes) = unjournaled.unwrap_or_default();
             let entries: Vec<_> = batch
                 .iter()
-                .map(|&b| Entry::Verified(b, state.held.recorded(b)))
+                .map(|&b| Entry::Verified(b, state.held().recorded(b)))
                 .collect();
             (batch, bytes, entries)
         };
@@ -106,18 +106,18 @@ impl Artifact {
     fn sync_data(&self, batch: &[u32]) -> Result<(), StoreError> {
         let files: BTreeSet<usize> = batch
             .iter()
-            .map(|&b| self.blocks.locate(b).expect("it was written").file)
+            .map(|&b| self.blocks().locate(b).expect("it was written").file)
             .collect();
         step("flush::before_sync_data");
         if broken("flush::fail_sync") {
             return Err(io_error("sync", self.folder())(io::Error::from_raw_os_error(5)));
         }
         if !broken("flush::skip_sync") {
-            let state = self.state.lock();
+            let state = self.locks.state();
             let versions = Vec::from_iter(
                 files
                     .iter()
-                    .flat_map(|&index| state.files[index].versions())
+                    .flat_map(|&index| state.files()[index].versions())
                     .cloned(),
             );
             drop(state);
@@ -130,7 +130,7 @@ impl Artifact {
     /// Closes the handle after a write-back or journal error. Only journaled blocks are then known to be on disk,
     /// whatever the page cache shows, so the next `begin` resumes from the journal.
     pub(crate) fn fail(&self, journal: &mut Option<Journal>, error: &StoreError) {
-        tracing::error!(model = %self.model, %error, "staging failed; it can be begun again from its journal");
+        tracing::error!(model = %self.model(), %error, "staging failed; it can be begun again from its journal");
         *journal = None;
         self.close_state(error.to_string());
     }
@@ -138,15 +138,15 @@ impl Artifact {
     /// Closes the handle, waits for current writers and rejects later ones. Returns `false` for a published copy, which
     /// is left unchanged.
     pub(crate) fn close(&self, why: &str) -> bool {
-        let mut journal = self.journal.lock();
+        let mut journal = self.locks.journal();
         if self.is_published() {
             return false;
         }
         *journal = None;
         self.close_state(why.to_owned());
-        let mut state = self.state.lock();
-        while !state.busy.is_empty() {
-            self.idle.wait(&mut state);
+        let mut state = self.locks.state();
+        while state.has_claims() {
+            self.locks.wait_idle(&mut state);
         }
         true
     }
@@ -161,13 +161,12 @@ impl Artifact {
 
     /// Retires every version. A file closes when its last reader is done.
     pub(super) fn close_state(&self, why: String) {
-        let mut state = self.state.lock();
-        let bytes = state.phase.close(why);
-        let retired = Vec::from_iter(state.files.iter_mut().map(std::mem::take));
+        let mut state = self.locks.state();
+        let (bytes, retired) = state.close(why);
         drop((state, retired));
         self.checker.close();
         self.plumbing.release(bytes);
-        self.idle.notify_all();
+        self.locks.notify_idle();
         self.bump();
         self.plumbing.bump();
     }

@@ -23,7 +23,7 @@ impl HeldJournal {
         let (locked, lock) = mpsc::channel();
         let (release, until) = mpsc::channel::<()>();
         let holder = std::thread::spawn(move || {
-            let journal = artifact.journal.lock();
+            let journal = artifact.locks.journal();
             locked.send(()).unwrap();
             let _ = until.recv();
             drop(journal);

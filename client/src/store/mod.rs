@@ -23,9 +23,9 @@
 //!   the file system cannot preallocate) before the first byte is fetched.
 //! - One process uses a store at a time. An assignment older than an accepted one is rejected, even after a restart.
 //!
-//! # Locks
-//! Lock order: `Inner::models`, `Inner::space`, then an artifact's `committing`, `journal`, `directory`, `probe` and
-//! `state`. Model data is never read or written under a lock that another model needs.
+//! # Parts of an [`Artifact`]
+//! `layout` has what never changes, `data_dir` the open directory, and `state` what is known about its files and blocks.
+//! //! `locks` states the lock order. Model data is never read or written under a lock that another model needs.
 //!
 //! # Not guaranteed
 //! - That a published directory stays unchanged: its owner can modify it. [`Store::check`] detects that.
@@ -40,6 +40,7 @@ mod checker;
 mod commit;
 pub(crate) mod crash;
 mod damage;
+mod data_dir;
 mod descriptors;
 mod direct;
 pub(crate) mod durable;
@@ -51,6 +52,8 @@ pub(crate) mod held;
 mod held_blocks;
 mod identity;
 mod journal;
+mod layout;
+mod locks;
 mod min_free;
 mod model_locks;
 mod naming;
@@ -67,6 +70,7 @@ mod resume;
 mod reuse;
 mod sample;
 mod space;
+mod state;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -101,10 +105,10 @@ pub use types::{
 };
 
 use crate::resources::Resources;
-use artifact::{JOURNAL, RECORD};
 use checker::Reason;
 use error::io_error;
 use fences::Fences;
+use layout::{JOURNAL, RECORD};
 use model_locks::ModelLocks;
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
@@ -339,14 +343,14 @@ impl Store {
 
     /// Closes and unlists an artifact whose files are deleted or about to be. The caller holds the model's lock.
     fn unlist(&self, artifact: &Artifact, why: &str) {
-        let locks = (artifact.journal.lock(), artifact.directory.lock());
+        let locks = artifact.locks.journal_and_directory();
         let was_published = artifact.is_published();
         artifact.close_state(why.to_owned());
         drop(locks);
         if was_published {
             artifact.abandon_repair();
         }
-        self.inner.artifacts.lock().remove(&artifact.model);
+        self.inner.artifacts.lock().remove(artifact.model());
         self.inner.plumbing.bump();
     }
 
@@ -358,7 +362,7 @@ impl Store {
         };
         if artifact.close("it was removed") {
             self.inner.artifacts.lock().remove(model);
-            recover::discard(&self.inner.plumbing, &artifact.staging)?;
+            recover::discard(&self.inner.plumbing, artifact.layout.staging_path())?;
             self.inner.plumbing.bump();
         }
         Ok(())
@@ -369,11 +373,11 @@ impl Store {
         let artifacts = self.artifacts();
         let mut removed = Vec::new();
         for artifact in artifacts {
-            if artifact.is_published() || wanted(&artifact.model) {
+            if artifact.is_published() || wanted(artifact.model()) {
                 continue;
             }
             let touched = |name| {
-                fs::metadata(artifact.staging.join(name))
+                fs::metadata(artifact.layout.staging_path().join(name))
                     .and_then(|m| m.modified())
                     .ok()
             };
@@ -383,12 +387,12 @@ impl Store {
             if age.is_none_or(|age| age < max_age) {
                 continue;
             }
-            match self.remove_staging(&artifact.model) {
+            match self.remove_staging(artifact.model()) {
                 Ok(()) => {
-                    tracing::info!(model = %artifact.model, age_s = age.map(|a| a.as_secs()), "staging expired");
-                    removed.push(artifact.model.clone());
+                    tracing::info!(model = %artifact.model(), age_s = age.map(|a| a.as_secs()), "staging expired");
+                    removed.push(artifact.model().clone());
                 }
-                Err(error) => tracing::warn!(model = %artifact.model, %error, "expired staging stays"),
+                Err(error) => tracing::warn!(model = %artifact.model(), %error, "expired staging stays"),
             }
         }
         removed

@@ -9,7 +9,7 @@
 
 use super::{
     QUARANTINE,
-    artifact::{Artifact, DATA},
+    artifact::Artifact,
     crash::{broken, step},
     durable::sync_dir,
     error::{PublishError, StoreError, io_error},
@@ -37,9 +37,9 @@ const KEEP_REPLACED_BYTES: u64 = 16 << 20;
 impl Artifact {
     /// Moves durable, verified versions to their final paths. For a first copy they are those of all files, in order.
     pub(super) fn install(&self, seal: &Seal, versions: &[Arc<Version>]) -> Result<(), PublishError> {
-        let mut journal = self.journal.lock();
+        let mut journal = self.locks.journal();
         self.flush_locked(&mut journal)?;
-        let (directory, is_repair) = (self.directory.lock(), self.is_published());
+        let (directory, is_repair) = (self.locks.directory(), self.is_published());
         self.check_seal(seal)?;
         if is_repair && !versions.iter().all(|version| version.is_whole()) {
             return Err(self.not_whole());
@@ -55,7 +55,7 @@ impl Artifact {
         }
         for version in versions {
             if version.is_merged {
-                let path = self.final_path.join(&self.manifest.files[version.index].path);
+                let path = self.final_path().join(&self.layout.files()[version.index].path);
                 self.merge(version, is_repair)
                     .map_err(io_error("publish as", path))?;
             }
@@ -67,7 +67,7 @@ impl Artifact {
             || step("publish::before_sync_tree_dir"),
             || step("publish::after_sync_tree_dir"),
         );
-        tree::sync_folders(&self.dir, &self.manifest, before, after)
+        tree::sync_folders(self.dir.handle(), self.manifest(), before, after)
             .map_err(|(what, path, e)| io_error(what, self.folder().join(path))(e))?;
         if is_repair {
             versions
@@ -76,22 +76,22 @@ impl Artifact {
             step("repair::before_record");
             self.try_save_record(&directory);
             step("repair::after_record");
-            tracing::info!(model = %self.model, path = %self.final_path.display(), files = versions.len(), "model repaired");
+            tracing::info!(model = %self.model(), path = %self.final_path().display(), files = versions.len(), "model repaired");
         } else {
-            let read_at = *self.state.lock().reread_at.get_or_insert_with(SystemTime::now);
+            let read_at = *self.locks.state().reread_at.get_or_insert_with(SystemTime::now);
             self.write_record(*seal, |index| versions[index].stamp().mtime_ns, read_at)?;
-            match self.adoption {
-                None => self.rename_into_place()?,
-                Some(_) => tracing::info!(model = %self.model, "adopting a directory that had no record"),
+            match self.dir.is_adopted() {
+                false => self.rename_into_place()?,
+                true => tracing::info!(model = %self.model(), "adopting a directory that had no record"),
             }
             step("publish::after_rename");
             *journal = None;
             versions.iter().for_each(|version| self.promote(version));
-            let mut state = self.state.lock();
+            let mut state = self.locks.state();
             (state.phase, state.donors) = (Phase::Published(Published::default()), Donors::default());
             drop(state);
             self.note_use();
-            tracing::info!(model = %self.model, path = %self.final_path.display(), root = %seal.root, "model staged");
+            tracing::info!(model = %self.model(), path = %self.final_path().display(), root = %seal.root, "model staged");
         }
         // They were opened for writing.
         self.plumbing.descriptors.close_artifact(self.id);
@@ -102,7 +102,7 @@ impl Artifact {
 
     /// Nothing takes a rename back. If a sync fails here, the next commit tries it again.
     pub(super) fn finish_publishing(&self) -> Result<(), StoreError> {
-        if self.staging.exists() && self.damage().is_none() {
+        if self.layout.staging_path().exists() && self.damage().is_none() {
             self.sync_parents()?;
             self.remove_rest();
         }
@@ -112,8 +112,8 @@ impl Artifact {
     /// Moves one file from staging into the final directory. Only a repair replaces what is there.
     fn merge(&self, version: &Version, is_repair: bool) -> io::Result<()> {
         let (data, path) = (
-            recover::open_dir(&self.staging.join(DATA))?,
-            &self.manifest.files[version.index].path,
+            recover::open_dir(&self.layout.data_path())?,
+            &self.layout.files()[version.index].path,
         );
         let (parent, name) = self.open_parent(version.index)?;
         if is_repair {
@@ -139,7 +139,7 @@ impl Artifact {
             Ok(old) if old.is_file() && old.len() <= KEEP_REPLACED_BYTES => {
                 let keep = |to| Ok(rustix::fs::linkat(parent, name, CWD, to, AtFlags::empty())?);
                 if let Err(error) = self.quarantine_path(index).and_then(keep) {
-                    tracing::warn!(model = %self.model, name, %error, "cannot keep the damaged file in quarantine");
+                    tracing::warn!(model = %self.model(), name, %error, "cannot keep the damaged file in quarantine");
                 }
             }
             _ => {}
@@ -150,9 +150,9 @@ impl Artifact {
     /// Opens the directory of a file and returns the file's name. Recreates directories that were removed, or that
     /// were replaced by a link or a file.
     fn open_parent(&self, index: usize) -> io::Result<(File, &str)> {
-        let mut components = self.manifest.files[index].path.split('/');
+        let mut components = self.layout.files()[index].path.split('/');
         let name = components.next_back().expect("a path is not empty");
-        let mut dir = self.dir.try_clone()?;
+        let mut dir = self.dir.handle().try_clone()?;
         for component in components {
             if tree::metadata(&dir, component).is_ok_and(|meta| !meta.is_dir()) {
                 rustix::fs::renameat(&dir, component, CWD, self.quarantine_path(index)?)?;
@@ -164,9 +164,9 @@ impl Artifact {
 
     /// A free path in quarantine for what a file replaces. Only the latest version is kept.
     fn quarantine_path(&self, index: usize) -> io::Result<PathBuf> {
-        let dir = self.plumbing.own.join(QUARANTINE).join(naming::key(&self.model));
+        let dir = self.plumbing.own.join(QUARANTINE).join(naming::key(self.model()));
         fs::create_dir_all(&dir)?;
-        let path = dir.join(naming::component(&self.manifest.files[index].path));
+        let path = dir.join(naming::component(&self.layout.files()[index].path));
         remove::tree(&path)?;
         Ok(path)
     }
@@ -174,32 +174,32 @@ impl Artifact {
     fn rename_into_place(&self) -> Result<(), StoreError> {
         let root = &self.plumbing.config.root;
         let below = self
-            .final_path
+            .final_path()
             .strip_prefix(root)
             .expect("the final folder is below the root");
         let parent = below.parent().expect("four components");
         let _parents = self.plumbing.parents.lock();
         tree::create_parents(root, parent).map_err(|(path, e)| io_error("create", path)(e))?;
 
-        let data = self.staging.join(DATA);
+        let data = self.layout.data_path();
         step("publish::before_rename");
-        rename_new(CWD, &data, CWD, &self.final_path).map_err(|e| match e.kind() {
+        rename_new(CWD, &data, CWD, self.final_path()).map_err(|e| match e.kind() {
             io::ErrorKind::AlreadyExists
             | io::ErrorKind::DirectoryNotEmpty
             | io::ErrorKind::NotADirectory => StoreError::FinalFolderExists {
-                path: self.final_path.clone(),
+                path: self.final_path().to_owned(),
             },
-            _ => io_error("publish as", &self.final_path)(e),
+            _ => io_error("publish as", self.final_path())(e),
         })
     }
 
     /// Makes the rename durable on both sides.
     fn sync_parents(&self) -> Result<(), StoreError> {
         step("publish::before_sync_final_parent");
-        sync_dir(self.final_path.parent().expect("four components"))?;
+        sync_dir(self.final_path().parent().expect("four components"))?;
         step("publish::after_sync_final_parent");
         step("publish::before_sync_staging");
-        sync_dir(&self.staging)?;
+        sync_dir(self.layout.staging_path())?;
         step("publish::after_sync_staging");
         Ok(())
     }
@@ -207,15 +207,10 @@ impl Artifact {
     /// The record and the journal in staging have done their work.
     fn remove_rest(&self) {
         step("publish::before_remove_staging");
-        if let Err(e) = fs::remove_dir_all(&self.staging) {
-            tracing::warn!(path = %self.staging.display(), error = %e, "what is left of staging is removed at the next start");
+        if let Err(e) = fs::remove_dir_all(self.layout.staging_path()) {
+            tracing::warn!(path = %self.layout.staging_path().display(), error = %e, "what is left of staging is removed at the next start");
         }
         step("publish::after_remove_staging");
-    }
-
-    pub(crate) fn staged_record(&self) -> PathBuf {
-        let key = self.staging.file_name().expect("a key");
-        self.plumbing.own.join(super::STAGED).join(key)
     }
 }
 

@@ -4,12 +4,7 @@
 //! needs no other part of the block. If the CRC is unknown, as after a restart, or does not match, the whole block is compared
 //! with its sealed digest, and its CRCs are noted again.
 
-use super::{
-    artifact::{Artifact, Place},
-    bulk::bytes_of,
-    crash::broken,
-    version::Version,
-};
+use super::{artifact::Artifact, bulk::bytes_of, crash::broken, state::Place, version::Version};
 use crate::pieces::{PIECE_BYTES, PieceCrcs};
 use std::{
     fs::File,
@@ -35,7 +30,7 @@ pub(crate) struct PublishedFile {
 impl Artifact {
     /// The CRCs of a file's pieces, from the one at `offset`.
     fn crcs_from<'a>(&self, version: &'a Version, offset: u64) -> &'a [AtomicU32] {
-        let size_bytes = self.manifest.files[version.index].size_bytes;
+        let size_bytes = self.layout.files()[version.index].size_bytes;
         let unknown = || {
             (0..size_bytes.div_ceil(PIECE_BYTES))
                 .map(|_| AtomicU32::new(0))
@@ -46,7 +41,7 @@ impl Artifact {
 
     /// Only for a block whose digest is right.
     pub(super) fn note_crcs(&self, version: &Version, block: u32, found: &PieceCrcs) {
-        let noted = self.crcs_from(version, self.block_range(block).offset);
+        let noted = self.crcs_from(version, self.layout.block_range(block).offset);
         for (noted, &crc) in noted.iter().zip(&found.crcs) {
             noted.store(crc.max(1), Ordering::Relaxed);
         }
@@ -60,7 +55,7 @@ impl Artifact {
             .filter(|_| !self.is_wrong(index));
         let version = version.ok_or_else(|| io::Error::other("this node's copy is damaged"))?;
         Ok(PublishedFile {
-            file: self.open_version(&version, false)?,
+            file: self.dir.open_version(&version, false)?,
             artifact: self.clone(),
             version,
             piece: Vec::new(),
@@ -78,7 +73,7 @@ impl PublishedFile {
             self.artifact.check_open().map_err(io::Error::other)?;
             let block = self
                 .artifact
-                .blocks
+                .blocks()
                 .overlapping(self.version.index, offset..offset + 1)
                 .start;
             self.load(block, offset)
@@ -113,8 +108,8 @@ impl PublishedFile {
 
     /// Compares a block with its sealed digest, and notes its CRCs.
     fn verify(&mut self, block: u32) -> io::Result<()> {
-        let (mut hasher, mut crcs) = (self.artifact.algorithm.hasher(), PieceCrcs::default());
-        for offset in bytes_of(self.artifact.block_range(block)).step_by(PIECE_BYTES as usize) {
+        let (mut hasher, mut crcs) = (self.artifact.algorithm().hasher(), PieceCrcs::default());
+        for offset in bytes_of(self.artifact.layout.block_range(block)).step_by(PIECE_BYTES as usize) {
             let piece = self.read_piece(offset)?;
             crcs.update(piece);
             hasher.update(piece);
@@ -127,7 +122,7 @@ impl PublishedFile {
     }
 
     fn read_piece(&mut self, offset: u64) -> io::Result<&[u8]> {
-        let size_bytes = self.artifact.manifest.files[self.version.index].size_bytes;
+        let size_bytes = self.artifact.layout.files()[self.version.index].size_bytes;
         self.piece
             .resize(PIECE_BYTES.min(size_bytes - offset) as usize, 0);
         self.file.read_exact_at(&mut self.piece, offset)?;

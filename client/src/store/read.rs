@@ -1,13 +1,13 @@
 //! Reads verified blocks and objects, from staging or from the published directory.
 
 use super::{
-    artifact::{Artifact, DATA, Place},
+    artifact::Artifact,
     bulk,
     descriptors::Access,
     recent::{Reader, ReaderGuard},
-    recover, tree,
+    state::Place,
     types::ObjectRange,
-    version::{Stamp, Version},
+    version::Version,
 };
 use bytes::Bytes;
 use mooncake_model_files::Declarations;
@@ -16,37 +16,20 @@ use rustix::fs::{Advice, OFlags};
 use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc, time::Instant};
 
 impl Artifact {
-    /// Opens the inode of a version, wherever it is now. Fails with `NotFound` if another file has taken its place.
-    pub(super) fn open_version(&self, version: &Version, write: bool) -> io::Result<File> {
-        let open = |dir: &File| {
-            let file = tree::open(dir, &self.manifest.files[version.index].path, write)?;
-            match Stamp::of_open(&file)?.identity == version.identity {
-                true => Ok(file),
-                false => Err(io::Error::new(
-                    io::ErrorKind::NotFound,
-                    "another file has taken its place",
-                )),
-            }
-        };
-        // Files move from staging to the final directory, so searching in that order finds one during its move.
-        let in_staging = || open(&recover::open_dir(&self.staging.join(DATA))?);
-        match version.is_merged.then(in_staging) {
-            Some(Err(error)) if !write && error.kind() == io::ErrorKind::NotFound => open(&self.dir),
-            Some(result) => result,
-            None => open(&self.dir),
-        }
-    }
-
     /// A shared descriptor of a version.
     pub(super) fn descriptor(&self, version: &Version, access: Access) -> io::Result<Arc<File>> {
         if let Some(file) = self.plumbing.descriptors.get(version.id, access) {
             return Ok(file);
         }
         let write = access != Access::Read;
-        let writer = write.then(|| version.open_writer(&self.staging, || self.open_version(version, false)));
+        let writer = write.then(|| {
+            version.open_writer(self.layout.staging_path(), || {
+                self.dir.open_version(version, false)
+            })
+        });
         let file = writer
             .flatten()
-            .map_or_else(|| self.open_version(version, write), Ok)?;
+            .map_or_else(|| self.dir.open_version(version, write), Ok)?;
         if access == Access::Direct {
             rustix::fs::fcntl_setfl(&file, rustix::fs::fcntl_getfl(&file)? | OFlags::DIRECT)?;
         }
@@ -86,17 +69,17 @@ impl Artifact {
     /// The current path of the data directory.
     pub(crate) fn folder(&self) -> PathBuf {
         match self.is_published() {
-            true => self.final_path.clone(),
-            false => self.staging.join(DATA),
+            true => self.final_path().to_owned(),
+            false => self.layout.data_path(),
         }
     }
 
     pub(crate) fn file_path(&self, index: usize) -> PathBuf {
         let dir = match self.is_adopted(index) {
-            true => self.final_path.clone(),
+            true => self.final_path().to_owned(),
             false => self.folder(),
         };
-        dir.join(&self.manifest.files[index].path)
+        dir.join(&self.layout.files()[index].path)
     }
 
     /// Reads a verified block from staging or from the published directory.
@@ -152,12 +135,12 @@ impl Artifact {
 
     fn open_block(&self, block: u32) -> io::Result<(Arc<File>, BlockRange)> {
         let not_held = || {
-            let message = format!("block {block} of {} is not held here", self.model);
+            let message = format!("block {block} of {} is not held here", self.model());
             io::Error::new(io::ErrorKind::NotFound, message)
         };
-        let range = self.blocks.locate(block).ok_or_else(not_held)?;
-        let slot = self.state.lock().files[range.file].clone();
-        let version = slot
+        let range = self.blocks().locate(block).ok_or_else(not_held)?;
+        let file = self.locks.state().files()[range.file].clone();
+        let version = file
             .versions()
             .find(|version| version.has(block))
             .ok_or_else(not_held)?;
@@ -175,7 +158,7 @@ impl Artifact {
 
     /// Like [`Self::read_block`], but verifies the digest. Reports an unreadable or corrupt block to the checker.
     pub(crate) fn read_verified(&self, block: u32) -> io::Result<Vec<u8>> {
-        let is_intact = |bytes: &[u8]| self.digest(block) == Some(self.algorithm.digest(bytes));
+        let is_intact = |bytes: &[u8]| self.digest(block) == Some(self.algorithm().digest(bytes));
         let verify = |bytes: Vec<u8>| {
             is_intact(&bytes)
                 .then_some(bytes)
@@ -187,7 +170,7 @@ impl Artifact {
     }
 
     pub(super) fn corrupt(&self, block: u32) -> io::Error {
-        let message = format!("block {block} of {} does not match its digest", self.model);
+        let message = format!("block {block} of {} does not match its digest", self.model());
         io::Error::new(io::ErrorKind::InvalidData, message)
     }
 
@@ -211,22 +194,22 @@ impl Artifact {
 
     /// Reads a published block into `bytes`, and returns whether it is intact. Does not mark the model as used.
     pub(crate) fn read_published(&self, block: u32, bytes: &mut Vec<u8>) -> bool {
-        let range = self.block_range(block);
+        let range = self.layout.block_range(block);
         bytes.resize(range.len as usize, 0);
         self.read_at(range.file, range.offset, bytes)
-            && self.sealed_digest(block) == Some(self.algorithm.digest(bytes))
+            && self.sealed_digest(block) == Some(self.algorithm().digest(bytes))
     }
 
     /// The path and size of each file.
     pub(crate) fn sizes(&self) -> Vec<(&str, u64)> {
-        let files = self.manifest.files.iter();
+        let files = self.layout.files().iter();
         files.map(|file| (&*file.path, file.size_bytes)).collect()
     }
 
     /// Summarizes a published copy from its metadata files and headers. `None` while it is damaged. Blocking.
     pub(crate) fn summary(&self) -> Option<ModelSummary> {
         self.damage().is_none().then_some(())?;
-        let (mut known, replacements) = (self.summary.lock(), self.replacements());
+        let (mut known, replacements) = (self.locks.summary(), self.replacements());
         if known.as_ref().is_none_or(|(then, _)| *then != replacements) {
             let (files, mut declared) = (self.sizes(), Declarations::default());
             for reads in [Declarations::documents, Declarations::headers] {
@@ -242,12 +225,12 @@ impl Artifact {
 
     /// Where an object's bytes are; `None` if the manifest has no such object.
     pub fn object(&self, id: &str) -> Option<ObjectRange> {
-        let (file, chunk) = self.manifest.find_object(id)?;
-        let range = self.manifest.files[file].chunk_range(chunk);
-        let held = self.state.lock().held.has_object(file, chunk);
+        let (file, chunk) = self.manifest().find_object(id)?;
+        let range = self.layout.files()[file].chunk_range(chunk);
+        let held = self.locks.state().held().has_object(file, chunk);
         Some(ObjectRange {
             file,
-            blocks: self.blocks.overlapping(file, range.clone()),
+            blocks: self.blocks().overlapping(file, range.clone()),
             range,
             held,
         })

@@ -2,14 +2,16 @@
 
 use super::{
     OWN, QUARANTINE, STAGED, STAGING, TRASH,
-    artifact::{Artifact, DATA, JOURNAL, Parts, RECORD},
+    artifact::Artifact,
     begin::check_layout,
     crash::step,
     create_dir,
     damage::Origin,
+    data_dir::DataDir,
     durable::{self, ANY_POINTS, Kind, sync_dir},
     error::{RESTORE_OR_EMPTY, StoreError, io_error},
-    journal::{Binding, Journal},
+    journal::Journal,
+    layout::{JOURNAL, Layout, RECORD},
     naming,
     plumbing::StoreContext,
     records::{FolderIdentity, StagedRecord, StagingRecord},
@@ -22,7 +24,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, Read},
-    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     sync::Arc,
     time::{SystemTime, UNIX_EPOCH},
@@ -151,7 +152,7 @@ pub(crate) fn artifacts(
         }
         match staged(plumbing, &path, new_location) {
             Ok(Some(artifact)) => {
-                found.insert(artifact.model.clone(), Arc::new(artifact));
+                found.insert(artifact.model().clone(), Arc::new(artifact));
             }
             Ok(None) => {}
             Err(error @ StoreError::Damaged { .. }) => {
@@ -176,8 +177,8 @@ pub(crate) fn artifacts(
             continue; // perhaps left over from a publish
         }
         let discarded = match staging(plumbing, &path) {
-            Ok(Some(artifact)) if !found.contains_key(&artifact.model) => {
-                found.insert(artifact.model.clone(), Arc::new(artifact));
+            Ok(Some(artifact)) if !found.contains_key(artifact.model()) => {
+                found.insert(artifact.model().clone(), Arc::new(artifact));
                 Ok(())
             }
             Ok(_) => discard(plumbing, &path),
@@ -212,30 +213,24 @@ fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<Artifact>
         return Err(damaged(format!("it belongs into the folder {key}")));
     }
     check_layout(&manifest, record.block_size).map_err(damaged)?;
-    let data = path.join(DATA);
+    let root = &plumbing.config.root;
+    let layout = Layout::new(
+        root,
+        record.model,
+        Arc::new(manifest),
+        record.block_size,
+        record.algorithm,
+    );
+    let data = layout.data_path();
     create_dir(&data)?;
     let dir = File::open(&data).map_err(io_error("open", &data))?;
-    let parts = Parts {
-        final_path: plumbing.config.root.join(naming::final_path(&record.model)),
-        model: record.model,
-        generation: record.generation,
-        manifest_digest: manifest.digest(),
-        manifest: Arc::new(manifest),
-        block_size: record.block_size,
-        algorithm: record.algorithm,
-        staging: path.to_owned(),
-        dir,
-    };
-    let binding = Binding {
-        manifest_digest: parts.manifest_digest,
-        block_size: parts.block_size,
-        algorithm: parts.algorithm,
-    };
-    let (journal, recorded) = Journal::open(&path.join(JOURNAL), &binding)?;
-    tracing::info!(model = %parts.model, blocks = recorded.len(), "staging found; its blocks are re-hashed");
+    let (journal, recorded) = Journal::open(&path.join(JOURNAL), &layout.journal_binding())?;
+    tracing::info!(model = %layout.model(), blocks = recorded.len(), "staging found; its blocks are re-hashed");
+    let dir = DataDir::new(layout, dir);
     Ok(Some(Artifact::staging(
         plumbing.clone(),
-        parts,
+        dir,
+        record.generation,
         journal,
         recorded,
     )))
@@ -260,15 +255,21 @@ pub(crate) fn staged(
         return Err(damaged(format!("it should have the name {key}")));
     }
     check_layout(&manifest, record.seal.block_size_bytes).map_err(damaged)?;
-    let staging = plumbing.own.join(STAGING).join(&key);
-    let final_path = plumbing.config.root.join(naming::final_path(&record.model));
-    let dir = match open_dir(&final_path) {
+    let layout = Layout::new(
+        &plumbing.config.root,
+        record.model.clone(),
+        Arc::new(manifest),
+        record.seal.block_size_bytes,
+        record.seal.algorithm,
+    );
+    let final_path = layout.final_path();
+    let dir = match open_dir(final_path) {
         Ok(dir) => dir,
         Err(e)
             if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
                 || is_elsewhere(&e) =>
         {
-            if staging.join(DATA).exists() {
+            if layout.data_path().exists() {
                 tracing::info!(model = %record.model, "publishing was not finished; it goes on from staging");
             } else {
                 tracing::warn!(model = %record.model, path = %final_path.display(), "the published folder is gone");
@@ -276,34 +277,24 @@ pub(crate) fn staged(
             fs::remove_file(path).map_err(io_error("remove", path))?;
             return Ok(None);
         }
-        Err(source) => return Err(unexamined(&final_path)(source)),
+        Err(source) => return Err(unexamined(final_path)(source)),
     };
-    let identity = FolderIdentity::of(&dir.metadata().map_err(unexamined(&final_path))?);
+    let identity = FolderIdentity::of(&dir.metadata().map_err(unexamined(final_path))?);
     let origin = match identity == record.folder {
         true => Origin::Published,
         false if new_location.is_some_and(|own| own.is_younger_than(record.folder)) => Origin::Copied,
         false => Origin::Foreign,
     };
-    let parts = Parts {
-        generation: record.generation,
-        manifest_digest: manifest.digest(),
-        manifest: Arc::new(manifest),
-        block_size: record.seal.block_size_bytes,
-        algorithm: record.seal.algorithm,
-        model: record.model.clone(),
-        staging,
-        final_path,
-        dir,
-    };
-    let artifact = Artifact::staged(plumbing.clone(), parts, &record.digests);
+    let dir = DataDir::new(layout, dir);
+    let artifact = Artifact::staged(plumbing.clone(), dir, record.generation, &record.digests);
     artifact.load(&record, origin)?;
     if artifact.is_disowned() {
         return Ok(None);
     }
     // The rename may have been the last thing before a crash.
-    sync_dir(artifact.final_path.parent().expect("four components"))?;
-    if artifact.staging.exists()
-        && let Err(error) = discard(plumbing, &artifact.staging)
+    sync_dir(artifact.final_path().parent().expect("four components"))?;
+    if artifact.layout.staging_path().exists()
+        && let Err(error) = discard(plumbing, artifact.layout.staging_path())
     {
         tracing::warn!(%error, "cannot remove leftover staging");
     }
@@ -371,18 +362,6 @@ fn is_elsewhere(error: &io::Error) -> bool {
 pub(super) fn unexamined(path: &Path) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.to_owned();
     move |source| StoreError::Unexamined { path, source }
-}
-
-/// Whether the directory that the artifact has open is still at `path`.
-pub(super) fn is_in_place(artifact: &Artifact, path: &Path) -> Result<(), Fault> {
-    let at = |e| Fault::of(path, e);
-    let there = open_dir(path).and_then(|d| d.metadata()).map_err(at)?;
-    let ours = artifact.dir.metadata().map_err(at)?;
-    if (there.dev(), there.ino()) != (ours.dev(), ours.ino()) {
-        let why = format!("{}: another folder was put there", path.display());
-        return Err(Fault::Wrong(why));
-    }
-    Ok(())
 }
 
 pub(super) fn move_to_quarantine(plumbing: &StoreContext, record: &Path) -> Result<(), StoreError> {

@@ -36,7 +36,8 @@ impl Store {
         let published = artifact
             .as_ref()
             .filter(|artifact| artifact.if_published(|copy| copy.is_foreign()) == Some(false));
-        let held = published.and_then(|artifact| Some(FolderIdentity::of(&artifact.dir.metadata().ok()?)));
+        let held =
+            published.and_then(|artifact| Some(FolderIdentity::of(&artifact.dir.handle().metadata().ok()?)));
         if let Some(artifact) = artifact {
             artifact.close("it was deleted");
             self.unlist(&artifact, "it was deleted");

@@ -6,12 +6,14 @@
 
 use super::{
     adopt,
-    artifact::{Artifact, Slot, State},
+    artifact::Artifact,
     bulk::{self, Buffer},
     error::StoreError,
     journal::{Entry, Recorded},
     phase::Rescan,
-    recover, tree,
+    recover,
+    state::FileVersions,
+    tree,
     version::Version,
 };
 use crate::checksum::FileCheck;
@@ -42,12 +44,12 @@ pub enum Rehash {
 impl Artifact {
     /// Whether nothing is left to rehash.
     pub fn rehashed(&self) -> bool {
-        self.state.lock().phase.rescan().is_none()
+        self.locks.state().phase.rescan().is_none()
     }
 
     /// The bytes that a running rescan has read, and its total.
     pub(crate) fn rescan_progress(&self) -> Option<(u64, u64)> {
-        let state = self.state.lock();
+        let state = self.locks.state();
         state
             .phase
             .rescan()
@@ -56,14 +58,14 @@ impl Artifact {
 
     /// The progress to report: the held bytes, and the journaled ones that a running rescan has not confirmed.
     pub(crate) fn stored_bytes(&self) -> u64 {
-        let state = self.state.lock();
+        let state = self.locks.state();
         let unread = state.phase.rescan().map_or(0, Rescan::unconfirmed_bytes);
-        self.size_bytes.min(state.held.bytes() + unread)
+        self.layout.size_bytes().min(state.held().bytes() + unread)
     }
 
     /// The blocks that the rescan or a [copy](super::Reuse) is getting from the local disk, in ascending order.
     pub(crate) fn local_blocks(&self) -> Vec<u32> {
-        let state = self.state.lock();
+        let state = self.locks.state();
         let journaled = state.phase.rescan().map(Rescan::blocks).unwrap_or_default();
         let mut blocks = [journaled, state.donors.copying()].concat();
         drop(state);
@@ -72,7 +74,7 @@ impl Artifact {
     }
 
     pub(crate) fn is_reading_locally(&self) -> bool {
-        let state = self.state.lock();
+        let state = self.locks.state();
         state.phase.rescan().is_some() || !state.donors.copying().is_empty()
     }
 
@@ -82,7 +84,7 @@ impl Artifact {
     }
 
     pub(super) fn rehash_step(&self, bytes: u64) -> Rehash {
-        let step = self.if_staging(|staging| staging.rescan.start_step(bytes, &self.blocks));
+        let step = self.if_staging(|staging| staging.rescan.start_step(bytes, self.blocks()));
         let Some(mut step) = step.flatten() else {
             return if self.rehashed() {
                 Rehash::Done
@@ -104,7 +106,7 @@ impl Artifact {
         }
         let outcome = self.if_staging(|staging| staging.rescan.finish_step(step));
         // If this thread stops now, another must continue the prefix.
-        self.idle.notify_all();
+        self.locks.notify_idle();
         self.bump();
         match outcome {
             Some(None) => return Rehash::More,
@@ -121,9 +123,9 @@ impl Artifact {
         }
         let work = || {
             while !stopped() && self.rehash() != Rehash::Done {
-                let mut state = self.state.lock();
+                let mut state = self.locks.state();
                 if state.phase.rescan().is_some_and(|rescan| !rescan.has_step()) {
-                    self.idle.wait(&mut state);
+                    self.locks.wait_idle(&mut state);
                 }
             }
         };
@@ -148,7 +150,7 @@ impl Artifact {
     /// damaged one, which is left to the commit.
     pub(super) fn read_inherited(&self, block: u32) -> Option<Bytes> {
         let digest = self.digest(block).filter(|_| self.is_inherited(block))?;
-        let mut bytes = Vec::with_capacity(self.block_range(block).len as usize);
+        let mut bytes = Vec::with_capacity(self.layout.block_range(block).len as usize);
         self.read_journaled(block, digest, &mut Buffer::default(), |piece| {
             bytes.extend_from_slice(piece)
         })?;
@@ -161,14 +163,14 @@ impl Artifact {
     }
 
     fn end_rescan(&self, mut damaged: Vec<u32>) {
-        let mut journal = self.journal.lock();
+        let mut journal = self.locks.journal();
         // Some may have been written again meanwhile.
         damaged.retain(|&block| !self.has(block));
         damaged.sort_unstable();
-        tracing::info!(model = %self.model, verified = self.have_count(), damaged = damaged.len(), "staging re-hashed");
+        tracing::info!(model = %self.model(), verified = self.have_count(), damaged = damaged.len(), "staging re-hashed");
         if !damaged.is_empty() {
             tracing::warn!(
-                model = %self.model, blocks = ?&damaged[..damaged.len().min(16)], count = damaged.len(),
+                model = %self.model(), blocks = ?&damaged[..damaged.len().min(16)], count = damaged.len(),
                 "recorded blocks do not match their digests any more: they are fetched again"
             );
             let entries = Vec::from_iter(damaged.into_iter().map(Entry::Forgotten));
@@ -178,7 +180,7 @@ impl Artifact {
         }
         drop(journal);
         self.if_staging(|staging| staging.rescan.end(Instant::now()));
-        self.idle.notify_all();
+        self.locks.notify_idle();
         self.bump();
         self.plumbing.bump();
     }
@@ -193,22 +195,22 @@ impl Artifact {
     ) -> bool {
         // A version must be dropped after the state lock.
         let mut version = None;
-        let mut state = self.state.lock();
-        if !state.held.has(block) && state.phase.staging().is_some() && state.busy.insert(block) {
+        let mut state = self.locks.state();
+        if !state.held().has(block) && state.phase.staging().is_some() && state.claim(block) {
             drop(state);
             version = self.read_journaled(block, recorded.digest, buffer, consume);
-            state = self.state.lock();
-            state.busy.remove(&block);
+            state = self.locks.state();
+            state.release(block);
             if let Some(version) = version.as_ref().filter(|_| state.phase.staging().is_some()) {
-                self.accept(&mut state, version, block, recorded);
+                state.accept(version, block, recorded);
             }
         }
-        let is_intact = state.held.has(block);
+        let is_intact = state.held().has(block);
         if let Some(staging) = state.phase.staging() {
-            staging.rescan.record(block, is_intact, &self.blocks);
+            staging.rescan.record(block, is_intact, self.blocks());
         }
         drop(state);
-        self.idle.notify_all();
+        self.locks.notify_idle();
         self.bump();
         version.is_some()
     }
@@ -221,10 +223,10 @@ impl Artifact {
         buffer: &mut Buffer,
         mut consume: impl FnMut(&[u8]),
     ) -> Option<Arc<Version>> {
-        let range = self.blocks.locate(block)?;
+        let range = self.blocks().locate(block)?;
         let open = || {
             let version = self.bind(range.file)?;
-            Ok::<_, io::Error>((self.open_version(&version, false)?, version))
+            Ok::<_, io::Error>((self.dir.open_version(&version, false)?, version))
         };
         // A shortage of descriptors or memory says nothing about the block.
         let (mut opened, deadline) = (open(), Instant::now() + SHORTAGE_WAIT);
@@ -235,7 +237,7 @@ impl Artifact {
             std::thread::sleep(SHORTAGE_WAIT / 20);
             opened = open();
         }
-        let ((file, version), mut hasher) = (opened.ok()?, self.algorithm.hasher());
+        let ((file, version), mut hasher) = (opened.ok()?, self.algorithm().hasher());
         buffer
             .read_disk(&file, range, |piece| {
                 hasher.update(piece);
@@ -249,29 +251,25 @@ impl Artifact {
     /// and fails if something else is in the way there.
     pub(super) fn resume(&self) -> Result<bool, StoreError> {
         // This lock excludes a commit's renames, so whatever is at the final path of an unpublished copy is not ours.
-        let mut journal = self.journal.lock();
+        let mut journal = self.locks.journal();
         let (is_prepared, files) = {
-            let State {
-                phase, held, files, ..
-            } = &mut *self.state.lock();
-            let Some(staging) = phase.staging() else {
-                return Ok(phase.closed().is_none());
+            let mut state = self.locks.state();
+            let Some(is_prepared) = state.resume(Instant::now()) else {
+                return Ok(state.phase.closed().is_none());
             };
-            staging.resume(held.bits(), Instant::now());
-            (staging.is_prepared(), files.clone())
+            (is_prepared, state.files().to_vec())
         };
-        let found = adopt::survey(&self.final_path, &self.manifest)?;
-        let is_untouched = |(index, slot): (usize, &Slot)| match slot.versions().next() {
+        let found = adopt::survey(self.final_path(), self.manifest())?;
+        let is_untouched = |(index, file): (usize, &FileVersions)| match file.versions().next() {
             Some(version) => self.check_untouched(version).is_ok(),
-            None if is_prepared && !self.was_adopted(index) => {
-                let file = &self.manifest.files[index];
-                tree::metadata(self.staging_tree().0, &file.path)
+            None if is_prepared && !self.dir.had_file(index) => {
+                let file = &self.layout.files()[index];
+                tree::metadata(self.dir.staging_tree().0, &file.path)
                     .is_ok_and(|meta| meta.len() == file.size_bytes)
             }
             None => true,
         };
-        let can_resume = found.as_ref().map(|(_, survey)| survey)
-            == self.adoption.as_ref().map(|adoption| &adoption.survey)
+        let can_resume = found.as_ref().map(|(_, survey)| survey) == self.dir.survey()
             && self.check_directory().is_ok()
             && files.iter().enumerate().all(is_untouched);
         if !can_resume {

@@ -8,12 +8,12 @@
 
 use super::{
     Artifact, Store, WriteError,
-    artifact::Place,
     bulk::{self, bytes_of},
     check::Pace,
     checker::Reason,
     descriptors::Access,
     journal::Recorded,
+    state::Place,
     tree,
     version::Version,
 };
@@ -75,7 +75,7 @@ fn find_donors(
     let (mut wanted, mut found) = (HashMap::<_, Vec<usize>>::new(), Vec::new());
     for index in indexes {
         if let Some(key) = content_key(
-            &artifact.manifest.files[index],
+            &artifact.layout.files()[index],
             !reusable.bucket_copies.is_empty(),
         ) {
             wanted.entry(key).or_default().push(index);
@@ -85,8 +85,8 @@ fn find_donors(
         if wanted.is_empty() {
             break;
         }
-        let is_from_bucket = reusable.bucket_copies.contains(&other.model);
-        for (from, file) in other.manifest.files.iter().enumerate() {
+        let is_from_bucket = reusable.bucket_copies.contains(other.model());
+        for (from, file) in other.layout.files().iter().enumerate() {
             let is_usable =
                 |key: &Vec<u8>| wanted.contains_key(key) && other.look(from).is_ok() && !other.is_wrong(from);
             let indexes = content_key(file, is_from_bucket)
@@ -143,14 +143,14 @@ impl Donor {
     /// Its copy, if that is still there and the file is long enough.
     fn holder(&self, range: BlockRange) -> Option<Arc<Artifact>> {
         let donor = self.artifact.upgrade();
-        donor.filter(|donor| bytes_of(range).end <= donor.manifest.files[self.index].size_bytes)
+        donor.filter(|donor| bytes_of(range).end <= donor.layout.files()[self.index].size_bytes)
     }
 
     /// Has the same bytes checked in this file.
     pub(super) fn suspect(&self, range: BlockRange) {
         if let Some(donor) = self.holder(range) {
             donor
-                .blocks
+                .blocks()
                 .overlapping(self.index, bytes_of(range))
                 .for_each(|block| donor.suspect(block));
         }
@@ -158,26 +158,26 @@ impl Donor {
 
     /// Its digest at the place of a block of `other`, if the two are divided and hashed alike.
     fn digest(&self, other: &Artifact, range: BlockRange) -> Option<Digest> {
-        let layout = |artifact: &Artifact| (artifact.blocks.block_size(), artifact.algorithm);
+        let layout = |artifact: &Artifact| (artifact.blocks().block_size(), artifact.algorithm());
         let donor = self
             .holder(range)
             .filter(|donor| layout(donor) == layout(other))?;
-        let block = donor.blocks.overlapping(self.index, bytes_of(range)).start;
+        let block = donor.blocks().overlapping(self.index, bytes_of(range)).start;
         donor.sealed_digest(block).or_else(|| donor.digest(block))
     }
 }
 
 /// For each file of several blocks, the first one with its path among the other versions of its model.
 fn predecessors(artifact: &Artifact, others: &[Arc<Artifact>]) -> BTreeMap<usize, Donor> {
-    let files = artifact.manifest.files.iter().enumerate();
-    let large = files.filter(|(index, _)| artifact.blocks.of_file(*index).len() > 1);
+    let files = artifact.layout.files().iter().enumerate();
+    let large = files.filter(|(index, _)| artifact.blocks().of_file(*index).len() > 1);
     let mut wanted: HashMap<_, _> = large.map(|(index, file)| (&file.path, index)).collect();
     let mut found = BTreeMap::new();
     for other in others
         .iter()
-        .filter(|other| other.model.model_id == artifact.model.model_id)
+        .filter(|other| other.model().model_id == artifact.model().model_id)
     {
-        for (from, file) in other.manifest.files.iter().enumerate() {
+        for (from, file) in other.layout.files().iter().enumerate() {
             found.extend(
                 wanted
                     .remove(&file.path)
@@ -223,7 +223,7 @@ impl Reuse {
             if self.artifact.copy_block(block, &mut bytes).is_err() {
                 self.next.store(self.blocks.len(), Ordering::Relaxed);
             }
-            done += u64::from(self.artifact.block_range(block).len).max(MIN_CLONE_BYTES / 16);
+            done += u64::from(self.artifact.layout.block_range(block).len).max(MIN_CLONE_BYTES / 16);
         }
         true
     }
@@ -235,7 +235,7 @@ impl Reuse {
 
 impl Drop for Reuse {
     fn drop(&mut self) {
-        self.artifact.state.lock().donors.copying = Vec::new();
+        self.artifact.locks.state().donors.copying = Vec::new();
         self.artifact.bump();
     }
 }
@@ -249,10 +249,10 @@ impl Store {
             reusable
                 .scope
                 .as_ref()
-                .is_none_or(|scope| scope.has_model(&other.model.model_id))
+                .is_none_or(|scope| scope.has_model(&other.model().model_id))
         });
         others.sort_by_cached_key(|other| {
-            std::cmp::Reverse((other.damage().is_none(), other.state.lock().reread_at))
+            std::cmp::Reverse((other.damage().is_none(), other.locks.state().reread_at))
         });
         others
     }
@@ -260,13 +260,13 @@ impl Store {
     /// Creates the files that [`Self::reuse_files`] will clone as clones from the start, so that no space is reserved for
     /// them. Their content does not count yet. Whatever fails here is allocated in the usual way. Blocking.
     pub(super) fn allocate_as_clones(&self, artifact: &Artifact, reusable: &Reusable) {
-        let ((dir, _), files) = (artifact.staging_tree(), &artifact.manifest.files);
+        let ((dir, _), files) = (artifact.dir.staging_tree(), artifact.layout.files());
         let large = (0..files.len()).filter(|index| files[*index].size_bytes >= MIN_CLONE_BYTES);
-        if artifact.adoption.is_some() || large.clone().next().is_none() {
+        if artifact.dir.is_adopted() || large.clone().next().is_none() {
             return;
         }
         let donors = find_donors(artifact, large, &self.suppliers(artifact, reusable), reusable);
-        if donors.is_empty() || tree::create_folders(dir, &artifact.manifest).is_err() {
+        if donors.is_empty() || tree::create_folders(dir, artifact.manifest()).is_err() {
             return;
         }
         for (index, donor) in donors {
@@ -274,7 +274,9 @@ impl Store {
                 // With another block size the file is copied, and a write to a clone takes space.
                 donor.digest(
                     artifact,
-                    artifact.block_range(artifact.blocks.of_file(index).start),
+                    artifact
+                        .layout
+                        .block_range(artifact.blocks().of_file(index).start),
                 )?;
                 let other = donor.artifact.upgrade()?;
                 let from = other
@@ -301,17 +303,17 @@ impl Store {
     pub(crate) fn reuse_files(&self, artifact: &Arc<Artifact>, reusable: &Reusable, pace: Pace<'_>) -> Reuse {
         let resumed = artifact.local_blocks();
         let is_missing = |block: &u32| !artifact.has(*block) && resumed.binary_search(block).is_err();
-        let files = &artifact.manifest.files;
+        let files = artifact.layout.files();
         // Only its donor can vouch for a complete object that was not downloaded. An earlier task's may be from another store.
         let is_object = |index: &usize| ListedTime::of(&files[*index]).is_some();
         artifact
-            .state
-            .lock()
+            .locks
+            .state()
             .donors
             .identical
             .retain(|index, _| !is_object(index));
         let open = (0..files.len()).filter(|index| {
-            is_object(index) || artifact.blocks.of_file(*index).any(|block| is_missing(&block))
+            is_object(index) || artifact.blocks().of_file(*index).any(|block| is_missing(&block))
         });
         let (adopted, wanted): (Vec<_>, Vec<_>) = open.partition(|index| artifact.is_adopted(*index));
         for index in adopted
@@ -325,13 +327,13 @@ impl Store {
             (Vec::new(), 0, 0, !artifact.is_published());
         if can_clone {
             let found = predecessors(artifact, &others);
-            artifact.state.lock().donors.predecessors = found;
+            artifact.locks.state().donors.predecessors = found;
         }
         for (index, donor) in find_donors(artifact, wanted.into_iter(), &others, reusable) {
-            let (own, size_bytes) = (artifact.blocks.of_file(index), files[index].size_bytes);
+            let (own, size_bytes) = (artifact.blocks().of_file(index), files[index].size_bytes);
             artifact
-                .state
-                .lock()
+                .locks
+                .state()
                 .donors
                 .identical
                 .insert(index, donor.clone());
@@ -344,10 +346,10 @@ impl Store {
             blocks.extend(own.filter(is_missing));
         }
         if bytes > 0 {
-            tracing::info!(model = %artifact.model, bytes, cloned_bytes, "taking files from other models on this node");
+            tracing::info!(model = %artifact.model(), bytes, cloned_bytes, "taking files from other models on this node");
         }
         blocks.sort_unstable();
-        artifact.state.lock().donors.copying.clone_from(&blocks);
+        artifact.locks.state().donors.copying.clone_from(&blocks);
         Reuse {
             artifact: artifact.clone(),
             blocks,
@@ -361,13 +363,13 @@ impl Store {
             .if_published(|copy| copy.take_rotten())
             .unwrap_or_default();
         for block in rotten {
-            let (range, digest) = (artifact.block_range(block), artifact.sealed_digest(block));
+            let (range, digest) = (artifact.layout.block_range(block), artifact.sealed_digest(block));
             for other in self
                 .artifacts()
                 .iter()
                 .filter(|other| other.id != artifact.id && digest.is_some())
             {
-                let files = (0..other.manifest.files.len()).map(|index| Donor::new(other, index));
+                let files = (0..other.layout.files().len()).map(|index| Donor::new(other, index));
                 files
                     .filter(|file| file.digest(artifact, range) == digest)
                     .for_each(|file| file.suspect(range));
@@ -379,26 +381,29 @@ impl Store {
 impl Artifact {
     /// Whether all of the file's blocks are those of a published file that has its declared digest, or is the same object.
     pub(crate) fn is_proven_by_donor(&self, index: usize) -> bool {
-        let donor = self.state.lock().donors.identical.get(&index).cloned();
+        let donor = self.locks.state().donors.identical.get(&index).cloned();
         donor.is_some_and(|donor| {
             let is_same = |block| {
                 self.digest(block)
-                    .is_some_and(|own| Some(own) == donor.digest(self, self.block_range(block)))
+                    .is_some_and(|own| Some(own) == donor.digest(self, self.layout.block_range(block)))
             };
-            self.blocks.of_file(index).all(is_same)
+            self.blocks().of_file(index).all(is_same)
         })
     }
 
     pub(crate) fn has_donors(&self) -> bool {
-        !self.state.lock().donors.identical.is_empty()
+        !self.locks.state().donors.identical.is_empty()
     }
 
     /// `Some(false)`: the filesystem cannot clone. `None`: this file cannot be cloned.
     fn clone_file(&self, index: usize, donor: &Donor, pace: Pace<'_>) -> Option<bool> {
-        let (blocks, size_bytes) = (self.blocks.of_file(index), self.manifest.files[index].size_bytes);
+        let (blocks, size_bytes) = (
+            self.blocks().of_file(index),
+            self.layout.files()[index].size_bytes,
+        );
         let digests = blocks
             .clone()
-            .map(|block| donor.digest(self, self.block_range(block)))
+            .map(|block| donor.digest(self, self.layout.block_range(block)))
             .collect::<Option<Vec<_>>>()?;
         let to = self.bind(index).ok()?;
         match self.clone_bytes(donor, &to, 0..size_bytes, pace)? {
@@ -407,9 +412,9 @@ impl Artifact {
             Cloned::Unsupported => return Some(false),
         }
         // Not journaled: cloning again after a restart is quicker than a rehash.
-        let mut state = self.state.lock();
+        let mut state = self.locks.state();
         for (block, digest) in blocks.zip(digests) {
-            self.accept(&mut state, &to, block, Recorded { digest, own: false });
+            state.accept(&to, block, Recorded { digest, own: false });
         }
         drop(state);
         self.bump();
@@ -419,14 +424,14 @@ impl Artifact {
 
     /// Returns whether `to` now has the block with this digest, as a clone from its predecessor.
     pub(super) fn clone_block(&self, to: &Version, range: BlockRange, digest: Digest) -> bool {
-        let donor = self.state.lock().donors.predecessors.get(&range.file).cloned();
+        let donor = self.locks.state().donors.predecessors.get(&range.file).cloned();
         let Some(donor) = donor.filter(|donor| donor.digest(self, range) == Some(digest)) else {
             return false;
         };
         match self.clone_bytes(&donor, to, bytes_of(range), &|_| true) {
             // The right bytes are at hand, so only a read justifies dropping them.
             Some(Cloned::Trusted | Cloned::Unverified) => {
-                let mut hasher = self.algorithm.hasher();
+                let mut hasher = self.algorithm().hasher();
                 let read =
                     |file: &_| bulk::Buffer::default().read_disk(file, range, |piece| hasher.update(piece));
                 if self.with_own_file(to, read).is_ok() && hasher.finish() == digest {
@@ -434,7 +439,7 @@ impl Artifact {
                 }
                 donor.suspect(range);
             }
-            Some(Cloned::Unsupported) => self.state.lock().donors.predecessors.clear(),
+            Some(Cloned::Unsupported) => self.locks.state().donors.predecessors.clear(),
             None => {}
         }
         false
@@ -462,17 +467,17 @@ impl Artifact {
                 .stamp(donor.index)
                 .ok()?
                 .is_some_and(|now| now.follows(known));
-        let read_at = other.state.lock().reread_at;
+        let read_at = other.locks.state().reread_at;
         let read_at = read_at.filter(|at| is_unchanged && at.elapsed().is_ok_and(|age| age < CLONE_TRUST));
-        let mut state = self.state.lock();
+        let mut state = self.locks.state();
         state.reread_at = state.reread_at.into_iter().chain(read_at).min();
         Some(read_at.map_or(Cloned::Unverified, |_| Cloned::Trusted))
     }
 
     /// Fails only if this copy cannot be written.
     fn copy_block(self: &Arc<Self>, block: u32, bytes: &mut Vec<u8>) -> Result<(), WriteError> {
-        let range = self.block_range(block);
-        let donor = self.state.lock().donors.identical.get(&range.file).cloned();
+        let range = self.layout.block_range(block);
+        let donor = self.locks.state().donors.identical.get(&range.file).cloned();
         let other = donor.as_ref().and_then(|donor| donor.artifact.upgrade());
         let Some((donor, other)) = donor.zip(other).filter(|_| !self.has(block)) else {
             return Ok(());
@@ -484,7 +489,7 @@ impl Artifact {
             }
             None => other
                 .read_across(donor.index, range, bytes)
-                .map(|()| self.algorithm.digest(bytes)),
+                .map(|()| self.algorithm().digest(bytes)),
         };
         match digest.map(|digest| self.write_block(block, &digest, bytes)) {
             None | Some(Err(WriteError::DigestMismatch { .. })) => donor.suspect(range),
@@ -497,9 +502,9 @@ impl Artifact {
     fn read_across(&self, index: usize, range: BlockRange, bytes: &mut Vec<u8>) -> Option<()> {
         let (wanted, mut read) = (bytes_of(range), Vec::new());
         bytes.clear();
-        for block in self.blocks.overlapping(index, wanted.clone()) {
+        for block in self.blocks().overlapping(index, wanted.clone()) {
             self.read_published(block, &mut read).then_some(())?;
-            let held = bytes_of(self.block_range(block));
+            let held = bytes_of(self.layout.block_range(block));
             let within = |offset: u64| (offset.clamp(held.start, held.end) - held.start) as usize;
             bytes.extend_from_slice(&read[within(wanted.start)..within(wanted.end)]);
         }

@@ -19,13 +19,13 @@ impl Sampler {
         budget: usize,
     ) -> Vec<(Arc<Artifact>, Range<usize>)> {
         artifacts.retain(|artifact| artifact.is_published());
-        let counts = artifacts.iter().map(|a| a.manifest.files.len()).collect();
+        let counts = artifacts.iter().map(|a| a.layout.files().len()).collect();
         let limit = limit_per_model(counts, budget);
         let mut cursors = self.cursors.lock();
         let previous = std::mem::take(&mut *cursors);
         let sample = |artifact: Arc<Artifact>| {
             let cursor = previous.get(&artifact.id).copied().unwrap_or(0);
-            let files = window(cursor, limit, artifact.manifest.files.len());
+            let files = window(cursor, limit, artifact.layout.files().len());
             cursors.insert(artifact.id, files.end);
             (artifact, files)
         };

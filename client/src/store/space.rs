@@ -94,15 +94,15 @@ pub(crate) fn capacity_bytes(root: &Path) -> io::Result<u64> {
 
 /// The bytes of an artifact's files that are still to be allocated.
 fn data_bytes(artifact: &Artifact) -> u64 {
-    let (dir, manifest) = artifact.staging_tree();
+    let (dir, manifest) = artifact.dir.staging_tree();
     let total: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
     total.saturating_sub(tree::allocated_bytes(dir, manifest))
 }
 
 fn overhead_bytes(artifact: &Artifact) -> u64 {
     METADATA_BYTES
-        + u64::from(artifact.blocks.len()) * BYTES_PER_BLOCK
-        + artifact.manifest.files.len() as u64 * BYTES_PER_FILE
+        + u64::from(artifact.blocks().len()) * BYTES_PER_BLOCK
+        + artifact.layout.files().len() as u64 * BYTES_PER_FILE
 }
 
 impl Store {
@@ -133,7 +133,7 @@ impl Store {
         // A transfer that already has its space may finish.
         if shortage_bytes > 0 && data_bytes > 0 {
             let error = BelowMinFree {
-                model: artifact.model.clone(),
+                model: artifact.model().clone(),
                 needed_bytes,
                 free_bytes: space.unbooked(),
                 min_free_bytes: space.min_free,
@@ -152,7 +152,7 @@ impl Store {
 
     pub(super) fn disk_full(&self, artifact: &Artifact, needed_bytes: u64, free_bytes: u64) -> StoreError {
         StoreError::DiskFull {
-            model: Box::new(artifact.model.clone()),
+            model: Box::new(artifact.model().clone()),
             needed_bytes,
             free_bytes,
             path: self.root().to_owned(),
@@ -196,7 +196,7 @@ impl Store {
             .filter_map(|entry| entry.ok()?.metadata().ok())
             .filter(|meta| meta.is_file());
         models
-            .map(|artifact| artifact.size_bytes)
+            .map(|artifact| artifact.layout.size_bytes())
             .chain(files.map(|meta| meta.len()))
             .sum()
     }
@@ -205,10 +205,10 @@ impl Store {
         let Some(max_bytes) = self.inner.policy.max_bytes else {
             return Ok(());
         };
-        match (self.used_bytes(Some(artifact)) + artifact.size_bytes).saturating_sub(max_bytes) {
+        match (self.used_bytes(Some(artifact)) + artifact.layout.size_bytes()).saturating_sub(max_bytes) {
             0 => Ok(()),
             excess_bytes => Err(StoreError::OverLimit {
-                model: Box::new(artifact.model.clone()),
+                model: Box::new(artifact.model().clone()),
                 max_bytes,
                 excess_bytes,
             }),
@@ -218,7 +218,7 @@ impl Store {
     /// Decides whether a repair has space for replacement files.
     pub(super) fn plan_repair(&self, artifact: &Artifact) {
         let files = artifact.damaged_files().into_iter();
-        let needed_bytes: u64 = files.map(|index| artifact.manifest.files[index].size_bytes).sum();
+        let needed_bytes: u64 = files.map(|index| artifact.layout.files()[index].size_bytes).sum();
         let fits = || {
             self.available_bytes()
                 .is_ok_and(|free| free >= needed_bytes + METADATA_BYTES)

@@ -35,13 +35,13 @@ impl Artifact {
         sync: fn(&File) -> io::Result<()>,
     ) -> Result<(), StoreError> {
         if files.len() > SYNCFS_FILES && self.can_syncfs() {
-            return rustix::fs::syncfs(&self.dir)
+            return rustix::fs::syncfs(self.dir.handle())
                 .map_err(|error| io_error("sync", self.folder())(error.into()));
         }
         let sync_all = |files: &[Arc<Version>]| {
             files.iter().try_for_each(|version| {
                 // The descriptor that wrote the data is the surest to see a write-back error.
-                let open = || self.open_version(version, false).map(Into::into);
+                let open = || self.dir.open_version(version, false).map(Into::into);
                 let file = self
                     .plumbing
                     .descriptors
@@ -79,6 +79,7 @@ impl Artifact {
             libc::BTRFS_SUPER_MAGIC,
             libc::TMPFS_MAGIC,
         ];
-        *SYNCFS_REPORTS_ERRORS && rustix::fs::fstatfs(&self.dir).is_ok_and(|fs| local.contains(&fs.f_type))
+        *SYNCFS_REPORTS_ERRORS
+            && rustix::fs::fstatfs(self.dir.handle()).is_ok_and(|fs| local.contains(&fs.f_type))
     }
 }

@@ -8,7 +8,7 @@ use mooncake_model_files::lease::{Exclusion, Leases};
 use mooncake_proto::{ids::ModelRef, manifest::ManifestFile};
 use rustix::fs::OFlags;
 use std::{
-    fs::{self, File, FileTimes},
+    fs::File,
     io,
     ops::Range,
     os::fd::AsRawFd,
@@ -53,8 +53,8 @@ impl Artifact {
         version: &Version,
         read: impl FnOnce(&File) -> io::Result<T>,
     ) -> Result<Option<T>, StoreError> {
-        let _no_probe = self.probe.read();
-        let result = self.open_version(version, false).and_then(|file| {
+        let _no_probe = self.locks.exclude_probes();
+        let result = self.dir.open_version(version, false).and_then(|file| {
             // Fails only on another user's file, which cannot be leased either and so always counts as in use.
             let _ = rustix::fs::fcntl_setfl(&file, OFlags::NOATIME);
             read(&file)
@@ -69,37 +69,27 @@ impl Artifact {
 
     /// Records a use as the directory's access time. Best effort.
     pub(crate) fn note_use(&self) {
-        let _ = self
-            .dir
-            .set_times(FileTimes::new().set_accessed(SystemTime::now()));
+        self.dir.note_use();
     }
 
     /// The latest access time of the directory and the model's files.
     pub(crate) fn last_use(&self) -> Option<SystemTime> {
-        let files = self
-            .manifest
-            .files
-            .iter()
-            .map(|file| tree::metadata(&self.dir, &file.path));
-        files
-            .chain([self.dir.metadata()])
-            .filter_map(|meta| meta.ok()?.accessed().ok())
-            .max()
+        self.dir.last_use()
     }
 
     /// Locks the directory unless it is leased, by a lock or a link, or a process has one of its files open or mapped.
     /// If the filesystem cannot tell, the model counts as in use.
     pub(crate) fn lock_if_unused(&self) -> Option<File> {
-        let mut probe = self.probe.write();
-        let lock = self.run_probe(&mut probe, &self.manifest.files);
+        let mut probe = self.locks.probe();
+        let lock = self.run_probe(&mut probe, self.layout.files());
         probe.lock_handed_out = lock.is_some();
         lock
     }
 
     /// Records a use if the directory is leased or one of these files is open.
     pub(crate) fn sample_use(&self, files: Range<usize>) {
-        let mut probe = self.probe.write();
-        if self.run_probe(&mut probe, &self.manifest.files[files]).is_none() {
+        let mut probe = self.locks.probe();
+        if self.run_probe(&mut probe, &self.layout.files()[files]).is_none() {
             self.note_use();
         }
     }
@@ -113,7 +103,7 @@ impl Artifact {
         if let Some(dir) = commit_dir.and_then(|path| File::open(path).ok()) {
             dir.try_lock().ok()?;
         }
-        let dir = tree::open(&self.dir, ".", false).ok()?;
+        let dir = tree::open(self.dir.handle(), ".", false).ok()?;
         let (maybe_ours, start) = (std::mem::take(&mut probe.lock_handed_out), Instant::now());
         while dir.try_lock().is_err() {
             if !maybe_ours || start.elapsed() > OWN_LOCK_TIMEOUT {
@@ -124,26 +114,11 @@ impl Artifact {
         self.plumbing.descriptors.close_artifact(self.id);
         let in_use = files
             .iter()
-            .any(|file| match tree::open(&self.dir, &file.path, false) {
+            .any(|file| match tree::open(self.dir.handle(), &file.path, false) {
                 Ok(file) => is_open_elsewhere(&file),
                 Err(error) => error.kind() != io::ErrorKind::NotFound,
             });
-        (!in_use && !self.is_mapped_through_overlay()).then_some(dir)
-    }
-
-    /// On overlayfs a mapping refers to the underlying file, which a file lease does not see.
-    fn is_mapped_through_overlay(&self) -> bool {
-        if !rustix::fs::fstatfs(&self.dir).is_ok_and(|fs| fs.f_type == libc::OVERLAYFS_SUPER_MAGIC) {
-            return false;
-        }
-        let (Ok(path), Ok(processes)) = (self.final_path.canonicalize(), fs::read_dir("/proc")) else {
-            return true;
-        };
-        let prefix = format!("{}/", path.display());
-        let mut maps = processes
-            .flatten()
-            .filter_map(|process| fs::read(process.path().join("maps")).ok());
-        maps.any(|maps| String::from_utf8_lossy(&maps).contains(&prefix))
+        (!in_use && !self.dir.is_mapped_through_overlay()).then_some(dir)
     }
 }
 

@@ -5,13 +5,16 @@
 //! an interruption cannot add damage.
 
 use super::{
-    artifact::{Artifact, DATA, Place, State},
+    artifact::Artifact,
     bulk,
     crash::{broken, step},
     descriptors::Access,
     error::{WriteError, io_code},
     journal::Recorded,
-    recover, remove, tree,
+    locks::StateGuard,
+    recover, remove,
+    state::Place,
+    tree,
     version::{Stamp, Version},
 };
 use crate::{
@@ -20,7 +23,6 @@ use crate::{
     resources::Resources,
 };
 use mooncake_proto::{digest::Digest, manifest::BlockRange};
-use parking_lot::MutexGuard;
 use std::{
     fs,
     io::{self, ErrorKind},
@@ -72,7 +74,7 @@ impl Artifact {
         expected: Option<Digest>,
     ) -> Result<Digest, WriteError> {
         let range = self.check_length(block, &bytes)?;
-        let (actual, crcs) = bytes.hashes(self.algorithm);
+        let (actual, crcs) = bytes.hashes(self.algorithm());
         let (digest, own) = (expected.unwrap_or(actual), expected.is_none());
         if actual != digest && !broken("write::skip_digest_check") {
             return Err(WriteError::DigestMismatch {
@@ -86,9 +88,9 @@ impl Artifact {
     }
 
     fn check_length(&self, block: u32, bytes: &[u8]) -> Result<BlockRange, WriteError> {
-        let count = self.blocks.len();
+        let count = self.blocks().len();
         let range = self
-            .blocks
+            .blocks()
             .locate(block)
             .ok_or(WriteError::NoSuchBlock { block, count })?;
         if bytes.len() != range.len as usize {
@@ -114,7 +116,7 @@ impl Artifact {
             let why = "the store is shutting down".into();
             return Err(WriteError::Closed { block, why });
         }
-        let claimed = self.claim(&mut self.state.lock(), block, recorded.digest);
+        let claimed = self.claim(&mut self.locks.state(), block, recorded.digest);
         if !matches!(claimed, Ok(true)) {
             self.plumbing.release(len);
             return claimed.map(drop);
@@ -133,12 +135,12 @@ impl Artifact {
             }
             Ok(version)
         });
-        let mut state = self.state.lock();
-        state.busy.remove(&block);
-        self.idle.notify_all();
+        let mut state = self.locks.state();
+        state.release(block);
+        self.locks.notify_idle();
         let closed = state.phase.closed().cloned();
         let (Ok(version), None) = (&written, &closed) else {
-            let was_restored = closed.is_none() && state.held.has(block);
+            let was_restored = closed.is_none() && state.held().has(block);
             drop(state);
             self.plumbing.release(len);
             if was_restored {
@@ -155,7 +157,7 @@ impl Artifact {
                 }
             });
         };
-        self.accept(&mut state, version, block, recorded);
+        state.accept(version, block, recorded);
         let is_whole = state.is_whole();
         if let Some(staging) = state.phase.staging() {
             staging.push_unjournaled(block, range.len);
@@ -187,7 +189,7 @@ impl Artifact {
     fn write_file(&self, version: &Version, range: BlockRange, bytes: &[u8]) -> io::Result<bool> {
         // Opened for direct writes too, because the sync uses it to see write-back errors.
         let file = self.descriptor(version, Access::Write)?;
-        let is_large = range.len == self.blocks.block_size() && version.blocks.len() > 1;
+        let is_large = range.len == self.blocks().block_size() && version.blocks.len() > 1;
         if is_large && self.is_direct() {
             let copy = (!is_aligned(bytes)).then(|| self.resources().buffers.copy_of(bytes));
             let aligned = copy.as_deref().unwrap_or(bytes);
@@ -195,7 +197,7 @@ impl Artifact {
             match direct.and_then(|direct| version.write_direct(&direct, aligned, range.offset)) {
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported) => {
                     if self.if_staging(|staging| std::mem::take(&mut staging.is_direct)) == Some(true) {
-                        tracing::warn!(model = %self.model, %error, "the file system refuses direct I/O; using the page cache");
+                        tracing::warn!(model = %self.model(), %error, "the file system refuses direct I/O; using the page cache");
                     }
                 }
                 result => return result.map(|()| true),
@@ -209,31 +211,13 @@ impl Artifact {
         Ok(false)
     }
 
-    /// Records that `version` contains the block, with the digest in `recorded`.
-    pub(super) fn accept(&self, state: &mut State, version: &Version, block: u32, recorded: Recorded) {
-        state.held.set_digest(block, recorded.digest);
-        self.set_verified(state, version, block, true);
-        if recorded.own {
-            state.held.set_own(block);
-        }
-        if let Some(staging) = state.phase.staging() {
-            staging.confirm(block);
-            staging.count_allocated(block, self.block_range(block).len);
-        }
-    }
-
     /// Makes the caller the block's only writer. Returns `false` if the block is already held with this digest.
-    fn claim(
-        &self,
-        state: &mut MutexGuard<'_, State>,
-        block: u32,
-        given: Digest,
-    ) -> Result<bool, WriteError> {
+    fn claim(&self, state: &mut StateGuard<'_>, block: u32, given: Digest) -> Result<bool, WriteError> {
         loop {
             if let Some(why) = state.phase.closed().cloned() {
                 return Err(WriteError::Closed { block, why });
             }
-            let held = state.held.digests()[block as usize];
+            let held = state.held().digests()[block as usize];
             if state.phase.damage().is_some() && held != given {
                 let (expected, actual) = (held, given);
                 return Err(WriteError::DigestMismatch {
@@ -242,16 +226,16 @@ impl Artifact {
                     actual,
                 });
             }
-            if state.held.has(block) {
+            if state.held().has(block) {
                 return match held == given {
                     true => Ok(false),
                     false => Err(WriteError::AlreadyHeld { block, held, given }),
                 };
             }
-            if state.busy.insert(block) {
+            if state.claim(block) {
                 return Ok(true);
             }
-            self.idle.wait(state);
+            self.locks.wait_idle(state);
         }
     }
 
@@ -265,8 +249,8 @@ impl Artifact {
         if let Some(version) = self.version(place, index) {
             return Ok(version);
         }
-        let (_directory, is_repair) = (self.directory.lock(), self.is_published());
-        let (descriptors, blocks) = (&self.plumbing.descriptors, self.blocks.of_file(index));
+        let (_directory, is_repair) = (self.locks.directory(), self.is_published());
+        let (descriptors, blocks) = (&self.plumbing.descriptors, self.blocks().of_file(index));
         // A first copy of several blocks is watched for other writers, so this node needs a descriptor that the watch ignores.
         let is_writable = place == Place::Staging && (is_repair || blocks.len() == 1);
         let (file, is_merged) = match (is_repair, self.version(place, index)) {
@@ -274,24 +258,24 @@ impl Artifact {
             (true, None) => self.create_replacement(index)?,
             (false, None) => {
                 let dir = if place == Place::Final {
-                    &self.dir
+                    self.dir.handle()
                 } else {
-                    self.staging_tree().0
+                    self.dir.staging_tree().0
                 };
-                let file = tree::open(dir, &self.manifest.files[index].path, is_writable)?;
-                (file, place == Place::Staging && self.adoption.is_some())
+                let file = tree::open(dir, &self.layout.files()[index].path, is_writable)?;
+                (file, place == Place::Staging && self.dir.is_adopted())
             }
         };
         let version = Version::new(descriptors, index, blocks, Stamp::of_open(&file)?, is_merged);
         if !is_repair && place == Place::Staging {
             version.watch_writers(&file, &self.plumbing.watches);
         }
-        let mut state = self.state.lock();
-        if let Some(first) = state.files[index].at(place).clone() {
+        let mut state = self.locks.state();
+        if let Some(first) = state.files()[index].at(place).clone() {
             drop(state);
             return Ok(first);
         }
-        let unused = self.swap_version(&mut state, place, index, Some(version.clone()));
+        let unused = state.swap_version(place, index, Some(version.clone()));
         drop((state, unused));
         self.share_descriptor(
             &version,
@@ -304,7 +288,7 @@ impl Artifact {
     /// Returns the file that a repair writes, and whether it is a new one in staging.
     fn create_replacement(&self, index: usize) -> io::Result<(fs::File, bool)> {
         self.check_open().map_err(io::Error::other)?;
-        let (entry, data) = (&self.manifest.files[index], self.staging.join(DATA));
+        let (entry, data) = (&self.layout.files()[index], self.layout.data_path());
         // A file with other links is shared with something outside the model.
         let can_overwrite = self
             .stamp(index)
@@ -322,7 +306,10 @@ impl Artifact {
         let replacement = match (!(can_overwrite && lacks_space)).then(create) {
             Some(Ok(file)) => (file, true),
             Some(Err(error)) if !can_overwrite || io_code(&error) != "disk_full" => return Err(error),
-            _ => (tree::allocate(&self.dir, &entry.path, entry.size_bytes)?, false),
+            _ => (
+                tree::allocate(self.dir.handle(), &entry.path, entry.size_bytes)?,
+                false,
+            ),
         };
         step("repair::after_allocate");
         Ok(replacement)
@@ -330,24 +317,24 @@ impl Artifact {
 
     /// Discards what a repair has staged. Blocking.
     pub(crate) fn abandon_repair(&self) {
-        let _committing = self.committing.lock();
-        let mut state = self.state.lock();
+        let _committing = self.locks.commit();
+        let mut state = self.locks.state();
         if state.phase.staging().is_some() {
             return;
         }
-        while !state.busy.is_empty() {
-            self.idle.wait(&mut state);
+        while state.has_claims() {
+            self.locks.wait_idle(&mut state);
         }
         drop(state);
-        let directory = self.directory.lock();
+        let directory = self.locks.directory();
         for index in self.damaged_files() {
-            let staged = self.swap_version(&mut self.state.lock(), Place::Staging, index, None);
+            let staged = self.locks.state().swap_version(Place::Staging, index, None);
             drop(staged);
             self.clear_damage(&directory, index);
         }
         self.conclude_check(&directory);
-        if let Err(error) = remove::tree(&self.staging) {
-            tracing::warn!(model = %self.model, %error, "cannot remove an unfinished repair until the next start");
+        if let Err(error) = remove::tree(self.layout.staging_path()) {
+            tracing::warn!(model = %self.model(), %error, "cannot remove an unfinished repair until the next start");
         }
         self.bump();
     }

@@ -6,7 +6,7 @@ use super::*;
 fn without_records(root: &Path) -> (Store, Arc<Manifest>, PathBuf) {
     let store = open(root);
     let manifest = with_checksums("m", &store.begin(new(&usual())).unwrap());
-    let path = publish(&store, &manifest).final_path.clone();
+    let path = publish(&store, &manifest).final_path().to_owned();
     drop(store);
     fs::remove_dir_all(root.join(".mooncake")).unwrap();
     (open(root), manifest, path)

@@ -52,9 +52,9 @@ fn a_copy_whose_record_was_removed_can_be_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = publish(&store, &usual());
-    fs::remove_file(artifact.staged_record()).unwrap();
+    fs::remove_file(artifact.layout.published_record_path()).unwrap();
     store.delete(artifact.model(), Fence::default()).unwrap();
-    assert!(!artifact.final_path.exists());
+    assert!(!artifact.final_path().exists());
 }
 
 #[test]
@@ -116,7 +116,8 @@ fn space_is_asked_for_first() {
 
     // Begun: it is really taken.
     let artifact = store.begin(new(&manifest("m", &[("f", 8 << 20)]))).unwrap();
-    let taken = tree::allocated_bytes(&artifact.dir, &artifact.manifest) + artifact.unallocated_bytes();
+    let taken =
+        tree::allocated_bytes(artifact.dir.handle(), artifact.manifest()) + artifact.unallocated_bytes();
     assert_eq!(taken, 8 << 20);
 }
 
@@ -296,7 +297,7 @@ fn damaged_records_hide_nothing_else() {
         .collect();
     assert_eq!(held, ["b", "d"]);
     check_folder(
-        &publish(&store, &models[0]).final_path,
+        publish(&store, &models[0]).final_path(),
         &store.find(&models[0].model).unwrap(),
     );
     assert_eq!(store.begin(new(&models[2])).unwrap().have_count(), 0);
@@ -315,15 +316,15 @@ fn unwanted_staging_expires() {
     for m in [&a, &b, &c] {
         store.begin(new(m)).unwrap();
     }
-    let staged = store.find(&c.model).unwrap();
+    let staged = store.find(c.model()).unwrap();
     staged.publish(&fill(&staged)).unwrap();
     assert_eq!(store.expire_staging(Duration::from_secs(3600), |_| false), []);
     assert_eq!(
-        store.expire_staging(Duration::ZERO, |m| *m == a.model),
+        store.expire_staging(Duration::ZERO, |m| *m == a.model()),
         std::slice::from_ref(&b.model)
     );
     let held: Vec<_> = store.holdings().into_iter().map(|h| h.model).collect();
-    assert_eq!(held, [a.model.clone(), c.model.clone()]);
+    assert_eq!(held, [a.model().clone(), c.model().clone()]);
 }
 
 #[test]
@@ -409,7 +410,7 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
 
     // The same at start: neither offered nor moved, and there again once it can be examined.
     let plumbing = store.inner.plumbing.clone();
-    let record = artifact.staged_record();
+    let record = artifact.layout.published_record_path();
     let looked = without_descriptors(|| recover::staged(&plumbing, &record, None).map(|a| a.is_some()));
     assert!(looked.is_err() && path.exists() && record.exists());
     store.inner.artifacts.lock().clear();
@@ -448,8 +449,8 @@ fn links_put_in_the_way_lead_nowhere() {
     fs::remove_dir_all(data.join("sub")).unwrap();
     std::os::unix::fs::symlink(elsewhere.path(), data.join("sub")).unwrap();
     fs::create_dir(elsewhere.path().join("dir")).unwrap();
-    assert!(tree::create(&artifact.dir, &artifact.manifest).is_err());
-    assert!(tree::sync_folders(&artifact.dir, &artifact.manifest, || (), || ()).is_err());
+    assert!(tree::create(artifact.dir.handle(), artifact.manifest()).is_err());
+    assert!(tree::sync_folders(artifact.dir.handle(), artifact.manifest(), || (), || ()).is_err());
     assert!(artifact.write_own_block(3, &bytes(&artifact, 3, 0)).is_err());
     assert_eq!(
         fs::read_dir(elsewhere.path().join("dir")).unwrap().count(),

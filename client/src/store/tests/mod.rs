@@ -540,7 +540,7 @@ fn a_journal_in_use_keeps_no_other_artifact_waiting() {
         store.begin(new(&manifest(name, &files))).unwrap()
     };
     let (used, other) = (begin("used"), begin("other"));
-    let journal = used.journal.lock();
+    let journal = used.locks.journal();
     used.write_own_block(0, &bytes(&used, 0, 0)).unwrap();
     let (done, ended) = std::sync::mpsc::channel();
     let writer = other.clone();
@@ -616,7 +616,7 @@ fn a_small_budget_delays_writers_but_never_stops_them() {
     added.sort();
     assert_eq!(added, (0..40).collect::<Vec<_>>(), "each block once");
     // At most the budget is not in the journal.
-    let journal = fs::read(artifact.staging.join(JOURNAL)).unwrap();
+    let journal = fs::read(artifact.layout.staging_path().join(JOURNAL)).unwrap();
     assert!(
         (journal.len() - 64) / 44 >= 39,
         "{} bytes of journal",

@@ -1,7 +1,7 @@
 //! Seeded histories of the real store, with outside damage, compared with what is on the disk.
 
 use super::*;
-use crate::store::{artifact::Place, version::Stamp};
+use crate::store::{state::Place, version::Stamp};
 use rand::{RngExt as _, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use std::sync::atomic::AtomicU64;
 
@@ -237,8 +237,8 @@ impl World {
         let Some(copy) = self.store().find(&self.manifest.model) else {
             return Ok(());
         };
-        let block = self.random.random_range(0..copy.blocks.len());
-        let range = copy.block_range(block);
+        let block = self.random.random_range(0..copy.blocks().len());
+        let range = copy.layout.block_range(block);
         let is_true = |bytes: Vec<u8>| self.truth[range.file][range.offset as usize..].starts_with(&bytes);
         ensure(
             copy.read_verified(block).map_or(true, is_true),

@@ -37,7 +37,7 @@ fn the_sealed_digest_overrules_an_outdated_crc() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let copy = publish(&store, &usual());
-    let version = copy.version(artifact::Place::Final, 0).unwrap();
+    let version = copy.version(state::Place::Final, 0).unwrap();
     let mut outdated = crate::pieces::PieceCrcs::default();
     outdated.update(&bytes(&copy, 1, 1));
     copy.note_crcs(&version, 1, &outdated);

@@ -7,7 +7,7 @@ fn a_repaired_block_is_readable_while_its_file_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = publish(&store, &usual());
-    let (index, expected) = (artifact.blocks.locate(0).unwrap().file, bytes(&artifact, 0, 0));
+    let (index, expected) = (artifact.blocks().locate(0).unwrap().file, bytes(&artifact, 0, 0));
     flip(&artifact.file_path(index), 0);
     store.check(artifact.model(), Depth::Full, &|_| true).unwrap();
     assert!(artifact.read_block(0).is_err());
@@ -34,7 +34,7 @@ fn a_reader_during_an_abandoned_repair_does_not_spoil_the_next() {
     let store = open(dir.path());
     let artifact = publish(&store, &usual());
     let seal = artifact.seal_if_whole().unwrap();
-    let (index, block) = (artifact.blocks.locate(0).unwrap().file, bytes(&artifact, 0, 0));
+    let (index, block) = (artifact.blocks().locate(0).unwrap().file, bytes(&artifact, 0, 0));
     for _ in 0..20 {
         flip(&artifact.file_path(index), 0);
         store.check(artifact.model(), Depth::Full, &|_| true).unwrap();
@@ -74,7 +74,7 @@ fn a_file_that_was_replaced_while_the_store_was_closed_is_reread() {
     let artifact = publish(&open(dir.path()), &usual());
     let (path, record) = (
         artifact.file_path(0),
-        artifact.staged_record().metadata().unwrap(),
+        artifact.layout.published_record_path().metadata().unwrap(),
     );
     let (modified, new) = (
         path.metadata().unwrap().modified().unwrap(),
@@ -101,7 +101,7 @@ fn damage_in_a_copied_store_is_repaired() {
     let artifact = publish(&open(&old), &usual());
     flip(&artifact.file_path(0), 0);
     let born = |path: &Path| path.metadata().unwrap().created().unwrap();
-    while !new.exists() || born(&new.join(OWN)) <= born(&artifact.final_path) {
+    while !new.exists() || born(&new.join(OWN)) <= born(artifact.final_path()) {
         remove::tree(&new).unwrap();
         for entry in walkdir::WalkDir::new(&old).into_iter().map(Result::unwrap) {
             let to = new.join(entry.path().strip_prefix(&old).unwrap());
@@ -114,7 +114,7 @@ fn damage_in_a_copied_store_is_repaired() {
     // Also if the first start ends before its reread does.
     drop(open(&new));
     let artifact = publish(&open(&new), &usual());
-    check_folder(&artifact.final_path, &artifact);
+    check_folder(artifact.final_path(), &artifact);
 }
 
 #[test]

@@ -10,9 +10,9 @@ fn own_reads_are_not_a_use() {
     let artifact = publish(&store, &with_checksums("donor", &plain));
     // Older than the files' modification times, so that even `relatime` would record a read.
     let long_ago = SystemTime::UNIX_EPOCH + Duration::from_secs(1000);
-    let paths = artifact.manifest.files.iter().map(|file| file.path.as_str());
+    let paths = artifact.layout.files().iter().map(|file| file.path.as_str());
     for path in paths.chain(["."]) {
-        let file = File::open(artifact.final_path.join(path)).unwrap();
+        let file = File::open(artifact.final_path().join(path)).unwrap();
         file.set_times(fs::FileTimes::new().set_accessed(long_ago))
             .unwrap();
     }
@@ -29,7 +29,7 @@ fn own_reads_are_not_a_use() {
     assert_eq!(copy.state(), ArtifactState::Whole);
     assert_eq!(artifact.last_use(), Some(long_ago));
 
-    let _engine = File::open(artifact.final_path.join("a.bin")).unwrap();
+    let _engine = File::open(artifact.final_path().join("a.bin")).unwrap();
     assert!(artifact.lock_if_unused().is_none());
 }
 
@@ -53,7 +53,7 @@ fn concurrent_probes_and_rereads_do_not_disturb_each_other() {
     });
     assert_eq!(artifact.damage(), None);
 
-    let lease = File::open(&artifact.final_path).unwrap();
+    let lease = File::open(artifact.final_path()).unwrap();
     lease.lock_shared().unwrap();
     assert!(artifact.lock_if_unused().is_none());
 }
