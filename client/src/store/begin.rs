@@ -120,7 +120,7 @@ impl Store {
                 }
                 self.inner.plumbing.bump();
             } else {
-                // It was published between the look and the close.
+                // It was published after the check above.
                 return if same_manifest {
                     Ok(artifact)
                 } else {
@@ -194,7 +194,7 @@ impl Store {
         fs::create_dir_all(staging).map_err(io_error("create", staging))?;
         crash::step("begin::after_create_folder");
         let record = layout.staging_record(new.generation);
-        // The space is checked before anything large is written; a record that does not fit says so itself.
+        // Space is checked later, before the data files are created. On a full disk, this write fails with its own error.
         record.write(&staging.join(RECORD))?;
         let data = layout.data_path();
         create_dir(&data)?;
@@ -252,7 +252,7 @@ impl Store {
         if artifact.generation() == generation {
             return Ok(());
         }
-        // The journal's lock keeps publish away from the records meanwhile.
+        // The journal lock keeps a commit from writing the records meanwhile.
         let _journal = artifact.locks.journal();
         if artifact.is_published() {
             let directory = artifact.locks.directory();

@@ -47,7 +47,7 @@ impl Store {
         depth: Depth,
         pace: Pace<'_>,
     ) -> Result<Option<Arc<Artifact>>, StoreError> {
-        // Reading can take hours, so a second look follows.
+        // Reading can take hours, so the metadata is checked again afterwards.
         for depth in [depth, Depth::Changed] {
             let Some((artifact, ticket)) = self.queue_check(model, 0..usize::MAX, depth)? else {
                 return Ok(None);
@@ -137,7 +137,7 @@ impl Store {
         Ok(Some((artifact, ticket)))
     }
 
-    /// Gives up a copy whose directory is gone, and takes what is at its path now.
+    /// Closes a copy whose directory is gone, and loads the directory that is at its path now, if any.
     fn reopen(&self, artifact: &Artifact, why: &str) -> Result<Option<Arc<Artifact>>, StoreError> {
         let _model = self.inner.models.lock(artifact.model());
         if artifact.closed().is_some() {
@@ -176,7 +176,7 @@ impl Store {
 }
 
 impl Artifact {
-    /// Has a block checked that could not be read, or that a reader found corrupt. Does not block.
+    /// Requests a check of a block that a reader could not read or found corrupt. Does not block.
     pub(crate) fn suspect(&self, block: u32) {
         let mut state = self.locks.state();
         if state.report(block) {
@@ -260,7 +260,7 @@ impl Artifact {
         Ok(())
     }
 
-    /// Of what is at a file's final path.
+    /// The stamp of the regular file at this file's final path, if there is one.
     pub(super) fn stamp(&self, index: usize) -> Result<Option<Stamp>, StoreError> {
         let meta = self.tolerate_damage(
             index,
@@ -269,8 +269,8 @@ impl Artifact {
         Ok(meta.as_ref().and_then(Stamp::of))
     }
 
-    /// Turns an error into `None`, because an unreadable file is a damaged one. Only a shortage in this process says
-    /// nothing about the file.
+    /// Turns an error into `None`, because an unreadable file is a damaged one. The exception is a lack of descriptors
+    /// or memory, which says nothing about the file.
     pub(super) fn tolerate_damage<T>(
         &self,
         index: usize,

@@ -1,4 +1,4 @@
-//! Rereads blocks of published copies. Each copy has one queue, which all callers join and which is always worked off.
+//! Rereads blocks of published copies. Each copy has one queue, which all callers share. Queued reads run even if no caller waits.
 //!
 //! The store's threads take one block of each copy in turn, so a large model does not delay a small one.
 
@@ -21,11 +21,11 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 struct Queue {
     waiting: VecDeque<u32>,
     members: BTreeSet<u32>,
-    /// How many have left `waiting`. Each got this count as its number.
+    /// How many blocks have left `waiting`. Gives each read its sequence number.
     taken: u64,
-    /// Numbers and blocks that were taken and have no result yet.
+    /// The sequence number and block of each read that has started and has no result yet.
     unfinished: BTreeSet<(u64, u32)>,
-    /// Of these, the ones to take again.
+    /// The unfinished reads that must be retried.
     returned: Vec<(u64, u32)>,
 }
 
@@ -48,7 +48,7 @@ impl Queue {
         })
     }
 
-    /// The number after that of the last block.
+    /// The sequence number that the next queued block will get.
     fn end(&self) -> u64 {
         self.taken + self.waiting.len() as u64
     }
@@ -72,16 +72,16 @@ pub(super) enum Reason {
     Full,
 }
 
-/// Stands for the reads that were queued at one moment.
+/// Identifies the reads that were queued when it was issued, so that a caller can wait for them.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Ticket([u64; 2]);
 
-/// Of one copy.
+/// One copy's queues of blocks to reread.
 #[derive(Debug, Default)]
 pub(super) struct Checker {
     /// A leaf lock.
     work: Mutex<Work>,
-    /// With `work`: a read has ended.
+    /// Condition variable for `work`. Signaled when a read ends.
     advanced: Condvar,
     /// Bytes read so far.
     progress: watch::Sender<u64>,
@@ -89,7 +89,7 @@ pub(super) struct Checker {
 
 #[derive(Debug, Default)]
 struct Work {
-    /// By [`Reason`].
+    /// Indexed by [`Reason`].
     queues: [Queue; 2],
     /// Where the latest full read ends, and when it was requested.
     full: Option<(u64, SystemTime)>,
@@ -117,7 +117,7 @@ impl Checker {
         work.full = Some((queue.end(), SystemTime::now()));
     }
 
-    /// For the reads that are queued for this reason or a more urgent one.
+    /// A ticket for the reads that are queued for this reason or a more urgent one.
     pub(super) fn ticket(&self, reason: Reason) -> Ticket {
         let [doubt, full] = &self.work.lock().queues;
         Ticket([doubt.end(), if reason == Reason::Full { full.end() } else { 0 }])
@@ -233,7 +233,7 @@ impl Artifact {
 /// The copies that have blocks waiting, for the store's threads.
 #[derive(Debug, Default)]
 pub(super) struct Checkers {
-    /// `true` once the store is closing.
+    /// The copies in round-robin order, and whether the store is closing.
     turns: Mutex<(VecDeque<Arc<Artifact>>, bool)>,
     woken: Condvar,
 }
@@ -256,7 +256,7 @@ impl Checkers {
         drop(waiting);
     }
 
-    /// One of the threads.
+    /// The loop of one checker thread.
     pub(super) fn run(&self) {
         let mut buffer = Buffer::default();
         while let Some(artifact) = self.next(&mut buffer) {

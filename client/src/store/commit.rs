@@ -1,4 +1,4 @@
-//! The one step that makes staged files count: for a first copy, an adopted directory and a repair.
+//! Verifies and publishes staged files. A first copy, an adopted directory and a repair all take these steps:
 //!
 //! 1. The copy must reproduce the seal, and its directories must be the ones that it began with.
 //! 2. A repair completes its files from the damaged ones.
@@ -35,7 +35,7 @@ use std::{
 pub(crate) type Progress<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
 impl Artifact {
-    /// Publishes the model under its final name and gives that. Idempotent. Blocking; reading goes on.
+    /// Publishes the model under its final name and returns that path. Idempotent. Blocking, but readers are not delayed.
     pub fn publish(&self, seal: &Seal) -> Result<PathBuf, PublishError> {
         self.commit(seal, &|_| true)
     }
@@ -63,7 +63,7 @@ impl Artifact {
                 step("repair::before_sync");
             }
             self.make_durable(&versions).inspect_err(|error| {
-                // A failed sync may have dropped dirty pages: only the journal is to be believed.
+                // A failed sync may have dropped dirty pages, so only journaled blocks are known to be on disk.
                 if !is_repair {
                     self.fail(&mut self.locks.journal(), error);
                 }
@@ -96,7 +96,7 @@ impl Artifact {
         PublishError::NotWhole { missing }
     }
 
-    /// Retryable: the next attempt starts from what is there then.
+    /// The retryable error for a file that was modified during the transfer.
     pub(super) fn disturbed(&self, path: &Path) -> StoreError {
         StoreError::Closed {
             model: Box::new(self.model().clone()),
@@ -104,6 +104,7 @@ impl Artifact {
         }
     }
 
+    /// The error for a file that could not be opened.
     fn lost(&self, index: usize, error: io::Error) -> StoreError {
         match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => self.disturbed(&self.file_path(index)),
@@ -140,6 +141,7 @@ impl Artifact {
         Err(self.disturbed(&self.file_path(version.index)))
     }
 
+    /// Reports a block to `progress`. Fails if the commit must stop.
     fn proceed(&self, block: u32, progress: Progress<'_>) -> Result<(), StoreError> {
         self.check_open()?;
         match progress(self.layout.block_range(block).len.into()) {
@@ -179,7 +181,7 @@ impl Artifact {
                 })
             })?;
             step("repair::after_copy");
-            // One sync of a whole file would show no progress.
+            // Write back each block now: one sync of the whole file would report no progress while it runs.
             written
                 .and_then(|()| bulk::write_back(&file, range))
                 .map_err(io_error("repair", self.file_path(to.index)))
@@ -197,7 +199,7 @@ impl Artifact {
             if meta.len() != self.layout.files()[version.index].size_bytes {
                 return Err(self.disturbed(&self.file_path(version.index)));
             }
-            // Who may read it was decided by the umask when it was created; only writing is taken away.
+            // Keep the read permissions that the umask gave the file, and remove all others.
             let mode = Mode::from_raw_mode(meta.permissions().mode() & 0o444);
             step("publish::before_chmod_file");
             let chmod = || Ok(rustix::fs::fchmod(&file, mode)?);
@@ -249,14 +251,15 @@ impl Artifact {
         Err(self.not_whole())
     }
 
-    /// Only a repair has such blocks. In a first copy, the block was forgotten while it was being read.
+    /// Marks a block that a repair copied and reread as verified. In a first copy, a reread block that is not held was
+    /// forgotten meanwhile, and stays so.
     fn verify_copied(&self, version: &Version, block: u32) {
         if self.is_published() {
             self.locks.state().set_verified(version, block, true);
         }
     }
 
-    /// Takes back blocks that turned out to be wrong in staging, and in the file that they were copied from.
+    /// Marks corrupt blocks as not held: in staging, and in the file that they were copied from.
     pub(super) fn discard(&self, blocks: &[u32]) -> Result<(), StoreError> {
         let ranges = || {
             blocks

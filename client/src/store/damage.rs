@@ -87,7 +87,7 @@ impl Artifact {
         )
     }
 
-    /// Takes the files as the record describes them. Those that differ from it count only after a reread.
+    /// Treats the files that match the record as verified, and queues the others for a reread.
     pub(super) fn load(&self, record: &StagedRecord, origin: Origin) -> Result<(), StoreError> {
         let directory = self.locks.directory();
         let stored = self.layout.published_record_path().metadata().ok();
@@ -125,14 +125,14 @@ impl Artifact {
             self.locks.state().reread_at = Some(SystemTime::now());
         }
         if origin == Origin::Copied {
-            // The next start can no longer tell a copy, so the record must name the new directory.
+            // The next start cannot detect that the store was copied, so the record must name the new directory.
             self.try_save_record(&directory);
         }
         self.conclude_check(&directory);
         Ok(())
     }
 
-    /// Takes what was found at a file's final path as a new version, of which nothing is verified.
+    /// Makes the file found at the final path the current version, with no verified blocks.
     pub(super) fn adopt_version(&self, directory: &FinalDirectory, index: usize, found: Option<Stamp>) {
         let blocks = self.blocks().of_file(index);
         let finding = match found {
@@ -147,7 +147,7 @@ impl Artifact {
         drop(old);
     }
 
-    /// Marks a published file as damaged, and takes these blocks of it back.
+    /// Marks a published file as damaged, and these blocks of it as not held.
     pub(super) fn mark_damaged(
         &self,
         directory: &FinalDirectory,
@@ -236,7 +236,7 @@ impl Artifact {
         self.if_published(|copy| copy.is_foreign()) == Some(true)
     }
 
-    /// Records what the reads have found, once none is left.
+    /// Updates the record once the checker has no read left.
     pub(super) fn conclude_check(&self, directory: &FinalDirectory) {
         if let Some(requested) = self.checker.take_finished_full() {
             self.note_reread(directory, Some(requested));
@@ -259,7 +259,7 @@ impl Artifact {
         self.locks.state().reread_at.or(recorded).unwrap_or(UNIX_EPOCH)
     }
 
-    /// The scrub has read every byte since `began`. Blocking.
+    /// Records that the scrub has read every byte since `began`. Blocking.
     pub(crate) fn scrubbed(&self, began: SystemTime) {
         self.note_reread(&self.locks.directory(), Some(began));
     }
@@ -274,7 +274,7 @@ impl Artifact {
         }
     }
 
-    /// Best effort: a read-only store keeps its findings in memory.
+    /// Makes the next start reread the whole copy. Best effort: a read-only store keeps its findings in memory.
     pub(super) fn void_record(&self, _directory: &FinalDirectory) {
         if self.if_published(|copy| copy.record.mark_void()) == Some(true) && !broken("damage::forget") {
             let zero = |record: File| record.set_modified(UNIX_EPOCH).and_then(|()| record.sync_all());

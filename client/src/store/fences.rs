@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn only_upwards_per_artifact_and_across_restarts() {
+    fn tokens_only_increase_per_artifact_and_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fences");
         let fences = Fences::open(path.clone()).unwrap();
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn an_old_life_of_the_masters_is_over_for_good() {
+    fn previous_recovery_epoch_is_rejected_permanently() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("fences");
         let fences = Fences::open(path.clone()).unwrap();
@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_untouched_is_forgotten() {
+    fn least_recently_used_token_is_dropped() {
         let entries = (0..MAX_FENCES as u32).map(|n| (model(n), (fence(0, 1), u64::from(n) + 1)));
         let mut known = Known {
             highest: fence(0, 1),
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_durable_is_not_obeyed() {
+    fn token_is_rejected_if_it_cannot_be_stored() {
         let dir = tempfile::tempdir().unwrap();
         let fences = Fences::open(dir.path().join("gone/fences")).unwrap();
         assert!(matches!(

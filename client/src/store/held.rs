@@ -1,4 +1,4 @@
-//! For tests, of every part of the client: an artifact's journal, held so that a write can be seen waiting for it.
+//! A test helper that holds an artifact's journal lock, so that writes block once the unjournaled limit is reached.
 
 use super::{Artifact, Store};
 use std::{
@@ -7,17 +7,17 @@ use std::{
     time::Duration,
 };
 
-/// Longest wait; only ever reached by a test that fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+/// Only a failing test waits this long.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// On a thread of its own, since its guard must not be kept across an await.
+/// Holds the lock on a thread of its own, because the guard must not be kept across an await.
 pub(crate) struct HeldJournal {
     release: mpsc::Sender<()>,
     holder: JoinHandle<()>,
 }
 
 impl HeldJournal {
-    /// Returns when it is held.
+    /// Returns once the lock is held.
     pub(crate) fn of(artifact: &Arc<Artifact>) -> Self {
         let artifact = artifact.clone();
         let (locked, lock) = mpsc::channel();
@@ -38,13 +38,13 @@ impl HeldJournal {
     }
 }
 
-/// Until a write of this store waits for others' bytes to be journaled, or none does.
+/// Waits until a write is blocked on the unjournaled limit or, if `wait` is false, until none is.
 pub(crate) async fn writers_wait(store: &Store, wait: bool) {
     let changed = async {
         while (store.waiting_writers() > 0) != wait {
             tokio::task::yield_now().await;
         }
     };
-    let in_time = tokio::time::timeout(PATIENCE, changed).await;
+    let in_time = tokio::time::timeout(TIMEOUT, changed).await;
     assert!(in_time.is_ok(), "a write waits: {}, not {wait}", !wait);
 }

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn records_survive_and_forgetting_too() {
+    fn verified_and_forgotten_entries_survive_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let mut want = written(&path, 5);
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_at_any_byte_keeps_the_whole_records_before() {
+    fn truncation_at_any_byte_keeps_the_complete_records() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let want = written(&path, 4);
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_never_believed() {
+    fn record_with_a_flipped_bit_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let want = written(&path, 3);
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn another_binding_is_another_journal() {
+    fn journal_with_another_binding_is_not_reused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         for other in [
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn compacted_at_open_when_mostly_history() {
+    fn mostly_obsolete_journal_is_compacted_at_open() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal");
         let mut journal = Journal::create(&path, &binding()).unwrap();

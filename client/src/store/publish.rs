@@ -1,8 +1,8 @@
 //! The renames that end a [commit](super::commit).
 //!
 //! A first copy is published by **one rename that never replaces anything**, after its folders are synced and its record
-//! is written. A crash before the rename leaves staging, whole, and no final folder: the record is then only an intent.
-//! A crash after it leaves the final folder and its record, which is staged at the next start.
+//! is written. A crash before the rename leaves complete staging and no final folder, and the next start removes the record.
+//! A crash after it leaves the final folder and its record, which the next start loads as published.
 //!
 //! Where the final directory exists, each staged file is renamed into it, so a reader sees the old file or the new one.
 //! Other files, including those that an engine added, are not touched.
@@ -93,14 +93,14 @@ impl Artifact {
             self.note_use();
             tracing::info!(model = %self.model(), path = %self.final_path().display(), root = %seal.root, "model staged");
         }
-        // They were opened for writing.
+        // The cached descriptors were opened for writing.
         self.plumbing.descriptors.close_artifact(self.id);
         self.bump();
         self.plumbing.bump();
         Ok(())
     }
 
-    /// Nothing takes a rename back. If a sync fails here, the next commit tries it again.
+    /// Makes the renames durable and removes the staging. A failed sync undoes no rename: the next commit retries it.
     pub(super) fn finish_publishing(&self) -> Result<(), StoreError> {
         if self.layout.staging_path().exists() && self.damage().is_none() {
             self.sync_parents()?;
@@ -204,7 +204,7 @@ impl Artifact {
         Ok(())
     }
 
-    /// The record and the journal in staging have done their work.
+    /// Removes the staging directory with its record and journal.
     fn remove_rest(&self) {
         step("publish::before_remove_staging");
         if let Err(e) = fs::remove_dir_all(self.layout.staging_path()) {
@@ -214,7 +214,7 @@ impl Artifact {
     }
 }
 
-/// Renames to a name that nothing has.
+/// Renames without replacing an existing entry.
 fn rename_new(from_dir: impl AsFd, from: &Path, to_dir: impl AsFd, to: &Path) -> io::Result<()> {
     use rustix::io::Errno;
     match rustix::fs::renameat_with(&from_dir, from, &to_dir, to, RenameFlags::NOREPLACE) {

@@ -39,9 +39,9 @@ use std::{
 const CLONE_TRUST: Duration = Duration::from_secs(3600);
 /// A smaller file is copied as quickly as it is cloned.
 const MIN_CLONE_BYTES: u64 = 1 << 20;
-/// Of one call that clones.
+/// The most that one system call clones.
 const CLONE_STEP_BYTES: u64 = 4 << 30;
-/// Of one [`Reuse::step`]: milliseconds, after which other tasks get their turn.
+/// The bytes that one [`Reuse::step`] copies. That takes milliseconds, after which other tasks can run.
 const COPY_STEP_BYTES: u64 = 16 << 20;
 
 /// Which files a transfer may take from the node's other models.
@@ -140,13 +140,13 @@ impl Donor {
         Self { artifact, index }
     }
 
-    /// Its copy, if that is still there and the file is long enough.
+    /// The copy that has this file, if it still exists and the file covers `range`.
     fn holder(&self, range: BlockRange) -> Option<Arc<Artifact>> {
         let donor = self.artifact.upgrade();
         donor.filter(|donor| bytes_of(range).end <= donor.layout.files()[self.index].size_bytes)
     }
 
-    /// Has the same bytes checked in this file.
+    /// Requests a check of the blocks of this file that overlap `range`.
     pub(super) fn suspect(&self, range: BlockRange) {
         if let Some(donor) = self.holder(range) {
             donor
@@ -156,7 +156,7 @@ impl Donor {
         }
     }
 
-    /// Its digest at the place of a block of `other`, if the two are divided and hashed alike.
+    /// This file's digest for the block at `range`, if its copy has the same block size and algorithm as `other`.
     fn digest(&self, other: &Artifact, range: BlockRange) -> Option<Digest> {
         let layout = |artifact: &Artifact| (artifact.blocks().block_size(), artifact.algorithm());
         let donor = self
@@ -357,7 +357,7 @@ impl Store {
         }
     }
 
-    /// Has the blocks that went bad in one copy checked in the files that may be its clones. Blocking.
+    /// For each block that became corrupt in `artifact`, requests a check in the files that may be its clones. Blocking.
     pub(crate) fn suspect_clones(&self, artifact: &Artifact) {
         let rotten = artifact
             .if_published(|copy| copy.take_rotten())
@@ -429,7 +429,7 @@ impl Artifact {
             return false;
         };
         match self.clone_bytes(&donor, to, bytes_of(range), &|_| true) {
-            // The right bytes are at hand, so only a read justifies dropping them.
+            // The caller has the verified bytes, and may skip writing them only if the clone reads back correctly.
             Some(Cloned::Trusted | Cloned::Unverified) => {
                 let mut hasher = self.algorithm().hasher();
                 let read =

@@ -1,4 +1,4 @@
-//! Space on the filesystem: asked for before anything is fetched.
+//! Checks that a model fits on the filesystem and within the limits, before any of it is fetched.
 
 use super::{
     QUARANTINE, Store, StoreError,
@@ -11,12 +11,12 @@ use std::{io, path::Path};
 
 const RAMFS_MAGIC: u32 = 0x8584_58f6;
 
-/// For folders, inodes and the store's own files. A transfer that leaves less than this free would fail at
-/// the very end, in a rename or a record, which is the worst place.
+/// Headroom for directories, inodes and the store's own files. Without it, a transfer could fail in its last step: a
+/// rename or the write of a record.
 const METADATA_BYTES: u64 = 1 << 20;
-/// Of the journal and the staged record, per block.
+/// The space that one block takes in the journal and the published record.
 const BYTES_PER_BLOCK: u64 = 128;
-/// Of an inode and a directory entry, per file.
+/// The space that one file's inode and directory entry take.
 const BYTES_PER_FILE: u64 = 512;
 
 /// The filesystem's space at one moment, in bytes.

@@ -10,8 +10,7 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::{fmt, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
-/// Default limit on bytes that are verified but not yet journaled, and so can be lost if the process is killed (DESIGN
-/// §9 allows 64 MiB per node).
+/// Default limit on bytes that are verified but not yet journaled, and so can be lost if the process is killed.
 pub const UNJOURNALED_LIMIT_BYTES: u64 = 64 << 20;
 /// Default maximum time before a verified block is journaled, while less than a batch is pending. Long enough for many
 /// blocks to share one sync, and short enough that a slow transfer loses very little in a crash.

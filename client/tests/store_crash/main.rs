@@ -516,7 +516,7 @@ impl Drop for Broken {
 }
 
 #[test]
-fn after_a_failed_sync_only_the_journal_is_believed() {
+fn only_journaled_blocks_are_kept_after_a_failed_sync() {
     let _alone = alone();
     let truth = truth();
     let dir = tempfile::tempdir().unwrap();

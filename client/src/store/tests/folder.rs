@@ -58,7 +58,7 @@ fn a_copy_whose_record_was_removed_can_be_deleted() {
 }
 
 #[test]
-fn a_store_that_cannot_be_used_says_what_to_do() {
+fn unusable_store_reports_a_remedy() {
     for name in ["store", "fences"] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
@@ -81,7 +81,7 @@ fn a_store_that_cannot_be_used_says_what_to_do() {
 }
 
 #[test]
-fn space_is_asked_for_first() {
+fn space_is_checked_before_the_transfer() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let free = store.free_bytes().unwrap();
@@ -122,7 +122,7 @@ fn space_is_asked_for_first() {
 }
 
 #[test]
-fn errors_say_what_and_where_and_have_codes() {
+fn errors_have_a_cause_a_path_and_a_code() {
     use rustix::io::Errno;
     for (errno, code, retry) in [
         (Errno::NOSPC, "disk_full", false),
@@ -144,7 +144,7 @@ fn errors_say_what_and_where_and_have_codes() {
 }
 
 #[test]
-fn staged_copies_are_looked_at_when_the_store_opens() {
+fn published_copies_are_checked_when_the_store_opens() {
     type Harm = fn(&Path);
     let cases: [(&str, Harm, bool); 6] = [
         ("untouched", |_| (), true),
@@ -215,7 +215,7 @@ fn set_time(path: &Path) {
 }
 
 #[test]
-fn a_staged_copy_that_goes_while_we_run_is_fetched_again() {
+fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -269,7 +269,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn damaged_records_hide_nothing_else() {
+fn damaged_record_does_not_affect_other_models() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let models = ["a", "b", "c", "d"].map(|id| manifest(id, &[("f", 300_000)]));
@@ -350,7 +350,7 @@ fn fences_are_kept_per_model() {
 }
 
 #[test]
-fn a_model_of_empty_files_is_a_model() {
+fn model_with_only_empty_files_is_published() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&manifest("e", &[("a", 0), ("b/c", 0)]))).unwrap();
@@ -440,7 +440,7 @@ fn stray_files_do_not_stop_the_store() {
 }
 
 #[test]
-fn links_put_in_the_way_lead_nowhere() {
+fn symbolic_links_are_not_followed() {
     let dir = tempfile::tempdir().unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
     let store = open(dir.path());
@@ -460,7 +460,7 @@ fn links_put_in_the_way_lead_nowhere() {
 }
 
 #[test]
-fn resuming_looks_at_the_final_name_too() {
+fn resuming_checks_the_final_path() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     store.begin(new(&usual())).unwrap();
@@ -474,7 +474,7 @@ fn resuming_looks_at_the_final_name_too() {
 }
 
 #[test]
-fn many_who_ask_for_the_root_compute_it_once() {
+fn concurrent_callers_compute_the_root_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();

@@ -31,7 +31,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     /// Any history, against a map from block to the variant of bytes that it holds.
     #[test]
-    fn like_a_map(ops in prop::collection::vec(op(), 1..60)) {
+    fn random_operations_match_a_reference_map(ops in prop::collection::vec(op(), 1..60)) {
         let dir = tempfile::tempdir().unwrap();
         let m = usual();
         let mut store = open(dir.path());

@@ -1,4 +1,4 @@
-//! What the store promises, seen from outside, in one process. Crashes are in `tests/store_crash.rs`.
+//! Tests of the store's guarantees within one process. The crash tests are in `tests/store_crash`.
 
 mod adopt;
 mod direct;
@@ -269,7 +269,7 @@ fn from_the_first_block_to_the_published_folder() {
 }
 
 #[test]
-fn what_does_not_match_is_not_taken() {
+fn mismatched_blocks_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -330,7 +330,7 @@ fn what_does_not_match_is_not_taken() {
 }
 
 #[test]
-fn nonsense_is_refused_before_anything_is_written() {
+fn invalid_assignment_is_rejected_before_anything_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let good = usual();
@@ -400,7 +400,7 @@ fn resumes_and_refetches_only_what_was_damaged_while_down() {
 }
 
 #[test]
-fn recovered_blocks_are_offered_without_a_new_order() {
+fn recovered_blocks_are_offered_without_a_new_assignment() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let seal = fill(&store.begin(new(&usual())).unwrap());
@@ -469,7 +469,7 @@ fn another_manifest_or_layout_replaces_staging() {
 }
 
 #[test]
-fn what_is_under_the_final_name_is_never_replaced() {
+fn existing_entry_at_the_final_path_is_never_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -527,7 +527,7 @@ fn forgotten_blocks_stay_forgotten() {
 
 /// A publish keeps an artifact's journal for as long as it syncs all files.
 #[test]
-fn a_journal_in_use_keeps_no_other_artifact_waiting() {
+fn locked_journal_does_not_delay_other_artifacts() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig {
         unjournaled_limit_bytes: 3 * u64::from(BLOCK),
@@ -565,7 +565,7 @@ fn a_journal_in_use_keeps_no_other_artifact_waiting() {
 }
 
 #[test]
-fn a_rehash_shows_as_it_goes_and_ends_once_whoever_takes_part() {
+fn rehash_reports_progress_and_ends_once_with_any_number_of_threads() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let first = store.begin(new(&usual())).unwrap();
