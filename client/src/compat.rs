@@ -10,9 +10,7 @@ use crate::{
     resources::Resources,
     session::{Facts, Leader, Session, SessionConfig},
     source::{self, AcquireTask, AllowList, Location, SourceConfig, limits::DEFAULT_MAX_CONNECTIONS},
-    store::{
-        Artifact, Fence, NewArtifact, Reusable, SpacePolicy, Store, StoreConfig, StoreError, StoreOptions,
-    },
+    store::{Artifact, Fence, Store},
     swarm::{BadSources, Compression, PeerAddress, Swarm, SwarmConfig},
     task::{TaskFailure, TransferCounters},
     transport::rdma::Fabric,
@@ -156,29 +154,6 @@ pub fn blocking_calls(max_uploads: usize) -> usize {
 
 pub(crate) fn default_limits() -> Limits {
     Limits::detect(MemoryBudget::detect())
-}
-
-impl Store {
-    /// Creates or resumes the staging of a model version, and allocates its space. A staged one is returned as it is.
-    /// Blocks from before a restart count once [`Artifact::rehash`] has hashed them. Blocking.
-    pub fn begin_unhashed(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
-        self.begin_staging(new, &Reusable::default())
-    }
-
-    /// Takes the directory's lock and recovers its content. Published models are checked by size and time, and
-    /// staging is rehashed in the background. Blocking.
-    pub fn open(config: StoreConfig) -> Result<Store, StoreError> {
-        Self::open_with(config, SpacePolicy::default())
-    }
-
-    /// [`Store::open`] with a size limit or eviction.
-    pub fn open_with(config: StoreConfig, policy: SpacePolicy) -> Result<Store, StoreError> {
-        let options = StoreOptions {
-            policy,
-            ..config.into()
-        };
-        Self::new(options, Resources::new(default_limits())).inspect(Store::finish_rereads)
-    }
 }
 
 impl Swarm {

@@ -4,7 +4,7 @@ use super::{Options, Settings};
 use crate::{
     budget::Limits,
     source::limits::DEFAULT_MAX_CONNECTIONS,
-    store::{SpacePolicy, StoreConfig, StoreOptions},
+    store::{SpacePolicy, StoreConfig},
 };
 use mooncake_runtime::input::{PathKind, check_writable};
 use mooncake_tls::{Identity, Tls};
@@ -85,19 +85,16 @@ impl NodeConfig {
         (!self.options.auto.max_uploads).then_some(self.settings.max_uploads.max(1))
     }
 
-    pub(crate) fn store(&self) -> StoreOptions {
-        let config = StoreConfig {
+    pub(crate) fn store(&self) -> StoreConfig {
+        StoreConfig {
             unjournaled_limit_bytes: self.limits.unjournaled_bytes,
-            ..StoreConfig::new(&self.settings.root)
-        };
-        StoreOptions {
             policy: SpacePolicy {
                 max_bytes: self.settings.max_store_size,
                 evict: self.settings.evict,
             },
             min_free: self.options.min_free,
             direct_io: self.options.direct_io,
-            ..config.into()
+            ..StoreConfig::new(&self.settings.root)
         }
     }
 }

@@ -34,7 +34,7 @@ use tokio::sync::{Semaphore, watch};
 /// Guaranteed: [`has`](Self::has) and similar methods report a block only after its bytes matched their digest and were
 /// written. A held block is not rewritten until it is forgotten. Killing the process loses at most the configured
 /// number of verified bytes. Not guaranteed: that the disk returns what was written (readers check digests), or that a
-/// digest passed to [`write_block`](Self::write_block) is the sealed one ([`publish`](Self::publish) checks that).
+/// digest passed to [`write_block`](Self::write_block) is the sealed one ([`commit`](Self::commit) checks that).
 #[derive(Debug)]
 pub struct Artifact {
     pub(crate) id: u64,
@@ -68,7 +68,7 @@ impl Artifact {
     ) -> Self {
         let layout = dir.layout();
         let size_bytes = layout.size_bytes();
-        let is_direct = plumbing.direct_io.applies_in(dir.handle(), size_bytes);
+        let is_direct = plumbing.config.direct_io.applies_in(dir.handle(), size_bytes);
         if is_direct {
             tracing::info!(model = %layout.model(), size_bytes, "writing with direct I/O");
         }
@@ -130,7 +130,7 @@ impl Artifact {
         self.layout.model()
     }
 
-    /// The generation passed to the latest [`Store::begin`](super::Store::begin).
+    /// The generation passed to the latest [`Store::begin_staging`](super::Store::begin_staging).
     pub fn generation(&self) -> u64 {
         self.generation.load(Ordering::Relaxed)
     }
@@ -184,7 +184,7 @@ impl Artifact {
     }
 
     /// The reason why this handle is closed, if it is: its staging was removed or replaced, or a write or sync failed.
-    /// [`Store::begin`](super::Store::begin) returns a new handle.
+    /// [`Store::begin_staging`](super::Store::begin_staging) returns a new handle.
     pub fn closed(&self) -> Option<String> {
         self.locks.state().phase.closed().cloned()
     }

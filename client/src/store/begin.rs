@@ -51,14 +51,6 @@ impl Store {
         self.begin_locked(&new, reusable)
     }
 
-    /// [`Store::begin_unhashed`], and then hashes what was recorded, which can take hours.
-    pub fn begin(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
-        let artifact = self.begin_unhashed(new)?;
-        artifact.rescan(&|| self.inner.plumbing.stopped());
-        artifact.check_open()?;
-        Ok(artifact)
-    }
-
     /// Gives a published copy the manifest of another listing of its version. Masters that were restored or rebuilt may have
     /// listed it again, with other modification times.
     fn take_listed_times(&self, new: &NewArtifact) -> Result<(), StoreError> {

@@ -36,11 +36,6 @@ pub(crate) type Progress<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
 impl Artifact {
     /// Publishes the model under its final name and returns that path. Idempotent. Blocking, but readers are not delayed.
-    pub fn publish(&self, seal: &Seal) -> Result<PathBuf, PublishError> {
-        self.commit(seal, &|_| true)
-    }
-
-    /// [`Self::publish`] with progress.
     pub(crate) fn commit(&self, seal: &Seal, progress: Progress<'_>) -> Result<PathBuf, PublishError> {
         let _committing = self.locks.commit();
         self.check_seal(seal)?;

@@ -72,6 +72,8 @@ mod sample;
 mod space;
 mod state;
 mod sync;
+#[cfg(any(test, feature = "failpoints"))]
+mod testing;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -98,7 +100,6 @@ pub(crate) use recent::{Reader, ReaderGuard};
 pub use resume::Rehash;
 pub(crate) use reuse::{Reusable, Reuse};
 pub(crate) use sample::Sampler;
-pub(crate) use types::StoreOptions;
 pub use types::{
     ArtifactState, FLUSH_INTERVAL, Fence, Holding, NewArtifact, ObjectRange, STAGING_MAX_AGE, SpacePolicy,
     StoreConfig, UNJOURNALED_LIMIT_BYTES,
@@ -142,8 +143,6 @@ pub struct Store {
 struct Inner {
     plumbing: Arc<StoreContext>,
     store_id: String,
-    policy: SpacePolicy,
-    min_free: MinFree,
     fences: Fences,
     /// Held briefly, and never across I/O.
     artifacts: Mutex<BTreeMap<ModelRef, Arc<Artifact>>>,
@@ -166,15 +165,8 @@ impl Drop for Inner {
 impl Store {
     /// Takes the directory's lock and recovers its content. Published models are checked by size and time. Staging,
     /// and files that changed while the store was closed, are reread in the background. Blocking.
-    pub(crate) fn new(options: StoreOptions, resources: Arc<Resources>) -> Result<Store, StoreError> {
-        let StoreOptions {
-            config,
-            policy,
-            min_free,
-            direct_io,
-            checkers,
-        } = options;
-        let (plumbing, store_id) = recover::open_root(config, direct_io, resources)?;
+    pub(crate) fn new(config: StoreConfig, resources: Arc<Resources>) -> Result<Store, StoreError> {
+        let (plumbing, store_id) = recover::open_root(config, resources)?;
         let plumbing = Arc::new(plumbing);
         let fences = Fences::open(plumbing.own.join("fences")).map_err(StoreError::with_remedy)?;
         let artifacts = recover::artifacts(&plumbing)?;
@@ -187,7 +179,7 @@ impl Store {
         };
         let flusher = plumbing.clone();
         spawn("store-flusher", Box::new(move || flusher.run_flusher()))?;
-        for _ in 0..checkers {
+        for _ in 0..plumbing.config.checkers {
             let plumbing = plumbing.clone();
             spawn("store-checker", Box::new(move || plumbing.checkers.run()))?;
         }
@@ -208,8 +200,6 @@ impl Store {
             inner: Arc::new(Inner {
                 plumbing,
                 store_id,
-                policy,
-                min_free,
                 fences,
                 artifacts: Mutex::new(artifacts),
                 models: ModelLocks::default(),
@@ -226,14 +216,6 @@ impl Store {
         for artifact in self.artifacts() {
             let ticket = artifact.checker.ticket(Reason::Doubt);
             artifact.checker.wait_until(ticket, deadline);
-        }
-    }
-
-    /// Completes the rereads of [`Self::wait_for_rereads`] on this thread.
-    pub(crate) fn finish_rereads(&self) {
-        for artifact in self.artifacts() {
-            // The store's threads retry a read that fails here.
-            let _ = artifact.work_off(artifact.checker.ticket(Reason::Doubt), &|_| true);
         }
     }
 
@@ -254,7 +236,11 @@ impl Store {
 
     /// The absolute path of the store's directory.
     pub fn root(&self) -> &Path {
-        &self.inner.plumbing.config.root
+        &self.config().root
+    }
+
+    fn config(&self) -> &StoreConfig {
+        &self.inner.plumbing.config
     }
 
     /// Bytes currently available to this process on the file system.

@@ -2,7 +2,7 @@
 //! are not yet journaled, with the thread that journals them.
 
 use super::{
-    DirectIo, artifact::Artifact, bulk, checker::Checkers, descriptors::Descriptors, recent::RecentBlocks,
+    artifact::Artifact, bulk, checker::Checkers, descriptors::Descriptors, recent::RecentBlocks,
     types::StoreConfig, writers::WriteWatches,
 };
 use crate::resources::Resources;
@@ -33,7 +33,6 @@ pub(crate) struct StoreContext {
     pub(super) lock: File,
     pub(crate) descriptors: Arc<Descriptors>,
     pub(super) resources: Arc<Resources>,
-    pub(super) direct_io: DirectIo,
     pub(super) recent: Arc<RecentBlocks>,
     pub(super) watches: WriteWatches,
     pub(super) checkers: Checkers,
@@ -71,18 +70,11 @@ impl Drop for StoreContext {
 }
 
 impl StoreContext {
-    pub(crate) fn new(
-        config: StoreConfig,
-        own: PathBuf,
-        lock: File,
-        direct_io: DirectIo,
-        resources: Arc<Resources>,
-    ) -> Self {
+    pub(crate) fn new(config: StoreConfig, own: PathBuf, lock: File, resources: Arc<Resources>) -> Self {
         Self {
             recent: RecentBlocks::new(resources.window.clone(), resources.limits.window_bytes),
             descriptors: Descriptors::new(resources.limits.open_files),
             resources,
-            direct_io,
             watches: WriteWatches::new(),
             config,
             own,

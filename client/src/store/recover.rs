@@ -43,7 +43,6 @@ const IDENTITY: Kind = Kind {
 /// Creates or opens the store's directory and locks it. Also returns the store's id.
 pub(crate) fn open_root(
     mut config: StoreConfig,
-    direct_io: super::DirectIo,
     resources: Arc<Resources>,
 ) -> Result<(StoreContext, String), StoreError> {
     let root = std::path::absolute(&config.root).map_err(io_error("find", &config.root))?;
@@ -82,7 +81,7 @@ pub(crate) fn open_root(
             tracing::warn!(%error, "cannot empty the trash; retrying at the next start");
         }
     }
-    let context = StoreContext::new(config, own, lock, direct_io, resources);
+    let context = StoreContext::new(config, own, lock, resources);
     Ok((context, store_id))
 }
 

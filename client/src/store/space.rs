@@ -120,7 +120,7 @@ impl Store {
         Ok(Space {
             booked,
             free: self.free_bytes()?,
-            min_free: self.inner.min_free.bytes(self.capacity_bytes()?),
+            min_free: self.config().min_free.bytes(self.capacity_bytes()?),
         })
     }
 
@@ -163,7 +163,7 @@ impl Store {
     /// programs filled the disk. A filesystem that cannot be examined counts as within `--min-free`. Blocking.
     pub(crate) fn deficit_bytes(&self) -> u64 {
         let over_limit = self
-            .inner
+            .config()
             .policy
             .max_bytes
             .map_or(0, |max| self.used_bytes(None).saturating_sub(max));
@@ -174,7 +174,7 @@ impl Store {
     /// less.
     pub fn available_bytes(&self) -> io::Result<u64> {
         let within_limit = self
-            .inner
+            .config()
             .policy
             .max_bytes
             .map(|max| max.saturating_sub(self.used_bytes(None)));
@@ -182,7 +182,7 @@ impl Store {
     }
 
     pub(crate) fn evicts(&self) -> bool {
-        self.inner.policy.evict
+        self.config().policy.evict
     }
 
     /// The bytes that count towards the limit. Staging counts in full, because its space is reserved.
@@ -202,7 +202,7 @@ impl Store {
     }
 
     pub(super) fn check_limit(&self, artifact: &Artifact) -> Result<(), StoreError> {
-        let Some(max_bytes) = self.inner.policy.max_bytes else {
+        let Some(max_bytes) = self.config().policy.max_bytes else {
             return Ok(());
         };
         match (self.used_bytes(Some(artifact)) + artifact.layout.size_bytes()).saturating_sub(max_bytes) {

@@ -27,6 +27,14 @@ pub struct StoreConfig {
     pub unjournaled_limit_bytes: u64,
     /// See [`FLUSH_INTERVAL`].
     pub flush_interval: Duration,
+    /// `--max-store-size` and `--evict`.
+    pub policy: SpacePolicy,
+    /// The space to leave free on the filesystem.
+    pub min_free: MinFree,
+    /// When writes bypass the page cache.
+    pub direct_io: DirectIo,
+    /// The number of threads that reread published blocks.
+    pub checkers: usize,
 }
 
 impl StoreConfig {
@@ -36,25 +44,6 @@ impl StoreConfig {
             root: root.into(),
             unjournaled_limit_bytes: UNJOURNALED_LIMIT_BYTES,
             flush_interval: FLUSH_INTERVAL,
-        }
-    }
-}
-
-/// Everything that a store is opened with.
-#[derive(Clone, Debug)]
-pub(crate) struct StoreOptions {
-    pub(crate) config: StoreConfig,
-    pub(crate) policy: SpacePolicy,
-    pub(crate) min_free: MinFree,
-    pub(crate) direct_io: DirectIo,
-    /// Threads that reread published blocks.
-    pub(crate) checkers: usize,
-}
-
-impl From<StoreConfig> for StoreOptions {
-    fn from(config: StoreConfig) -> Self {
-        Self {
-            config,
             policy: SpacePolicy::default(),
             min_free: MinFree::default(),
             direct_io: match super::crash::broken("store::direct_io") {
@@ -108,7 +97,7 @@ impl From<Fence> for pb::session::Fence {
     }
 }
 
-/// The arguments of [`Store::begin`](super::Store::begin).
+/// The arguments of [`Store::begin_staging`](super::Store::begin_staging).
 #[derive(Clone, Debug)]
 pub struct NewArtifact {
     /// The model version. Must equal the manifest's.
@@ -142,7 +131,7 @@ pub enum ArtifactState {
 pub struct Holding {
     /// The model version.
     pub model: ModelRef,
-    /// The generation passed to the latest [`Store::begin`](super::Store::begin).
+    /// The generation passed to the latest [`Store::begin_staging`](super::Store::begin_staging).
     pub generation: u64,
     /// [`Manifest::digest`].
     pub manifest_digest: Digest,

@@ -574,7 +574,7 @@ fn rehash_reports_progress_and_ends_once_with_any_number_of_threads() {
     flip(&staging_file(dir.path(), &usual(), "a.bin"), u64::from(BLOCK) + 5);
     // No thread of the start knows of this one.
     first.close("for the test");
-    let artifact = store.begin_unhashed(new(&usual())).unwrap();
+    let artifact = store.begin_staging(new(&usual()), &Reusable::default()).unwrap();
     assert_eq!((artifact.have_count(), artifact.rehashed()), (0, false));
     assert_eq!(artifact.rehash_step(1), Rehash::More);
     assert_eq!((artifact.have_count(), artifact.rehashed()), (1, false));
@@ -643,10 +643,10 @@ fn check_folder_bytes(artifact: &Artifact) {
 }
 
 fn open_without_checkers(root: &Path, direct_io: DirectIo) -> Store {
-    let options = StoreOptions {
+    let config = StoreConfig {
         direct_io,
         checkers: 0,
-        ..StoreConfig::new(root).into()
+        ..StoreConfig::new(root)
     };
-    Store::new(options, Resources::new(crate::compat::default_limits())).unwrap()
+    Store::new(config, testing::default_resources()).unwrap()
 }

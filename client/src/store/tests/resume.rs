@@ -80,7 +80,7 @@ fn reported_progress_includes_the_blocks_that_await_the_rescan() {
     let root = tempfile::tempdir().unwrap();
     let store = with_two_blocks(root.path());
     store.artifacts()[0].close("for the test");
-    let artifact = store.begin_unhashed(new(&large())).unwrap();
+    let artifact = store.begin_staging(new(&large()), &Reusable::default()).unwrap();
     for expected in [Some((0, HAD_BYTES)), Some((HAD_BYTES / 2, HAD_BYTES)), None] {
         assert_eq!(
             (artifact.stored_bytes(), artifact.rescan_progress()),

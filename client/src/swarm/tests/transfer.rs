@@ -212,7 +212,10 @@ async fn a_fetch_during_a_rehash_requests_only_missing_and_damaged_blocks() {
     b.artifact.flush().unwrap();
     std::os::unix::fs::FileExt::write_all_at(&*b.artifact.file(0).unwrap(), b"damage", 0).unwrap();
     b.artifact.close("restart");
-    b.artifact = b.store.begin_unhashed(new_artifact(&m)).unwrap();
+    b.artifact = b
+        .store
+        .begin_staging(new_artifact(&m), &Default::default())
+        .unwrap();
 
     let (_peers, peers) = watch::channel(vec![a.peer(true)]);
     let (_seal, seal) = sealed(a.artifact.seal_if_whole());

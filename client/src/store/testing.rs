@@ -1,0 +1,40 @@
+//! Blocking shortcuts for unit tests and crash tests, which use a store without a node.
+
+use super::{Artifact, NewArtifact, PublishError, Reusable, Store, StoreConfig, StoreError, checker::Reason};
+use crate::{
+    budget::{Limits, MemoryBudget},
+    resources::Resources,
+};
+use mooncake_proto::manifest::Seal;
+use std::{path::PathBuf, sync::Arc};
+
+pub(super) fn default_resources() -> Arc<Resources> {
+    Resources::new(Limits::detect(MemoryBudget::detect()))
+}
+
+impl Store {
+    /// Opens a store with resources of its own, and rereads the files that changed while it was closed.
+    pub fn open(config: StoreConfig) -> Result<Store, StoreError> {
+        let store = Self::new(config, default_resources())?;
+        for artifact in store.artifacts() {
+            // The store's threads retry a read that fails here.
+            let _ = artifact.work_off(artifact.checker.ticket(Reason::Doubt), &|_| true);
+        }
+        Ok(store)
+    }
+
+    /// Creates or resumes the staging of a model version, and rehashes its journaled blocks.
+    pub fn begin(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
+        let artifact = self.begin_staging(new, &Reusable::default())?;
+        artifact.rescan(&|| self.inner.plumbing.stopped());
+        artifact.check_open()?;
+        Ok(artifact)
+    }
+}
+
+impl Artifact {
+    /// Commits the copy without reporting progress.
+    pub fn publish(&self, seal: &Seal) -> Result<PathBuf, PublishError> {
+        self.commit(seal, &|_| true)
+    }
+}
