@@ -1,32 +1,26 @@
-//! The header of a safetensors file.
+//! The tensors that a local safetensors file declares.
 
-use serde::Deserialize;
-use serde_json::Value;
+use mooncake_codec::safetensors::{self, Entry};
+use serde::de::IgnoredAny;
 use std::{
     collections::BTreeMap,
     fs::File,
-    io::{self, Read},
+    io::{self, BufReader},
     path::Path,
 };
 
-const MAX_BYTES: u64 = 128 << 20;
-
-#[derive(Debug, Default, PartialEq, Deserialize)]
-#[serde(default)]
+#[derive(Debug, PartialEq)]
 pub(crate) struct Tensor {
     pub(crate) dtype: String,
     pub(crate) shape: Vec<u64>,
 }
 
 pub(crate) fn header(path: &Path) -> io::Result<BTreeMap<String, Tensor>> {
-    let (mut file, mut length, mut json) = (File::open(path)?, [0; 8], Vec::new());
-    file.read_exact(&mut length)?;
-    file.take(u64::from_le_bytes(length).min(MAX_BYTES))
-        .read_to_end(&mut json)?;
-    let mut entries: BTreeMap<String, Value> = serde_json::from_slice(&json)?;
-    entries.remove("__metadata__");
-    entries
-        .into_iter()
-        .map(|(name, entry)| Ok((name, serde_json::from_value(entry)?)))
-        .collect()
+    let (file, mut tensors) = (BufReader::new(File::open(path)?), BTreeMap::new());
+    safetensors::read::<_, IgnoredAny>(file, |name, Entry { dtype, shape, .. }| {
+        let dtype = dtype.unwrap_or_default();
+        tensors.insert(name, Tensor { dtype, shape });
+        Ok(())
+    })?;
+    Ok(tensors)
 }

@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod block;
+pub mod safetensors;
 mod tensors;
 
 pub use block::{DecodeError, Decoder, Encoder, SCRATCH_BYTES};

@@ -1,27 +1,18 @@
-//! The header of a safetensors file. It is parsed as a stream, and only its tensors are kept.
+//! Lists the tensors of a safetensors file, within the memory that a node can spare during a transfer.
 
 use super::{MAX_TENSORS, Tensor, hash, malformed};
-use crate::Element;
-use serde::{
-    Deserialize, Deserializer,
-    de::{self, IgnoredAny, MapAccess, Visitor},
+use crate::{
+    Element,
+    safetensors::{self, Entry, Header},
 };
-use std::{
-    fmt,
-    io::{self, Read},
-};
-
-#[derive(Deserialize)]
-struct Entry {
-    dtype: String,
-    data_offsets: (u64, u64),
-}
+use serde::de::IgnoredAny;
+use std::io::{self, Read};
 
 /// The parser buffers a string, and an entry for each open bracket.
 const MAX_STRING_BYTES: usize = 1 << 20;
 const MAX_NESTING: usize = 128;
 
-/// Passes JSON on, and fails where it would take the parser much memory.
+/// Forwards JSON, and fails where parsing it would take much memory.
 struct Bounded<R>(R, Bounds);
 
 #[derive(Default)]
@@ -53,50 +44,36 @@ impl<R: Read> Read for Bounded<R> {
     }
 }
 
-struct Header;
-
-impl<'de> Visitor<'de> for Header {
-    type Value = Vec<Tensor>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("tensors by name")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Self::Value, A::Error> {
-        let mut tensors = Vec::new();
-        while let Some(name) = map.next_key::<String>()? {
-            if name == "__metadata__" {
-                map.next_value::<IgnoredAny>()?;
-                continue;
-            }
-            if tensors.len() == MAX_TENSORS {
-                return Err(de::Error::custom("too many tensors"));
-            }
-            let Entry { dtype, data_offsets } = map.next_value()?;
-            let element = match &*dtype {
-                "BF16" => Element::Bf16,
-                "F16" | "I16" | "U16" => Element::Bits16,
-                "F32" | "C64" => Element::F32,
-                "I32" | "U32" => Element::Bits32,
-                "F64" | "I64" | "U64" => Element::Bits64,
-                _ => Element::Byte,
-            };
-            tensors.push(Tensor {
-                key: hash((name, dtype)),
-                element,
-                range: data_offsets.0..data_offsets.1,
-            });
-        }
-        Ok(tensors)
+fn element(dtype: &str) -> Element {
+    match dtype {
+        "BF16" => Element::Bf16,
+        "F16" | "I16" | "U16" => Element::Bits16,
+        "F32" | "C64" => Element::F32,
+        "I32" | "U32" => Element::Bits32,
+        "F64" | "I64" | "U64" => Element::Bits64,
+        _ => Element::Byte,
     }
 }
 
 /// The offset of the data, and the tensors within it.
 pub(super) fn read(reader: &mut impl Read) -> io::Result<(u64, Vec<Tensor>)> {
+    // The length is not JSON, so it bypasses the bounds.
     let mut length = [0; 8];
     reader.read_exact(&mut length)?;
-    let length = u64::from_le_bytes(length);
-    let json = Bounded(reader.take(length), Bounds::default());
-    let tensors = serde_json::Deserializer::from_reader(json).deserialize_map(Header)?;
-    Ok((length.saturating_add(8), tensors))
+    let reader = length.chain(Bounded(reader, Bounds::default()));
+    let mut tensors = Vec::new();
+    let header: Header<IgnoredAny> = safetensors::read(reader, |name, entry: Entry<IgnoredAny>| {
+        if tensors.len() == MAX_TENSORS {
+            return Err("too many tensors");
+        }
+        let dtype = entry.dtype.ok_or("missing field `dtype`")?;
+        let (start, end) = entry.data_offsets.ok_or("missing field `data_offsets`")?;
+        tensors.push(Tensor {
+            element: element(&dtype),
+            key: hash((name, dtype)),
+            range: start..end,
+        });
+        Ok(())
+    })?;
+    Ok((header.data_start, tensors))
 }

@@ -1,9 +1,9 @@
 //! What the first or last bytes of a file of weights say about its length and its tensors.
 
-use serde::{Deserialize, de::IgnoredAny};
+use mooncake_codec::safetensors::{self, Entry};
 use std::{collections::BTreeMap, io::ErrorKind, ops::Range};
 
-/// Of a header, or a document such as an index.
+/// The most that is read of one header, or of a document such as an index.
 pub(super) const MAX_READ_BYTES: u64 = 32 << 20;
 /// A larger ONNX file is taken to hold its own weights.
 const MAX_GRAPH_BYTES: u64 = 8 << 20;
@@ -16,7 +16,7 @@ const ZIP_END_BYTES: Range<usize> = 22..22 + 0xffff;
 
 /// How many numbers some tensors have, by type.
 pub(super) type Numbers = BTreeMap<String, u64>;
-/// Of one file. There are about twenty.
+/// The most types that are counted in one file. About twenty exist.
 const MAX_TYPES: usize = 64;
 
 pub(super) fn count(numbers: &mut Numbers, dtype: &str, count: u64) {
@@ -76,66 +76,60 @@ pub(super) fn parse(format: Option<&str>, size_bytes: u64, offset: u64, bytes: &
 }
 
 fn safetensors(size_bytes: u64, bytes: &[u8]) -> Option<Header> {
-    #[derive(Deserialize)]
-    #[serde(untagged)]
-    enum Value {
-        Tensor {
-            data_offsets: [u64; 2],
-            dtype: Option<String>,
-            #[serde(default)]
-            shape: Vec<u64>,
-        },
-        Metadata {
-            format: String,
-        },
-        Other(IgnoredAny),
-    }
     let (length, json) = bytes.split_first_chunk()?;
     let length = Some(u64::from_le_bytes(*length)).filter(|length| *length <= MAX_READ_BYTES - 8)?;
     json.starts_with(b"{").then_some(())?;
-    let Some(json) = json.get(..length as usize) else {
+    if (json.len() as u64) < length {
         return Some(if 8 + length > size_bytes {
             Header::Cut(None)
         } else {
             Header::Needs(0..8 + length)
         });
-    };
-    let (mut tensors, mut data_bytes, mut is_mlx) = (Vec::new(), 0, false);
+    }
+    let mut entries = BTreeMap::new();
+    let header = safetensors::read::<Vec<u64>, serde_json::Value>(bytes, |name, entry| {
+        entries.insert(name, entry);
+        Ok(())
+    })
+    .ok()?;
+    let (mut tensors, mut data_bytes) = (Vec::new(), 0);
     let (mut numbers, mut has_flat_embedding, mut has_matrix, mut empty_weights) =
         (Numbers::new(), false, false, 0);
-    for (name, value) in serde_json::from_slice::<BTreeMap<String, Value>>(json).ok()? {
-        match value {
-            // As an exporter leaves a tensor that it has skipped. No loader opens such a file.
-            Value::Tensor {
-                dtype: Some(dtype), ..
-            } if dtype.is_empty() => return None,
-            Value::Tensor {
-                data_offsets: [_, end],
-                dtype,
-                shape,
-            } => {
-                has_flat_embedding |= shape.len() == 1
-                    && name.ends_with("embed_tokens.weight")
-                    && matches!(dtype.as_deref(), Some("F32" | "F16" | "BF16"));
-                has_matrix |= shape.len() > 1;
-                empty_weights +=
-                    usize::from(shape == [0] && (name.ends_with(".weight") || name.ends_with("_proj")));
-                tensors.push(name);
-                count(
-                    &mut numbers,
-                    &dtype.unwrap_or_default(),
-                    shape.into_iter().fold(1, u64::saturating_mul),
-                );
-                data_bytes = end.max(data_bytes);
-            }
-            Value::Metadata { format } => is_mlx = format == "mlx",
-            Value::Other(_) => {}
+    for (
+        name,
+        Entry {
+            dtype,
+            shape,
+            data_offsets,
+        },
+    ) in entries
+    {
+        let Some((_, end)) = data_offsets else {
+            continue;
+        };
+        // An exporter gives an empty type to a tensor that it has skipped. No loader opens such a file.
+        if dtype.as_deref() == Some("") {
+            return None;
         }
+        has_flat_embedding |= shape.len() == 1
+            && name.ends_with("embed_tokens.weight")
+            && matches!(dtype.as_deref(), Some("F32" | "F16" | "BF16"));
+        has_matrix |= shape.len() > 1;
+        empty_weights += usize::from(shape == [0] && (name.ends_with(".weight") || name.ends_with("_proj")));
+        tensors.push(name);
+        count(
+            &mut numbers,
+            &dtype.unwrap_or_default(),
+            shape.into_iter().fold(1, u64::saturating_mul),
+        );
+        data_bytes = end.max(data_bytes);
     }
-    Some(match data_bytes.saturating_add(8 + length) {
+    Some(match data_bytes.saturating_add(header.data_start) {
         declared if declared == size_bytes => Header::Safetensors {
             tensors,
-            is_mlx,
+            is_mlx: header
+                .metadata
+                .is_some_and(|metadata| metadata["format"] == "mlx"),
             // One empty weight beside whole matrices can be an unused placeholder.
             is_partitioned: has_flat_embedding || empty_weights > usize::from(has_matrix),
             numbers,
