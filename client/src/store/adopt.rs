@@ -5,7 +5,8 @@
 //! that differs fails the transfer, and the directory stays as it was.
 
 use super::{
-    Artifact, Pace, StoreError,
+    Artifact, StoreError,
+    check::Pace,
     descriptors::Access,
     records::FolderIdentity,
     recover::{self, Fault},

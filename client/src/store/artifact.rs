@@ -131,17 +131,17 @@ impl Artifact {
     }
 
     /// The generation passed to the latest [`Store::begin_staging`](super::Store::begin_staging).
-    pub fn generation(&self) -> u64 {
+    pub(crate) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Relaxed)
     }
 
     /// The manifest that lists the model's files.
-    pub fn manifest(&self) -> &Arc<Manifest> {
+    pub(crate) fn manifest(&self) -> &Arc<Manifest> {
         self.layout.manifest()
     }
 
     /// [`Manifest::digest`], computed once.
-    pub fn manifest_digest(&self) -> Digest {
+    pub(crate) fn manifest_digest(&self) -> Digest {
         self.layout.manifest_digest()
     }
 
@@ -151,12 +151,12 @@ impl Artifact {
     }
 
     /// The hash algorithm of the block digests and the root.
-    pub fn algorithm(&self) -> Algorithm {
+    pub(crate) fn algorithm(&self) -> Algorithm {
         self.layout.algorithm()
     }
 
     /// The staging directory, which may no longer exist. Unique per model within a store.
-    pub fn staging_folder(&self) -> &Path {
+    pub(crate) fn staging_folder(&self) -> &Path {
         self.layout.staging_path()
     }
 
@@ -190,7 +190,7 @@ impl Artifact {
     }
 
     /// Fails if the handle is [`closed`](Self::closed).
-    pub fn check_open(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_open(&self) -> Result<(), StoreError> {
         self.closed().map_or(Ok(()), |why| {
             Err(StoreError::Closed {
                 model: Box::new(self.model().clone()),
@@ -200,7 +200,7 @@ impl Artifact {
     }
 
     /// Whether the copy is in its final directory, intact or not.
-    pub fn is_published(&self) -> bool {
+    pub(crate) fn is_published(&self) -> bool {
         matches!(self.locks.state().phase, Phase::Published(_))
     }
 
@@ -211,7 +211,7 @@ impl Artifact {
 
     /// The held blocks in `blocks` that were verified only against digests announced by peers: this node did not read
     /// them from the source, either before or since its last restart.
-    pub fn unproven(&self, blocks: std::ops::Range<u32>) -> Vec<u32> {
+    pub(crate) fn unproven(&self, blocks: std::ops::Range<u32>) -> Vec<u32> {
         let state = self.locks.state();
         blocks
             .filter(|&b| state.held().has(b) && !state.held().recorded(b).own)
@@ -230,12 +230,12 @@ impl Artifact {
     }
 
     /// Sum of the verified blocks' lengths.
-    pub fn verified_bytes(&self) -> u64 {
+    pub(crate) fn verified_bytes(&self) -> u64 {
         self.locks.state().held().bytes()
     }
 
     /// Number of objects all of whose blocks are verified.
-    pub fn objects_done(&self) -> u64 {
+    pub(crate) fn objects_done(&self) -> u64 {
         self.locks.state().held().objects_done()
     }
 
@@ -249,16 +249,10 @@ impl Artifact {
     }
 
     /// The digest that the seal proves for a block of a published copy, even if the block is damaged.
-    pub fn sealed_digest(&self, block: u32) -> Option<Digest> {
+    pub(crate) fn sealed_digest(&self, block: u32) -> Option<Digest> {
         let state = self.locks.state();
         let digest = state.held().digests().get(block as usize).copied();
         digest.filter(|_| matches!(state.phase, Phase::Published(_)))
-    }
-
-    /// All digests, once every block is verified.
-    pub fn digests(&self) -> Option<Vec<Digest>> {
-        let state = self.locks.state();
-        state.is_whole().then(|| state.held().digests().to_vec())
     }
 
     /// Blocks in the order they were verified, starting at position `from`. The list is append-only for the life of the
@@ -278,7 +272,7 @@ impl Artifact {
         self.progress.subscribe()
     }
 
-    pub(crate) fn bump(&self) {
+    pub(super) fn bump(&self) {
         self.progress.send_modify(|n| *n += 1);
     }
 
@@ -320,7 +314,7 @@ impl Artifact {
     }
 
     /// The root of this node's digest list, once every block is verified.
-    pub fn seal_if_whole(&self) -> Option<Seal> {
+    pub(crate) fn seal_if_whole(&self) -> Option<Seal> {
         {
             let state = self.locks.state();
             if !state.is_whole() || state.held().seal().is_some() {

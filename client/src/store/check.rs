@@ -26,7 +26,7 @@ use std::{
 
 /// How much a check reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Depth {
+pub(crate) enum Depth {
     /// Only files whose size, times or inode changed.
     Changed,
     /// Every byte.
@@ -34,14 +34,14 @@ pub enum Depth {
 }
 
 /// Called with the size of each block before it is read. May sleep; returns false to stop waiting for the check.
-pub type Pace<'a> = &'a dyn Fn(u64) -> bool;
+pub(crate) type Pace<'a> = &'a dyn Fn(u64) -> bool;
 
 /// A published copy, and the reads that decide whether it is intact.
 pub(crate) type Started = Option<(Arc<Artifact>, Ticket)>;
 
 impl Store {
     /// Checks a published copy and returns it, intact or damaged. `None`: there is none. Blocking.
-    pub fn check(
+    pub(crate) fn check(
         &self,
         model: &ModelRef,
         depth: Depth,
@@ -145,14 +145,6 @@ impl Store {
         }
         self.unlist(artifact, why);
         self.look_again(artifact.model())
-    }
-
-    /// Runs a [`Depth::Changed`] check. `false`: nothing is held, or the copy is damaged.
-    pub fn recheck(&self, model: &ModelRef) -> Result<bool, StoreError> {
-        self.check(model, Depth::Changed, &|_| true)?;
-        Ok(self
-            .find(model)
-            .is_some_and(|artifact| artifact.damage().is_none()))
     }
 
     /// Waits until [`Artifact::suspect`] has been called.

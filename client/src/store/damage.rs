@@ -42,7 +42,7 @@ pub(super) enum Origin {
 
 impl Artifact {
     /// What is wrong with the published copy, and an id of this occurrence.
-    pub fn damage(&self) -> Option<(String, u64)> {
+    pub(crate) fn damage(&self) -> Option<(String, u64)> {
         let state = self.locks.state();
         let damage = state.phase.damage()?;
         Some((damage.reason.clone(), damage.id))

@@ -26,7 +26,7 @@ fn wrapped<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
 }
 
 /// The stable code of an I/O error.
-pub(crate) fn io_code(error: &io::Error) -> &'static str {
+pub(super) fn io_code(error: &io::Error) -> &'static str {
     if let Some(inner) = wrapped::<StoreError>(error) {
         return inner.code();
     }
@@ -187,14 +187,14 @@ impl StoreError {
     }
 
     /// Whether another attempt on this node may succeed without anyone doing anything.
-    pub fn retryable(&self) -> bool {
+    pub(crate) fn retryable(&self) -> bool {
         matches!(self, Self::Closed { .. } | Self::Unexamined { .. })
             || matches!(self, Self::Io { .. }) && self.code() == "disk_error"
     }
 }
 
 /// Shorthand for `map_err`.
-pub(crate) fn io_error(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> StoreError {
+pub(super) fn io_error(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> StoreError {
     let path = path.into();
     move |source| StoreError::Io { what, path, source }
 }

@@ -10,7 +10,7 @@ use std::{collections::BTreeSet, fs::File, io};
 
 impl Artifact {
     /// Durably marks blocks as no longer held, after their digests proved wrong.
-    pub fn forget(&self, blocks: &[u32]) -> io::Result<()> {
+    pub(crate) fn forget(&self, blocks: &[u32]) -> io::Result<()> {
         // Lock the journal first, so that no concurrent flush records these blocks after their tombstones.
         let mut journal = self.locks.journal();
         let journal_ref = journal.as_mut().ok_or_else(|| {
@@ -60,12 +60,12 @@ impl Artifact {
     }
 
     /// Like [`Self::flush`], but returns `None` if the journal is locked.
-    pub(crate) fn try_flush(&self) -> Option<Result<(), StoreError>> {
+    pub(super) fn try_flush(&self) -> Option<Result<(), StoreError>> {
         let mut journal = self.locks.try_journal()?;
         Some(self.flush_locked(&mut journal))
     }
 
-    pub(crate) fn flush_locked(&self, journal: &mut Option<Journal>) -> Result<(), StoreError> {
+    pub(super) fn flush_locked(&self, journal: &mut Option<Journal>) -> Result<(), StoreError> {
         let Some(open) = journal.as_mut() else {
             return match self.closed() {
                 Some(why) => Err(StoreError::Closed {

@@ -18,14 +18,14 @@
 //!   directory without a record is adopted if its files match, and is otherwise left alone.
 //! - A block counts as held only after its bytes matched their digest. Blocks held before a restart are rehashed before
 //!   they are offered or published again. A verification applies to one inode: see `version`.
-//! - Killing the process loses at most [`UNJOURNALED_LIMIT_BYTES`] of verified blocks, across all models.
+//! - Killing the process loses at most [`StoreConfig::unjournaled_limit_bytes`] of verified blocks, across all models.
 //! - Two transfers that each fit cannot overflow the disk together: space is preallocated (or only accounted for, if
 //!   the file system cannot preallocate) before the first byte is fetched.
 //! - One process uses a store at a time. An assignment older than an accepted one is rejected, even after a restart.
 //!
 //! # Parts of an [`Artifact`]
 //! `layout` has what never changes, `data_dir` the open directory, and `state` what is known about its files and blocks.
-//! //! `locks` states the lock order. Model data is never read or written under a lock that another model needs.
+//! `locks` states the lock order. Model data is never read or written under a lock that another model needs.
 //!
 //! # Not guaranteed
 //! - That a published directory stays unchanged: its owner can modify it. [`Store::check`] detects that.
@@ -39,6 +39,8 @@ mod check;
 mod checker;
 mod commit;
 pub(crate) mod crash;
+#[cfg(feature = "failpoints")]
+mod crash_points;
 mod damage;
 mod data_dir;
 mod descriptors;
@@ -85,11 +87,10 @@ mod writers;
 
 pub use artifact::Artifact;
 pub(crate) use bulk::{MAX_WORKERS, workers};
-pub use check::{Depth, Pace};
+pub(crate) use check::Depth;
 #[cfg(feature = "failpoints")]
-pub use crash::kill_at;
-pub use crash::{
-    BEGIN_FAILPOINTS, DELETE_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS, REPAIR_FAILPOINTS,
+pub use crash_points::{
+    BEGIN_FAILPOINTS, DELETE_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS, REPAIR_FAILPOINTS, kill_at,
 };
 pub use direct::DirectIo;
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
@@ -97,13 +98,10 @@ pub(crate) use journal::fuzz as fuzz_journal;
 pub use min_free::MinFree;
 pub(crate) use published_file::PublishedFile;
 pub(crate) use recent::{Reader, ReaderGuard};
-pub use resume::Rehash;
+pub(crate) use resume::Rehash;
 pub(crate) use reuse::{Reusable, Reuse};
 pub(crate) use sample::Sampler;
-pub use types::{
-    ArtifactState, FLUSH_INTERVAL, Fence, Holding, NewArtifact, ObjectRange, STAGING_MAX_AGE, SpacePolicy,
-    StoreConfig, UNJOURNALED_LIMIT_BYTES,
-};
+pub use types::{ArtifactState, Fence, Holding, NewArtifact, SpacePolicy, StoreConfig};
 
 use crate::resources::Resources;
 use checker::Reason;
@@ -230,7 +228,7 @@ impl Store {
     }
 
     /// The random id that the store was given when it was first opened.
-    pub fn store_id(&self) -> &str {
+    pub(crate) fn store_id(&self) -> &str {
         &self.inner.store_id
     }
 
@@ -249,23 +247,23 @@ impl Store {
     }
 
     /// Size of the filesystem.
-    pub fn capacity_bytes(&self) -> io::Result<u64> {
+    pub(crate) fn capacity_bytes(&self) -> io::Result<u64> {
         space::capacity_bytes(self.root())
     }
 
     /// The highest fencing token ever accepted, across all artifacts.
-    pub fn highest_fence(&self) -> Fence {
+    pub(crate) fn highest_fence(&self) -> Fence {
         self.inner.fences.highest()
     }
 
     /// Durably records the recovery epoch of a master that this node has a session with. Masters and task assignments
     /// from a lower epoch are rejected afterwards. Blocking.
-    pub fn enter_epoch(&self, epoch: u64) -> Result<(), EpochError> {
+    pub(crate) fn enter_epoch(&self, epoch: u64) -> Result<(), EpochError> {
         self.inner.fences.enter_epoch(epoch)
     }
 
     /// Durably records a task assignment's fencing token. Accepts the same token again and rejects a lower one.
-    pub fn obey(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
+    pub(crate) fn obey(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
         self.inner.fences.obey(model, fence)
     }
 
@@ -284,11 +282,6 @@ impl Store {
             .filter(|a| a.closed().is_none())
             .map(|a| self.holding_of(a))
             .collect()
-    }
-
-    /// The inventory entry for `model`, if there is one.
-    pub fn holding(&self, model: &ModelRef) -> Option<Holding> {
-        self.find(model).map(|a| self.holding_of(&a))
     }
 
     fn holding_of(&self, artifact: &Artifact) -> Holding {
@@ -355,7 +348,11 @@ impl Store {
     }
 
     /// Removes staging that is not `wanted` and has not been written for `max_age`. Returns the removed models.
-    pub fn expire_staging(&self, max_age: Duration, wanted: impl Fn(&ModelRef) -> bool) -> Vec<ModelRef> {
+    pub(crate) fn expire_staging(
+        &self,
+        max_age: Duration,
+        wanted: impl Fn(&ModelRef) -> bool,
+    ) -> Vec<ModelRef> {
         let artifacts = self.artifacts();
         let mut removed = Vec::new();
         for artifact in artifacts {

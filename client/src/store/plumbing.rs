@@ -93,11 +93,11 @@ impl StoreContext {
         }
     }
 
-    pub(crate) fn next_id(&self) -> u64 {
+    pub(super) fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(crate) fn bump(&self) {
+    pub(super) fn bump(&self) {
         self.changed.send_modify(|n| *n += 1);
     }
 
@@ -130,7 +130,7 @@ impl StoreContext {
     }
 
     /// Queues `artifact` for the flusher, because it has verified blocks to journal.
-    pub(crate) fn dirty(&self, artifact: &Arc<Artifact>) {
+    pub(super) fn dirty(&self, artifact: &Arc<Artifact>) {
         let mut budget = self.budget.lock();
         // Otherwise the flusher already waits for the right deadline.
         let wake = budget.dirty_since.is_none() || self.is_urgent(&budget);
@@ -168,7 +168,7 @@ impl StoreContext {
     }
 
     /// The flusher thread.
-    pub(crate) fn run_flusher(&self) {
+    pub(super) fn run_flusher(&self) {
         let mut not_before = Instant::now();
         let mut budget = self.budget.lock();
         loop {

@@ -11,7 +11,7 @@ use super::{
 };
 use bytes::Bytes;
 use mooncake_model_files::Declarations;
-use mooncake_proto::{api::ModelSummary, digest::Hasher, manifest::BlockRange};
+use mooncake_proto::{api::ModelSummary, manifest::BlockRange};
 use rustix::fs::{Advice, OFlags};
 use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc, time::Instant};
 
@@ -90,13 +90,6 @@ impl Artifact {
         Ok(bytes)
     }
 
-    /// Feeds a verified block to `hasher`, reading at most `scratch.len()` bytes at a time.
-    pub fn hash_block(&self, block: u32, hasher: &mut Hasher, scratch: &mut [u8]) -> io::Result<()> {
-        self.read_pieces(block, scratch, |piece| {
-            hasher.update(piece);
-        })
-    }
-
     /// Passes a verified block to a checksum: whole if it is recent or inherited, or else in pieces that fit `scratch`.
     pub(crate) fn read_pieces(
         &self,
@@ -124,7 +117,7 @@ impl Artifact {
     }
 
     /// The open file, offset and length of a verified block, for calls such as `sendfile`.
-    pub fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
+    pub(crate) fn block_file(&self, block: u32) -> io::Result<(Arc<File>, u64, u32)> {
         let (file, range) = self.open_block(block)?;
         // `share_descriptor` has turned the kernel's read-ahead off.
         if self.is_direct() && bulk::read_ahead(&file, bulk::bytes_of(range)) {
@@ -224,7 +217,7 @@ impl Artifact {
     }
 
     /// Where an object's bytes are; `None` if the manifest has no such object.
-    pub fn object(&self, id: &str) -> Option<ObjectRange> {
+    pub(crate) fn object(&self, id: &str) -> Option<ObjectRange> {
         let (file, chunk) = self.manifest().find_object(id)?;
         let range = self.layout.files()[file].chunk_range(chunk);
         let held = self.locks.state().held().has_object(file, chunk);

@@ -84,7 +84,7 @@ impl std::fmt::Display for FolderIdentity {
 
 impl FolderIdentity {
     /// `false` where the filesystem does not know.
-    pub(crate) fn is_younger_than(self, other: Self) -> bool {
+    pub(super) fn is_younger_than(self, other: Self) -> bool {
         other.born_ns != 0 && self.born_ns > other.born_ns
     }
 

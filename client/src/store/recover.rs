@@ -41,7 +41,7 @@ const IDENTITY: Kind = Kind {
 };
 
 /// Creates or opens the store's directory and locks it. Also returns the store's id.
-pub(crate) fn open_root(
+pub(super) fn open_root(
     mut config: StoreConfig,
     resources: Arc<Resources>,
 ) -> Result<(StoreContext, String), StoreError> {

@@ -32,7 +32,7 @@ const SHORTAGE_WAIT: Duration = Duration::from_secs(2);
 
 /// The state of a rescan after one step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rehash {
+pub(crate) enum Rehash {
     /// There may be more to do.
     More,
     /// Other threads are reading the last blocks. [`Artifact::progress`] signals their end.
@@ -43,7 +43,7 @@ pub enum Rehash {
 
 impl Artifact {
     /// Whether nothing is left to rehash.
-    pub fn rehashed(&self) -> bool {
+    pub(crate) fn rehashed(&self) -> bool {
         self.locks.state().phase.rescan().is_none()
     }
 
@@ -79,7 +79,7 @@ impl Artifact {
     }
 
     /// Rehashes a few megabytes of the journaled blocks. Any number of threads may take part. Blocking.
-    pub fn rehash(&self) -> Rehash {
+    pub(crate) fn rehash(&self) -> Rehash {
         self.rehash_step(STEP_BYTES)
     }
 

@@ -172,7 +172,7 @@ impl Store {
 
     /// Space for new models: the free and unreserved bytes above `--min-free`, or within the store's limit if that is
     /// less.
-    pub fn available_bytes(&self) -> io::Result<u64> {
+    pub(crate) fn available_bytes(&self) -> io::Result<u64> {
         let within_limit = self
             .config()
             .policy

@@ -30,6 +30,15 @@ impl Store {
         artifact.check_open()?;
         Ok(artifact)
     }
+
+    /// Checks the files that have changed. Returns `false` if nothing is held, or the copy is damaged.
+    #[cfg(test)]
+    pub(super) fn recheck(&self, model: &mooncake_proto::ids::ModelRef) -> Result<bool, StoreError> {
+        self.check(model, super::Depth::Changed, &|_| true)?;
+        Ok(self
+            .find(model)
+            .is_some_and(|artifact| artifact.damage().is_none()))
+    }
 }
 
 impl Artifact {

@@ -87,7 +87,7 @@ fn open_for_writing(dir: &File, path: &str, flags: OFlags, mode: Mode) -> io::Re
 }
 
 /// Bytes of the files that the filesystem has already allocated.
-pub(crate) fn allocated_bytes(dir: &File, manifest: &Manifest) -> u64 {
+pub(super) fn allocated_bytes(dir: &File, manifest: &Manifest) -> u64 {
     // Saves a failed lookup per file in a new directory.
     if rustix::fs::Dir::read_from(dir).is_ok_and(|mut entries| {
         entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")))
@@ -194,7 +194,7 @@ fn reserve(file: &File, size: u64, sparse: bool) -> io::Result<bool> {
 }
 
 /// Makes every entry of the tree durable, children before parents.
-pub(crate) fn sync_folders(
+pub(super) fn sync_folders(
     dir: &File,
     manifest: &Manifest,
     before: impl Fn(),
@@ -214,7 +214,7 @@ pub(crate) fn sync_folders(
 }
 
 /// Durably creates the directories of `relative` below the existing `root`.
-pub(crate) fn create_parents(
+pub(super) fn create_parents(
     root: &std::path::Path,
     relative: &std::path::Path,
 ) -> Result<(), (std::path::PathBuf, io::Error)> {

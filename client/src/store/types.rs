@@ -11,21 +11,19 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
 /// Default limit on bytes that are verified but not yet journaled, and so can be lost if the process is killed.
-pub const UNJOURNALED_LIMIT_BYTES: u64 = 64 << 20;
+const UNJOURNALED_LIMIT_BYTES: u64 = 64 << 20;
 /// Default maximum time before a verified block is journaled, while less than a batch is pending. Long enough for many
 /// blocks to share one sync, and short enough that a slow transfer loses very little in a crash.
-pub const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
-/// Default age at which staging that no task needs is removed.
-pub const STAGING_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Where the store lives and how it behaves.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     /// The directory that holds the models, and the store's own files in `.mooncake`. Created if missing.
     pub root: PathBuf,
-    /// See [`UNJOURNALED_LIMIT_BYTES`].
+    /// The most bytes that may be verified but not yet journaled, and so be lost if the process is killed.
     pub unjournaled_limit_bytes: u64,
-    /// See [`FLUSH_INTERVAL`].
+    /// The longest time before a verified block is journaled.
     pub flush_interval: Duration,
     /// `--max-store-size` and `--evict`.
     pub policy: SpacePolicy,
@@ -151,7 +149,7 @@ pub struct Holding {
 
 /// Where an object's bytes are in its artifact.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ObjectRange {
+pub(crate) struct ObjectRange {
     /// Index of the file.
     pub file: usize,
     /// The object's byte range within the file.

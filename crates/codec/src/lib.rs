@@ -11,7 +11,7 @@ pub mod safetensors;
 mod tensors;
 
 pub use block::{DecodeError, Decoder, Encoder, SCRATCH_BYTES};
-pub use tensors::{BaseIndex, Format, GgufHeader, Tensors, gguf_length};
+pub use tensors::{BaseIndex, Format, GgufHeader, Tensors};
 
 /// How the numbers of a tensor are stored. All are little-endian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,7 +32,7 @@ pub enum Element {
 
 impl Element {
     /// Bytes of one number.
-    pub const fn width(self) -> usize {
+    const fn width(self) -> usize {
         match self {
             Self::Byte => 1,
             Self::Bits16 | Self::Bf16 => 2,

@@ -266,10 +266,3 @@ fn compile(patterns: &[String]) -> Result<Vec<(Pattern, bool)>, Error> {
     };
     patterns.iter().map(compile_one).collect()
 }
-
-/// The options as they are typed on the command line, each kind before the repetitions of any.
-pub fn describe_filters(include: &[String], exclude: &[String], weights: Option<&str>) -> Vec<String> {
-    mooncake_proto::api::SourceOptions::new(None, weights, include, exclude)
-        .text()
-        .to_vec()
-}

@@ -14,12 +14,10 @@ mod local;
 pub mod signature;
 mod spec;
 
-pub use filter::{Filter, METADATA_SKIPPED, describe_filters};
+pub use filter::{Filter, METADATA_SKIPPED};
 pub use layout::{
-    complete::{
-        broken_file, check_model, is_broken, is_incomplete, is_main_weights, is_weights, lacks_shards,
-    },
-    declarations::{Declarations, Read, is_shard_index},
+    complete::{broken_file, check_model, is_broken, is_incomplete, is_weights, lacks_shards},
+    declarations::{Declarations, Read},
     names::weight_set,
     pull::{
         is_only_configuration, is_small, may_be_weights, missing_part, onnx_with_external_data, pull_set,

@@ -316,15 +316,15 @@ fn unwanted_staging_expires() {
     for m in [&a, &b, &c] {
         store.begin(new(m)).unwrap();
     }
-    let staged = store.find(c.model()).unwrap();
+    let staged = store.find(&c.model).unwrap();
     staged.publish(&fill(&staged)).unwrap();
     assert_eq!(store.expire_staging(Duration::from_secs(3600), |_| false), []);
     assert_eq!(
-        store.expire_staging(Duration::ZERO, |m| *m == a.model()),
+        store.expire_staging(Duration::ZERO, |m| *m == a.model),
         std::slice::from_ref(&b.model)
     );
     let held: Vec<_> = store.holdings().into_iter().map(|h| h.model).collect();
-    assert_eq!(held, [a.model().clone(), c.model().clone()]);
+    assert_eq!(held, [a.model.clone(), c.model.clone()]);
 }
 
 #[test]
@@ -342,7 +342,10 @@ fn fences_are_kept_per_model() {
     drop(store);
     let store = open(dir.path());
     assert_eq!(store.highest_fence(), fence(1, 3));
-    assert_eq!(store.holding(&m.model).unwrap().fence, fence(1, 3));
+    assert_eq!(
+        store.holding_of(&store.find(&m.model).unwrap()).fence,
+        fence(1, 3)
+    );
     assert!(matches!(
         store.obey(&m.model, fence(1, 2)),
         Err(FenceError::Stale { .. })
@@ -411,7 +414,7 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
     // The same at start: neither offered nor moved, and there again once it can be examined.
     let plumbing = store.inner.plumbing.clone();
     let record = artifact.layout.published_record_path();
-    let looked = without_descriptors(|| recover::staged(&plumbing, &record, None).map(|a| a.is_some()));
+    let looked = without_descriptors(|| recover::staged(&plumbing, record, None).map(|a| a.is_some()));
     assert!(looked.is_err() && path.exists() && record.exists());
     store.inner.artifacts.lock().clear();
     assert_eq!(store.begin(new(&usual())).unwrap().state(), staged);

@@ -182,7 +182,7 @@ fn from_the_first_block_to_the_published_folder() {
         ),
         (5, 0, 0)
     );
-    assert!(artifact.seal_if_whole().is_none() && artifact.digests().is_none());
+    assert!(artifact.seal_if_whole().is_none());
     assert!(artifact.read_block(0).is_err() && artifact.block_file(9).is_err());
     assert!(artifact.object("nowhere").is_none());
 
@@ -299,7 +299,7 @@ fn mismatched_blocks_are_rejected() {
             .write_block(b as u32, digest, &bytes(&artifact, b as u32, 0))
             .unwrap();
     }
-    assert_eq!(artifact.digests().unwrap(), digests);
+    assert_eq!(artifact.locks.state().held().digests(), digests);
     let own = artifact.seal_if_whole().unwrap();
     for wrong in [
         Seal {

@@ -122,8 +122,8 @@ impl World {
 
     fn write(&mut self, share: f64) {
         let Some(task) = &self.task else { return };
-        for block in (0..task.blocks.len()).filter(|_| self.random.random_bool(share)) {
-            let range = task.block_range(block);
+        for block in (0..task.blocks().len()).filter(|_| self.random.random_bool(share)) {
+            let range = task.layout.block_range(block);
             let _ = task.write_own_block(
                 block,
                 &self.truth[range.file][range.offset as usize..][..range.len as usize],

@@ -117,11 +117,6 @@ impl GgufHeader {
     }
 }
 
-/// [`GgufHeader::length`].
-pub fn gguf_length(reader: &mut impl Read) -> io::Result<u64> {
-    GgufHeader::read(reader).map(|header| header.length)
-}
-
 /// The offset of the data, and the tensors within it.
 pub(super) fn read(reader: &mut impl Read, size_bytes: u64) -> io::Result<(u64, Vec<Tensor>)> {
     let (data_start, mut tensors, _) = parse(reader)?;

@@ -5,7 +5,7 @@
 mod gguf;
 mod safetensors;
 
-pub use gguf::{GgufHeader, gguf_length};
+pub use gguf::GgufHeader;
 
 use crate::{Element, Location, Span, block::MAX_SPANS};
 use std::{

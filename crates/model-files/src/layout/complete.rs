@@ -60,11 +60,11 @@ pub fn is_weights(path: &str) -> bool {
 }
 
 /// Whether the file holds weights, and not those of a companion such as a projector or an adapter.
-pub fn is_main_weights(path: &str) -> bool {
+pub(super) fn is_main_weights(path: &str) -> bool {
     names::Name::of(path).is_some_and(|name| !name.is_companion)
 }
 
-/// Whether any of the files has [main weights](is_main_weights). Beside a projector, `MTP` in a name means that the model
+/// Whether any of the files has main weights. Beside a projector, `MTP` in a name means that the model
 /// includes a draft head, not that it is one.
 pub(super) fn has_main_weights<'a>(mut paths: impl Iterator<Item = &'a str> + Clone) -> bool {
     let has_role = |word| {

@@ -103,7 +103,7 @@ pub struct Declarations {
 }
 
 /// Whether this file is read as the index of a sharded checkpoint.
-pub fn is_shard_index(path: &str, size_bytes: u64) -> bool {
+pub(super) fn is_shard_index(path: &str, size_bytes: u64) -> bool {
     names::indexed(path).is_some() && size_bytes <= MAX_READ_BYTES
 }
 
