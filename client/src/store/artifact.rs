@@ -34,7 +34,7 @@ use tokio::sync::{Semaphore, watch};
 /// Guaranteed: [`has`](Self::has) and similar methods report a block only after its bytes matched their digest and were
 /// written. A held block is not rewritten until it is forgotten. Killing the process loses at most the configured
 /// number of verified bytes. Not guaranteed: that the disk returns what was written (readers check digests), or that a
-/// digest passed to [`write_block`](Self::write_block) is the sealed one ([`commit`](Self::commit) checks that).
+/// digest passed to [`write_block`](Self::write_block) is the sealed one (the commit checks that).
 #[derive(Debug)]
 pub struct Artifact {
     pub(crate) id: u64,
@@ -130,7 +130,7 @@ impl Artifact {
         self.layout.model()
     }
 
-    /// The generation passed to the latest [`Store::begin_staging`](super::Store::begin_staging).
+    /// The generation passed to the latest `Store::begin_staging`.
     pub(crate) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Relaxed)
     }
@@ -184,7 +184,7 @@ impl Artifact {
     }
 
     /// The reason why this handle is closed, if it is: its staging was removed or replaced, or a write or sync failed.
-    /// [`Store::begin_staging`](super::Store::begin_staging) returns a new handle.
+    /// `Store::begin_staging` returns a new handle.
     pub fn closed(&self) -> Option<String> {
         self.locks.state().phase.closed().cloned()
     }

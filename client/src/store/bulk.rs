@@ -15,7 +15,7 @@ use std::{
     thread,
 };
 
-/// Of one read. Each worker has a buffer of this size.
+/// The size of one read. Each worker has a buffer of this size.
 const PIECE_BYTES: usize = 1 << 20;
 /// Direct I/O needs addresses, offsets and lengths that are multiples of the sector size.
 const ALIGN_BYTES: usize = 4096;
@@ -112,9 +112,9 @@ pub(super) fn clone_range(from: &File, to: &File, bytes: Range<u64>) -> bool {
     !bytes.is_empty() && unsafe { libc::ioctl(to.as_raw_fd(), libc::FICLONERANGE, &request) } == 0
 }
 
-/// Starts reading a block into the page cache, unless its end is there. Returns whether it had to. Does not wait.
+/// Starts reading a block into the page cache, unless its end is there. Returns whether it started a read. Does not wait.
 pub(super) fn read_ahead(file: &File, bytes: Range<u64>) -> bool {
-    /// The kernel cuts a longer hint to the device's read-ahead, which is this by default.
+    /// The default read-ahead of a device. The kernel truncates a longer hint to it.
     const HINT_BYTES: u64 = 128 << 10;
     let mut byte = [0];
     let probe = rustix::io::preadv2(

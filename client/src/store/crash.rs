@@ -1,5 +1,5 @@
-//! Failpoints of the store: named instants at which a test ends the process (or breaks a rule on purpose).
-//! Without the feature `failpoints`, which no release build has, all of this is nothing.
+//! Failpoints of the store: named points at which a test kills the process or injects a bug.
+//! They do nothing without the feature `failpoints`, which no release build has.
 
 #[cfg(all(feature = "failpoints", not(debug_assertions)))]
 compile_error!("the feature `failpoints` breaks the product on purpose: it exists in debug builds only");
@@ -12,7 +12,7 @@ pub(crate) fn step(name: &'static str) {
     let _ = name;
 }
 
-/// Whether a test wants the rule `name` broken, to see that its checker notices.
+/// Whether a test has injected the bug `name`, to show that its checker detects it.
 #[inline]
 pub(crate) fn broken(name: &'static str) -> bool {
     #[cfg(feature = "failpoints")]

@@ -1,6 +1,6 @@
 //! The [failpoints](super::crash) that the crash tests visit, and the function that kills the process at one.
 
-/// Every failpoint of [`Artifact::commit`](super::Artifact::commit), in the order in which they are
+/// Every failpoint of a commit, in the order in which they are
 /// passed: one before and one after each system call.
 pub const PUBLISH_FAILPOINTS: &[&str] = &[
     "publish::begin",

@@ -22,11 +22,11 @@ pub(super) enum Access {
 /// Files are opened and closed outside the lock, because closing a deleted file frees its space.
 #[derive(Debug)]
 pub(crate) struct Descriptors {
-    /// Over all artifacts.
+    /// The most files that may be open, across all models.
     max_open: usize,
     /// By the id of the file's version, and whether the descriptor is direct.
     open: Mutex<HashMap<(u64, bool), Open>>,
-    /// Gives ids and times of use.
+    /// The counter that supplies version ids and times of use.
     counter: AtomicU64,
 }
 

@@ -116,7 +116,7 @@ mod tests {
     };
 
     #[test]
-    fn round_trip_and_every_flipped_bit() {
+    fn file_round_trips_and_any_flipped_bit_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("f");
         assert_eq!(read(&path, KIND).unwrap(), None);

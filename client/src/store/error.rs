@@ -1,5 +1,7 @@
-//! What can go wrong, said so that a person can act on it. [`code`](StoreError::code) is what a task's
-//! failure report carries.
+//! The store's errors. A task's failure report carries their message and their [`code`](StoreError::code).
+
+// The messages say what the fields mean.
+#![allow(missing_docs)]
 
 use super::types::Fence;
 use mooncake_proto::{digest::Digest, ids::ModelRef, text::bytes};
@@ -19,8 +21,7 @@ pub(super) struct BelowMinFree {
     pub(super) shortage_bytes: u64,
 }
 
-/// The store's own error inside an I/O error, which then takes its code and advice. The public enums cannot gain
-/// variants.
+/// The store's own error inside an I/O error, if there is one. It determines the code and the advice.
 fn wrapped<E: std::error::Error + 'static>(error: &io::Error) -> Option<&E> {
     error.get_ref()?.downcast_ref()
 }
@@ -59,42 +60,32 @@ fn io_advice(error: &io::Error) -> &'static str {
 /// Why the store or an artifact could not be opened, begun or flushed.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// Another process has it.
+    /// Another process has locked the store.
     #[error("the data folder {} is in use by {holder}: stop that process, or give this one another folder", root.display())]
     Locked {
-        /// The data folder.
         root: PathBuf,
-        /// `process <pid>`, or that it could not be found out.
+        /// `process <pid>`, or a note that the holder is unknown.
         holder: String,
     },
     /// A system call failed.
     #[error("cannot {what} {}: {source}{}", path.display(), io_advice(source))]
     Io {
-        /// In the infinitive: "write", "create".
+        /// The operation, as a verb such as "write" or "create".
         what: &'static str,
-        /// What it was about.
         path: PathBuf,
-        /// As the system said it.
         source: io::Error,
     },
     /// One of the store's own files cannot be trusted.
     #[error("{} is damaged or not from this program: {why}", path.display())]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// What is wrong, and what to do.
-        why: String,
-    },
-    /// Refused before anything was written.
+    Damaged { path: PathBuf, why: String },
+    /// The model does not fit on the filesystem. Nothing was written.
     #[error("not enough space: {model} needs {needed_bytes} more bytes, but only {free_bytes} are free for it on the filesystem of {}. Free space or delete models there", path.display())]
     DiskFull {
-        /// For which model.
         model: Box<ModelRef>,
-        /// Not yet allocated, with the store's own overhead.
+        /// The bytes that are not yet allocated, including the store's overhead.
         needed_bytes: u64,
-        /// Free, less what other transfers have reserved.
+        /// The free bytes that no other transfer has reserved.
         free_bytes: u64,
-        /// The data folder.
         path: PathBuf,
     },
     /// The model does not fit within `--max-store-size`.
@@ -102,50 +93,29 @@ pub enum StoreError {
         "not enough space: {model} would exceed --max-store-size ({max_bytes} bytes) by {excess_bytes} bytes. Delete models or raise the limit"
     )]
     OverLimit {
-        /// For which model.
         model: Box<ModelRef>,
-        /// The limit.
         max_bytes: u64,
-        /// How much would have to be freed.
         excess_bytes: u64,
     },
-    /// A published copy could not be looked at, which says nothing about it: it is neither offered nor moved.
+    /// A published copy could not be examined. It may be intact, so it is neither offered nor moved.
     #[error("cannot examine the published copy at {}: {source}; it is left as it is: check open file limits, permissions and the disk", path.display())]
-    Unexamined {
-        /// The file or folder.
-        path: PathBuf,
-        /// As the system said it.
-        source: io::Error,
-    },
-    /// Something else is where the model would go.
+    Unexamined { path: PathBuf, source: io::Error },
+    /// Something else is at the model's final path.
     #[error("{} exists already and is not a staged copy of this manifest: move it away (or name another revision); it is never overwritten", path.display())]
-    FinalFolderExists {
-        /// The final folder.
-        path: PathBuf,
-    },
-    /// The request makes no sense.
+    FinalFolderExists { path: PathBuf },
+    /// The task assignment is invalid.
     #[error("cannot stage {model}: {why}")]
-    Invalid {
-        /// For which model.
-        model: Box<ModelRef>,
-        /// What is wrong.
-        why: String,
-    },
-    /// This handle's staging was removed or failed before.
+    Invalid { model: Box<ModelRef>, why: String },
+    /// This handle's staging was removed, or has failed.
     #[error("the staging of {model} is closed: {why}; begin it again")]
-    Closed {
-        /// Which model.
-        model: Box<ModelRef>,
-        /// What happened.
-        why: String,
-    },
+    Closed { model: Box<ModelRef>, why: String },
 }
 
-/// What to do about a file without which a store cannot be used.
+/// The remedy for damage to a file that the store cannot open without.
 pub(super) const RESTORE_OR_EMPTY: &str = "restore it, or start with an empty folder";
 
 impl StoreError {
-    /// Of a file without which the store cannot be used: says what to do about it, too.
+    /// Adds [`RESTORE_OR_EMPTY`] to the message of a damaged file.
     pub(super) fn with_remedy(self) -> Self {
         match self {
             Self::Damaged { path, why } => Self::Damaged {
@@ -186,7 +156,7 @@ impl StoreError {
         }
     }
 
-    /// Whether another attempt on this node may succeed without anyone doing anything.
+    /// Whether another attempt on this node may succeed without an operator's help.
     pub(crate) fn retryable(&self) -> bool {
         matches!(self, Self::Closed { .. } | Self::Unexamined { .. })
             || matches!(self, Self::Io { .. }) && self.code() == "disk_error"
@@ -199,63 +169,33 @@ pub(super) fn io_error(what: &'static str, path: impl Into<PathBuf>) -> impl FnO
     move |source| StoreError::Io { what, path, source }
 }
 
-/// Why a block was not taken.
+/// Why a block was not written.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The manifest has fewer blocks.
     #[error("block {block} does not exist: there are {count}")]
-    NoSuchBlock {
-        /// As asked.
-        block: u32,
-        /// How many there are.
-        count: u32,
-    },
-    /// The bytes are not the block's.
+    NoSuchBlock { block: u32, count: u32 },
+    /// The bytes do not have the block's length.
     #[error("block {block} has {want} bytes, {got} were given")]
-    WrongLength {
-        /// Which block.
-        block: u32,
-        /// Its length.
-        want: u32,
-        /// What was given.
-        got: usize,
-    },
-    /// Nothing was written.
+    WrongLength { block: u32, want: u32, got: usize },
+    /// The bytes do not match the expected digest. Nothing was written.
     #[error("block {block} does not match its digest: expected {expected}, the bytes have {actual}")]
     DigestMismatch {
-        /// Which block.
         block: u32,
-        /// As announced.
         expected: Digest,
-        /// Of the bytes.
         actual: Digest,
     },
     /// The block is held with another digest: `forget` it first if that one was proved wrong.
     #[error("block {block} is already held with digest {held}, not {given}")]
-    AlreadyHeld {
-        /// Which block.
-        block: u32,
-        /// Of the copy that is held.
-        held: Digest,
-        /// Of the bytes given.
-        given: Digest,
-    },
+    AlreadyHeld { block: u32, held: Digest, given: Digest },
     /// The artifact's staging is gone.
     #[error("block {block} cannot be written: staging is closed ({why})")]
-    Closed {
-        /// Which block.
-        block: u32,
-        /// What happened.
-        why: String,
-    },
+    Closed { block: u32, why: String },
     /// A system call failed.
     #[error("cannot write block {block} to {}: {source}{}", path.display(), io_advice(source))]
     Io {
-        /// Which block.
         block: u32,
-        /// The staging file.
         path: PathBuf,
-        /// As the system said it.
         source: io::Error,
     },
 }
@@ -278,19 +218,11 @@ impl WriteError {
 pub enum PublishError {
     /// Blocks are missing.
     #[error("{missing} blocks are not verified yet")]
-    NotWhole {
-        /// How many.
-        missing: u32,
-    },
+    NotWhole { missing: u32 },
     /// The node's own digest list does not reproduce the seal.
     #[error("this copy has root {own}, the seal says {sealed} (or another block size or algorithm)")]
-    RootMismatch {
-        /// Over the own list.
-        own: Digest,
-        /// As committed.
-        sealed: Digest,
-    },
-    /// Everything else.
+    RootMismatch { own: Digest, sealed: Digest },
+    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
@@ -306,39 +238,31 @@ impl PublishError {
     }
 }
 
-/// Why an order is not obeyed.
+/// Why a task assignment was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum FenceError {
-    /// A later attempt was obeyed before.
+    /// A higher fencing token was accepted earlier.
     #[error("order for {model} has fence {given}, but {highest} was obeyed already: it is out of date")]
     Stale {
-        /// For which model.
         model: Box<ModelRef>,
-        /// Of the order.
         given: Fence,
-        /// On disk.
         highest: Fence,
     },
-    /// It could not be made durable.
+    /// The token could not be made durable.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Why a master of some recovery epoch is not listened to.
+/// Why a master's recovery epoch was rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum EpochError {
-    /// A master of a later one was listened to before.
+    /// A higher epoch was accepted earlier.
     #[error(
         "its masters are of the recovery epoch {given}, but this node belongs to the epoch {highest} already: the masters \
          were restored or recovered since, and this one is left over from before. Stop it and delete its data folder"
     )]
-    Old {
-        /// Of the master.
-        given: u64,
-        /// On disk.
-        highest: u64,
-    },
-    /// It could not be made durable.
+    Old { given: u64, highest: u64 },
+    /// The epoch could not be made durable.
     #[error(transparent)]
     Store(#[from] StoreError),
 }

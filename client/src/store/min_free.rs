@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spellings() {
+    fn parses_sizes_and_percentages() {
         for (text, bytes) in [
             ("15%", 150),
             (" 15 % ", 150),

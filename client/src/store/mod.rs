@@ -24,11 +24,11 @@
 //! - One process uses a store at a time. An assignment older than an accepted one is rejected, even after a restart.
 //!
 //! # Parts of an [`Artifact`]
-//! `layout` has what never changes, `data_dir` the open directory, and `state` what is known about its files and blocks.
+//! `layout` holds its immutable facts, `data_dir` its open directory, and `state` what is known about its files and blocks.
 //! `locks` states the lock order. Model data is never read or written under a lock that another model needs.
 //!
 //! # Not guaranteed
-//! - That a published directory stays unchanged: its owner can modify it. [`Store::check`] detects that.
+//! - That a published directory stays unchanged: its owner can modify it. `Store::check` detects that.
 //! - That a staging directory survives damage to its record: the model is then fetched again.
 
 mod adopt;

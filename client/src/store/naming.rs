@@ -1,4 +1,4 @@
-//! Names of folders. Frozen: they are on disks and in callers' hands.
+//! Directory names. They must not change, because they are stored and users rely on them.
 //!
 //! A component is kept readable (`org/name` becomes `org--name`, as model hubs do) and is injective: two
 //! different texts never share a name. What would collide is percent-encoded: `%` itself, control bytes,
@@ -12,10 +12,10 @@ use std::{fmt::Write, path::PathBuf};
 
 /// Longest file name (Linux's `NAME_MAX`).
 const NAME_MAX_BYTES: usize = 255;
-/// How much of a model's name a staging folder's name repeats, for people who look.
+/// How much of a model's name appears in its staging directory's name, as a hint for operators.
 const KEY_HINT_BYTES: usize = 80;
 
-/// One component.
+/// Encodes a text as one path component.
 pub(crate) fn component(text: &str) -> String {
     if text.is_empty() {
         return "%".into();
@@ -75,7 +75,7 @@ mod tests {
     use std::collections::HashMap;
 
     #[test]
-    fn frozen_names() {
+    fn stored_names_do_not_change() {
         for (text, name) in [
             ("org/name", "org--name"),
             ("Llama-3.1-8B", "Llama-3.1-8B"),

@@ -1,4 +1,4 @@
-//! What the store writes down beside the data: who a staging folder belongs to, and what was published.
+//! The stored records that describe a staging directory and a published copy.
 
 use super::{
     crash,
@@ -14,7 +14,7 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::{os::unix::fs::MetadataExt, path::Path};
 
-/// Version byte of the encodings below. Frozen: they are on disks.
+/// Version byte of the encodings below. They are stored, so they must not change.
 const ENCODING: u8 = 1;
 const STAGING: Kind = Kind {
     magic: b"MCSTAGIN",
@@ -41,7 +41,7 @@ const STAGED: Kind = Kind {
     ],
 };
 
-/// Beside a staging folder's data: everything needed to go on after a restart.
+/// What is needed to resume a staging directory after a restart.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StagingRecord {
     pub(crate) model: ModelRef,
@@ -52,7 +52,7 @@ pub(crate) struct StagingRecord {
     pub(crate) manifest: Vec<u8>,
 }
 
-/// For each published model: what it consists of, for the next start, for peers, for later checks.
+/// The content of a published copy, from which a restarted node serves and checks it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StagedRecord {
     pub(crate) model: ModelRef,
@@ -64,11 +64,11 @@ pub(crate) struct StagedRecord {
     pub(crate) digests: Vec<Digest>,
     /// Parallel to the manifest's files.
     pub(crate) files: Vec<StagedFile>,
-    /// It tells our folder from one that somebody else put under the final name.
+    /// Distinguishes the published directory from another one that was put at its path.
     pub(crate) folder: FolderIdentity,
 }
 
-/// What a folder keeps through a rename. The time of birth is there because inode numbers are used again.
+/// Identifies a directory across renames. It includes the birth time, because inode numbers are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FolderIdentity {
     inode: u64,
@@ -101,7 +101,7 @@ impl FolderIdentity {
     }
 }
 
-/// How a file looked when it was published: one that looks the same is not re-hashed at start.
+/// A file's metadata when it was published. A file that still matches is not rehashed at startup.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StagedFile {
     pub(crate) mtime_ns: i64,

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_models_share_what_small_ones_leave() {
+    fn large_models_share_the_sampling_budget_that_small_ones_leave() {
         assert_eq!(limit_per_model(vec![262_144], 256), 256);
         assert_eq!(limit_per_model(vec![9000, 6, 50, 262_144], 256), 100);
         assert_eq!(limit_per_model(vec![262_144; 100], 256), 2);
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_reach_every_file() {
+    fn sampling_windows_cover_every_file() {
         let windows = std::iter::successors(Some(window(0, 4, 10)), |last| Some(window(last.end, 4, 10)));
         assert_eq!(Vec::from_iter(windows.take(4)), [0..4, 4..8, 8..10, 0..4]);
         assert_eq!(window(7, usize::MAX, 10), 0..10);

@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bookings_and_the_minimum_are_not_available() {
+    fn reserved_space_and_min_free_are_not_available() {
         // Free, booked and --min-free; then available, the deficit, and the shortage for 30 more bytes.
         for (free, booked, min_free, expected) in [
             (100, 20, 0, (80, 0, 0)),

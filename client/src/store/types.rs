@@ -95,7 +95,7 @@ impl From<Fence> for pb::session::Fence {
     }
 }
 
-/// The arguments of [`Store::begin_staging`](super::Store::begin_staging).
+/// The arguments of `Store::begin_staging`.
 #[derive(Clone, Debug)]
 pub struct NewArtifact {
     /// The model version. Must equal the manifest's.
@@ -129,7 +129,7 @@ pub enum ArtifactState {
 pub struct Holding {
     /// The model version.
     pub model: ModelRef,
-    /// The generation passed to the latest [`Store::begin_staging`](super::Store::begin_staging).
+    /// The generation passed to the latest `Store::begin_staging`.
     pub generation: u64,
     /// [`Manifest::digest`].
     pub manifest_digest: Digest,

@@ -152,7 +152,7 @@ impl Version {
         self.verified.lock().ones() as usize == self.blocks.len()
     }
 
-    /// Only for [`Artifact::set_verified`](super::Artifact::set_verified).
+    /// Only for [`State::set_verified`](super::state::State::set_verified).
     pub(super) fn set(&self, block: u32, is_verified: bool) {
         self.verified
             .lock()
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stamp_from_within_its_own_second_is_distrusted_once() {
+    fn stamp_taken_in_the_second_of_its_change_is_rechecked_once() {
         let fine = Stamp::of_open(&tempfile::tempfile().unwrap()).unwrap();
         let stamp = |nanos| Stamp {
             mtime_ns: 100_000_000_000 + nanos,

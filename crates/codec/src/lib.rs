@@ -52,7 +52,7 @@ pub struct Location {
 }
 
 impl Location {
-    /// From its fields.
+    /// The position at `offset` in a file.
     pub const fn new(file: u32, offset: u64) -> Self {
         Self { file, offset }
     }
@@ -65,16 +65,16 @@ impl Location {
 /// A run of bytes of one tensor within a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// Its bytes.
+    /// The length in bytes.
     pub len: usize,
-    /// What they hold.
+    /// The type of the numbers.
     pub element: Element,
     /// Where the base has the same part of the same tensor.
     pub base: Option<Location>,
 }
 
 impl Span {
-    /// From its fields.
+    /// A span of `len` bytes.
     pub const fn new(len: usize, element: Element, base: Option<Location>) -> Self {
         Self { len, element, base }
     }

@@ -344,7 +344,7 @@ fn first_violation() -> Option<String> {
 }
 
 #[test]
-fn no_history_gives_a_wrong_byte() {
+fn random_histories_never_serve_a_wrong_byte() {
     assert_eq!(first_violation(), None);
 }
 

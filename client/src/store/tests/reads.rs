@@ -10,7 +10,7 @@ fn read(copy: &Arc<Artifact>) -> std::io::Result<Vec<u8>> {
 
 /// Only a node that has to hash the block notices rot in another piece of it.
 #[test]
-fn a_first_read_refuses_rot_and_hashes_only_after_a_restart() {
+fn first_read_detects_corruption_and_hashes_only_after_a_restart() {
     for restarts in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open_without_checkers(dir.path(), DirectIo::Off);

@@ -16,7 +16,7 @@ use std::{
 
 /// Bounds the time to parse a header. Large ones hold a tokenizer of about 10 MB.
 const MAX_HEADER_BYTES: u64 = 32 << 20;
-/// Of one file, and of a base. Models with many experts have about 150,000 in all.
+/// The most tensors in one file, and in a base model. Models with many experts have about 150,000 in all.
 const MAX_TENSORS: usize = 1 << 18;
 
 /// A file format whose header lists tensors.
@@ -29,7 +29,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// By the file's extension.
+    /// The format that the file's extension names.
     pub fn of(path: &str) -> Option<Self> {
         match &*path.rsplit_once('.')?.1.to_ascii_lowercase() {
             "safetensors" => Some(Self::Safetensors),
@@ -99,7 +99,7 @@ impl Tensors {
         })
     }
 
-    /// The memory that it takes.
+    /// The size of the tensor list in memory.
     pub fn memory_bytes(&self) -> usize {
         size_of_val(&self.tensors[..])
     }
@@ -153,7 +153,7 @@ struct BaseTensor {
 }
 
 impl BaseIndex {
-    /// From each file's index in the manifest and its tensors.
+    /// Builds the index from each file's position in the manifest and its tensors.
     pub fn new(files: impl Iterator<Item = (u32, Tensors)>) -> Self {
         let tensors = files.flat_map(|(file, Tensors { place, tensors })| {
             tensors

@@ -32,10 +32,10 @@ pub(super) fn count(numbers: &mut Numbers, dtype: &str, count: u64) {
 pub(super) enum Header {
     /// Not in a format that says how long it is.
     Unknown,
-    /// These bytes are needed to tell.
+    /// These bytes must be read to decide.
     Needs(Range<u64>),
     Whole,
-    /// Whole, with these tensors in sorted order.
+    /// A complete safetensors file, with its tensors' names in sorted order.
     Safetensors {
         tensors: Vec<String>,
         is_mlx: bool,
@@ -43,14 +43,14 @@ pub(super) enum Header {
         is_partitioned: bool,
         numbers: Numbers,
     },
-    /// Whole.
+    /// A complete GGUF file.
     Gguf {
         architecture: Option<String>,
         numbers: Numbers,
     },
-    /// Whole, and it needs these files with at least these lengths.
+    /// A complete ONNX graph, which needs these files with at least these lengths.
     Onnx(BTreeMap<String, u64>),
-    /// With the length that it declares, if that is known.
+    /// The file does not have the length that it declares, which is given if it is known.
     Cut(Option<u64>),
     LfsPointer,
 }
