@@ -1,4 +1,4 @@
-//! The one step that makes staged files count: for a first copy, an adopted directory and a repair.
+//! Verifies and publishes staged files. A first copy, an adopted directory and a repair all take these steps:
 //!
 //! 1. The copy must reproduce the seal, and its directories must be the ones that it began with.
 //! 2. A repair completes its files from the damaged ones.
@@ -10,13 +10,14 @@
 //! Only the last step excludes flushes, checks and deletion.
 
 use super::{
-    artifact::{Artifact, DATA, Place},
+    artifact::Artifact,
     bulk::{self, bytes_of},
     crash::{broken, step},
     descriptors::Access,
     error::{PublishError, StoreError, io_error},
     phase::Finding,
     recover::{self, Fault},
+    state::Place,
     version::{Stamp, Version},
 };
 use mooncake_proto::manifest::Seal;
@@ -34,19 +35,14 @@ use std::{
 pub(crate) type Progress<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
 impl Artifact {
-    /// Publishes the model under its final name and gives that. Idempotent. Blocking; reading goes on.
-    pub fn publish(&self, seal: &Seal) -> Result<PathBuf, PublishError> {
-        self.commit(seal, &|_| true)
-    }
-
-    /// [`Self::publish`] with progress.
+    /// Publishes the model under its final name and returns that path. Idempotent. Blocking, but readers are not delayed.
     pub(crate) fn commit(&self, seal: &Seal, progress: Progress<'_>) -> Result<PathBuf, PublishError> {
-        let _committing = self.committing.lock();
+        let _committing = self.locks.commit();
         self.check_seal(seal)?;
         let is_repair = self.is_published();
         let files = match is_repair {
             true => self.damaged_files(),
-            false => Vec::from_iter(0..self.manifest.files.len()),
+            false => Vec::from_iter(0..self.layout.files().len()),
         };
         if !is_repair || !files.is_empty() {
             self.flush()?;
@@ -62,9 +58,9 @@ impl Artifact {
                 step("repair::before_sync");
             }
             self.make_durable(&versions).inspect_err(|error| {
-                // A failed sync may have dropped dirty pages: only the journal is to be believed.
+                // A failed sync may have dropped dirty pages, so only journaled blocks are known to be on disk.
                 if !is_repair {
-                    self.fail(&mut self.journal.lock(), error);
+                    self.fail(&mut self.locks.journal(), error);
                 }
             })?;
             self.reread(&versions, progress)?;
@@ -73,7 +69,7 @@ impl Artifact {
         self.finish_publishing()?;
         match self.damage() {
             Some(_) => Err(self.not_whole()),
-            None => Ok(self.final_path.clone()),
+            None => Ok(self.final_path().to_owned()),
         }
     }
 
@@ -91,18 +87,19 @@ impl Artifact {
     }
 
     pub(super) fn not_whole(&self) -> PublishError {
-        let missing = self.blocks.len() - self.have_count();
+        let missing = self.blocks().len() - self.have_count();
         PublishError::NotWhole { missing }
     }
 
-    /// Retryable: the next attempt starts from what is there then.
+    /// The retryable error for a file that was modified during the transfer.
     pub(super) fn disturbed(&self, path: &Path) -> StoreError {
         StoreError::Closed {
-            model: Box::new(self.model.clone()),
+            model: Box::new(self.model().clone()),
             why: format!("{} changed during the transfer", path.display()),
         }
     }
 
+    /// The error for a file that could not be opened.
     fn lost(&self, index: usize, error: io::Error) -> StoreError {
         match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => self.disturbed(&self.file_path(index)),
@@ -112,13 +109,13 @@ impl Artifact {
 
     /// Fails unless the directory that will hold the model is still at its path.
     pub(super) fn check_directory(&self) -> Result<(), StoreError> {
-        let is_final = self.is_published() || self.adoption.is_some();
+        let is_final = self.is_published() || self.dir.is_adopted();
         let path = if is_final {
-            self.final_path.clone()
+            self.final_path().to_owned()
         } else {
-            self.staging.join(DATA)
+            self.layout.data_path()
         };
-        recover::is_in_place(self, &path).map_err(|fault| match fault {
+        self.dir.check_at(&path).map_err(|fault| match fault {
             Fault::Unknown(error) => error,
             Fault::Wrong(_) => self.disturbed(&path),
         })
@@ -127,10 +124,11 @@ impl Artifact {
     /// Fails unless a version is at its path, as this node left it.
     pub(super) fn check_untouched(&self, version: &Version) -> Result<(), StoreError> {
         let stamp = self
+            .dir
             .open_version(version, false)
             .and_then(|file| Stamp::of_open(&file));
         let stamp = stamp.map_err(|error| self.lost(version.index, error))?;
-        if stamp.follows(version.stamp()) && stamp.size_bytes == self.manifest.files[version.index].size_bytes
+        if stamp.follows(version.stamp()) && stamp.size_bytes == self.layout.files()[version.index].size_bytes
         {
             return Ok(());
         }
@@ -138,11 +136,12 @@ impl Artifact {
         Err(self.disturbed(&self.file_path(version.index)))
     }
 
+    /// Reports a block to `progress`. Fails if the commit must stop.
     fn proceed(&self, block: u32, progress: Progress<'_>) -> Result<(), StoreError> {
         self.check_open()?;
-        match progress(self.block_range(block).len.into()) {
+        match progress(self.layout.block_range(block).len.into()) {
             true => Ok(()),
-            false => Err(recover::unexamined(&self.final_path)(
+            false => Err(recover::unexamined(self.final_path())(
                 io::ErrorKind::Interrupted.into(),
             )),
         }
@@ -165,7 +164,7 @@ impl Artifact {
             let file = self
                 .descriptor(to, Access::Write)
                 .map_err(|error| self.lost(to.index, error))?;
-            let (range, mut written) = (self.block_range(*block), Ok(()));
+            let (range, mut written) = (self.layout.block_range(*block), Ok(()));
             self.with_own_file(from, |from| {
                 if to.change(&file, || Ok(bulk::clone_range(from, &file, bytes_of(range))))? {
                     return Ok(());
@@ -177,7 +176,7 @@ impl Artifact {
                 })
             })?;
             step("repair::after_copy");
-            // One sync of a whole file would show no progress.
+            // Write back each block now: one sync of the whole file would report no progress while it runs.
             written
                 .and_then(|()| bulk::write_back(&file, range))
                 .map_err(io_error("repair", self.file_path(to.index)))
@@ -188,13 +187,14 @@ impl Artifact {
         for version in versions {
             let failed = |what| io_error(what, self.file_path(version.index));
             let file = self
+                .dir
                 .open_version(version, false)
                 .map_err(|error| self.lost(version.index, error))?;
             let meta = file.metadata().map_err(failed("examine"))?;
-            if meta.len() != self.manifest.files[version.index].size_bytes {
+            if meta.len() != self.layout.files()[version.index].size_bytes {
                 return Err(self.disturbed(&self.file_path(version.index)));
             }
-            // Who may read it was decided by the umask when it was created; only writing is taken away.
+            // Keep the read permissions that the umask gave the file, and remove all others.
             let mode = Mode::from_raw_mode(meta.permissions().mode() & 0o444);
             step("publish::before_chmod_file");
             let chmod = || Ok(rustix::fs::fchmod(&file, mode)?);
@@ -241,32 +241,39 @@ impl Artifact {
             doubted.iter().for_each(|version| version.set_doubted(false));
             return Ok(());
         }
-        tracing::warn!(model = %self.model, blocks = bad.len(), "staged blocks are wrong on the disk; they are fetched again");
+        tracing::warn!(model = %self.model(), blocks = bad.len(), "staged blocks are wrong on the disk; they are fetched again");
         self.discard(&bad)?;
         Err(self.not_whole())
     }
 
-    /// Only a repair has such blocks. In a first copy, the block was forgotten while it was being read.
+    /// Marks a block that a repair copied and reread as verified. In a first copy, a reread block that is not held was
+    /// forgotten meanwhile, and stays so.
     fn verify_copied(&self, version: &Version, block: u32) {
         if self.is_published() {
-            self.set_verified(&mut self.state.lock(), version, block, true);
+            self.locks.state().set_verified(version, block, true);
         }
     }
 
-    /// Takes back blocks that turned out to be wrong in staging, and in the file that they were copied from.
+    /// Marks corrupt blocks as not held: in staging, and in the file that they were copied from.
     pub(super) fn discard(&self, blocks: &[u32]) -> Result<(), StoreError> {
-        let ranges = || blocks.iter().map(|&block| (block, self.block_range(block)));
+        let ranges = || {
+            blocks
+                .iter()
+                .map(|&block| (block, self.layout.block_range(block)))
+        };
         if !self.is_published() {
             for (_, range) in ranges() {
-                let donor = self.state.lock().donors.distrust(range.file);
+                let donor = self.locks.state().donors.distrust(range.file);
                 donor.inspect(|donor| donor.suspect(range));
             }
             match self.forget(blocks) {
                 Err(_) if self.is_published() => {}
-                result => return result.map_err(io_error("update the journal in", &self.staging)),
+                result => {
+                    return result.map_err(io_error("update the journal in", self.layout.staging_path()));
+                }
             }
         }
-        let directory = self.directory.lock();
+        let directory = self.locks.directory();
         for (block, range) in ranges() {
             if self
                 .version(Place::Final, range.file)
@@ -280,7 +287,7 @@ impl Artifact {
                 );
             }
             if let Some(version) = self.version(Place::Staging, range.file) {
-                self.set_verified(&mut self.state.lock(), &version, block, false);
+                self.locks.state().set_verified(&version, block, false);
             }
         }
         self.conclude_check(&directory);

@@ -18,17 +18,17 @@
 //!   directory without a record is adopted if its files match, and is otherwise left alone.
 //! - A block counts as held only after its bytes matched their digest. Blocks held before a restart are rehashed before
 //!   they are offered or published again. A verification applies to one inode: see `version`.
-//! - Killing the process loses at most [`UNJOURNALED_LIMIT_BYTES`] of verified blocks, across all models.
+//! - Killing the process loses at most [`StoreConfig::unjournaled_limit_bytes`] of verified blocks, across all models.
 //! - Two transfers that each fit cannot overflow the disk together: space is preallocated (or only accounted for, if
 //!   the file system cannot preallocate) before the first byte is fetched.
 //! - One process uses a store at a time. An assignment older than an accepted one is rejected, even after a restart.
 //!
-//! # Locks
-//! Lock order: `Inner::models`, `Inner::space`, then an artifact's `committing`, `journal`, `directory`, `probe` and
-//! `state`. Model data is never read or written under a lock that another model needs.
+//! # Parts of an [`Artifact`]
+//! `layout` holds its immutable facts, `data_dir` its open directory, and `state` what is known about its files and blocks.
+//! `locks` states the lock order. Model data is never read or written under a lock that another model needs.
 //!
 //! # Not guaranteed
-//! - That a published directory stays unchanged: its owner can modify it. [`Store::check`] detects that.
+//! - That a published directory stays unchanged: its owner can modify it. `Store::check` detects that.
 //! - That a staging directory survives damage to its record: the model is then fetched again.
 
 mod adopt;
@@ -39,7 +39,10 @@ mod check;
 mod checker;
 mod commit;
 pub(crate) mod crash;
+#[cfg(feature = "failpoints")]
+mod crash_points;
 mod damage;
+mod data_dir;
 mod descriptors;
 mod direct;
 pub(crate) mod durable;
@@ -51,6 +54,8 @@ pub(crate) mod held;
 mod held_blocks;
 mod identity;
 mod journal;
+mod layout;
+mod locks;
 mod min_free;
 mod model_locks;
 mod naming;
@@ -67,7 +72,10 @@ mod resume;
 mod reuse;
 mod sample;
 mod space;
+mod state;
 mod sync;
+#[cfg(any(test, feature = "failpoints"))]
+mod testing;
 #[cfg(test)]
 mod tests;
 mod tree;
@@ -79,11 +87,10 @@ mod writers;
 
 pub use artifact::Artifact;
 pub(crate) use bulk::{MAX_WORKERS, workers};
-pub use check::{Depth, Pace};
+pub(crate) use check::Depth;
 #[cfg(feature = "failpoints")]
-pub use crash::kill_at;
-pub use crash::{
-    BEGIN_FAILPOINTS, DELETE_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS, REPAIR_FAILPOINTS,
+pub use crash_points::{
+    BEGIN_FAILPOINTS, DELETE_FAILPOINTS, FLUSH_FAILPOINTS, PUBLISH_FAILPOINTS, REPAIR_FAILPOINTS, kill_at,
 };
 pub use direct::DirectIo;
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
@@ -91,20 +98,16 @@ pub(crate) use journal::fuzz as fuzz_journal;
 pub use min_free::MinFree;
 pub(crate) use published_file::PublishedFile;
 pub(crate) use recent::{Reader, ReaderGuard};
-pub use resume::Rehash;
+pub(crate) use resume::Rehash;
 pub(crate) use reuse::{Reusable, Reuse};
 pub(crate) use sample::Sampler;
-pub(crate) use types::StoreOptions;
-pub use types::{
-    ArtifactState, FLUSH_INTERVAL, Fence, Holding, NewArtifact, ObjectRange, STAGING_MAX_AGE, SpacePolicy,
-    StoreConfig, UNJOURNALED_LIMIT_BYTES,
-};
+pub use types::{ArtifactState, Fence, Holding, NewArtifact, SpacePolicy, StoreConfig};
 
 use crate::resources::Resources;
-use artifact::{JOURNAL, RECORD};
 use checker::Reason;
 use error::io_error;
 use fences::Fences;
+use layout::{JOURNAL, RECORD};
 use model_locks::ModelLocks;
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
@@ -138,8 +141,6 @@ pub struct Store {
 struct Inner {
     plumbing: Arc<StoreContext>,
     store_id: String,
-    policy: SpacePolicy,
-    min_free: MinFree,
     fences: Fences,
     /// Held briefly, and never across I/O.
     artifacts: Mutex<BTreeMap<ModelRef, Arc<Artifact>>>,
@@ -162,15 +163,8 @@ impl Drop for Inner {
 impl Store {
     /// Takes the directory's lock and recovers its content. Published models are checked by size and time. Staging,
     /// and files that changed while the store was closed, are reread in the background. Blocking.
-    pub(crate) fn new(options: StoreOptions, resources: Arc<Resources>) -> Result<Store, StoreError> {
-        let StoreOptions {
-            config,
-            policy,
-            min_free,
-            direct_io,
-            checkers,
-        } = options;
-        let (plumbing, store_id) = recover::open_root(config, direct_io, resources)?;
+    pub(crate) fn new(config: StoreConfig, resources: Arc<Resources>) -> Result<Store, StoreError> {
+        let (plumbing, store_id) = recover::open_root(config, resources)?;
         let plumbing = Arc::new(plumbing);
         let fences = Fences::open(plumbing.own.join("fences")).map_err(StoreError::with_remedy)?;
         let artifacts = recover::artifacts(&plumbing)?;
@@ -183,7 +177,7 @@ impl Store {
         };
         let flusher = plumbing.clone();
         spawn("store-flusher", Box::new(move || flusher.run_flusher()))?;
-        for _ in 0..checkers {
+        for _ in 0..plumbing.config.checkers {
             let plumbing = plumbing.clone();
             spawn("store-checker", Box::new(move || plumbing.checkers.run()))?;
         }
@@ -204,8 +198,6 @@ impl Store {
             inner: Arc::new(Inner {
                 plumbing,
                 store_id,
-                policy,
-                min_free,
                 fences,
                 artifacts: Mutex::new(artifacts),
                 models: ModelLocks::default(),
@@ -225,14 +217,6 @@ impl Store {
         }
     }
 
-    /// Completes the rereads of [`Self::wait_for_rereads`] on this thread.
-    pub(crate) fn finish_rereads(&self) {
-        for artifact in self.artifacts() {
-            // The store's threads retry a read that fails here.
-            let _ = artifact.work_off(artifact.checker.ticket(Reason::Doubt), &|_| true);
-        }
-    }
-
     /// Frees the recent blocks and buffers that are no longer used. Call it every few seconds.
     pub(crate) fn trim_memory(&self) {
         self.inner.plumbing.recent.expire(Instant::now());
@@ -244,13 +228,17 @@ impl Store {
     }
 
     /// The random id that the store was given when it was first opened.
-    pub fn store_id(&self) -> &str {
+    pub(crate) fn store_id(&self) -> &str {
         &self.inner.store_id
     }
 
     /// The absolute path of the store's directory.
     pub fn root(&self) -> &Path {
-        &self.inner.plumbing.config.root
+        &self.config().root
+    }
+
+    fn config(&self) -> &StoreConfig {
+        &self.inner.plumbing.config
     }
 
     /// Bytes currently available to this process on the file system.
@@ -259,23 +247,23 @@ impl Store {
     }
 
     /// Size of the filesystem.
-    pub fn capacity_bytes(&self) -> io::Result<u64> {
+    pub(crate) fn capacity_bytes(&self) -> io::Result<u64> {
         space::capacity_bytes(self.root())
     }
 
     /// The highest fencing token ever accepted, across all artifacts.
-    pub fn highest_fence(&self) -> Fence {
+    pub(crate) fn highest_fence(&self) -> Fence {
         self.inner.fences.highest()
     }
 
     /// Durably records the recovery epoch of a master that this node has a session with. Masters and task assignments
     /// from a lower epoch are rejected afterwards. Blocking.
-    pub fn enter_epoch(&self, epoch: u64) -> Result<(), EpochError> {
+    pub(crate) fn enter_epoch(&self, epoch: u64) -> Result<(), EpochError> {
         self.inner.fences.enter_epoch(epoch)
     }
 
     /// Durably records a task assignment's fencing token. Accepts the same token again and rejects a lower one.
-    pub fn obey(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
+    pub(crate) fn obey(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
         self.inner.fences.obey(model, fence)
     }
 
@@ -294,11 +282,6 @@ impl Store {
             .filter(|a| a.closed().is_none())
             .map(|a| self.holding_of(a))
             .collect()
-    }
-
-    /// The inventory entry for `model`, if there is one.
-    pub fn holding(&self, model: &ModelRef) -> Option<Holding> {
-        self.find(model).map(|a| self.holding_of(&a))
     }
 
     fn holding_of(&self, artifact: &Artifact) -> Holding {
@@ -339,14 +322,14 @@ impl Store {
 
     /// Closes and unlists an artifact whose files are deleted or about to be. The caller holds the model's lock.
     fn unlist(&self, artifact: &Artifact, why: &str) {
-        let locks = (artifact.journal.lock(), artifact.directory.lock());
+        let locks = artifact.locks.journal_and_directory();
         let was_published = artifact.is_published();
         artifact.close_state(why.to_owned());
         drop(locks);
         if was_published {
             artifact.abandon_repair();
         }
-        self.inner.artifacts.lock().remove(&artifact.model);
+        self.inner.artifacts.lock().remove(artifact.model());
         self.inner.plumbing.bump();
     }
 
@@ -358,22 +341,26 @@ impl Store {
         };
         if artifact.close("it was removed") {
             self.inner.artifacts.lock().remove(model);
-            recover::discard(&self.inner.plumbing, &artifact.staging)?;
+            recover::discard(&self.inner.plumbing, artifact.layout.staging_path())?;
             self.inner.plumbing.bump();
         }
         Ok(())
     }
 
     /// Removes staging that is not `wanted` and has not been written for `max_age`. Returns the removed models.
-    pub fn expire_staging(&self, max_age: Duration, wanted: impl Fn(&ModelRef) -> bool) -> Vec<ModelRef> {
+    pub(crate) fn expire_staging(
+        &self,
+        max_age: Duration,
+        wanted: impl Fn(&ModelRef) -> bool,
+    ) -> Vec<ModelRef> {
         let artifacts = self.artifacts();
         let mut removed = Vec::new();
         for artifact in artifacts {
-            if artifact.is_published() || wanted(&artifact.model) {
+            if artifact.is_published() || wanted(artifact.model()) {
                 continue;
             }
             let touched = |name| {
-                fs::metadata(artifact.staging.join(name))
+                fs::metadata(artifact.layout.staging_path().join(name))
                     .and_then(|m| m.modified())
                     .ok()
             };
@@ -383,12 +370,12 @@ impl Store {
             if age.is_none_or(|age| age < max_age) {
                 continue;
             }
-            match self.remove_staging(&artifact.model) {
+            match self.remove_staging(artifact.model()) {
                 Ok(()) => {
-                    tracing::info!(model = %artifact.model, age_s = age.map(|a| a.as_secs()), "staging expired");
-                    removed.push(artifact.model.clone());
+                    tracing::info!(model = %artifact.model(), age_s = age.map(|a| a.as_secs()), "staging expired");
+                    removed.push(artifact.model().clone());
                 }
-                Err(error) => tracing::warn!(model = %artifact.model, %error, "expired staging stays"),
+                Err(error) => tracing::warn!(model = %artifact.model(), %error, "expired staging stays"),
             }
         }
         removed

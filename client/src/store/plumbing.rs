@@ -2,7 +2,7 @@
 //! are not yet journaled, with the thread that journals them.
 
 use super::{
-    DirectIo, artifact::Artifact, bulk, checker::Checkers, descriptors::Descriptors, recent::RecentBlocks,
+    artifact::Artifact, bulk, checker::Checkers, descriptors::Descriptors, recent::RecentBlocks,
     types::StoreConfig, writers::WriteWatches,
 };
 use crate::resources::Resources;
@@ -33,7 +33,6 @@ pub(crate) struct StoreContext {
     pub(super) lock: File,
     pub(crate) descriptors: Arc<Descriptors>,
     pub(super) resources: Arc<Resources>,
-    pub(super) direct_io: DirectIo,
     pub(super) recent: Arc<RecentBlocks>,
     pub(super) watches: WriteWatches,
     pub(super) checkers: Checkers,
@@ -71,18 +70,11 @@ impl Drop for StoreContext {
 }
 
 impl StoreContext {
-    pub(crate) fn new(
-        config: StoreConfig,
-        own: PathBuf,
-        lock: File,
-        direct_io: DirectIo,
-        resources: Arc<Resources>,
-    ) -> Self {
+    pub(crate) fn new(config: StoreConfig, own: PathBuf, lock: File, resources: Arc<Resources>) -> Self {
         Self {
             recent: RecentBlocks::new(resources.window.clone(), resources.limits.window_bytes),
             descriptors: Descriptors::new(resources.limits.open_files),
             resources,
-            direct_io,
             watches: WriteWatches::new(),
             config,
             own,
@@ -101,11 +93,11 @@ impl StoreContext {
         }
     }
 
-    pub(crate) fn next_id(&self) -> u64 {
+    pub(super) fn next_id(&self) -> u64 {
         self.next_id.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(crate) fn bump(&self) {
+    pub(super) fn bump(&self) {
         self.changed.send_modify(|n| *n += 1);
     }
 
@@ -138,7 +130,7 @@ impl StoreContext {
     }
 
     /// Queues `artifact` for the flusher, because it has verified blocks to journal.
-    pub(crate) fn dirty(&self, artifact: &Arc<Artifact>) {
+    pub(super) fn dirty(&self, artifact: &Arc<Artifact>) {
         let mut budget = self.budget.lock();
         // Otherwise the flusher already waits for the right deadline.
         let wake = budget.dirty_since.is_none() || self.is_urgent(&budget);
@@ -176,7 +168,7 @@ impl StoreContext {
     }
 
     /// The flusher thread.
-    pub(crate) fn run_flusher(&self) {
+    pub(super) fn run_flusher(&self) {
         let mut not_before = Instant::now();
         let mut budget = self.budget.lock();
         loop {

@@ -1,4 +1,4 @@
-//! Space on the filesystem: asked for before anything is fetched.
+//! Checks that a model fits on the filesystem and within the limits, before any of it is fetched.
 
 use super::{
     QUARANTINE, Store, StoreError,
@@ -11,12 +11,12 @@ use std::{io, path::Path};
 
 const RAMFS_MAGIC: u32 = 0x8584_58f6;
 
-/// For folders, inodes and the store's own files. A transfer that leaves less than this free would fail at
-/// the very end, in a rename or a record, which is the worst place.
+/// Headroom for directories, inodes and the store's own files. Without it, a transfer could fail in its last step: a
+/// rename or the write of a record.
 const METADATA_BYTES: u64 = 1 << 20;
-/// Of the journal and the staged record, per block.
+/// The space that one block takes in the journal and the published record.
 const BYTES_PER_BLOCK: u64 = 128;
-/// Of an inode and a directory entry, per file.
+/// The space that one file's inode and directory entry take.
 const BYTES_PER_FILE: u64 = 512;
 
 /// The filesystem's space at one moment, in bytes.
@@ -94,15 +94,15 @@ pub(crate) fn capacity_bytes(root: &Path) -> io::Result<u64> {
 
 /// The bytes of an artifact's files that are still to be allocated.
 fn data_bytes(artifact: &Artifact) -> u64 {
-    let (dir, manifest) = artifact.staging_tree();
+    let (dir, manifest) = artifact.dir.staging_tree();
     let total: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
     total.saturating_sub(tree::allocated_bytes(dir, manifest))
 }
 
 fn overhead_bytes(artifact: &Artifact) -> u64 {
     METADATA_BYTES
-        + u64::from(artifact.blocks.len()) * BYTES_PER_BLOCK
-        + artifact.manifest.files.len() as u64 * BYTES_PER_FILE
+        + u64::from(artifact.blocks().len()) * BYTES_PER_BLOCK
+        + artifact.layout.files().len() as u64 * BYTES_PER_FILE
 }
 
 impl Store {
@@ -120,7 +120,7 @@ impl Store {
         Ok(Space {
             booked,
             free: self.free_bytes()?,
-            min_free: self.inner.min_free.bytes(self.capacity_bytes()?),
+            min_free: self.config().min_free.bytes(self.capacity_bytes()?),
         })
     }
 
@@ -133,7 +133,7 @@ impl Store {
         // A transfer that already has its space may finish.
         if shortage_bytes > 0 && data_bytes > 0 {
             let error = BelowMinFree {
-                model: artifact.model.clone(),
+                model: artifact.model().clone(),
                 needed_bytes,
                 free_bytes: space.unbooked(),
                 min_free_bytes: space.min_free,
@@ -152,7 +152,7 @@ impl Store {
 
     pub(super) fn disk_full(&self, artifact: &Artifact, needed_bytes: u64, free_bytes: u64) -> StoreError {
         StoreError::DiskFull {
-            model: Box::new(artifact.model.clone()),
+            model: Box::new(artifact.model().clone()),
             needed_bytes,
             free_bytes,
             path: self.root().to_owned(),
@@ -163,7 +163,7 @@ impl Store {
     /// programs filled the disk. A filesystem that cannot be examined counts as within `--min-free`. Blocking.
     pub(crate) fn deficit_bytes(&self) -> u64 {
         let over_limit = self
-            .inner
+            .config()
             .policy
             .max_bytes
             .map_or(0, |max| self.used_bytes(None).saturating_sub(max));
@@ -172,9 +172,9 @@ impl Store {
 
     /// Space for new models: the free and unreserved bytes above `--min-free`, or within the store's limit if that is
     /// less.
-    pub fn available_bytes(&self) -> io::Result<u64> {
+    pub(crate) fn available_bytes(&self) -> io::Result<u64> {
         let within_limit = self
-            .inner
+            .config()
             .policy
             .max_bytes
             .map(|max| max.saturating_sub(self.used_bytes(None)));
@@ -182,7 +182,7 @@ impl Store {
     }
 
     pub(crate) fn evicts(&self) -> bool {
-        self.inner.policy.evict
+        self.config().policy.evict
     }
 
     /// The bytes that count towards the limit. Staging counts in full, because its space is reserved.
@@ -196,19 +196,19 @@ impl Store {
             .filter_map(|entry| entry.ok()?.metadata().ok())
             .filter(|meta| meta.is_file());
         models
-            .map(|artifact| artifact.size_bytes)
+            .map(|artifact| artifact.layout.size_bytes())
             .chain(files.map(|meta| meta.len()))
             .sum()
     }
 
     pub(super) fn check_limit(&self, artifact: &Artifact) -> Result<(), StoreError> {
-        let Some(max_bytes) = self.inner.policy.max_bytes else {
+        let Some(max_bytes) = self.config().policy.max_bytes else {
             return Ok(());
         };
-        match (self.used_bytes(Some(artifact)) + artifact.size_bytes).saturating_sub(max_bytes) {
+        match (self.used_bytes(Some(artifact)) + artifact.layout.size_bytes()).saturating_sub(max_bytes) {
             0 => Ok(()),
             excess_bytes => Err(StoreError::OverLimit {
-                model: Box::new(artifact.model.clone()),
+                model: Box::new(artifact.model().clone()),
                 max_bytes,
                 excess_bytes,
             }),
@@ -218,7 +218,7 @@ impl Store {
     /// Decides whether a repair has space for replacement files.
     pub(super) fn plan_repair(&self, artifact: &Artifact) {
         let files = artifact.damaged_files().into_iter();
-        let needed_bytes: u64 = files.map(|index| artifact.manifest.files[index].size_bytes).sum();
+        let needed_bytes: u64 = files.map(|index| artifact.layout.files()[index].size_bytes).sum();
         let fits = || {
             self.available_bytes()
                 .is_ok_and(|free| free >= needed_bytes + METADATA_BYTES)
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bookings_and_the_minimum_are_not_available() {
+    fn reserved_space_and_min_free_are_not_available() {
         // Free, booked and --min-free; then available, the deficit, and the shortage for 30 more bytes.
         for (free, booked, min_free, expected) in [
             (100, 20, 0, (80, 0, 0)),

@@ -10,24 +10,29 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 use std::{fmt, ops::Range, path::PathBuf, sync::Arc, time::Duration};
 
-/// Default limit on bytes that are verified but not yet journaled, and so can be lost if the process is killed (DESIGN
-/// §9 allows 64 MiB per node).
-pub const UNJOURNALED_LIMIT_BYTES: u64 = 64 << 20;
+/// Default limit on bytes that are verified but not yet journaled, and so can be lost if the process is killed.
+const UNJOURNALED_LIMIT_BYTES: u64 = 64 << 20;
 /// Default maximum time before a verified block is journaled, while less than a batch is pending. Long enough for many
 /// blocks to share one sync, and short enough that a slow transfer loses very little in a crash.
-pub const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
-/// Default age at which staging that no task needs is removed.
-pub const STAGING_MAX_AGE: Duration = Duration::from_secs(24 * 3600);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Where the store lives and how it behaves.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     /// The directory that holds the models, and the store's own files in `.mooncake`. Created if missing.
     pub root: PathBuf,
-    /// See [`UNJOURNALED_LIMIT_BYTES`].
+    /// The most bytes that may be verified but not yet journaled, and so be lost if the process is killed.
     pub unjournaled_limit_bytes: u64,
-    /// See [`FLUSH_INTERVAL`].
+    /// The longest time before a verified block is journaled.
     pub flush_interval: Duration,
+    /// `--max-store-size` and `--evict`.
+    pub policy: SpacePolicy,
+    /// The space to leave free on the filesystem.
+    pub min_free: MinFree,
+    /// When writes bypass the page cache.
+    pub direct_io: DirectIo,
+    /// The number of threads that reread published blocks.
+    pub checkers: usize,
 }
 
 impl StoreConfig {
@@ -37,25 +42,6 @@ impl StoreConfig {
             root: root.into(),
             unjournaled_limit_bytes: UNJOURNALED_LIMIT_BYTES,
             flush_interval: FLUSH_INTERVAL,
-        }
-    }
-}
-
-/// Everything that a store is opened with.
-#[derive(Clone, Debug)]
-pub(crate) struct StoreOptions {
-    pub(crate) config: StoreConfig,
-    pub(crate) policy: SpacePolicy,
-    pub(crate) min_free: MinFree,
-    pub(crate) direct_io: DirectIo,
-    /// Threads that reread published blocks.
-    pub(crate) checkers: usize,
-}
-
-impl From<StoreConfig> for StoreOptions {
-    fn from(config: StoreConfig) -> Self {
-        Self {
-            config,
             policy: SpacePolicy::default(),
             min_free: MinFree::default(),
             direct_io: match super::crash::broken("store::direct_io") {
@@ -109,7 +95,7 @@ impl From<Fence> for pb::session::Fence {
     }
 }
 
-/// The arguments of [`Store::begin`](super::Store::begin).
+/// The arguments of `Store::begin_staging`.
 #[derive(Clone, Debug)]
 pub struct NewArtifact {
     /// The model version. Must equal the manifest's.
@@ -143,7 +129,7 @@ pub enum ArtifactState {
 pub struct Holding {
     /// The model version.
     pub model: ModelRef,
-    /// The generation passed to the latest [`Store::begin`](super::Store::begin).
+    /// The generation passed to the latest `Store::begin_staging`.
     pub generation: u64,
     /// [`Manifest::digest`].
     pub manifest_digest: Digest,
@@ -163,7 +149,7 @@ pub struct Holding {
 
 /// Where an object's bytes are in its artifact.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ObjectRange {
+pub(crate) struct ObjectRange {
     /// Index of the file.
     pub file: usize,
     /// The object's byte range within the file.

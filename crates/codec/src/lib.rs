@@ -7,10 +7,11 @@
 #![forbid(unsafe_code)]
 
 mod block;
+pub mod safetensors;
 mod tensors;
 
 pub use block::{DecodeError, Decoder, Encoder, SCRATCH_BYTES};
-pub use tensors::{BaseIndex, Format, GgufHeader, Tensors, gguf_length};
+pub use tensors::{BaseIndex, Format, GgufHeader, Tensors};
 
 /// How the numbers of a tensor are stored. All are little-endian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,7 +32,7 @@ pub enum Element {
 
 impl Element {
     /// Bytes of one number.
-    pub const fn width(self) -> usize {
+    const fn width(self) -> usize {
         match self {
             Self::Byte => 1,
             Self::Bits16 | Self::Bf16 => 2,
@@ -51,7 +52,7 @@ pub struct Location {
 }
 
 impl Location {
-    /// From its fields.
+    /// The position at `offset` in a file.
     pub const fn new(file: u32, offset: u64) -> Self {
         Self { file, offset }
     }
@@ -64,16 +65,16 @@ impl Location {
 /// A run of bytes of one tensor within a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// Its bytes.
+    /// The length in bytes.
     pub len: usize,
-    /// What they hold.
+    /// The type of the numbers.
     pub element: Element,
     /// Where the base has the same part of the same tensor.
     pub base: Option<Location>,
 }
 
 impl Span {
-    /// From its fields.
+    /// A span of `len` bytes.
     pub const fn new(len: usize, element: Element, base: Option<Location>) -> Self {
         Self { len, element, base }
     }

@@ -52,13 +52,13 @@ fn a_copy_whose_record_was_removed_can_be_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = publish(&store, &usual());
-    fs::remove_file(artifact.staged_record()).unwrap();
+    fs::remove_file(artifact.layout.published_record_path()).unwrap();
     store.delete(artifact.model(), Fence::default()).unwrap();
-    assert!(!artifact.final_path.exists());
+    assert!(!artifact.final_path().exists());
 }
 
 #[test]
-fn a_store_that_cannot_be_used_says_what_to_do() {
+fn unusable_store_reports_a_remedy() {
     for name in ["store", "fences"] {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path());
@@ -81,7 +81,7 @@ fn a_store_that_cannot_be_used_says_what_to_do() {
 }
 
 #[test]
-fn space_is_asked_for_first() {
+fn space_is_checked_before_the_transfer() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let free = store.free_bytes().unwrap();
@@ -116,12 +116,13 @@ fn space_is_asked_for_first() {
 
     // Begun: it is really taken.
     let artifact = store.begin(new(&manifest("m", &[("f", 8 << 20)]))).unwrap();
-    let taken = tree::allocated_bytes(&artifact.dir, &artifact.manifest) + artifact.unallocated_bytes();
+    let taken =
+        tree::allocated_bytes(artifact.dir.handle(), artifact.manifest()) + artifact.unallocated_bytes();
     assert_eq!(taken, 8 << 20);
 }
 
 #[test]
-fn errors_say_what_and_where_and_have_codes() {
+fn errors_have_a_cause_a_path_and_a_code() {
     use rustix::io::Errno;
     for (errno, code, retry) in [
         (Errno::NOSPC, "disk_full", false),
@@ -143,7 +144,7 @@ fn errors_say_what_and_where_and_have_codes() {
 }
 
 #[test]
-fn staged_copies_are_looked_at_when_the_store_opens() {
+fn published_copies_are_checked_when_the_store_opens() {
     type Harm = fn(&Path);
     let cases: [(&str, Harm, bool); 6] = [
         ("untouched", |_| (), true),
@@ -214,7 +215,7 @@ fn set_time(path: &Path) {
 }
 
 #[test]
-fn a_staged_copy_that_goes_while_we_run_is_fetched_again() {
+fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -268,7 +269,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn damaged_records_hide_nothing_else() {
+fn damaged_record_does_not_affect_other_models() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let models = ["a", "b", "c", "d"].map(|id| manifest(id, &[("f", 300_000)]));
@@ -296,7 +297,7 @@ fn damaged_records_hide_nothing_else() {
         .collect();
     assert_eq!(held, ["b", "d"]);
     check_folder(
-        &publish(&store, &models[0]).final_path,
+        publish(&store, &models[0]).final_path(),
         &store.find(&models[0].model).unwrap(),
     );
     assert_eq!(store.begin(new(&models[2])).unwrap().have_count(), 0);
@@ -341,7 +342,10 @@ fn fences_are_kept_per_model() {
     drop(store);
     let store = open(dir.path());
     assert_eq!(store.highest_fence(), fence(1, 3));
-    assert_eq!(store.holding(&m.model).unwrap().fence, fence(1, 3));
+    assert_eq!(
+        store.holding_of(&store.find(&m.model).unwrap()).fence,
+        fence(1, 3)
+    );
     assert!(matches!(
         store.obey(&m.model, fence(1, 2)),
         Err(FenceError::Stale { .. })
@@ -349,7 +353,7 @@ fn fences_are_kept_per_model() {
 }
 
 #[test]
-fn a_model_of_empty_files_is_a_model() {
+fn model_with_only_empty_files_is_published() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&manifest("e", &[("a", 0), ("b/c", 0)]))).unwrap();
@@ -409,8 +413,8 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
 
     // The same at start: neither offered nor moved, and there again once it can be examined.
     let plumbing = store.inner.plumbing.clone();
-    let record = artifact.staged_record();
-    let looked = without_descriptors(|| recover::staged(&plumbing, &record, None).map(|a| a.is_some()));
+    let record = artifact.layout.published_record_path();
+    let looked = without_descriptors(|| recover::staged(&plumbing, record, None).map(|a| a.is_some()));
     assert!(looked.is_err() && path.exists() && record.exists());
     store.inner.artifacts.lock().clear();
     assert_eq!(store.begin(new(&usual())).unwrap().state(), staged);
@@ -439,7 +443,7 @@ fn stray_files_do_not_stop_the_store() {
 }
 
 #[test]
-fn links_put_in_the_way_lead_nowhere() {
+fn symbolic_links_are_not_followed() {
     let dir = tempfile::tempdir().unwrap();
     let elsewhere = tempfile::tempdir().unwrap();
     let store = open(dir.path());
@@ -448,8 +452,8 @@ fn links_put_in_the_way_lead_nowhere() {
     fs::remove_dir_all(data.join("sub")).unwrap();
     std::os::unix::fs::symlink(elsewhere.path(), data.join("sub")).unwrap();
     fs::create_dir(elsewhere.path().join("dir")).unwrap();
-    assert!(tree::create(&artifact.dir, &artifact.manifest).is_err());
-    assert!(tree::sync_folders(&artifact.dir, &artifact.manifest, || (), || ()).is_err());
+    assert!(tree::create(artifact.dir.handle(), artifact.manifest()).is_err());
+    assert!(tree::sync_folders(artifact.dir.handle(), artifact.manifest(), || (), || ()).is_err());
     assert!(artifact.write_own_block(3, &bytes(&artifact, 3, 0)).is_err());
     assert_eq!(
         fs::read_dir(elsewhere.path().join("dir")).unwrap().count(),
@@ -459,7 +463,7 @@ fn links_put_in_the_way_lead_nowhere() {
 }
 
 #[test]
-fn resuming_looks_at_the_final_name_too() {
+fn resuming_checks_the_final_path() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     store.begin(new(&usual())).unwrap();
@@ -473,7 +477,7 @@ fn resuming_looks_at_the_final_name_too() {
 }
 
 #[test]
-fn many_who_ask_for_the_root_compute_it_once() {
+fn concurrent_callers_compute_the_root_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();

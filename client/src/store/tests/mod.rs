@@ -1,4 +1,4 @@
-//! What the store promises, seen from outside, in one process. Crashes are in `tests/store_crash.rs`.
+//! Tests of the store's guarantees within one process. The crash tests are in `tests/store_crash`.
 
 mod adopt;
 mod direct;
@@ -182,7 +182,7 @@ fn from_the_first_block_to_the_published_folder() {
         ),
         (5, 0, 0)
     );
-    assert!(artifact.seal_if_whole().is_none() && artifact.digests().is_none());
+    assert!(artifact.seal_if_whole().is_none());
     assert!(artifact.read_block(0).is_err() && artifact.block_file(9).is_err());
     assert!(artifact.object("nowhere").is_none());
 
@@ -269,7 +269,7 @@ fn from_the_first_block_to_the_published_folder() {
 }
 
 #[test]
-fn what_does_not_match_is_not_taken() {
+fn mismatched_blocks_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -299,7 +299,7 @@ fn what_does_not_match_is_not_taken() {
             .write_block(b as u32, digest, &bytes(&artifact, b as u32, 0))
             .unwrap();
     }
-    assert_eq!(artifact.digests().unwrap(), digests);
+    assert_eq!(artifact.locks.state().held().digests(), digests);
     let own = artifact.seal_if_whole().unwrap();
     for wrong in [
         Seal {
@@ -330,7 +330,7 @@ fn what_does_not_match_is_not_taken() {
 }
 
 #[test]
-fn nonsense_is_refused_before_anything_is_written() {
+fn invalid_assignment_is_rejected_before_anything_is_written() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let good = usual();
@@ -400,7 +400,7 @@ fn resumes_and_refetches_only_what_was_damaged_while_down() {
 }
 
 #[test]
-fn recovered_blocks_are_offered_without_a_new_order() {
+fn recovered_blocks_are_offered_without_a_new_assignment() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let seal = fill(&store.begin(new(&usual())).unwrap());
@@ -469,7 +469,7 @@ fn another_manifest_or_layout_replaces_staging() {
 }
 
 #[test]
-fn what_is_under_the_final_name_is_never_replaced() {
+fn existing_entry_at_the_final_path_is_never_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
@@ -527,7 +527,7 @@ fn forgotten_blocks_stay_forgotten() {
 
 /// A publish keeps an artifact's journal for as long as it syncs all files.
 #[test]
-fn a_journal_in_use_keeps_no_other_artifact_waiting() {
+fn locked_journal_does_not_delay_other_artifacts() {
     let dir = tempfile::tempdir().unwrap();
     let config = StoreConfig {
         unjournaled_limit_bytes: 3 * u64::from(BLOCK),
@@ -540,7 +540,7 @@ fn a_journal_in_use_keeps_no_other_artifact_waiting() {
         store.begin(new(&manifest(name, &files))).unwrap()
     };
     let (used, other) = (begin("used"), begin("other"));
-    let journal = used.journal.lock();
+    let journal = used.locks.journal();
     used.write_own_block(0, &bytes(&used, 0, 0)).unwrap();
     let (done, ended) = std::sync::mpsc::channel();
     let writer = other.clone();
@@ -565,7 +565,7 @@ fn a_journal_in_use_keeps_no_other_artifact_waiting() {
 }
 
 #[test]
-fn a_rehash_shows_as_it_goes_and_ends_once_whoever_takes_part() {
+fn rehash_reports_progress_and_ends_once_with_any_number_of_threads() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let first = store.begin(new(&usual())).unwrap();
@@ -574,7 +574,7 @@ fn a_rehash_shows_as_it_goes_and_ends_once_whoever_takes_part() {
     flip(&staging_file(dir.path(), &usual(), "a.bin"), u64::from(BLOCK) + 5);
     // No thread of the start knows of this one.
     first.close("for the test");
-    let artifact = store.begin_unhashed(new(&usual())).unwrap();
+    let artifact = store.begin_staging(new(&usual()), &Reusable::default()).unwrap();
     assert_eq!((artifact.have_count(), artifact.rehashed()), (0, false));
     assert_eq!(artifact.rehash_step(1), Rehash::More);
     assert_eq!((artifact.have_count(), artifact.rehashed()), (1, false));
@@ -616,7 +616,7 @@ fn a_small_budget_delays_writers_but_never_stops_them() {
     added.sort();
     assert_eq!(added, (0..40).collect::<Vec<_>>(), "each block once");
     // At most the budget is not in the journal.
-    let journal = fs::read(artifact.staging.join(JOURNAL)).unwrap();
+    let journal = fs::read(artifact.layout.staging_path().join(JOURNAL)).unwrap();
     assert!(
         (journal.len() - 64) / 44 >= 39,
         "{} bytes of journal",
@@ -643,10 +643,10 @@ fn check_folder_bytes(artifact: &Artifact) {
 }
 
 fn open_without_checkers(root: &Path, direct_io: DirectIo) -> Store {
-    let options = StoreOptions {
+    let config = StoreConfig {
         direct_io,
         checkers: 0,
-        ..StoreConfig::new(root).into()
+        ..StoreConfig::new(root)
     };
-    Store::new(options, Resources::new(crate::compat::default_limits())).unwrap()
+    Store::new(config, testing::default_resources()).unwrap()
 }

@@ -1,7 +1,7 @@
 //! Seeded histories of the real store, with outside damage, compared with what is on the disk.
 
 use super::*;
-use crate::store::{artifact::Place, version::Stamp};
+use crate::store::{state::Place, version::Stamp};
 use rand::{RngExt as _, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use std::sync::atomic::AtomicU64;
 
@@ -122,8 +122,8 @@ impl World {
 
     fn write(&mut self, share: f64) {
         let Some(task) = &self.task else { return };
-        for block in (0..task.blocks.len()).filter(|_| self.random.random_bool(share)) {
-            let range = task.block_range(block);
+        for block in (0..task.blocks().len()).filter(|_| self.random.random_bool(share)) {
+            let range = task.layout.block_range(block);
             let _ = task.write_own_block(
                 block,
                 &self.truth[range.file][range.offset as usize..][..range.len as usize],
@@ -237,8 +237,8 @@ impl World {
         let Some(copy) = self.store().find(&self.manifest.model) else {
             return Ok(());
         };
-        let block = self.random.random_range(0..copy.blocks.len());
-        let range = copy.block_range(block);
+        let block = self.random.random_range(0..copy.blocks().len());
+        let range = copy.layout.block_range(block);
         let is_true = |bytes: Vec<u8>| self.truth[range.file][range.offset as usize..].starts_with(&bytes);
         ensure(
             copy.read_verified(block).map_or(true, is_true),
@@ -344,7 +344,7 @@ fn first_violation() -> Option<String> {
 }
 
 #[test]
-fn no_history_gives_a_wrong_byte() {
+fn random_histories_never_serve_a_wrong_byte() {
     assert_eq!(first_violation(), None);
 }
 
