@@ -1,14 +1,10 @@
 //! `certs`: keeps a cluster's certificate authority and certificates in a directory.
 
-use crate::{
-    atomic_file,
-    authority::{Authority, CA_LIFETIME, generate_key},
-    cli::parse_node,
-    error::Failure,
-};
+use crate::{atomic_file, cli::parse_node, error::Failure};
 use clap::{Args, Subcommand};
 use mooncake_proto::text::escape;
 use mooncake_runtime::{input, units};
+use mooncake_tls::authority::{Authority, CA_LIFETIME, generate_key};
 use mooncake_tls::{ANY_NODE, Identity, read_certificates, read_pem};
 use rcgen::KeyPair;
 use rustls::pki_types::ServerName;

@@ -1,26 +1,22 @@
 //! The command line as it is typed.
-// Doc comments are the help texts here; flattened groups of options have none of their own.
-#![allow(missing_docs)]
+// Doc comments are the help texts here.
 
 mod cluster;
-pub(crate) mod help;
+mod help;
 mod lifecycle;
 
-pub use crate::compat::{Cli, Command};
 pub use cluster::*;
-pub use lifecycle::{
-    DeleteArgs, Group, ModelFilter, ModelName, ModelsCommand, NewJobArgs, NodesCommand, RemoveArgs,
-};
+pub use lifecycle::{DeleteArgs, Group, ModelName, ModelsCommand, NewJobArgs, NodesCommand};
 
 use crate::{api::Api, credentials::CredentialFlags, error::Failure};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use mooncake_model_files::Weights;
 use mooncake_proto::{
     api::{JobStatus, ModelSpec},
     ids::{JobId, NodeId},
 };
 use mooncake_runtime::units::{positive_duration as parse_duration, positive_size as parse_size};
-use std::{path::PathBuf, time::Duration};
+use std::{ffi::OsString, path::PathBuf, time::Duration};
 use url::Url;
 
 const EXAMPLES: &str = "\
@@ -42,11 +38,29 @@ Failed requests are retried at the other endpoints. Retries never create a secon
 /// Puts models on a fleet of nodes, and keeps them there.
 #[derive(Debug, Parser)]
 #[command(name = "mooncakectl", version = mooncake_runtime::version(), after_help = EXAMPLES, after_long_help = EXAMPLES)]
-pub(crate) struct Arguments {
+pub(crate) struct Cli {
     #[command(flatten)]
     pub globals: Globals,
     #[command(subcommand)]
-    pub action: Action,
+    pub command: Command,
+}
+
+impl Cli {
+    /// The definition of the command line, with its help arranged by task.
+    pub fn definition() -> clap::Command {
+        help::arrange(Self::command())
+    }
+
+    /// Parses a command line that starts with the program's name.
+    pub fn from_arguments(
+        arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+    ) -> Result<Self, clap::Error> {
+        let mut definition = Self::definition();
+        let matches = definition
+            .try_get_matches_from_mut(arguments)
+            .map_err(|error| help::suggest_subcommands(&Self::definition(), error))?;
+        Self::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))
+    }
 }
 
 #[derive(Debug, Args)]
@@ -119,13 +133,13 @@ impl Globals {
 
 /// Every command, in the order of the help text.
 #[derive(Debug, Subcommand)]
-pub(crate) enum Action {
+pub(crate) enum Command {
     /// Create manifests
     #[command(subcommand)]
     Manifest(ManifestCommand),
     /// Distribute a model from a URL, directory, file or manifest
     #[command(after_help = DISTRIBUTE_EXAMPLES)]
-    Distribute(Box<WithWeights<DistributeArgs>>),
+    Distribute(Box<DistributeArgs>),
     /// List, watch, retry and cancel jobs
     #[command(alias = "job")]
     Jobs {
@@ -139,7 +153,7 @@ pub(crate) enum Action {
     #[command(alias = "model")]
     Models(Group<ModelsCommand>),
     /// Manage the masters: status, membership, backups and failover drills
-    Cluster(Group<ClusterAction>),
+    Cluster(Group<ClusterCommand>),
     /// Create and renew TLS certificates
     #[command(subcommand)]
     Certs(crate::certs::Command),
@@ -284,22 +298,6 @@ pub struct FilterArgs {
     pub keep_metadata: bool,
 }
 
-/// A command's arguments, and its options for weights.
-#[derive(Debug, Args)]
-pub struct WithWeights<A: Args> {
-    #[command(flatten)]
-    pub(crate) args: A,
-    /// Keep one format of weights: auto, safetensors, pytorch, onnx, gguf:Q4_K_M, ... [default: all of them]
-    #[arg(long, value_name = "FORMAT")]
-    pub(crate) weights: Option<Weights>,
-    /// Send only the differences from this staged model, such as a fine-tune's parent [default: another version of the model]
-    #[arg(long, value_name = "MODEL")]
-    pub(crate) base: Option<String>,
-    /// Detached OpenSSF signature of the source, staged as model.sig
-    #[arg(long, value_name = "PATH", value_parser = mooncake_runtime::input::path())]
-    pub(crate) signature: Option<PathBuf>,
-}
-
 /// `distribute …`.
 #[derive(Debug, Args)]
 pub struct DistributeArgs {
@@ -349,6 +347,15 @@ pub struct DistributeArgs {
     pub filter: FilterArgs,
     #[command(flatten)]
     pub output: OutputArgs,
+    /// Keep one format of weights: auto, safetensors, pytorch, onnx, gguf:Q4_K_M, ... [default: all of them]
+    #[arg(long, value_name = "FORMAT")]
+    pub weights: Option<Weights>,
+    /// Send only the differences from this staged model, such as a fine-tune's parent [default: another version of the model]
+    #[arg(long, value_name = "MODEL")]
+    pub base: Option<String>,
+    /// Detached OpenSSF signature of the source, staged as model.sig
+    #[arg(long, value_name = "PATH", value_parser = mooncake_runtime::input::path())]
+    pub signature: Option<PathBuf>,
 }
 
 /// `jobs …`.
@@ -486,11 +493,10 @@ pub(crate) fn parse_label(text: &str) -> Result<(String, String), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory;
 
     #[test]
     fn the_definition_is_consistent() {
-        Cli::command().debug_assert();
+        Cli::definition().debug_assert();
     }
 
     #[test]
@@ -522,7 +528,7 @@ mod tests {
     #[test]
     fn endpoints_are_given_by_repetition_or_commas() {
         let parse = |args: &[&str]| {
-            Cli::try_parse_from([&["mooncakectl"], args].concat()).map(|c| c.endpoints().len())
+            Cli::from_arguments([&["mooncakectl"], args].concat()).map(|c| c.globals.endpoints().len())
         };
         assert_eq!(
             parse(&["--endpoint", "a:1", "--endpoint", "b:2", "nodes"]).unwrap(),

@@ -2,7 +2,7 @@
 
 use crate::{
     api::Api,
-    cli::{ClusterCommand, Format, OutputArgs, SnapshotCommand},
+    cli::{ClusterCommand, Format, Globals, Group, SnapshotCommand},
     error::Failure,
     output,
 };
@@ -32,16 +32,18 @@ const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two remarks about how far it is.
 const REMARK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs a command of this group.
-pub async fn run(
-    command: &ClusterCommand,
-    api: impl Fn() -> Result<Api, Failure>,
-    json: bool,
-) -> Result<(), Failure> {
-    let format = |args: &OutputArgs| if json { Format::Json } else { args.output };
+pub async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<(), Failure> {
+    let (api, format) = (|| cli.api(), |args| cli.format(args));
+    let Some(command) = &group.command else {
+        return print_status(&api()?, format(&group.output), false, None).await;
+    };
     match command {
-        ClusterCommand::Status(args) => print_status(&api()?, format(args), false, None).await,
-        ClusterCommand::Health { check, output } => print_status(&api()?, format(output), *check, None).await,
+        ClusterCommand::Status {
+            check,
+            output,
+            min_tolerance,
+        } => print_status(&api()?, format(output), *check, *min_tolerance).await,
+        ClusterCommand::Drill(args) => crate::drill::run(cli, args).await,
         ClusterCommand::SetAddress {
             id,
             rpc_address,
@@ -104,10 +106,10 @@ pub async fn run(
             output::print(format(output), &answer, output::membership);
             Ok(())
         }
-        ClusterCommand::Snapshot(SnapshotCommand::Save { file, stale, output }) => {
-            let info = unless_interrupted(save(&api()?, file, *stale)).await?;
-            eprintln!("mooncakectl: wrote {}", file.display());
-            output::print(format(output), &info, output::backup);
+        ClusterCommand::Snapshot(SnapshotCommand::Save(args)) | ClusterCommand::Backup(args) => {
+            let info = unless_interrupted(save(&api()?, &args.file, args.stale)).await?;
+            eprintln!("mooncakectl: wrote {}", args.file.display());
+            output::print(format(&args.output), &info, output::backup);
             Ok(())
         }
         ClusterCommand::Snapshot(SnapshotCommand::Status { file, output }) => {
@@ -117,7 +119,7 @@ pub async fn run(
     }
 }
 
-pub(crate) async fn print_status(
+async fn print_status(
     api: &Api,
     format: Format,
     check: bool,

@@ -82,19 +82,14 @@ impl Input<'_> {
     }
 }
 
-pub async fn run(
-    api: &Api,
-    args: &DistributeArgs,
-    (weights, base, signature): (Option<&Weights>, Option<&str>, Option<&Path>),
-    format: Format,
-) -> Result<(), Failure> {
-    let signature = signature.map(Detached::read).transpose()?;
-    let base = models::find_base(api, base).await?;
+pub async fn run(api: &Api, args: &DistributeArgs, format: Format) -> Result<(), Failure> {
+    let signature = args.signature.as_deref().map(Detached::read).transpose()?;
+    let base = models::find_base(api, args.base.as_deref()).await?;
     let input = Input {
         what: &args.what,
         model: &args.model,
         filter: &args.filter,
-        weights,
+        weights: args.weights.as_ref(),
         signature: signature.as_ref(),
         dry_run: args.dry_run,
     };

@@ -1,7 +1,6 @@
 //! `mooncakectl man`: manual pages, generated from the command-line definition.
 
-use crate::{cli::Globals, error::Failure};
-use clap::CommandFactory;
+use crate::error::Failure;
 use std::path::PathBuf;
 
 #[derive(Debug, clap::Subcommand)]
@@ -14,8 +13,8 @@ pub enum Command {
     },
 }
 
-pub async fn run(_cli: &Globals, Command::Man { dir }: &Command) -> Result<(), Failure> {
+pub fn run(definition: clap::Command, Command::Man { dir }: &Command) -> Result<(), Failure> {
     std::fs::create_dir_all(dir)
-        .and_then(|()| clap_mangen::generate_to(crate::cli::Cli::command(), dir))
+        .and_then(|()| clap_mangen::generate_to(definition, dir))
         .map_err(|e| Failure::usage(format!("cannot write manual pages to {}: {e}", dir.display())))
 }

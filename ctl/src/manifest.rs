@@ -26,13 +26,8 @@ use url::Url;
 /// Read buffer per hashing thread.
 const READ_BYTES: usize = 256 << 10;
 
-/// Hashes `folder`, with a progress bar on a terminal. Warnings go to standard error.
-pub fn create(folder: &Path, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
-    create_filtered(folder, args, &FilterArgs::default())
-}
-
-/// Like [`create`], for the files that `filter` selects.
-pub fn create_filtered(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
+/// Hashes the files that `filter` selects, with a progress bar on a terminal. Warnings go to standard error.
+pub fn create(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
     let tree = list(path, self::filter(filter)?, args)?;
     output::warn(&tree.warnings);
     hash_tree(&tree, args)
@@ -221,7 +216,7 @@ mod tests {
     #[test]
     fn everything_in_the_folder_is_in_the_manifest() {
         let (_dir, root) = folder();
-        let spec = create(&root, &ModelArgs::default()).unwrap();
+        let spec = create(&root, &ModelArgs::default(), &FilterArgs::default()).unwrap();
         assert_eq!(
             paths(&spec),
             [
@@ -252,7 +247,12 @@ mod tests {
     #[test]
     fn the_revision_is_the_content() {
         let (_dir, root) = folder();
-        let revision = |root: &Path| create(root, &ModelArgs::default()).unwrap().revision.unwrap();
+        let revision = |root: &Path| {
+            create(root, &ModelArgs::default(), &FilterArgs::default())
+                .unwrap()
+                .revision
+                .unwrap()
+        };
         let first = revision(&root);
         assert_eq!(first, "347de41d1d50", "as in earlier releases");
         let moved = root.with_file_name("elsewhere");
@@ -271,7 +271,7 @@ mod tests {
             chunk_size: Some(1000),
             ..ModelArgs::default()
         };
-        let spec = create(&root, &args).unwrap();
+        let spec = create(&root, &args, &FilterArgs::default()).unwrap();
         let files = spec.files.as_ref().unwrap();
         let url = files[4].download_url.as_deref();
         assert_eq!(
@@ -288,7 +288,7 @@ mod tests {
         let blob = dir.path().join("blob");
         fs::write(&blob, "linked").unwrap();
         symlink(&blob, root.join("link.bin")).unwrap();
-        let spec = create(&root, &ModelArgs::default()).unwrap();
+        let spec = create(&root, &ModelArgs::default(), &FilterArgs::default()).unwrap();
         let link = spec
             .files
             .unwrap()
@@ -302,7 +302,7 @@ mod tests {
         );
         symlink("nowhere", root.join("broken")).unwrap();
         assert!(
-            create(&root, &ModelArgs::default())
+            create(&root, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap_err()
                 .to_string()
                 .contains("broken")
@@ -310,7 +310,7 @@ mod tests {
         fs::remove_file(root.join("broken")).unwrap();
         symlink(&root, root.join("loop")).unwrap();
         assert!(
-            create(&root, &ModelArgs::default())
+            create(&root, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap_err()
                 .to_string()
                 .contains("loop")
@@ -321,13 +321,17 @@ mod tests {
     fn folders_that_are_none() {
         let (dir, root) = folder();
         assert!(matches!(
-            create(&dir.path().join("missing"), &ModelArgs::default()),
+            create(
+                &dir.path().join("missing"),
+                &ModelArgs::default(),
+                &FilterArgs::default()
+            ),
             Err(Failure::Usage(_))
         ));
         let empty = dir.path().join("nothing");
         fs::create_dir(&empty).unwrap();
         assert!(
-            create(&empty, &ModelArgs::default())
+            create(&empty, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap_err()
                 .to_string()
                 .contains("holds no file")
@@ -335,7 +339,7 @@ mod tests {
         let control = root.join("bell\u{7}");
         fs::write(&control, "x").unwrap();
         assert!(
-            create(&root, &ModelArgs::default())
+            create(&root, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap_err()
                 .to_string()
                 .contains("control character")

@@ -24,14 +24,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
     match command {
-        None | Some(ModelsCommand::List) => {
+        None | Some(ModelsCommand::List { node: None }) => {
             output::print(format, &api.models(None).await?, output::model_list)
         }
-        Some(ModelsCommand::ListMatching(filter)) => {
-            let list = match &filter.node {
-                Some(node) => api.models_on(&api.node(node).await?.node_id).await?,
-                None => api.models(None).await?,
-            };
+        Some(ModelsCommand::List { node: Some(node) }) => {
+            let list = api.models_on(&api.node(node).await?.node_id).await?;
             output::print(format, &list, output::model_list)
         }
         Some(ModelsCommand::Get(name)) => {

@@ -79,31 +79,22 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
             }
         }
         Some(NodesCommand::Label(command)) => crate::labels::run(api, command, format).await?,
-        Some(NodesCommand::Remove { node, force }) => {
-            remove_one(api, node, *force, Duration::ZERO, format).await?
+        Some(NodesCommand::Remove(args)) => {
+            let timeout = api.max_wait.unwrap_or(args.wait_timeout);
+            match &args.node {
+                Some(node) => remove_one(api, node, args.force, timeout, format).await?,
+                None => {
+                    remove_down(
+                        api,
+                        args.down_for.unwrap_or_default(),
+                        args.force,
+                        timeout,
+                        format,
+                    )
+                    .await?
+                }
+            }
         }
-        Some(NodesCommand::RemoveNodes(args)) => match &args.node {
-            Some(node) => {
-                remove_one(
-                    api,
-                    node,
-                    args.force,
-                    api.max_wait.unwrap_or(args.wait_timeout),
-                    format,
-                )
-                .await?
-            }
-            None => {
-                remove_down(
-                    api,
-                    args.down_for.unwrap_or_default(),
-                    args.force,
-                    api.max_wait.unwrap_or(args.wait_timeout),
-                    format,
-                )
-                .await?
-            }
-        },
     }
     Ok(())
 }

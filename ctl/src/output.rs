@@ -9,7 +9,7 @@ pub(crate) mod waiting;
 
 pub(crate) use lifecycle::model_details;
 pub(crate) use lifecycle::refs;
-pub use lifecycle::{deleted, deletions, drain, model, preview};
+pub use lifecycle::{deleted, deletions, drain, preview};
 pub(crate) use node::{NodeDetails, node_details};
 
 pub use mooncake_proto::text::bytes;
@@ -18,9 +18,8 @@ use crate::{cli::Format, error::Failure};
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
-    ClusterHealth, ClusterReport, ClusterStatus, JobDetails, JobEntry, JobKind, JobList, JobOrigin, JobPage,
-    JobSnapshot, JobStatus, MembershipAnswer, ModelList, NodeList, NodeStatus, PlacementState, Transfer,
-    Warning,
+    ClusterHealth, ClusterReport, ClusterStatus, JobDetails, JobEntry, JobKind, JobPage, JobSnapshot,
+    JobStatus, MembershipAnswer, ModelList, NodeList, NodeStatus, PlacementState, Transfer, Warning,
 };
 use mooncake_proto::{
     backup::BackupInfo,
@@ -192,18 +191,6 @@ fn placement_cell(state: PlacementState) -> Cell {
 
 fn shown(text: Option<&str>) -> &str {
     text.unwrap_or("-")
-}
-
-/// `jobs list`, without kinds, creators and reasons.
-pub fn job_list(list: &JobList) -> String {
-    let mut page = JobPage::default();
-    page.jobs.extend(
-        list.jobs
-            .iter()
-            .map(|job| JobEntry::new(job.clone(), JobOrigin::default(), None)),
-    );
-    page.next_page_token.clone_from(&list.next_page_token);
-    job_page(&page)
 }
 
 pub(crate) fn job_page(page: &JobPage) -> String {

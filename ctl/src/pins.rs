@@ -12,7 +12,6 @@ mod values;
 pub(crate) use output::{BUDGET_SPENT, stop_advice};
 
 pub use args::{Command, PinArgs};
-pub use output::wanted;
 pub use pushed::PushedPin;
 
 use crate::{
@@ -285,7 +284,7 @@ async fn promote(api: &Api, name: &str, revision: Option<&str>) -> Result<PinVie
         versions,
         ..
     } = api.pin(name).await?;
-    let latest = &output::wanted(&pin).model_ref;
+    let latest = &pin.wanted().model_ref;
     if let Some(revision) = revision
         && matching(api, &[latest], &versions, revision).await?.is_empty()
     {
@@ -711,7 +710,7 @@ async fn matching<'a>(
 /// Waits until the pin is ready with the version that it wants now. A change waits only for as many nodes as
 /// the pin had then, because nodes that keep joining would otherwise never let it end.
 async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failure> {
-    let (name, model) = (&pin.name, &output::wanted(&pin).model_ref);
+    let (name, model) = (&pin.name, &pin.wanted().model_ref);
     let failed = |why: String| Err(Failure::Job(escape(&format!("pin {name} {why}")).into()));
     let enough_nodes = match pin.pending {
         // The switch itself waits for the nodes that had the pin, but not for newly selected ones.
@@ -734,7 +733,7 @@ async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
             return Ok(pin);
         }
         let ahead = rollout.ahead.as_ref().filter(|ahead| ahead.model_ref == *model);
-        let wanted = ahead.unwrap_or(output::wanted(&pin));
+        let wanted = ahead.unwrap_or(pin.wanted());
         if wanted.model_ref != *model {
             return failed(format!(
                 "was changed to {} in the meantime",

@@ -6,7 +6,6 @@ use crate::{
     error::{self, Failure},
     output,
 };
-use clap::Parser;
 use std::process::ExitCode;
 
 /// Runs the program.
@@ -16,7 +15,7 @@ pub fn main() -> ExitCode {
     if json {
         error::print_as_json();
     }
-    let cli = match Cli::try_parse().map_err(crate::cli::help::suggest_subcommands) {
+    let cli = match Cli::from_arguments(std::env::args_os()) {
         Ok(cli) => cli,
         Err(error) if json && error.use_stderr() => {
             return fail(&Failure::Usage(

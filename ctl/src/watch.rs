@@ -75,12 +75,7 @@ fn finish(details: &JobDetails, shown: &[Warning], format: Format) -> Result<(),
     outcome(&details.job)
 }
 
-/// Follows `id`; the last snapshot is printed in `format`. Fails if the job did not complete.
-pub async fn follow(api: &Api, id: &JobId, format: Format) -> Result<(), Failure> {
-    follow_from(api, api.job(id).await?, format).await
-}
-
-/// Like [`follow`], but prints nothing on standard output.
+/// Follows a job, and prints nothing on standard output. Fails unless it completes.
 pub(crate) async fn until_completed(api: &Api, id: &JobId) -> Result<(), Failure> {
     outcome(&until_finished(api, api.job(id).await?, Format::Json).await?.job)
 }

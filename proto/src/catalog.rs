@@ -2,8 +2,6 @@
 //!
 //! A node writes a [`crate::names::NodeCatalog`] to [`FILE`], and serves it at `/api/v1/catalog`.
 
-pub use crate::compat::Catalog;
-
 use crate::ids::ModelRef;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;

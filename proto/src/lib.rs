@@ -17,7 +17,6 @@ pub mod api;
 pub mod backup;
 pub mod catalog;
 pub mod codec;
-mod compat;
 pub mod digest;
 #[cfg(feature = "net")]
 pub mod dns;

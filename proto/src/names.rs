@@ -210,7 +210,7 @@ pub fn keep_forgotten<'a>(
     }
 }
 
-/// A [`crate::catalog::Catalog`] with the cluster's names. Each type can read the other's JSON.
+/// A node's published models, and the cluster's names for them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeCatalog {
     /// The store root as the node sees it.
@@ -352,8 +352,8 @@ impl NodeCatalog {
         }
     }
 
-    /// Moves each `main` to the front, and tells pulled versions their names, so that [`crate::catalog::Catalog`] resolves
-    /// them alike. It changes nothing that this type resolves.
+    /// Moves each `main` to the front, and tells pulled versions their names, for programs of earlier releases, which
+    /// read only `versions` and take the first match. It changes nothing that this type resolves.
     pub fn order_for_older_readers(&mut self) {
         let mut counts = BTreeMap::<_, usize>::new();
         for entry in &self.versions {

@@ -2,96 +2,23 @@
 
 use super::{OutputArgs, parse_duration};
 use crate::drill::DrillArgs;
-use clap::{Arg, ArgMatches, Args, Command, FromArgMatches, Subcommand};
+use clap::{Args, Subcommand};
 use std::{path::PathBuf, time::Duration};
-
-const MIN_TOLERANCE: &str = "min-tolerance";
-
-/// `cluster …`, with the commands and options that the released [`ClusterCommand`] has no place for.
-#[derive(Debug)]
-pub(crate) enum ClusterAction {
-    Released(ClusterCommand),
-    /// `status --min-tolerance`.
-    Gate {
-        min_tolerance: u32,
-        check: bool,
-        output: OutputArgs,
-    },
-    Drill(Box<DrillArgs>),
-}
-
-impl Subcommand for ClusterAction {
-    fn augment_subcommands(command: Command) -> Command {
-        let min_tolerance = Arg::new(MIN_TOLERANCE)
-            .long(MIN_TOLERANCE)
-            .value_name("N")
-            .value_parser(clap::value_parser!(u32))
-            .help("Exit with code 1 unless N more masters can stop without costing the quorum. Use 1 before each restart");
-        let snapshot = SnapshotCommand::augment_subcommands(Command::new("snapshot"));
-        let save = snapshot.find_subcommand("save").cloned();
-        ClusterCommand::augment_subcommands(command)
-            .subcommands(save.map(|save| save.name("backup").hide(true)))
-            .mut_subcommand("status", |status| status.arg(min_tolerance))
-            .subcommand(DrillArgs::augment_args(Command::new("drill")))
-    }
-
-    fn augment_subcommands_for_update(command: Command) -> Command {
-        Self::augment_subcommands(command)
-    }
-
-    fn has_subcommand(name: &str) -> bool {
-        matches!(name, "drill" | "backup") || ClusterCommand::has_subcommand(name)
-    }
-}
-
-impl FromArgMatches for ClusterAction {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let min_tolerance = match matches.subcommand() {
-            Some(("drill", matches)) => {
-                return Ok(Self::Drill(Box::new(DrillArgs::from_arg_matches(matches)?)));
-            }
-            Some(("backup", matches)) => {
-                return Ok(Self::Released(ClusterCommand::Snapshot(SnapshotCommand::Save {
-                    file: matches.get_one("file").cloned().unwrap_or_default(),
-                    stale: matches.get_flag("stale"),
-                    output: OutputArgs::from_arg_matches(matches)?,
-                })));
-            }
-            Some(("status", matches)) => matches.get_one(MIN_TOLERANCE).copied(),
-            _ => None,
-        };
-        Ok(
-            match (ClusterCommand::from_arg_matches(matches)?, min_tolerance) {
-                (ClusterCommand::Health { check, output }, Some(min_tolerance)) => Self::Gate {
-                    min_tolerance,
-                    check,
-                    output,
-                },
-                (command, _) => Self::Released(command),
-            },
-        )
-    }
-
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        *self = Self::from_arg_matches(matches)?;
-        Ok(())
-    }
-}
 
 /// `cluster …`.
 #[derive(Debug, Subcommand)]
 pub enum ClusterCommand {
-    /// [`Self::Health`] without `check`, for library callers.
-    #[command(skip)]
-    Status(OutputArgs),
     /// Show the masters' roles, replication lag and quorum (the default)
-    #[command(name = "status", alias = "health")]
-    Health {
+    #[command(alias = "health")]
+    Status {
         /// Exit with code 1 if there is no quorum, or a master is sick
         #[arg(long)]
         check: bool,
         #[command(flatten)]
         output: OutputArgs,
+        /// Exit with code 1 unless N more masters can stop without costing the quorum. Use 1 before each restart
+        #[arg(long, value_name = "N")]
+        min_tolerance: Option<u32>,
     },
     /// Add a master as a non-voting learner
     #[command(after_help = "\
@@ -181,6 +108,10 @@ The command is safe to retry.")]
     /// Backups of the masters' state (jobs, models, nodes; no model bytes)
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
+    // Another spelling of `snapshot save`.
+    #[command(hide = true)]
+    Backup(SaveArgs),
+    Drill(Box<DrillArgs>),
 }
 
 /// `--promote`.
@@ -197,21 +128,7 @@ pub struct PromoteArgs {
 /// `cluster snapshot …`.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Take a backup
-    #[command(after_help = "\
-The backup contains every write acknowledged before the command started. It is verified, then atomically replaces \
-FILE. Its mode is 0600, because unfinished jobs may contain signed URLs. Restore it with `mooncake_master restore`.
-  mooncakectl cluster snapshot save /backup/mooncake-$(date +%F).mcb")]
-    Save {
-        /// Output file
-        #[arg(value_name = "FILE")]
-        file: PathBuf,
-        /// Back up the endpoint's local state, which may be out of date. Works without a leader
-        #[arg(long)]
-        stale: bool,
-        #[command(flatten)]
-        output: OutputArgs,
-    },
+    Save(SaveArgs),
     /// Verify a backup file and show a summary, offline
     Status {
         /// The backup
@@ -220,4 +137,21 @@ FILE. Its mode is 0600, because unfinished jobs may contain signed URLs. Restore
         #[command(flatten)]
         output: OutputArgs,
     },
+}
+
+/// Take a backup
+#[derive(Debug, Args)]
+#[command(after_help = "\
+The backup contains every write acknowledged before the command started. It is verified, then atomically replaces \
+FILE. Its mode is 0600, because unfinished jobs may contain signed URLs. Restore it with `mooncake_master restore`.
+  mooncakectl cluster snapshot save /backup/mooncake-$(date +%F).mcb")]
+pub struct SaveArgs {
+    /// Output file
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+    /// Back up the endpoint's local state, which may be out of date. Works without a leader
+    #[arg(long)]
+    pub stale: bool,
+    #[command(flatten)]
+    pub output: OutputArgs,
 }

@@ -1,7 +1,7 @@
 //! Helps to find a command: lists commands by task and options under headings, and suggests commands for an unknown word.
 
 use clap::{
-    Command, CommandFactory,
+    Command,
     error::{ContextKind, ContextValue},
 };
 
@@ -80,7 +80,7 @@ pub(crate) fn arrange(command: Command) -> Command {
 }
 
 /// Adds the commands that end with an unknown first word, such as `pin rollback` for `rollback`.
-pub(crate) fn suggest_subcommands(mut error: clap::Error) -> clap::Error {
+pub(crate) fn suggest_subcommands(root: &Command, mut error: clap::Error) -> clap::Error {
     fn find(command: &Command, path: &str, word: &str) -> Vec<String> {
         let found = command.get_subcommands().flat_map(|sub| {
             match sub.get_name() == word || sub.get_all_aliases().any(|alias| alias == word) {
@@ -102,7 +102,7 @@ pub(crate) fn suggest_subcommands(mut error: clap::Error) -> clap::Error {
         .nth(2)
         .is_some_and(|word| word.starts_with(['[', '<']));
     if is_first && let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) {
-        let found = find(&crate::cli::Cli::command(), "mooncakectl", word);
+        let found = find(root, "mooncakectl", word);
         let tips = Vec::from_iter(found.iter().map(|command| format!("try '{command}'").into()));
         if !tips.is_empty() {
             error.remove(ContextKind::SuggestedSubcommand);
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn every_command_is_listed_under_a_task() {
-        let command = crate::cli::Cli::command();
+        let command = crate::cli::Cli::definition();
         let listed = BTreeSet::from_iter(COMMANDS.iter().flat_map(|(_, names)| names.iter().copied()));
         assert_eq!(listed, command.get_subcommands().map(Command::get_name).collect());
     }

@@ -17,12 +17,12 @@ pub struct Group<C: Subcommand> {
 
 #[derive(Debug, Subcommand)]
 pub enum ModelsCommand {
-    /// Lists every version. The command line is parsed into [`Self::ListMatching`]
-    #[command(skip)]
-    List,
     /// List model versions and the nodes that have them (the default)
-    #[command(name = "list")]
-    ListMatching(ModelFilter),
+    List {
+        /// Only versions that this node has or is receiving
+        #[arg(long, value_parser = super::parse_node)]
+        node: Option<NodeId>,
+    },
     /// Show why each copy of a model version exists and what keeps it from eviction
     Get(ModelName),
     /// Reread every byte of a model's copies and repair any damage
@@ -45,13 +45,6 @@ pub enum ModelsCommand {
         /// Model id [default: all models]
         model: Option<String>,
     },
-}
-
-#[derive(Debug, Args)]
-pub struct ModelFilter {
-    /// Only versions that this node has or is receiving
-    #[arg(long, value_parser = super::parse_node)]
-    pub(crate) node: Option<NodeId>,
 }
 
 #[derive(Debug, Args)]
@@ -141,12 +134,8 @@ pub enum NodesCommand {
     /// `label`, `cordon` and `uncordon`
     #[command(flatten)]
     Label(crate::labels::Command),
-    /// Removes one node. The command line is parsed into [`Self::RemoveNodes`]
-    #[command(skip)]
-    Remove { node: NodeId, force: bool },
     /// Remove a stopped node from the cluster, or all nodes that have been down for some time
-    #[command(name = "remove")]
-    RemoveNodes(RemoveArgs),
+    Remove(RemoveArgs),
 }
 
 #[derive(Debug, Args)]

@@ -44,11 +44,6 @@ pub(crate) fn model_details(details: &ModelDetails) -> String {
     )
 }
 
-/// A model version and the state of each copy.
-pub fn model(model: &ModelView) -> String {
-    described_model(model, String::new())
-}
-
 fn description(details: &ModelDetails) -> String {
     let mut lines = Vec::new();
     if let Some(summary) = &details.summary {

@@ -113,7 +113,7 @@ async fn apply(
                 "the cluster would have {MAX_PINS} pins, which is the limit. Delete unused ones"
             )));
         }
-        let version = output::wanted(&applied.pin);
+        let version = applied.pin.wanted();
         let (model, size) = (&version.model_ref, version.total_size_bytes);
         let (other, other_size, other_digest) =
             planned

@@ -20,11 +20,6 @@ pub struct Status {
     pub waiting: Vec<Wait>,
 }
 
-/// The version that the pin has or is moving to.
-pub fn wanted(pin: &PinView) -> &PinVersionView {
-    pin.wanted()
-}
-
 /// The version as it was requested, if `origins` know that.
 pub fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
     let origin = origins.iter().find(|origin| origin.model_ref == *model);
@@ -69,7 +64,7 @@ fn staging(pin: &PinView, summary: &str) -> String {
     };
     format!(
         "{summary}, staged on {} of {} nodes{others}",
-        wanted(pin).staged_nodes,
+        pin.wanted().staged_nodes,
         pin.nodes
     )
 }
@@ -126,7 +121,7 @@ pub fn list(list: &PinPage) -> String {
         rows.add_row(vec![
             cell(&pin.name),
             cell(summary(details)),
-            cell(format!("{}/{}", wanted(pin).staged_nodes, pin.nodes)),
+            cell(format!("{}/{}", pin.wanted().staged_nodes, pin.nodes)),
             cell(targets(&pin.settings)),
             cell(label(origins, &pin.current.model_ref)),
             cell(optional(step(origins, &pin.current.model_ref))),

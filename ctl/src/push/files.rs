@@ -40,7 +40,7 @@ pub(super) async fn default_model_id(
         limits.team.is_none()
             || patterns.any(|own| matches_model(own, id) && !limits.shared_models.contains(own))
     };
-    let latest = existing.map(|pin| &crate::wanted(pin).model_ref);
+    let latest = existing.map(|pin| &pin.wanted().model_ref);
     if let Some(model) = latest.filter(|model| model.provider != HUB_PROVIDER && is_own(&model.model_id)) {
         return Ok(Some(model.model_id.clone()));
     }

@@ -236,36 +236,3 @@ pub struct PinRequest {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unless_superseded: bool,
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::{ApplyPin, SourceJobRequest};
-
-    #[test]
-    fn every_released_field_is_still_read() {
-        fn check<Released: ToSchema, Current: ToSchema>() {
-            let [released, current] = [Released::schema(), Current::schema()].map(|s| serde_json::json!(s));
-            for (name, field) in released["properties"].as_object().unwrap() {
-                let now = current["properties"].get(name);
-                assert_eq!(now.map(|now| &now["type"]), Some(&field["type"]), "{name}");
-            }
-            assert_eq!(current["required"], released["required"]);
-        }
-        check::<SourceJobRequest, SourceJob>();
-        check::<CreateJobRequest, ManifestJob>();
-        check::<ApplyPin, PinRequest>();
-    }
-
-    #[test]
-    fn unset_fields_are_not_sent_to_masters_that_would_refuse_them() {
-        assert_eq!(
-            serde_json::json!(PinRequest::default()),
-            serde_json::json!(ApplyPin::default())
-        );
-        assert_eq!(
-            serde_json::json!(SourceJob::default()),
-            serde_json::json!(SourceJobRequest::default())
-        );
-    }
-}

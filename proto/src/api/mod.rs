@@ -22,7 +22,6 @@ mod views;
 mod waiting;
 mod warning;
 
-pub use crate::compat::{ApplyPin, SourceJobRequest};
 pub use access::*;
 pub use bodies::*;
 pub use cluster::*;

@@ -242,11 +242,17 @@ fn the_catalogs_of_both_releases_read_each_other() {
     new.order_for_older_readers();
     let json = serde_json::to_string(&new).unwrap();
     assert_eq!(serde_json::from_str::<NodeCatalog>(&json).unwrap(), new);
-    let old: crate::catalog::Catalog = serde_json::from_str(&json).unwrap();
-    assert_eq!(
-        ["main", "v1"].map(|name| &old.resolve(ID, name).unwrap().model),
-        [&model("b"); 2]
-    );
+
+    // An earlier release reads only these fields, and takes the first version that matches.
+    #[derive(Serialize, Deserialize)]
+    struct OldCatalog {
+        root: String,
+        versions: Vec<Version>,
+    }
+    let old: OldCatalog = serde_json::from_str(&json).unwrap();
+    let main = old.versions.iter().find(|v| v.can_be_main());
+    let tag = old.versions.iter().find(|v| v.pulled_as.contains(&"v1".into()));
+    assert_eq!([main, tag].map(|v| &v.unwrap().model), [&model("b"); 2]);
     let read: NodeCatalog = serde_json::from_value(serde_json::json!(old)).unwrap();
     assert_eq!(read.versions, new.versions);
 }
