@@ -2,6 +2,7 @@
 
 use crate::error::Failure;
 use mooncake_api_client::{Client, Credentials};
+use mooncake_proto::api::{ClusterReport, TOLERANCE_SILENCE};
 use std::{ops::Deref, time::Duration};
 use url::Url;
 
@@ -30,6 +31,24 @@ impl Api {
             client: Client::new(endpoints, timeout, credentials)?,
             max_wait: None,
         })
+    }
+
+    /// The failure tolerance and the leader's view. It looks twice, because a master that has just stopped still counts.
+    pub(crate) async fn confirmed_tolerance(&self) -> Result<(u32, ClusterReport), Failure> {
+        let of = |report: &ClusterReport| report.tolerance().unwrap_or(0);
+        let (mut earlier, mut report) = (0, self.members().await?);
+        // A new leader has yet to hear from the others, so a tolerance that is rising gets one more look.
+        for _ in 0..2 {
+            earlier = of(&report);
+            tokio::time::sleep(TOLERANCE_SILENCE).await;
+            report = self.members().await?;
+            if of(&report) <= earlier {
+                break;
+            }
+        }
+        // The read proves it, even on masters too old to report it.
+        report.health.has_quorum = Some(true);
+        Ok((earlier.min(of(&report)), report))
     }
 
     /// Ends `wait` at `--max-wait`. `subject` is the work that it watches.

@@ -1,6 +1,6 @@
 //! `certs`: keeps a cluster's certificate authority and certificates in a directory.
 
-use crate::{atomic_file, cli::parse_node, error::Failure};
+use crate::{atomic_file, error::Failure, options::parse_node};
 use clap::{Args, Subcommand};
 use mooncake_proto::text::escape;
 use mooncake_runtime::{input, units};

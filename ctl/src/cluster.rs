@@ -1,16 +1,21 @@
 //! `cluster …`: the masters.
 
+mod args;
+
+pub use args::ClusterCommand;
+
 use crate::{
     api::Api,
-    cli::{ClusterCommand, Format, Globals, Group, SnapshotCommand},
     error::Failure,
-    output,
+    options::{Globals, Group},
+    output::{self, Format},
 };
+use args::SnapshotCommand;
 use mooncake_api_client::Error;
 use mooncake_proto::{
     api::{
         ALIVE_WITHIN, AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberView, MembershipAnswer,
-        ProblemCode, SetAddress, TOLERANCE_SILENCE, TransferLeadership,
+        ProblemCode, SetAddress, TransferLeadership,
     },
     backup::{self, BackupInfo},
 };
@@ -127,7 +132,7 @@ async fn print_status(
 ) -> Result<(), Failure> {
     let local = api.cluster().await?;
     let confirmed = match min_tolerance {
-        Some(_) => confirmed_tolerance(api).await.ok(),
+        Some(_) => api.confirmed_tolerance().await.ok(),
         None => None,
     };
     let (tolerance, mut report) = match confirmed {
@@ -155,24 +160,6 @@ async fn print_status(
             report.health.status.served_by
         ))),
     }
-}
-
-/// The failure tolerance and the leader's view. It looks twice, because a master that has just stopped still counts.
-pub(crate) async fn confirmed_tolerance(api: &Api) -> Result<(u32, ClusterReport), Failure> {
-    let of = |report: &ClusterReport| report.tolerance().unwrap_or(0);
-    let (mut earlier, mut report) = (0, api.members().await?);
-    // A new leader has yet to hear from the others, so a tolerance that is rising gets one more look.
-    for _ in 0..2 {
-        earlier = of(&report);
-        tokio::time::sleep(TOLERANCE_SILENCE).await;
-        report = api.members().await?;
-        if of(&report) <= earlier {
-            break;
-        }
-    }
-    // The read proves it, even on masters too old to report it.
-    report.health.has_quorum = Some(true);
-    Ok((earlier.min(of(&report)), report))
 }
 
 /// The leader's view if there is one, otherwise the endpoint's own. With `confirm`, a quorum must respond now.

@@ -1,10 +1,10 @@
 //! What each command does.
 
 use crate::{
-    cli::{Cli, Command, ManifestCommand},
+    cli::{Cli, Command},
     cluster, distribute,
     error::Failure,
-    manifest, models, nodes, output,
+    manifest, models, nodes,
 };
 
 /// Runs the command line.
@@ -16,25 +16,7 @@ pub async fn run(cli: Cli) -> Result<(), Failure> {
     let format = |args| cli.format(args);
     let api = || cli.api();
     match &command {
-        Command::Manifest(ManifestCommand::Create {
-            folder,
-            model,
-            filter,
-            output,
-        }) => {
-            let spec = manifest::create(folder, model, filter)?;
-            let text = serde_json::to_string_pretty(&spec).expect("plain data always encodes") + "\n";
-            match output {
-                None => print!("{text}"),
-                Some(path) => {
-                    output::write_file(path, &text)?;
-                    let files = spec.files.as_ref().map_or(0, Vec::len);
-                    let size = output::bytes(spec.total_size_bytes.unwrap_or_default());
-                    eprintln!("wrote {}: {files} files, {size}", path.display());
-                }
-            }
-            Ok(())
-        }
+        Command::Manifest(command) => manifest::run(command),
         Command::Distribute(args) => distribute::run(&api()?, args, format(&args.output)).await,
         Command::Jobs { command } => {
             crate::jobs::run(&cli, command.as_ref().unwrap_or(&Default::default())).await

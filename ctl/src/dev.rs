@@ -2,7 +2,7 @@
 
 mod process;
 
-use crate::{atomic_file, cli::Globals, error::Failure};
+use crate::{atomic_file, error::Failure, options::Globals};
 use mooncake_proto::{api::generate_token, text::escape};
 use mooncake_runtime::process::Signals;
 use process::{Process, Spec};

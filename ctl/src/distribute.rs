@@ -1,14 +1,18 @@
 //! `distribute`: creates a job from a source URL, a local path or a manifest.
 
+mod args;
 mod document;
 mod dry_run;
 pub(crate) mod targets;
 
+pub use args::{DistributeArgs, EXAMPLES};
+
 use crate::{
     api::Api,
-    cli::{DistributeArgs, FilterArgs, Format, ModelArgs},
     error::Failure,
-    manifest, models, output,
+    manifest, models,
+    options::{FilterArgs, ModelArgs},
+    output::{self, Format},
     signature::{self, Detached},
     watch,
 };

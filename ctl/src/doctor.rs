@@ -12,8 +12,8 @@ mod versions;
 mod work;
 
 use crate::{
-    cli::{Globals, OutputArgs},
     error::Failure,
+    options::{Globals, OutputArgs},
     output,
 };
 use report::{Check, Report};

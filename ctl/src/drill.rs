@@ -9,9 +9,8 @@ mod verdict;
 
 use crate::{
     api::Api,
-    cli::{Globals, OutputArgs},
-    cluster::confirmed_tolerance,
     error::Failure,
+    options::{Globals, OutputArgs},
     output::{self, note},
 };
 use fault::Fault;
@@ -122,7 +121,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
         let (id, rounds) = (&cluster.health.status.cluster_id, args.rounds);
         let question =
             format!("In each of {rounds} round(s), the drill will {action} on the cluster {id}. Continue?");
-        if !output::confirm(&mooncake_proto::text::escape(&question), "Pass --yes")? {
+        if !crate::prompt::confirm(&mooncake_proto::text::escape(&question), "Pass --yes")? {
             return Err(Failure::usage("the drill was not started"));
         }
     }
@@ -170,7 +169,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
 
 /// The leader's view, if the cluster can lose a master.
 async fn check_safe(api: &Api) -> Result<ClusterReport, Failure> {
-    match confirmed_tolerance(api).await? {
+    match api.confirmed_tolerance().await? {
         (0, _) => Err(Failure::usage(
             "the cluster cannot lose a master now, so a drill could stop it. It needs three healthy voters: see `mooncakectl cluster status`",
         )),

@@ -14,8 +14,8 @@ mod version;
 
 use crate::{
     api::Api,
-    cli::Globals,
     error::Failure,
+    options::Globals,
     output::{note, waiting::without_digits},
     wait::{self, Source},
 };
@@ -99,7 +99,7 @@ pub struct FollowArgs {
     #[arg(long, value_name = "CHECK,...", value_delimiter = ',', requires = "engine")]
     ignore: Vec<profile::Check>,
     /// The engine's nodes, which must all have a version before it reloads [default: all of the pin's, unless the server says that it has one]
-    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = crate::cli::parse_node, requires = "engine")]
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = crate::options::parse_node, requires = "engine")]
     spans: Vec<NodeId>,
     /// Longest time for loading one version, and for the engine's start
     #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = units::positive_duration)]

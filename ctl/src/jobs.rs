@@ -1,9 +1,13 @@
 //! `jobs …`.
 
+mod args;
+
+pub use args::JobsCommand;
+
 use crate::{
     api::Api,
-    cli::{Globals, JobsCommand},
     error::Failure,
+    options::Globals,
     output::{self, names, note},
     watch,
 };

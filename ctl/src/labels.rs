@@ -2,10 +2,10 @@
 
 use crate::{
     api::Api,
-    cli::{Format, parse_label, parse_node},
     error::Failure,
+    options::{parse_label, parse_node},
     output::{
-        self, note,
+        self, Format, note,
         table::{cell, render, table},
     },
 };

@@ -3,11 +3,13 @@
 //! A file that changes while it is hashed is an error. The seed detects later changes by their checksums.
 
 use crate::{
-    cli::{FilterArgs, ModelArgs},
+    atomic_file,
     digest_cache::{DigestCache, fingerprint},
     error::Failure,
+    options::{FilterArgs, ModelArgs},
     output,
 };
+use clap::Subcommand;
 use mooncake_model_files::{Entry, Filter, LocalFile, Tree, derive_revision};
 use mooncake_proto::{
     api::{CreateJobRequest, ManifestSpec, ModelSpec},
@@ -18,13 +20,60 @@ use rayon::prelude::*;
 use std::{
     fs::{self, File, Metadata},
     io::Read,
-    path::Path,
+    path::{Path, PathBuf},
     time::SystemTime,
 };
 use url::Url;
 
 /// Read buffer per hashing thread.
 const READ_BYTES: usize = 256 << 10;
+
+/// `manifest …`.
+#[derive(Debug, Subcommand)]
+pub enum ManifestCommand {
+    /// Hash a local directory or file and write its manifest
+    #[command(after_help = "\
+Examples:
+  mooncakectl manifest create /models/llama -o llama.json
+  mooncakectl manifest create /models/llama --url-prefix https://store/llama --model-id meta/llama --revision r1
+
+Subdirectories, dotfiles and empty files are included, and symbolic links are followed. Pass the result to \
+`mooncakectl distribute`, or use it as the `manifest` field of a create request.")]
+    Create {
+        /// Model directory or file
+        #[arg(value_name = "PATH")]
+        folder: PathBuf,
+        #[command(flatten)]
+        model: ModelArgs,
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Output file [default: standard output]
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
+}
+
+pub fn run(
+    ManifestCommand::Create {
+        folder,
+        model,
+        filter,
+        output,
+    }: &ManifestCommand,
+) -> Result<(), Failure> {
+    let spec = create(folder, model, filter)?;
+    let text = serde_json::to_string_pretty(&spec).expect("plain data always encodes") + "\n";
+    match output {
+        None => print!("{text}"),
+        Some(path) => {
+            atomic_file::write(path, &text, None)?;
+            let files = spec.files.as_ref().map_or(0, Vec::len);
+            let size = output::bytes(spec.total_size_bytes.unwrap_or_default());
+            eprintln!("wrote {}: {files} files, {size}", path.display());
+        }
+    }
+    Ok(())
+}
 
 /// Hashes the files that `filter` selects, with a progress bar on a terminal. Warnings go to standard error.
 pub fn create(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {

@@ -1,18 +1,20 @@
 //! `models …`.
 
+mod args;
 mod name;
 
+pub use args::{ModelName, ModelsCommand};
 pub use name::find_base;
 
 pub(crate) use name::{find_id, note_pending_source, pin_name, plain_name, source_of, staged_source};
 
 use crate::{
     api::Api,
-    cli::{DeleteArgs, Format, ModelsCommand},
     error::Failure,
-    output::{self, names, note},
+    output::{self, Format, names, note},
     watch,
 };
+use args::DeleteArgs;
 use mooncake_proto::{
     api::{DeleteModel, ModelDeleted, ModelDetails, NodeStatus, ProblemCode, VerifyModel},
     ids::{JobId, ModelRef, NodeId},
@@ -164,7 +166,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
 
 fn confirm(plan: &ModelDeleted) -> Result<(), Failure> {
     let question = format!("{}\nDelete?", output::deleted(plan));
-    match output::confirm(&question, "Pass --yes, or --dry-run to preview")? {
+    match crate::prompt::confirm(&question, "Pass --yes, or --dry-run to preview")? {
         true => Ok(()),
         false => Err(Failure::usage("nothing was deleted")),
     }

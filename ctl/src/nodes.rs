@@ -1,10 +1,13 @@
 //! `nodes …`.
 
+mod args;
+
+pub use args::NodesCommand;
+
 use crate::{
     api::Api,
-    cli::{Format, NodesCommand},
     error::Failure,
-    output::{self, names, note},
+    output::{self, Format, names, note},
 };
 use jiff::Timestamp;
 use mooncake_proto::{

@@ -14,7 +14,7 @@ pub(crate) use node::{NodeDetails, node_details};
 
 pub use mooncake_proto::text::bytes;
 
-use crate::{cli::Format, error::Failure};
+use clap::ValueEnum;
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
@@ -29,6 +29,15 @@ use mooncake_proto::{
 use serde::Serialize;
 use std::{collections::BTreeMap, fmt::Display, io::IsTerminal};
 use table::{cell, render, table};
+
+/// Which format standard output has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Format {
+    /// Human-readable tables
+    Table,
+    /// The API response
+    Json,
+}
 
 /// A reader that has seen enough (`mooncakectl … | head`) ends this program silently, as it ends others.
 pub fn die_on_closed_pipe() {
@@ -102,30 +111,9 @@ pub fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> 
     println!("{}", text.trim_end());
 }
 
-/// Writes a file so that it is there as a whole or not at all.
-pub fn write_file(path: &std::path::Path, text: &str) -> Result<(), Failure> {
-    crate::atomic_file::write(path, text, None)
-}
-
 /// Prints one escaped line on standard error.
 pub(crate) fn note(text: impl AsRef<str>) {
     eprintln!("mooncakectl: {}", escape(text.as_ref()));
-}
-
-/// Asks a yes-or-no question on the terminal. Without one, the error ends with `remedy`.
-pub(crate) fn confirm(question: &str, remedy: &str) -> Result<bool, Failure> {
-    if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(format!(
-            "cannot ask for confirmation without a terminal. {remedy}"
-        )));
-    }
-    eprint!("{question} [y/N] ");
-    let reply = std::io::stdin()
-        .lines()
-        .next()
-        .and_then(Result::ok)
-        .unwrap_or_default();
-    Ok(matches!(reply.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
 pub(crate) fn warn(warnings: &[Warning]) {

@@ -16,11 +16,11 @@ pub use pushed::PushedPin;
 
 use crate::{
     api::Api,
-    cli::{Format, Globals},
     distribute::Input,
     error::Failure,
     models,
-    output::{meter::Meter, names, note, print, waiting::Reported, warn},
+    options::Globals,
+    output::{Format, meter::Meter, names, note, print, waiting::Reported, warn},
     signature::Detached,
 };
 use args::{ChangeArgs, PinCommand};

@@ -7,11 +7,11 @@ mod upload;
 
 use crate::{
     api::Api,
-    cli::{Format, Globals, OutputArgs},
     distribute::{self, Input, targets},
     error::Failure,
     models,
-    output::{self, bytes, note, waiting::Reported},
+    options::{Globals, OutputArgs},
+    output::{self, Format, bytes, note, waiting::Reported},
     pins::{PinArgs, PushedPin, has_version},
     signature::Detached,
     watch,

@@ -1,6 +1,6 @@
 //! `verify-signature`, and the signature of a model that is distributed from a local path or a manifest.
 
-use crate::{cli::Globals, error::Failure, manifest, output};
+use crate::{error::Failure, manifest, options::Globals, output};
 use mooncake_model_files::{
     Filter, LocalFile, Tree,
     signature::{self, Error, Key, REFUSAL, Signature},

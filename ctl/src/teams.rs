@@ -1,8 +1,8 @@
 //! `team …`.
 
 use crate::{
-    cli::{Globals, OutputArgs},
     error::Failure,
+    options::{Globals, OutputArgs},
     output::{
         self, bytes, names,
         table::{cell, render, table},

@@ -2,8 +2,8 @@
 
 use crate::{
     api::Api,
-    cli::{Globals, OutputArgs},
     error::Failure,
+    options::{Globals, OutputArgs},
     output::{
         self, note,
         table::{cell, render, table},
@@ -174,7 +174,7 @@ async fn ask_to_confirm(api: &Api) -> Result<(), Failure> {
     }
     eprintln!("{}", token_table(&list));
     let question = "These tokens are from the backup, and some may have been revoked since. Make all of them work again?";
-    match output::confirm(
+    match crate::prompt::confirm(
         question,
         &format!("{REVOKE}, then run `mooncakectl token confirm --yes`"),
     )? {

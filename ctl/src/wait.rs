@@ -4,9 +4,9 @@ mod reason;
 
 use crate::{
     api::Api,
-    cli::{Globals, ModelName},
     error::Failure,
-    models,
+    models::{self, ModelName},
+    options::Globals,
     output::{meter::Meter, waiting::without_digits},
 };
 use mooncake_proto::{
@@ -100,7 +100,7 @@ pub async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Fai
         (_, node) => connect(cli, node.as_ref()).map(|(url, api)| Source::Node(url, api))?,
     };
     let limit = cli.max_wait.or(args.deadline);
-    if limit.is_none() && cli.timeout != crate::cli::REQUEST_TIMEOUT {
+    if limit.is_none() && cli.timeout != crate::options::REQUEST_TIMEOUT {
         eprintln!(
             "warning: --timeout limits each request. To limit the wait, use --max-wait (or --deadline)"
         );

@@ -2,9 +2,8 @@
 
 use crate::{
     api::Api,
-    cli::Format,
     error::Failure,
-    output::{self, meter::Meter, name, waiting::Reported},
+    output::{self, Format, meter::Meter, name, waiting::Reported},
 };
 use mooncake_proto::{
     api::{JobDetails, JobSnapshot, JobStatus, PlacementState, Warning, WarningCode},

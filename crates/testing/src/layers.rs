@@ -40,6 +40,23 @@ const CLIENT: &[&str] = &[
     "compat fuzzing program lib main",
 ];
 
+const CTL: &[&str] = &[
+    "output safetensors",
+    "error",
+    "api atomic_file credentials prompt",
+    "checkpoint digest_cache options",
+    "labels manifest watch",
+    "models nodes signature",
+    "distribute jobs wait",
+    "follow pins",
+    "doctor push",
+    "drill",
+    "certs cluster dev man teams tokens",
+    "cli",
+    "commands",
+    "program lib main",
+];
+
 /// The top-level modules that the code names after `root`, such as `crate::`.
 fn imports<'a>(code: &'a str, root: &str) -> Vec<&'a str> {
     let name = |path: &'a str| {
@@ -99,6 +116,7 @@ fn upward_imports(sources: &str, layers: &[&str]) -> Vec<String> {
 fn imports_run_one_way() {
     assert_eq!(upward_imports("../../master/src", MASTER), [""; 0]);
     assert_eq!(upward_imports("../../client/src", CLIENT), [""; 0]);
+    assert_eq!(upward_imports("../../ctl/src", CTL), [""; 0]);
 }
 
 #[test]

@@ -3,8 +3,8 @@
 use super::Input;
 use crate::{
     api::Api,
-    cli::ModelArgs,
     error::Failure,
+    options::ModelArgs,
     output::{self, note},
 };
 use mooncake_model_files::Filter;

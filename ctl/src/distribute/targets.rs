@@ -1,6 +1,7 @@
 //! Chooses the nodes of a job that has a manifest. For a source job the master does this.
 
-use crate::{api::Api, cli::DistributeArgs, error::Failure, output::note, watch};
+use super::DistributeArgs;
+use crate::{api::Api, error::Failure, output::note, watch};
 use mooncake_proto::{
     api::{CreateJobRequest, ModelSpec, NodeStatus, NodeView, PlacementState, ProblemCode},
     ids::{JobId, NodeId},

@@ -1,6 +1,6 @@
 //! Single requests to one address. Unlike those of [`Api`], they neither retry nor fail over, which would hide faults.
 
-use crate::{api::Api, cli::Globals};
+use crate::{api::Api, options::Globals};
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 use mooncake_proto::{
     api::{HEADER_SERVED_BY, Problem},

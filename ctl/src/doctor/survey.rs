@@ -1,7 +1,7 @@
 //! Collects what the checks look at.
 
 use super::probe::{ProbeError, Scrape, Target};
-use crate::{api::Api, cli::Globals, error::Failure, output::name};
+use crate::{api::Api, error::Failure, options::Globals, output::name};
 use mooncake_api_client::UNFINISHED;
 use mooncake_proto::api::{
     CallerDetails, ClusterReport, ClusterStatus, CutOffNode, DeletionList, Fleet, JobEntry, JobPage,

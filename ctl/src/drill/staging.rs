@@ -1,6 +1,6 @@
 //! Pushes a small model, to show that the leader and the nodes work together.
 
-use crate::{api::Api, cli::Globals, error::Failure, push::PushArgs};
+use crate::{api::Api, error::Failure, options::Globals, push::PushArgs};
 use clap::{Args, FromArgMatches};
 use mooncake_proto::api::{DeleteModel, NodeStatus, ProblemCode};
 use std::{

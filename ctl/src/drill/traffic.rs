@@ -5,7 +5,7 @@ use super::{
     Limits,
     history::{History, Outcome, Position, Read, Seen, Write},
 };
-use crate::{api::Api, cli::Globals, error::Failure};
+use crate::{api::Api, error::Failure, options::Globals};
 use futures_util::{FutureExt, StreamExt, future::join_all, stream::FuturesUnordered};
 use mooncake_api_client::http;
 use mooncake_proto::{

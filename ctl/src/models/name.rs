@@ -2,9 +2,9 @@
 //!
 //! `pin://NAME` means a pin's current version. So does a bare pin name, unless it also names exactly one version.
 
+use super::ModelName;
 use crate::{
     api::Api,
-    cli::ModelName,
     error::Failure,
     output::{names, note},
 };

@@ -9,10 +9,9 @@ use super::{
 };
 use crate::{
     api::Api,
-    cli::Format,
     error::Failure,
     manifest,
-    output::{names, note, print},
+    output::{Format, names, note, print},
 };
 use mooncake_proto::{
     api::{PinApplied, PinList, PinOutcome, PinSpec, PinTeam, PinView},

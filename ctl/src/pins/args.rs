@@ -1,10 +1,10 @@
 //! The command line of `pin` and `apply`.
 
 use crate::{
-    cli::{FilterArgs, ModelArgs, OutputArgs, parse_label, parse_node},
     distribute::{policy, targets},
     error::Failure,
     models::pin_name,
+    options::{FilterArgs, ModelArgs, OutputArgs, parse_label, parse_node},
 };
 use clap::{Args, Subcommand};
 use mooncake_model_files::Weights;

@@ -1,7 +1,11 @@
 //! `pin export`: prints the pins as a file for `apply`.
 
 use super::{file, request};
-use crate::{api::Api, cli::Format, error::Failure, output::note};
+use crate::{
+    api::Api,
+    error::Failure,
+    output::{Format, note},
+};
 use mooncake_proto::{
     api::{MODEL_SCHEME, MinReady, PIN_SCHEME, PinDetails, PinOutcome, PinSpec, PinTeam, ProblemCode},
     manifest::DEFAULT_MAX_ATTEMPTS,

@@ -1,7 +1,7 @@
 //! Reads the file of `apply`. Its keys are the options of `pin create`.
 
 use super::{args::PinArgs, values};
-use crate::{cli::parse_node, error::Failure};
+use crate::{error::Failure, options::parse_node};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches};
 use mooncake_proto::{
     api::{PinSpec, parse_pin_name},

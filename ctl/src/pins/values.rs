@@ -1,6 +1,6 @@
 //! The values of a pin file, in the forms that people type.
 
-use crate::cli::parse_label;
+use crate::options::parse_label;
 use clap::builder::{BoolishValueParser, TypedValueParser};
 use mooncake_proto::text::cut;
 use mooncake_runtime::yaml::{Kind, Node};

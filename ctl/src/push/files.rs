@@ -3,10 +3,10 @@
 use crate::{
     api::Api,
     checkpoint,
-    cli::{FilterArgs, ModelArgs},
     digest_cache::DigestCache,
     error::Failure,
     manifest,
+    options::{FilterArgs, ModelArgs},
     output::note,
 };
 use mooncake_codec::{Format, Tensors};

@@ -4,7 +4,7 @@ use super::{
     PATIENCE,
     files::{self, Base, Files},
 };
-use crate::{cli::Globals, error::Failure, output};
+use crate::{error::Failure, options::Globals, output};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use mooncake_api_client::{Credentials, http};

@@ -1,11 +1,7 @@
 //! Finds out why a node does not have a model yet. This is advisory, so every error means that no reason is known.
 
 use super::Source;
-use crate::{
-    api::Api,
-    cli::{Globals, ModelName},
-    output::waiting,
-};
+use crate::{api::Api, models::ModelName, options::Globals, output::waiting};
 use mooncake_proto::{
     api::{
         NO_PEER_SENDS, NodeTransfer, NodeTransfers, PinStatus, Progress, TRANSFERS_FILE, WaitReason,

@@ -1,8 +1,8 @@
-//! The `cluster` commands.
+//! The arguments of `cluster`.
 
-use super::{OutputArgs, parse_duration};
-use crate::drill::DrillArgs;
+use crate::{drill::DrillArgs, options::OutputArgs};
 use clap::{Args, Subcommand};
+use mooncake_runtime::units::positive_duration;
 use std::{path::PathBuf, time::Duration};
 
 /// `cluster …`.
@@ -72,7 +72,7 @@ The new master can reuse the old addresses, with an empty data directory and a n
         #[arg(value_name = "HOST:PORT")]
         rpc_address: String,
         /// How long the new master may take to catch up
-        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration)]
+        #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = positive_duration)]
         wait: Duration,
         #[command(flatten)]
         output: OutputArgs,
@@ -121,7 +121,7 @@ pub struct PromoteArgs {
     #[arg(long)]
     pub promote: bool,
     /// How long it may take to catch up
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = parse_duration, requires = "promote")]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = positive_duration, requires = "promote")]
     pub wait: Duration,
 }
 
