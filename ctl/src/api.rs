@@ -35,7 +35,7 @@ impl Api {
 
     /// The failure tolerance and the leader's view. It looks twice, because a master that has just stopped still counts.
     pub(crate) async fn confirmed_tolerance(&self) -> Result<(u32, ClusterReport), Failure> {
-        let of = |report: &ClusterReport| report.tolerance().unwrap_or(0);
+        let of = |report: &ClusterReport| report.failure_tolerance.unwrap_or(0);
         let (mut earlier, mut report) = (0, self.members().await?);
         // A new leader has yet to hear from the others, so a tolerance that is rising gets one more look.
         for _ in 0..2 {
@@ -46,7 +46,7 @@ impl Api {
                 break;
             }
         }
-        // The read proves it, even on masters too old to report it.
+        // A linearizable read proves a quorum.
         report.health.has_quorum = Some(true);
         Ok((earlier.min(of(&report)), report))
     }

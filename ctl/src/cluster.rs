@@ -139,7 +139,7 @@ async fn print_status(
         Some((tolerance, report)) => (Some(tolerance), report),
         None => (None, best_report(api, local, check).await),
     };
-    report.failure_tolerance = tolerance.or(report.tolerance());
+    report.failure_tolerance = tolerance.or(report.failure_tolerance);
     output::print(format, &report, output::cluster_report);
     if tolerance < min_tolerance {
         return Err(Failure::Job(match tolerance {
@@ -170,11 +170,11 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
     if *has_quorum == Some(false) || (is_best_view && !confirm) {
         return local;
     }
-    // A linearizable read proves a quorum, even on masters too old to report one.
+    // A linearizable read proves a quorum.
     match api.members().await {
         Ok(mut report) => {
             report.health.has_quorum = Some(true);
-            // An older leader reports none, and no leader knows of a follower's rival.
+            // A leader does not know of a follower's rival.
             if report.problems.is_empty() {
                 report.problems = local.problems;
             }

@@ -2,7 +2,6 @@
 
 mod args;
 mod document;
-mod dry_run;
 pub(crate) mod targets;
 
 pub use args::{DistributeArgs, EXAMPLES};
@@ -180,10 +179,6 @@ async fn from_path(
     request.job_id = Some(id.to_string());
     request.policy = policy(args.max_attempts, args.deadline, request.policy);
     request.priority = args.priority.or(request.priority);
-    if args.dry_run && !api.supports_dry_runs().await? {
-        output::print(format, &dry_run::preview_locally(request)?, output::preview);
-        return Ok(());
-    }
     let mut request = ManifestJob::from(request);
     request.chosen_by = Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default());
     request.incomplete = warnings
@@ -227,7 +222,7 @@ pub(crate) fn policy(
 pub(crate) async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
     let is_signed = args.signature.is_none()
         && args.what.join(SIGNATURE_FILE).is_file()
-        && api.requires_signatures().await?;
+        && api.fleet().await?.requires_signatures;
     let filter = args.filter(args.filter)?.with_signature(is_signed);
     let mut tree = manifest::list(args.what, filter.clone(), args.model)?;
     let mut existing = None;

@@ -14,7 +14,7 @@ use crate::{
     output::{self, note},
 };
 use fault::Fault;
-use mooncake_proto::api::{ClusterReport, MemberView, NodeStatus, Role, TransferLeadership};
+use mooncake_proto::api::{ClusterReport, MemberView, Role, TransferLeadership};
 use mooncake_runtime::{process::Signals, units::positive_duration};
 use staging::Staging;
 use std::{
@@ -241,7 +241,7 @@ impl Drill<'_> {
         }
         sleep(CALM).await;
         let before = check_safe(self.api).await?;
-        let nodes_before = self.count_nodes(&before).await?;
+        let nodes_before = before.connected_nodes.unwrap_or(0);
         traffic
             .check_works()
             .map_err(|why| Failure::usage(format!("requests fail even without a fault: {why}")))?;
@@ -268,7 +268,7 @@ impl Drill<'_> {
         let (injected, ()) = tokio::join!(inject, self.watch(status.term, began, &is_injected, &mut events));
         events.command_error = injected.and(self.fault.heal().await).err();
 
-        let (healed, tolerance) = (Instant::now(), before.tolerance());
+        let (healed, tolerance) = (Instant::now(), before.failure_tolerance);
         while events.recovered_after.is_none() && healed.elapsed() < self.args.limits.max_recovery {
             if let Ok(report) = self.poller.members().await {
                 // The endpoint may have shown no leader during the fault.
@@ -276,7 +276,7 @@ impl Drill<'_> {
                 events.successor = events
                     .successor
                     .or((now.term > status.term).then_some(now.served_by));
-                events.recovered_after = (report.tolerance() >= tolerance).then(|| healed.elapsed());
+                events.recovered_after = (report.failure_tolerance >= tolerance).then(|| healed.elapsed());
             }
             sleep(POLL).await;
         }
@@ -296,12 +296,12 @@ impl Drill<'_> {
                 events.cut_off =
                     Vec::from_iter(report.cut_off_nodes.iter().map(|node| node.node_id.to_string()));
                 let elected = *elected.get_or_insert_with(Instant::now);
-                // Nodes that leave later are not the failover's fault, but an older leader notices a missing one late.
-                let is_settled = events.reconnected_after.is_some() && report.connected_nodes.is_some();
-                if !is_settled && let Ok(count) = self.count_nodes(&report).await {
+                // Nodes that leave later are not the failover's fault.
+                if events.reconnected_after.is_none()
+                    && let Some(count) = report.connected_nodes
+                {
                     events.nodes_after = Some(count);
-                    events.reconnected_after = (count >= events.nodes_before)
-                        .then(|| events.reconnected_after.unwrap_or(elected.elapsed()));
+                    events.reconnected_after = (count >= events.nodes_before).then(|| elected.elapsed());
                 }
             }
             let awaits_nodes = events.reconnected_after.is_none()
@@ -314,15 +314,6 @@ impl Drill<'_> {
             }
             sleep(POLL).await;
         }
-    }
-
-    /// An older leader does not report its sessions, and lists a missing node as up for a few seconds.
-    async fn count_nodes(&self, report: &ClusterReport) -> Result<u64, Failure> {
-        if let Some(count) = report.connected_nodes {
-            return Ok(count);
-        }
-        let nodes = self.poller.nodes().await?.nodes;
-        Ok(nodes.iter().filter(|node| node.status == NodeStatus::Up).count() as u64)
     }
 
     /// Returns what could not be undone, each with what to do.

@@ -132,10 +132,6 @@ fn problem_text(problem: &Problem) -> String {
         ProblemCode::Unauthenticated => {
             ". Pass a valid token with --token-file FILE, or set MOONCAKE_TOKEN_FILE or MOONCAKE_TOKEN"
         }
-        // The wording of masters up to 0.2.0, which give no remedy for this refusal.
-        ProblemCode::Forbidden if problem.detail.contains("has the role") => {
-            ". An admin can issue another token with 'mooncakectl token create NAME --role ROLE'"
-        }
         _ => "",
     };
     let text = describe_problem(problem, remedy);

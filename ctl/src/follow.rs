@@ -346,7 +346,7 @@ async fn report(
                     Error::Unreachable(errors) => errors.join("; "),
                     other => Failure::from(other).to_string(),
                 };
-                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node-url, and that it runs 0.3.0 or later", escape(&cause))
+                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node-url", escape(&cause))
             }));
         }
         // A node that has restarted knows no engine until it hears of it.

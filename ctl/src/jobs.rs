@@ -34,9 +34,12 @@ pub async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
             limit,
             output,
         } => {
-            let mut filter = JobFilter::default();
-            (filter.status, filter.node, filter.model_id) =
-                (*status, node.as_ref().map(ToString::to_string), model_id.clone());
+            let mut filter = JobFilter {
+                status: *status,
+                node: node.as_ref().map(ToString::to_string),
+                model_id: model_id.clone(),
+                id_prefix: None,
+            };
             let mut page = api.jobs(&filter, *limit).await?;
             // It may be a name as other commands print it.
             if let Some(text) = model_id.as_ref().filter(|_| page.jobs.is_empty())
@@ -87,7 +90,11 @@ async fn with_id<T>(
         Err(error) if error.is(ProblemCode::JobNotFound) && given.as_str().len() >= MIN_PREFIX_CHARS => error,
         other => return Ok(other?),
     };
-    let mut found = api.jobs_with_prefix(given.as_str(), MAX_SEARCHED).await?;
+    let filter = JobFilter {
+        id_prefix: Some(given.to_string()),
+        ..JobFilter::default()
+    };
+    let mut found = api.jobs(&filter, MAX_SEARCHED).await?;
     found.jobs.retain(|entry| entry.job.job_id.is_uuid());
     match &found.jobs[..] {
         [] => Err(not_found.into()),

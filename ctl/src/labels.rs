@@ -93,7 +93,11 @@ async fn label(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failur
 }
 
 async fn cordon(api: &Api, node: &NodeId, cordoned: bool, format: Format) -> Result<(), Failure> {
-    let labels = api.set_cordon(node, cordoned).await?;
+    let request = LabelNode {
+        assigned: [(CORDONED.into(), cordoned.then(|| "true".into()))].into(),
+        managed: None,
+    };
+    let labels = api.label_node(node, &request).await?;
     if is_cordoned(&labels.labels) != cordoned {
         let origin = origin(&labels, CORDONED);
         return Err(Failure::usage(format!(

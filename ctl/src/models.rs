@@ -36,7 +36,6 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
         Some(ModelsCommand::Get(name)) => {
             let view = resolve(api, name, Purpose::Read).await?;
             let details = api.model_details(&view.model_ref).await?;
-            let details = details.unwrap_or_else(|| ModelDetails::new(view, Vec::new()));
             output::print(format, &details, output::model_details)
         }
         Some(ModelsCommand::Verify { name, on, job }) => {
@@ -64,7 +63,7 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
 
 /// A node that lags behind its pin links a version that the pin no longer keeps. This is advisory.
 async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
-    let Ok(Some(ModelDetails { copies, .. })) = api.model_details(&plan.model_ref).await else {
+    let Ok(ModelDetails { copies, .. }) = api.model_details(&plan.model_ref).await else {
         return;
     };
     let linked = copies.iter().filter(|copy| {

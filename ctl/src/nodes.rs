@@ -11,10 +11,7 @@ use crate::{
 };
 use jiff::Timestamp;
 use mooncake_proto::{
-    api::{
-        DrainProgress, DrainStatus, JobStatus, NodePage, NodeStatus, NodeView, PinList, ProblemCode,
-        STILL_CHECKING,
-    },
+    api::{DrainProgress, DrainStatus, NodePage, NodeStatus, NodeView, PinList, ProblemCode, STILL_CHECKING},
     ids::NodeId,
     labels::is_cordoned,
     text::escape,
@@ -22,8 +19,6 @@ use mooncake_proto::{
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Failed jobs are replaced, so waiting must stop at some point.
-const MAX_FAILED_ROUNDS: u32 = 3;
 
 pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
     match command {
@@ -58,7 +53,7 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
                 progress = wait_for_drain(api, progress, api.max_wait.unwrap_or(*wait_timeout)).await?;
             }
             output::print(format, &progress, |progress| output::drain(&progress.status));
-            if progress.blocked.is_some() && progress.status.only_copies.is_empty() {
+            if progress.status.only_copies.is_empty() {
                 warn_of_short_pins(api, node).await;
             }
             if !is_working(&progress) && !progress.status.only_copies.is_empty() {
@@ -128,7 +123,7 @@ async fn warn_of_short_pins(api: &Api, node: &NodeId) {
     }
 }
 
-/// Whether a job runs, or the leader is checking a copy. Older masters check none.
+/// Whether a job runs, or the leader is checking a copy.
 fn is_working(DrainProgress { status, blocked, .. }: &DrainProgress) -> bool {
     !status.jobs.is_empty()
         || blocked
@@ -143,7 +138,6 @@ async fn wait_for_drain(
 ) -> Result<DrainProgress, Failure> {
     let start = Instant::now();
     let mut shown = Vec::new();
-    let mut failed_rounds = 0;
     while is_working(&progress) {
         let status = &progress.status;
         if status.jobs != shown && !status.jobs.is_empty() {
@@ -157,19 +151,6 @@ async fn wait_for_drain(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
         progress = api.drain(&status.node_id).await?;
-        let jobs = &progress.status.jobs;
-        let has_new_job = jobs.iter().any(|id| !shown.contains(id));
-        // Newer masters report a drain that is blocked.
-        if progress.blocked.is_none()
-            && has_new_job
-            && let Some(ended) = shown.iter().find(|id| !jobs.contains(id))
-        {
-            let job = crate::watch::get(api, ended).await?;
-            failed_rounds += u32::from(job.status == JobStatus::Failed);
-            if failed_rounds == MAX_FAILED_ROUNDS {
-                crate::watch::outcome(&job)?;
-            }
-        }
     }
     Ok(progress)
 }

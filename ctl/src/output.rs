@@ -280,12 +280,11 @@ pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
     if with_error && let Some(error) = &job.last_error {
         text += &line("error", error);
     }
-    let reasons = waiting::lines(&details.waiting);
-    // Older masters give only `waiting_for`.
-    let reasons = reasons
-        .iter()
-        .chain(job.waiting_for.iter().filter(|_| details.waiting.is_empty()));
-    text.extend(reasons.map(|reason| line("waits", reason)));
+    text.extend(
+        waiting::lines(&details.waiting)
+            .iter()
+            .map(|reason| line("waits", reason)),
+    );
     text += &warning_lines(&job.warnings);
     let is_job_error = |error: &str| {
         let cause = error.trim_start_matches("seed failed: ");

@@ -28,9 +28,9 @@ use engines::Engines;
 use mooncake_model_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
-        ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinList, PinOutcome, PinRequest, PinSpec,
-        PinStatus, PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin,
-        Wait, Warning,
+        ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec, PinStatus,
+        PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin, Wait,
+        Warning,
     },
     ids::ModelRef,
     names::typed_name,
@@ -66,17 +66,7 @@ pub async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
 
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
-        PinCommand::List => {
-            let page = api.pin_page().await?;
-            // Older masters list no details, so the JSON would show their defaults as facts.
-            match page.pins.iter().any(|details| details.summary.is_empty()) {
-                true => {
-                    let pins = page.pins.iter().map(|details| details.pin.clone()).collect();
-                    print(format, &PinList { pins }, |_| output::list(&page));
-                }
-                false => print(format, &page, output::list),
-            }
-        }
+        PinCommand::List => print(format, &api.pin_page().await?, output::list),
         PinCommand::Get { name, watch } => {
             if *watch {
                 finish(api, api.pin(name).await?.pin, Change::None, true, None).await?;
@@ -121,7 +111,6 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 false => None,
             };
             let (mut request, pin) = request(api, name, source.as_deref(), args, change.dry_run).await?;
-            // Older masters refuse the field, and report no good version.
             request.pin.release_good_version = source.is_none()
                 && args
                     .keep
@@ -445,7 +434,7 @@ async fn request_for(
     }
     pin.base = models::find_base(api, args.base.as_deref()).await?;
     pin.allow_incomplete = args.allow_incomplete || is_vouched_for;
-    // Older masters refuse these fields, so they are set only if they change something.
+    // These are set only if they change something, because `apply` lists the changes from them.
     pin.min_ready = args.min_ready.filter(|wanted| *wanted != min_ready);
     pin.keep_last_copy = args.keep_last_copy.filter(|keep| *keep != keeps_last_copy);
     pin.max_reloading = args.max_reloading.filter(|wanted| *wanted != max_reloading);

@@ -345,7 +345,6 @@ impl Push<'_> {
         self.request.unreachable_nodes.push(unreachable.0.clone());
         let mut trial = self.request.clone();
         (trial.job_id, trial.dry_run) = (None, true);
-        // Older masters refuse the field.
         let preview = self.api.create_push::<JobPreview>(&trial).await.ok();
         let Some(other) = preview
             .map(|it| it.seed_node_id)

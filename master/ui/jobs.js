@@ -179,7 +179,7 @@ export const jobDetails = (job) => [
   }),
   job.transfer && transfer(job.transfer),
   job.status === "failed" && h("p.notice", {}, job.last_error),
-  // Masters before 0.2.0 have only the text.
+  // A stale read has only the text.
   job.waiting ? waitGroups(job.waiting) : job.waiting_for && h("p.notice.warn", {}, `Waiting: ${job.waiting_for}`),
   placementTable(job),
   ...job.warnings.map((warning) => h("small", {}, `Warning: ${warning.detail}`)),

@@ -27,7 +27,7 @@ import {
 export const nodeStatus = (node) => (node.status === "up" && node.draining ? "draining" : node.status);
 
 /** @param {NodeView} node */
-const statusBadges = (node) => (node.summary ?? nodeStatus(node)).split(",").map((word) => badge(word));
+const statusBadges = (node) => node.summary.split(",").map((word) => badge(word));
 
 export const STATUSES = ["down", "suspected", "draining", "up"];
 

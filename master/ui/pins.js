@@ -39,7 +39,7 @@ export const isDegraded = (pin) => Boolean(pin.engine_health?.degraded || pin.re
 
 /** @param {PinDetails} pin */
 export const statusBadge = (pin) =>
-  badge(pin.summary ?? words(pin.status), isDegraded(pin) ? "bad" : TONES[pin.status]);
+  badge(pin.summary, isDegraded(pin) ? "bad" : TONES[pin.status]);
 
 /** @param {PinDetails} pin */
 const serving = ({ engine_health: health }) =>

@@ -133,9 +133,8 @@ async function loadJob(job_id, consistency) {
  */
 async function loadPin(name, consistency) {
   const path = `pins/${encodeURIComponent(name)}`;
-  // Masters before 0.2.0 have no history.
-  const history = get(`${path}/history`, { consistency }).catch(() => ({ events: state.details.history }));
-  return { pin: await get(path, { consistency }), history: (await history).events };
+  const [pin, { events }] = await Promise.all([get(path, { consistency }), get(`${path}/history`, { consistency })]);
+  return { pin, history: events };
 }
 
 /**
@@ -147,12 +146,7 @@ async function loadNode(node, consistency) {
   const { models, modelsAt = 0 } = state.details;
   if (Date.now() < modelsAt + MODEL_LIST_MS_PER_NODE * (state.data?.nodes.length ?? 0))
     return { jobs, models, modelsAt };
-  const list = await get("models", { node, consistency }).catch((error) => {
-    // Masters before 0.2.0 cannot filter by node.
-    if (error.status === 400) return get("models", { consistency });
-    throw error;
-  });
-  return { jobs, models: list, modelsAt: Date.now() };
+  return { jobs, models: await get("models", { node, consistency }), modelsAt: Date.now() };
 }
 
 /**
@@ -187,13 +181,11 @@ async function load(consistency) {
     search: state.filters.models,
     offset: String(state.pages.models * MODELS_PER_PAGE),
     limit: String(MODELS_PER_PAGE),
+    pins_first: "true",
   };
   const [cluster, overview, { pins }, filtered, details] = await Promise.all([
     get(consistency === "stale" ? "cluster" : "cluster/members"),
-    // During an upgrade, the leader may not know this parameter.
-    get("overview", { ...grid, pins_first: "true" }).catch((error) =>
-      error.status === 400 ? get("overview", grid) : Promise.reject(error),
-    ),
+    get("overview", grid),
     get("pins", { consistency }),
     state.filters.jobs ? get(JOBS, { consistency, status: state.filters.jobs }) : null,
     loadDetails(consistency),

@@ -45,7 +45,7 @@ function masters({ members, term, has_quorum, problems = [] }) {
 
 /** @param {PinDetails[]} pins */
 function pinHealth(pins) {
-  const badges = [...Map.groupBy(pins, (pin) => pin.summary ?? pin.status).values()].map((group) => {
+  const badges = [...Map.groupBy(pins, (pin) => pin.summary).values()].map((group) => {
     const element = statusBadge(group[0]);
     element.prepend(`${number(group.length)} `);
     return element;

@@ -30,7 +30,7 @@ interface NodeView {
   status: string;
   draining: boolean;
   cordoned?: boolean;
-  summary?: string;
+  summary: string;
   labels: Record<string, string>;
   transports: string[];
   transport_problems?: string[];
@@ -216,7 +216,7 @@ interface EngineGroup {
 }
 
 interface PinDetails extends Pin {
-  summary?: string;
+  summary: string;
   progress?: JobBase["progress"];
   wait?: Wait;
   filters?: string[];

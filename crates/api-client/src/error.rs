@@ -18,7 +18,7 @@ pub enum Error {
     /// No endpoint gave a usable response. Each item names an endpoint and its last error.
     #[error("no master could serve the request:{}", String::from_iter(.0.iter().map(|why| format!("\n  {why}"))))]
     Unreachable(Vec<String>),
-    /// It cannot be made as it is, for example because the masters are too old.
+    /// It cannot be made as it is.
     #[error("{0}")]
     Invalid(String),
 }

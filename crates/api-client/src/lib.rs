@@ -10,7 +10,6 @@ mod credentials;
 mod error;
 pub mod http;
 mod names;
-mod older_masters;
 mod routes;
 
 pub use client::Client;

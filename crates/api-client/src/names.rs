@@ -37,7 +37,7 @@ impl Client {
 
     /// The versions of the model under its current and former ids, in any letter case.
     async fn under_any_id(&self, id: &str, all: &[ModelView]) -> Result<Vec<ModelView>> {
-        let known = self.known_refs(id).await?.models;
+        let known = self.refs(Some(id)).await?.models;
         let ids = known
             .iter()
             .flat_map(|known| known.former_ids.iter().chain([&known.model_id]));
@@ -83,7 +83,7 @@ impl Client {
         if !abbreviated.is_empty() {
             return Ok(abbreviated);
         }
-        let known = self.known_refs(reading.id).await?.models;
+        let known = self.refs(Some(reading.id)).await?.models;
         let named = known
             .iter()
             .flat_map(|known| &known.refs)

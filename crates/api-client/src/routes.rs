@@ -1,9 +1,9 @@
-//! One method per route. Those that need a fallback for older masters are in `older_masters`.
+//! One method per route.
 
 use crate::{Client, Error, Result};
 use mooncake_proto::{
     api::*,
-    ids::{JobId, NodeId},
+    ids::{JobId, ModelRef, NodeId},
     names::NodeCatalog,
 };
 use reqwest::Method;
@@ -30,10 +30,11 @@ pub struct JobFilter {
     pub node: Option<String>,
     /// Their model's id.
     pub model_id: Option<String>,
-    pub(crate) id_prefix: Option<String>,
+    /// The start of their id.
+    pub id_prefix: Option<String>,
 }
 
-pub(crate) fn v1<'a>(path: &[&'a str]) -> Vec<&'a str> {
+fn v1<'a>(path: &[&'a str]) -> Vec<&'a str> {
     [&["api", "v1"], path].concat()
 }
 
@@ -51,20 +52,12 @@ fn flag(is_set: bool) -> Option<String> {
 }
 
 impl Client {
-    pub(crate) async fn get<T: DeserializeOwned>(
-        &self,
-        path: &[&str],
-        query: &[(&str, String)],
-    ) -> Result<T> {
+    async fn get<T: DeserializeOwned>(&self, path: &[&str], query: &[(&str, String)]) -> Result<T> {
         self.call(Method::GET, &v1(path), query, NO_BODY, Duration::ZERO)
             .await
     }
 
-    pub(crate) async fn post<T: DeserializeOwned>(
-        &self,
-        path: &[&str],
-        body: Option<&impl Serialize>,
-    ) -> Result<T> {
+    async fn post<T: DeserializeOwned>(&self, path: &[&str], body: Option<&impl Serialize>) -> Result<T> {
         self.call(Method::POST, &v1(path), &[], body, Duration::ZERO)
             .await
     }
@@ -127,7 +120,7 @@ impl Client {
             .await
     }
 
-    /// Like [`Self::create_source_job`], from a manifest. A dry run requires [`Self::supports_dry_runs`].
+    /// Like [`Self::create_source_job`], from a manifest.
     pub async fn create_manifest_job<T: DeserializeOwned>(&self, request: &ManifestJob) -> Result<T> {
         self.post(&["model-distribution", "jobs"], Some(request)).await
     }
@@ -200,6 +193,11 @@ impl Client {
         .await
     }
 
+    /// Creates a job whose files the caller uploads. `T` is a [`JobSnapshot`], or a [`JobPreview`] for a dry run.
+    pub async fn create_push<T: DeserializeOwned>(&self, request: &PushRequest) -> Result<T> {
+        self.post(&["pushes"], Some(request)).await
+    }
+
     /// Where to upload a push, and how many copies it has.
     pub async fn push_status(&self, id: &JobId) -> Result<PushStatus> {
         self.get(&["pushes", id.as_str()], &[]).await
@@ -210,7 +208,12 @@ impl Client {
         self.filtered_models("model_id", model_id).await
     }
 
-    pub(crate) async fn filtered_models(&self, name: &str, value: Option<&str>) -> Result<ModelList> {
+    /// The versions with a placement on `node`.
+    pub async fn models_on(&self, node: &NodeId) -> Result<ModelList> {
+        self.filtered_models("node", Some(node.as_str())).await
+    }
+
+    async fn filtered_models(&self, name: &str, value: Option<&str>) -> Result<ModelList> {
         let mut all = ModelList {
             models: Vec::new(),
             next_page_token: None,
@@ -223,6 +226,12 @@ impl Client {
                 return Ok(all);
             }
         }
+    }
+
+    /// A version, and what keeps each of its copies.
+    pub async fn model_details(&self, model: &ModelRef) -> Result<ModelDetails> {
+        let query = model.components().map(|(name, value)| (name, value.to_owned()));
+        self.get(&["models", "copies"], &query).await
     }
 
     /// The branches and tags of one model, or of all.
@@ -341,6 +350,24 @@ impl Client {
         }
     }
 
+    /// The [`PinRequest::began`] of an update whose work begins now.
+    pub async fn begin_update(&self, name: &str) -> Result<Option<u64>> {
+        let begun: UpdateBegun = self.post(&["pins", name, "begin"], NO_BODY).await?;
+        Ok(begun.began)
+    }
+
+    /// Creates or updates a pin.
+    pub async fn apply_pin(&self, request: &PinRequest) -> Result<PinApplied> {
+        let has_version = request.source.is_some() || request.manifest.is_some();
+        let extra = if has_version { LISTING_TIME } else { Duration::ZERO };
+        self.post_listing(&v1(&["pins"]), request, extra).await
+    }
+
+    /// Who changed a pin, and when.
+    pub async fn pin_history(&self, name: &str) -> Result<PinHistory> {
+        self.get(&["pins", name, "history"], &[]).await
+    }
+
     /// Switches a pin back to a kept version.
     pub async fn rollback_pin(&self, name: &str, request: &RollbackPin) -> Result<PinView> {
         self.post(&["pins", name, "rollback"], Some(request)).await
@@ -381,6 +408,11 @@ impl Client {
     /// All tokens.
     pub async fn tokens(&self) -> Result<Tokens> {
         self.get(&["tokens"], &[]).await
+    }
+
+    /// Creates a token.
+    pub async fn create_token(&self, request: &TokenRequest) -> Result<TokenDetails> {
+        self.post(&["tokens"], Some(request)).await
     }
 
     /// Confirms the tokens that a restore has brought back, and returns them.
@@ -429,19 +461,15 @@ impl Client {
         self.get(&["transfers"], &[]).await
     }
 
-    /// Tells a node that an engine waits for a pin or model. That lasts for a few seconds. Older nodes ignore it.
+    /// Tells a node that an engine waits for a pin or model. That lasts for a few seconds.
     pub async fn announce_wait(&self, name: &str) -> Result<()> {
         self.get(&["transfers"], &[("awaited", name.to_owned())])
             .await
             .map(|IgnoredAny| ())
     }
 
-    /// The version that this engine last reported to a node, within the last minutes. Older nodes refuse the request.
-    pub async fn engine_version(
-        &self,
-        pin: &str,
-        name: &str,
-    ) -> Result<Option<mooncake_proto::ids::ModelRef>> {
+    /// The version that this engine last reported to a node, within the last minutes.
+    pub async fn engine_version(&self, pin: &str, name: &str) -> Result<Option<ModelRef>> {
         self.get(
             &["engines"],
             &[("pin", pin.to_owned()), ("name", name.to_owned())],

@@ -101,7 +101,8 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
     rename(&mut request, args.model);
     if let Some(manifest) = &mut request.manifest {
         let mut paths = manifest.files.iter().flatten().flat_map(|file| &file.path);
-        let keep_signature = paths.any(|path| path == SIGNATURE_FILE) && api.requires_signatures().await?;
+        let keep_signature =
+            paths.any(|path| path == SIGNATURE_FILE) && api.fleet().await?.requires_signatures;
         select_files(manifest, args, keep_signature)?;
         if let Some(detached) = args.signature {
             detached.attach(manifest)?;

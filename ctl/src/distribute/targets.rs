@@ -39,7 +39,7 @@ pub fn missing() -> Failure {
     Failure::usage("no target nodes. Pass --all, --to NODE,..., --selector KEY=VALUE or --count N")
 }
 
-/// For a dry run, which no master sees: refuses the named nodes that a master would refuse.
+/// Refuses the named nodes that a master would refuse, so that a dry run fails before it hashes the files.
 pub async fn check_named(
     api: &Api,
     args: &DistributeArgs,

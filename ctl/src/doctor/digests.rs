@@ -14,7 +14,7 @@ const ROUNDS: usize = 5;
 pub(super) struct Digests(BTreeMap<u64, BTreeMap<u64, String>>);
 
 impl Digests {
-    /// Asks the leader for every member's digest. An older leader cannot tell, so each endpoint is asked for its own too.
+    /// Asks the leader for every member's digest, and each endpoint for its own, in case the leader cannot reach it.
     pub(super) async fn collect(
         api: &Api,
         target: &Target,

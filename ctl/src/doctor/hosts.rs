@@ -135,7 +135,7 @@ pub(super) fn clocks(survey: &Survey, check: &mut Check) {
     check.warn("cluster_time_skew", cause, remedy);
 }
 
-/// How far the leader's cluster time is ahead of this machine's clock. Older masters do not report it.
+/// How far the leader's cluster time is ahead of this machine's clock.
 fn cluster_time_offset_s(survey: &Survey) -> Option<i64> {
     let leader_id = survey.confirmed.as_ref().ok()?.served_by;
     let leader = survey.masters.iter().find(|master| master.view.id == leader_id)?;

@@ -154,7 +154,7 @@ pub(super) fn storage(survey: &Survey, check: &mut Check) {
                               its disk or --max-store-size";
     check.summary =
         format!("every store is writable, and at least {MIN_FREE_PERCENT}% of it is free or evictable");
-    let fleet = survey.fleet.iter().flatten().flat_map(|fleet| &fleet.nodes);
+    let fleet = survey.fleet.iter().flat_map(|fleet| &fleet.nodes);
     let evictable =
         HashMap::<_, _>::from_iter(fleet.filter_map(|node| Some((&node.node_id, node.evictable_bytes?))));
     for Node { view, host, .. } in running(survey, check) {

@@ -71,8 +71,7 @@ pub(super) struct Survey {
     /// The caller's, or all of them for an admin.
     pub(super) tokens: Result<Vec<(String, TokenLimits)>, ProbeError>,
     pub(super) pins: Result<PinList, ProbeError>,
-    /// `None` from masters that know neither `evictable_bytes` nor the age of updates.
-    pub(super) fleet: Option<Result<Fleet, ProbeError>>,
+    pub(super) fleet: Result<Fleet, ProbeError>,
     pub(super) deletions: Result<DeletionList, ProbeError>,
 }
 
@@ -149,14 +148,9 @@ impl Survey {
             Ok(_) => unfinished_jobs(api, target).await,
             Err(_) => Ok(Vec::new()),
         };
-        let fleet = match local.cluster_version >= mooncake_proto::api::ROLLOUT_CLUSTER_VERSION {
-            true => Some(
-                target
-                    .read(api, &format!("fleet?evictable=true{}", query.replace('?', "&")))
-                    .await,
-            ),
-            false => None,
-        };
+        let fleet = target
+            .read(api, &format!("fleet?evictable=true{}", query.replace('?', "&")))
+            .await;
         Ok(Some(Self {
             digests: match &confirmed {
                 Ok(cluster) => super::digests::Digests::collect(api, target, endpoints, cluster).await,

@@ -6,9 +6,7 @@ use crate::{
     pins::{BUDGET_SPENT, stop_advice},
 };
 use jiff::{SignedDuration, Timestamp};
-use mooncake_proto::api::{
-    JobEntry, JobKind, JobStatus, PIN_JOB_PREFIX, PinDetails, PinStatus, Wait, WaitReason,
-};
+use mooncake_proto::api::{JobEntry, JobKind, JobStatus, PinDetails, PinStatus, Wait, WaitReason};
 use std::collections::BTreeSet;
 
 /// Seconds without progress after which a job counts as stalled, if something is in its way.
@@ -29,11 +27,7 @@ fn is_stalled(wait: &Wait) -> bool {
 }
 
 fn is_of_pin(entry: &JobEntry) -> bool {
-    match entry.origin.kind {
-        Some(kind) => kind == JobKind::Pin,
-        // Masters before 0.2.0 record no kind.
-        None => entry.job.job_id.as_str().starts_with(PIN_JOB_PREFIX),
-    }
+    entry.origin.kind == Some(JobKind::Pin)
 }
 
 pub(super) fn jobs(survey: &Survey, check: &mut Check) {
@@ -106,10 +100,7 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
         return;
     };
     check.summary = format!("{} ready or staging", list.pins.len());
-    let fleet = survey
-        .fleet
-        .as_ref()
-        .and_then(|fleet| check.require("the fleet summary", fleet));
+    let fleet = check.require("the fleet summary", &survey.fleet);
     let healths = fleet
         .into_iter()
         .flat_map(|fleet| &fleet.pins)

@@ -95,7 +95,7 @@ pub(super) struct Follower<'a> {
 enum Predecessor {
     /// The node has not responded yet.
     Unasked,
-    /// The node is too old to say.
+    /// The node refused the question, or a load has left the weights in doubt.
     Unknown,
     Loaded(ModelRef),
     /// There was none, or it no longer matters.

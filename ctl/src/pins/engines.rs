@@ -38,7 +38,7 @@ pub struct Engines {
     count: u64,
     /// As far as the masters name them.
     nodes: BTreeSet<NodeId>,
-    /// The ids of those that have not been seen with the version, and of those that have. Older masters give no ids.
+    /// The ids of those that have not been seen with the version, and of those that have.
     unfinished: BTreeSet<u64>,
     finished: BTreeSet<u64>,
 }

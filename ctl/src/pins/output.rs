@@ -89,11 +89,7 @@ pub fn history(history: &PinHistory) -> String {
             cell(&event.time),
             cell(name(event.action)),
             cell(by),
-            cell(if event.label.is_empty() {
-                label(&[], &event.model_ref)
-            } else {
-                event.label.clone()
-            }),
+            cell(&event.label),
             cell(optional(event.step)),
         ]);
     }
@@ -120,7 +116,7 @@ pub fn list(list: &PinPage) -> String {
         let failure = versions(pin).find_map(|(_, version)| version.failures.first());
         rows.add_row(vec![
             cell(&pin.name),
-            cell(summary(details)),
+            cell(&details.summary),
             cell(format!("{}/{}", pin.wanted().staged_nodes, pin.nodes)),
             cell(targets(&pin.settings)),
             cell(label(origins, &pin.current.model_ref)),
@@ -138,14 +134,6 @@ pub fn list(list: &PinPage) -> String {
         ]);
     }
     render(rows)
-}
-
-/// Older masters give no summary.
-fn summary(details: &PinDetails) -> &str {
-    match details.summary.is_empty() {
-        true => details.pin.summary(),
-        false => &details.summary,
-    }
 }
 
 fn engine_counts(details: &PinDetails) -> Option<String> {
@@ -181,7 +169,7 @@ pub fn get(
         waiting,
     }: &Status,
 ) -> String {
-    let mut text = describe(&pin.pin, &pin.versions, summary(pin));
+    let mut text = describe(&pin.pin, &pin.versions, &pin.summary);
     text.extend(
         pin.progress
             .iter()

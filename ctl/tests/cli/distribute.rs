@@ -319,6 +319,12 @@ async fn selectors_choose_nodes_in_service() {
             unsealed.sealed = false;
             return model_page(r, vec![unsealed]);
         }
+        if r.body["dry_run"] == true {
+            return ok(json!({
+                "model_ref": model(), "seed_node_id": r.body["seed_node_id"], "target_nodes": r.body["target_nodes"],
+                "total_size_bytes": 0, "files": {}, "warnings": [],
+            }));
+        }
         if r.path != "/api/v1/nodes" {
             return friendly(r);
         }
@@ -358,5 +364,5 @@ async fn selectors_choose_nodes_in_service() {
     ] {
         exits(&run(&fake, &format!("{command} {options}")).await, 2, &[says]);
     }
-    assert_eq!(creates(&fake), []);
+    assert!(fake.posted("/jobs").iter().all(|body| body["dry_run"] == true));
 }

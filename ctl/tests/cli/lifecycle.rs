@@ -21,7 +21,15 @@ async fn a_name_resolves_to_exactly_one_version() {
         });
         match r.path.as_str() {
             "/api/v1/models" => model_page(r, views.into()),
-            // An older master, which does not explain copies.
+            "/api/v1/models/copies" => {
+                let is_asked_for = |view: &&ModelView| {
+                    let mut components = view.model_ref.components().into_iter();
+                    components.all(|(name, value)| r.query[name] == value)
+                };
+                let mut details = json!(views.iter().find(is_asked_for).unwrap());
+                details["copies"] = json!([]);
+                ok(details)
+            }
             _ => friendly(r),
         }
     })
@@ -106,16 +114,21 @@ async fn delete_needs_consent_and_names_pending_nodes() {
 }
 
 fn draining(jobs: &[&str], only_copies: &[ModelRef]) -> axum::response::Response {
-    ok(json!({"node_id": "n:1", "draining": true, "jobs": jobs, "only_copies": only_copies}))
+    // Without a job, nothing will replicate the only copies.
+    let blocked = only_copies.iter().filter(|_| jobs.is_empty());
+    let blocked = Vec::from_iter(blocked.map(|model| json!({"model_ref": model, "reason": "no other node"})));
+    ok(
+        json!({"node_id": "n:1", "draining": true, "jobs": jobs, "only_copies": only_copies, "blocked": blocked}),
+    )
 }
 
 #[tokio::test]
 async fn drain_waits_until_it_is_done_or_cannot_proceed() {
     let fake = Fake::start(|r| match r.number {
         1 => draining(&[], &[]),
-        2 => draining(&[], &[model()]),
+        4 => draining(&[], &[model()]),
         _ if r.path == "/api/v1/nodes/n:1" => ok(node_view("n:1", NodeStatus::Up)),
-        _ if r.method == "GET" => ok(snapshot("j", JobStatus::Failed, 0, 1)),
+        _ if r.method == "GET" => ok(json!({"pins": []})),
         n => draining(&[&format!("j{n}")], &[model()]),
     })
     .await;
@@ -125,7 +138,6 @@ async fn drain_waits_until_it_is_done_or_cannot_proceed() {
         1,
         &["cannot replicate"],
     );
-    exits(&run(&fake, "nodes drain n:1 --wait").await, 1, &["disk full"]);
     exits(
         &run(&fake, "nodes drain n:1 --wait --wait-timeout 1ms").await,
         1,

@@ -6,7 +6,6 @@ mod doctor;
 mod fake;
 mod input;
 mod lifecycle;
-mod older_masters;
 mod pin_files;
 mod terminal;
 mod waiting;
@@ -199,7 +198,8 @@ fn friendly(request: &Request) -> axum::response::Response {
             ],
         }),
         "GET /api/v1/models" => model_page(request, vec![model_view(model())]),
-        "GET /api/v1/cluster" => ok(serde_json::json!({"cluster_version": 4})),
+        "GET /api/v1/models/refs" => ok(json!({"models": []})),
+        "GET /api/v1/fleet" => ok(json!({"nodes": [], "pins": []})),
         _ if request.body["job_id"].is_string() => {
             let id = request.body["job_id"].as_str().unwrap();
             ok(snapshot(id, JobStatus::Planned, 0, 1))

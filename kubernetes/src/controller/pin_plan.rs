@@ -172,7 +172,7 @@ impl Policy<'_> {
         (body.name, body.owner) = (pin::cluster_name(pin), Some(owner(pin)));
         body.if_generation = Some(actual.map_or(0, |actual| actual.pin.generation));
         (body.settings, body.keep_last_copy) = (settings(&spec)?, Some(spec.keep_last_copy));
-        // Masters of an earlier release refuse these fields, so they are sent only where they matter.
+        // An absent field leaves its setting unchanged.
         let rollout = actual.map(|actual| actual.rollout.clone()).unwrap_or_default();
         let min_ready = spec.min_ready.unwrap_or_default();
         body.min_ready = (min_ready != rollout.min_ready).then_some(min_ready);

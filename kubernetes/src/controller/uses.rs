@@ -149,8 +149,7 @@ impl Work {
     ) {
         let claims = claims(pods, driver, fleet.nodes.iter().map(|node| &node.node_id));
         let by_owner = HashMap::<_, _>::from_iter(pins.iter().map(|pin| (owner(pin), pin)));
-        // Masters of an earlier release report no rollout, and lack the route.
-        for actual in fleet.pins.iter().filter(|actual| actual.rollout.version != 0) {
+        for actual in &fleet.pins {
             let Some(pin) = actual.owner.as_ref().and_then(|owner| by_owner.get(owner)) else {
                 continue;
             };

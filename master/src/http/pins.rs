@@ -34,7 +34,7 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{
-    POLICY_CLUSTER_VERSION, Pin, RefName, Reply, State as Replicated,
+    Pin, RefName, Reply, State as Replicated,
     log::{Entry, Mutation},
 };
 use std::sync::Arc;
@@ -209,12 +209,6 @@ async fn apply(
     Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
-    // Checked before the source is listed and its manifest stored.
-    if ctx.consensus.state().cluster_version() < POLICY_CLUSTER_VERSION {
-        return Err(ApiError::refused(Reply::Gated {
-            required: POLICY_CLUSTER_VERSION,
-        }));
-    }
     let request = ResolvedPin::new(&ctx, &listings, &access, prepared.body.bytes.clone()).await?;
     let (outcome, pin) = put(&ctx, &access, &request).await?;
     let state = ctx.consensus.state();
@@ -271,13 +265,6 @@ async fn put(
         if let Some(pin) = state.pin(name).filter(|_| request.supersession(&state).is_some()) {
             return Ok((PinOutcome::Unchanged, pin.clone()));
         }
-        let entry = Mutation::PutPin { change }.at(ctx.now_ms());
-        let entry = entry
-            .for_version(state.cluster_version())
-            .map_err(ApiError::refused)?;
-        let Mutation::PutPin { change } = &entry.mutation else {
-            unreachable!("only fields are left out")
-        };
         let terms = request.terms(&state);
         let is_renamed = change
             .naming
@@ -287,7 +274,7 @@ async fn put(
                 state.pin_request(name, &content.model) != Some((&naming.name, &change.options))
             });
         let (outcome, generation) = match state.pin(name) {
-            Some(pin) if state.is_pin_unchanged_by(change) => {
+            Some(pin) if state.is_pin_unchanged_by(&change) => {
                 let has_new_step = content
                     .as_ref()
                     .zip(change.step)
@@ -315,7 +302,7 @@ async fn put(
             return Ok((outcome, preview));
         }
         request.store_blobs(ctx).await?;
-        if commit(ctx, access, name, entry).await? {
+        if commit(ctx, access, name, Mutation::PutPin { change }.at(ctx.now_ms())).await? {
             return Ok((
                 outcome,
                 find(&ctx.consensus.state(), access, name)
@@ -403,7 +390,7 @@ async fn set_use(
         .iter()
         .map(|version| (&version.model_ref, &version.nodes));
     let in_use = state.known_uses(find(&state, &access, &name)?, reported);
-    if in_use != state.rollout(&name).in_use || !state.has_rollouts() {
+    if in_use != state.rollout(&name).in_use {
         let change = Mutation::UsePin {
             name: name.clone(),
             in_use,

@@ -352,12 +352,6 @@ async fn a_priority_is_part_of_the_request_and_of_every_answer() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _seed = FakeNode::start(&cluster.masters[0].rpc, SEED, Manner::Dawdles).await?;
     let _follower = FakeNode::start(&cluster.masters[0].rpc, FOLLOWER, Manner::Works).await?;
-    // All masters of this cluster know priorities, which it finds out by itself.
-    cluster
-        .until(0, "/api/v1/cluster", |a| {
-            a.body["cluster_version"].as_u64() >= Some(2)
-        })
-        .await?;
     let mut body = example("urgent", "m");
     body["priority"] = json!(7);
     let created = cluster.post(0, JOBS, &body).await?;

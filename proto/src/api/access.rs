@@ -168,7 +168,7 @@ pub enum JobKind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct JobOrigin {
-    /// Absent if the master is older than 0.2.0.
+    /// Why it exists.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<JobKind>,
     /// The name of the caller's token; for a pin's job, of the one that added the version. Absent without tokens, and
@@ -214,7 +214,7 @@ pub struct VersionOrigin {
     /// Its training step, if the request gave one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<u64>,
-    /// For people, such as `org/name@v3 (82748cf)`. Older masters omit it.
+    /// For people, such as `org/name@v3 (82748cf)`.
     #[serde(default)]
     pub label: String,
     /// Says which file differs from its unlabeled checksum, if the download found one.
@@ -279,7 +279,7 @@ pub struct PinEvent {
     /// The version's training step.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<u64>,
-    /// The version for people, with its branch or tag while the pin keeps it. Older masters omit it.
+    /// The version for people, with its branch or tag while the pin keeps it.
     #[serde(default)]
     pub label: String,
 }

@@ -1,5 +1,5 @@
 //! The bodies that create jobs and pins. Clients send these types, and masters derive their parser and `/openapi.json`
-//! from them. A field that some released master refuses is serialized only if it is set.
+//! from them. A new field is serialized only if it is set, because masters of the previous release refuse it.
 
 use super::{
     ChosenBy, CreateJobRequest, JobPolicy, ManifestSpec, MinReady, ModelSpec, PinSpec, ReplicaPolicy, at_most,

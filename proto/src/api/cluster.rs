@@ -50,8 +50,7 @@ pub struct ClusterHealth {
     /// The members and the log position.
     #[serde(flatten)]
     pub status: ClusterStatus,
-    /// Whether the responding master knows that a majority acknowledged a leader in the last 3 s. Older masters
-    /// omit it.
+    /// Whether the responding master knows that a majority acknowledged a leader in the last 3 s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_quorum: Option<bool>,
 }
@@ -161,22 +160,7 @@ impl ClusterReport {
         }
     }
 
-    /// Derives [`Self::failure_tolerance`], which older masters omit, from the leader's view of the members.
-    /// The masters in `stopping` do not count.
-    pub fn count_tolerance(&self, stopping: &[u64]) -> Option<u32> {
-        let status = &self.health.status;
-        if status.leader_id != Some(status.served_by) || self.health.has_quorum == Some(false) {
-            return None;
-        }
-        let voters = status.members.iter().filter(|member| member.role != "learner");
-        Some(
-            self.healthy_voters(stopping)
-                .len()
-                .saturating_sub(voters.count() / 2 + 1) as u32,
-        )
-    }
-
-    /// The voters that count towards the failure tolerance.
+    /// The voters that count towards the failure tolerance. The masters in `stopping` do not.
     pub fn healthy_voters(&self, stopping: &[u64]) -> Vec<u64> {
         let status = &self.health.status;
         let voters = status.members.iter().filter(|member| member.role != "learner");
@@ -189,11 +173,6 @@ impl ClusterReport {
                 && !self.problems.iter().any(is_sick)
         };
         voters.filter(is_healthy).map(|member| member.id).collect()
-    }
-
-    /// The failure tolerance that the leader reports or, for an older leader, that its members show.
-    pub fn tolerance(&self) -> Option<u32> {
-        self.failure_tolerance.or_else(|| self.count_tolerance(&[]))
     }
 }
 
@@ -419,33 +398,25 @@ mod tests {
     }
 
     #[test]
-    fn tolerance_counts_the_healthy_voters_beyond_a_quorum() {
+    fn healthy_voters_keep_up_and_are_neither_sick_nor_stopping() {
         let healthy = ("follower", 0, Some(40));
-        for (followers, expected) in [
-            (&[][..], 0),
-            (&[healthy], 0),
-            (&[healthy; 2], 1),
-            (&[healthy; 3], 1),
-            (&[healthy; 4], 2),
-            (&[healthy, ("learner", 0, Some(40))], 0),
-            (&[healthy, ("follower", 0, Some(1000))], 0),
-            (&[healthy, ("follower", 0, None)], 0),
-            (&[healthy, ("follower", MAX_READY_LAG + 1, Some(40))], 0),
+        assert_eq!(report(&[]).healthy_voters(&[]), [1]);
+        for other in [
+            ("learner", 0, Some(40)),
+            ("follower", 0, Some(1000)),
+            ("follower", 0, None),
+            ("follower", MAX_READY_LAG + 1, Some(40)),
         ] {
-            assert_eq!(
-                report(followers).count_tolerance(&[]),
-                Some(expected),
-                "{followers:?}"
-            );
+            assert_eq!(report(&[healthy, other]).healthy_voters(&[]), [1, 2], "{other:?}");
         }
         let mut report = report(&[healthy; 2]);
+        assert_eq!(report.healthy_voters(&[]), [1, 2, 3]);
+        assert_eq!(report.healthy_voters(&[3]), [1, 2]);
         report.problems = vec![MasterProblem::new(
             2,
             MasterProblemCode::MasterDiskStalled,
             String::new(),
         )];
-        assert_eq!(report.count_tolerance(&[]), Some(0));
-        report.health.status.served_by = 2;
-        assert_eq!(report.count_tolerance(&[]), None, "a follower cannot tell");
+        assert_eq!(report.healthy_voters(&[]), [1, 3]);
     }
 }

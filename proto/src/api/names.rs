@@ -44,7 +44,7 @@ pub struct RefView {
     pub passed_over_by: Vec<crate::ids::NodeId>,
 }
 
-/// A [`ListRequest`] with the options that later releases added. Older nodes ignore them.
+/// A [`ListRequest`] with the options that later releases added.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ListSource {
     /// The source and its patterns.

@@ -32,7 +32,7 @@ pub struct DrainProgress {
     /// The node and its unfinished work.
     #[serde(flatten)]
     pub status: DrainStatus,
-    /// Those of `only_copies` that cannot be replicated for now. The leader keeps trying. Older masters omit this.
+    /// Those of `only_copies` that cannot be replicated for now. The leader keeps trying.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Vec<BlockedModel>>,
 }
@@ -68,7 +68,7 @@ pub struct PinDetails {
     /// The pin and its progress.
     #[serde(flatten)]
     pub pin: PinView,
-    /// Its status for people, which unlike `status` shows a hold and says `degraded`. Older masters omit it.
+    /// Its status for people, which unlike `status` shows a hold and says `degraded`.
     #[serde(default)]
     pub summary: String,
     /// How far the pending version is, or else the current one, while its jobs run. Advisory, and absent in `fleet`.

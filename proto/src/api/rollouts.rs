@@ -108,7 +108,7 @@ impl PartialSchema for MinReady {
 
 impl ToSchema for MinReady {}
 
-/// The state of a pin's rollout. Older masters omit it.
+/// The state of a pin's rollout.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct PinRollout {

@@ -163,7 +163,7 @@ pub struct NodeTransfer {
     pub reason: WaitReason,
     /// For people.
     pub detail: String,
-    /// The bytes that the node has verified. Older nodes omit it.
+    /// The bytes that the node has verified.
     #[serde(default)]
     pub staged_bytes: u64,
     /// The model's size, or 0 until the node knows it.

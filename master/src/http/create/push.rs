@@ -30,7 +30,7 @@ use mooncake_proto::{
     ids::NodeId,
     manifest::{Sources, Terms},
 };
-use mooncake_state::{RefName, Reply, State as Replicated, TEAMS_CLUSTER_VERSION, TaskKind};
+use mooncake_state::{RefName, State as Replicated, TaskKind};
 use std::collections::HashSet;
 use utoipa_axum::routes;
 
@@ -70,10 +70,6 @@ async fn resolve(
     warnings: Vec<Warning>,
 ) -> Result<(Request, Resolved), ApiError> {
     let (state, model) = (ctx.consensus.state().state, intake::model_of(&push.manifest));
-    if !state.has_teams() {
-        let required = TEAMS_CLUSTER_VERSION;
-        return Err(ApiError::refused(Reply::Gated { required }));
-    }
     access.check_model(&state, &model)?;
     access.check_sources([PUSH_SOURCE].into_iter())?;
     if let Some(name) = &push.pin {
