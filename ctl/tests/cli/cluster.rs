@@ -88,7 +88,7 @@ async fn a_mistyped_id_replaces_nobody() {
 }
 
 #[tokio::test]
-async fn leadership_is_taken_from_who_has_it() {
+async fn transfer_without_target_names_current_leader() {
     let fake = Fake::start(|r| match r.line().as_str() {
         "GET /api/v1/cluster/members" => ok(status(1, &[1, 2, 3])),
         "POST /api/v1/cluster/transfer" => changed(2, "leadership moved"),

@@ -1,13 +1,14 @@
-//! Request bodies: bounded each, bounded together, and bounded in time.
+//! Reads request bodies within limits on their size, their total memory and their duration.
 //!
-//! Guaranteed: no body over [`MAX_BODY_BYTES`] is ever held. Bodies up to [`SMALL_BYTES`] are bounded together by
-//! the admission of requests ([`crate::context::MAX_REQUESTS`], 64 MiB); larger ones have a room for the middling
-//! and one for the large, so that none waits behind one that is much larger. Who finds no room within
-//! [`BUDGET_WAIT`] is told to come back. A body where none is expected is not held at all. A body that comes
-//! slower than [`LEAST_BYTES_PER_S`], after a grace, is given up, and one that does not begin within [`FIRST_BYTE`]: nobody
-//! holds a request's place or room by dripping, nor by a promise, since room is only taken for what has begun to come.
-//! A refused body is read to its end (within bounds) before the answer, so that a caller which sends first and
-//! reads later sees the answer and not a broken connection.
+//! - No body over [`MAX_BODY_BYTES`] is buffered, and neither is the body of a request that should have none.
+//! - Bodies up to [`SMALL_BYTES`] take at most 64 MiB in total, because [`crate::context::MAX_REQUESTS`] limits their number.
+//! - Medium and large bodies reserve memory from separate pools, so none waits behind a much larger one. A request that
+//!   gets no memory within [`BUDGET_WAIT`] is told to retry.
+//! - Memory is reserved as data arrives, so a `Content-Length` alone reserves none.
+//! - A body must start within [`FIRST_BYTE`], and keep up [`LEAST_BYTES_PER_S`] after a grace period, so a slow sender
+//!   cannot hold memory or a request slot for long.
+//! - A refused body is read and discarded, within limits, before the response is sent. Otherwise a caller that sends
+//!   everything before it reads would see a broken connection instead of the response.
 
 use super::error::ApiError;
 use axum::{
@@ -23,30 +24,30 @@ use tokio::{
     time::Instant,
 };
 
-/// Bodies up to this size need no room of their own. Nearly all are: the RFC's example has 1 KiB.
+/// Bodies up to this size reserve no memory. Nearly all are this small: the RFC's example has 1 KiB.
 const SMALL_BYTES: usize = 64 << 10;
-/// Bodies up to this size share the room for the middling.
-const MIDDLING_BYTES: usize = 2 << 20;
-/// All middling bodies held at once.
-const MIDDLING_ROOM_BYTES: usize = 32 << 20;
-/// All large bodies held at once: two of the largest. A parsed body takes about four times its size beside it.
-const LARGE_ROOM_BYTES: usize = 2 * MAX_BODY_BYTES;
-/// Longest wait for room.
+/// Bodies up to this size share the medium pool.
+const MEDIUM_BYTES: usize = 2 << 20;
+/// The total size of the medium bodies in memory.
+const MEDIUM_POOL_BYTES: usize = 32 << 20;
+/// The total size of the large bodies in memory. Parsing a body takes about four times its size in addition.
+const LARGE_POOL_BYTES: usize = 2 * MAX_BODY_BYTES;
+/// The longest wait for memory from a pool.
 const BUDGET_WAIT: Duration = Duration::from_secs(10);
-/// Longest silence in the middle of a body, and what a body may take beside the time that its size needs.
+/// The longest pause within a body, and the time that a body may take beyond what the minimum rate allows.
 const READ_GRACE: Duration = Duration::from_secs(30);
-/// Longest wait for a body's first byte. Its head is here, so that its sender is, too.
+/// The longest wait for a body's first byte. It is short, because the sender has just sent the headers.
 const FIRST_BYTE: Duration = Duration::from_secs(5);
-/// Longest time spent on reading a body that was refused already.
+/// The longest time spent on discarding a refused body.
 const DRAIN_TIME: Duration = Duration::from_secs(5);
-/// Most bytes of such a body that are read.
+/// The most bytes of a refused body that are read.
 const DRAIN_BYTES: usize = 2 * MAX_BODY_BYTES;
-/// Unit of the rooms: a semaphore counts at most `u32::MAX` permits at once.
+/// The bytes per permit of a pool. One acquisition can take at most `u32::MAX` permits.
 const UNIT_BYTES: usize = 1 << 10;
 
-/// The rooms for bodies.
+/// The memory pools for request bodies.
 pub(crate) struct BodyBudget {
-    middling: Arc<Semaphore>,
+    medium: Arc<Semaphore>,
     large: Arc<Semaphore>,
     wait: Duration,
     grace: Duration,
@@ -55,25 +56,25 @@ pub(crate) struct BodyBudget {
 impl Default for BodyBudget {
     fn default() -> Self {
         Self {
-            middling: Arc::new(Semaphore::new(MIDDLING_ROOM_BYTES / UNIT_BYTES)),
-            large: Arc::new(Semaphore::new(LARGE_ROOM_BYTES / UNIT_BYTES)),
+            medium: Arc::new(Semaphore::new(MEDIUM_POOL_BYTES / UNIT_BYTES)),
+            large: Arc::new(Semaphore::new(LARGE_POOL_BYTES / UNIT_BYTES)),
             wait: BUDGET_WAIT,
             grace: READ_GRACE,
         }
     }
 }
 
-/// A body, and its room for as long as any clone of this lives.
+/// A buffered body. Its memory stays reserved until the last clone is dropped.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HeldBody {
     pub bytes: Bytes,
-    _room: Option<Arc<OwnedSemaphorePermit>>,
+    _permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl HeldBody {
     #[cfg(test)]
     pub fn for_tests(bytes: Bytes) -> Self {
-        Self { bytes, _room: None }
+        Self { bytes, _permit: None }
     }
 }
 
@@ -81,7 +82,7 @@ const fn units(bytes: usize) -> u32 {
     bytes.div_ceil(UNIT_BYTES) as u32
 }
 
-/// How long a body may go on coming.
+/// Enforces the time limits of one body.
 struct Pace {
     began: Instant,
     grace: Duration,
@@ -95,7 +96,7 @@ impl Pace {
         }
     }
 
-    /// The next frame, with `got` bytes so far.
+    /// Waits for the next frame, after `got` bytes have arrived.
     async fn next(
         &self,
         stream: &mut axum::body::BodyDataStream,
@@ -128,7 +129,7 @@ impl Pace {
         }
     }
 
-    /// The time that `wait` takes is not the sender's.
+    /// Awaits `wait` without counting that time against the sender.
     async fn paused<T>(&mut self, wait: impl Future<Output = T>) -> T {
         let began = Instant::now();
         let done = wait.await;
@@ -138,8 +139,8 @@ impl Pace {
 }
 
 impl BodyBudget {
-    async fn acquire(&self, room: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
-        match tokio::time::timeout(self.wait, room.clone().acquire_many_owned(units(bytes))).await {
+    async fn acquire(&self, pool: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+        match tokio::time::timeout(self.wait, pool.clone().acquire_many_owned(units(bytes))).await {
             Ok(Ok(permit)) => Ok(permit),
             _ => Err(ApiError::new(
                 ProblemCode::Overloaded,
@@ -148,11 +149,11 @@ impl BodyBudget {
         }
     }
 
-    /// Room for a body of up to `bytes`; none is needed for a small one.
-    async fn room(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+    /// Reserves memory for a body of up to `bytes`. A small body needs no reservation.
+    async fn reserve(&self, bytes: usize) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
         match bytes {
             0..=SMALL_BYTES => Ok(None),
-            _ if bytes <= MIDDLING_BYTES => self.acquire(&self.middling, bytes).await.map(Some),
+            _ if bytes <= MEDIUM_BYTES => self.acquire(&self.medium, bytes).await.map(Some),
             _ => self.acquire(&self.large, bytes).await.map(Some),
         }
     }
@@ -164,53 +165,53 @@ impl BodyBudget {
         body: Body,
         limit: usize,
     ) -> Result<HeldBody, ApiError> {
-        let told = told(headers, &body);
-        if told.is_some_and(|n| n > limit as u64) {
+        let declared = declared_size(headers, &body);
+        if declared.is_some_and(|n| n > limit as u64) {
             refuse(headers, body).await;
             return Err(too_large(limit));
         }
-        // Every body is small until it proves larger: a told size is a promise only.
-        let most = told.map_or(limit, |n| n as usize);
+        // The reservation grows with the data received, because the declared size may never arrive.
+        let most = declared.map_or(limit, |n| n as usize);
         let mut reserved = SMALL_BYTES.min(most);
-        let mut room = None;
+        let mut permit = None;
         let mut held = BytesMut::with_capacity(reserved);
         let mut stream = body.into_data_stream();
         let mut pace = Pace::new(self.grace);
         while let Some(frame) = pace.next(&mut stream, held.len()).await? {
             let size = held.len() + frame.len();
             if size > limit {
-                drop((held, room));
+                drop((held, permit));
                 drain(&mut stream).await;
                 return Err(too_large(limit));
             }
             if size > reserved {
                 reserved = match size {
-                    0..=MIDDLING_BYTES => MIDDLING_BYTES.min(most),
-                    // As much as was told, whatever that is worth if more comes.
+                    0..=MEDIUM_BYTES => MEDIUM_BYTES.min(most),
+                    // The declared size, unless more than that has arrived.
                     _ => most.max(size),
                 };
-                // Nobody with room for a large one waits for a middling one's, so this cannot wait in a circle.
-                room = pace.paused(self.room(reserved)).await?;
+                // A request that holds memory of the large pool never waits for the medium pool, so this cannot deadlock.
+                permit = pace.paused(self.reserve(reserved)).await?;
             }
             held.extend_from_slice(&frame);
         }
-        if let Some(room) = &mut room {
-            // What was not needed is for others.
-            let unused = room.num_permits().saturating_sub(units(held.len()) as usize);
-            drop(room.split(unused));
+        if let Some(permit) = &mut permit {
+            // Return the unused part of the reservation.
+            let unused = permit.num_permits().saturating_sub(units(held.len()) as usize);
+            drop(permit.split(unused));
         }
         Ok(HeldBody {
             bytes: held.freeze(),
-            _room: room.map(Arc::new),
+            _permit: permit.map(Arc::new),
         })
     }
 
-    /// Reads a body of at most `limit` bytes that nobody looks at, and keeps nothing of it.
+    /// Reads and discards a body of at most `limit` bytes.
     pub(super) async fn skip(&self, headers: &HeaderMap, body: Body, limit: usize) -> Result<(), ApiError> {
         if body.is_end_stream() {
             return Ok(());
         }
-        if told(headers, &body).is_some_and(|n| n > limit as u64) {
+        if declared_size(headers, &body).is_some_and(|n| n > limit as u64) {
             refuse(headers, body).await;
             return Err(too_large(limit));
         }
@@ -228,8 +229,8 @@ impl BodyBudget {
     }
 }
 
-/// The size of a body, where it is known before it comes.
-fn told(headers: &HeaderMap, body: &Body) -> Option<u64> {
+/// The size that the request declares for its body.
+fn declared_size(headers: &HeaderMap, body: &Body) -> Option<u64> {
     let header = headers
         .get(header::CONTENT_LENGTH)
         .and_then(|v| v.to_str().ok()?.parse().ok());
@@ -244,9 +245,9 @@ fn too_large(limit: usize) -> ApiError {
     ApiError::new(ProblemCode::BodyTooLarge, detail)
 }
 
-/// Takes in a body that is refused without being looked at.
+/// Discards the body of a refused request.
 pub(super) async fn refuse(headers: &HeaderMap, body: Body) {
-    // Who asks first has not sent it, and will not after the final answer.
+    // A caller that sent `Expect` has not sent the body, and will not after a final response.
     if headers.contains_key(header::EXPECT) {
         return;
     }
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn content_types() {
+    fn only_json_content_types_are_accepted() {
         for good in [
             "application/json",
             "Application/JSON; charset=utf-8",
@@ -325,11 +326,11 @@ mod tests {
         assert!(check_content_type(&HeaderMap::new()).is_err());
     }
 
-    fn told_size(bytes: usize) -> HeaderMap {
+    fn content_length(bytes: usize) -> HeaderMap {
         headers(&[(header::CONTENT_LENGTH, &bytes.to_string())])
     }
 
-    /// A body that comes in frames of `frame` bytes and does not tell its size.
+    /// A body of undeclared size that arrives in frames of `frame` bytes.
     fn stream_of(bytes: usize, frame: usize) -> Body {
         let frames = (0..bytes).step_by(frame).map(move |at| {
             let part = vec![b' '; frame.min(bytes - at)];
@@ -338,7 +339,7 @@ mod tests {
         Body::from_stream(futures_util::stream::iter(frames))
     }
 
-    /// A body that begins and never goes on.
+    /// A body that stalls after `bytes`.
     fn stalled(bytes: usize) -> Body {
         let begins = futures_util::stream::iter([Ok::<_, std::io::Error>(Bytes::from(vec![b' '; bytes]))]);
         Body::from_stream(begins.chain(futures_util::stream::pending()))
@@ -346,17 +347,21 @@ mod tests {
 
     impl BodyBudget {
         fn free(&self) -> [usize; 2] {
-            [&self.middling, &self.large].map(|room| room.available_permits() * UNIT_BYTES)
+            [&self.medium, &self.large].map(|pool| pool.available_permits() * UNIT_BYTES)
         }
     }
 
     #[tokio::test]
-    async fn a_body_over_the_limit_is_refused_told_or_not() {
+    async fn oversized_body_is_refused_with_or_without_content_length() {
         let budget = BodyBudget::default();
         let limit = SMALL_BYTES + 10;
-        for told in [false, true] {
+        for declared in [false, true] {
             let read = async |size: usize| {
-                let headers = if told { told_size(size) } else { HeaderMap::new() };
+                let headers = if declared {
+                    content_length(size)
+                } else {
+                    HeaderMap::new()
+                };
                 budget.read(&headers, stream_of(size, 1000), limit).await
             };
             let error = read(limit + 1).await.unwrap_err();
@@ -368,9 +373,12 @@ mod tests {
             );
             let held = read(limit).await.unwrap();
             assert_eq!(held.bytes.len(), limit);
-            assert!(budget.free()[0] < MIDDLING_ROOM_BYTES, "a held body takes room");
+            assert!(
+                budget.free()[0] < MEDIUM_POOL_BYTES,
+                "a buffered body reserves memory"
+            );
             drop(held);
-            assert_eq!(budget.free(), [MIDDLING_ROOM_BYTES, LARGE_ROOM_BYTES]);
+            assert_eq!(budget.free(), [MEDIUM_POOL_BYTES, LARGE_POOL_BYTES]);
             let error = budget
                 .skip(&HeaderMap::new(), stream_of(11, 4), 10)
                 .await
@@ -384,7 +392,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_keeps_the_room_that_it_needs() {
+    async fn buffered_body_reserves_only_its_size() {
         let budget = BodyBudget::default();
         let read = async |size: usize| {
             let body = stream_of(size, 60_000);
@@ -394,54 +402,54 @@ mod tests {
                 .unwrap()
         };
         let small = read(SMALL_BYTES).await;
-        assert_eq!(budget.free(), [MIDDLING_ROOM_BYTES, LARGE_ROOM_BYTES]);
-        let middling = read(100 << 10).await;
-        assert_eq!(
-            budget.free(),
-            [MIDDLING_ROOM_BYTES - (100 << 10), LARGE_ROOM_BYTES]
-        );
+        assert_eq!(budget.free(), [MEDIUM_POOL_BYTES, LARGE_POOL_BYTES]);
+        let medium = read(100 << 10).await;
+        assert_eq!(budget.free(), [MEDIUM_POOL_BYTES - (100 << 10), LARGE_POOL_BYTES]);
         let large = read(3 << 20).await;
         assert_eq!(
             budget.free(),
-            [MIDDLING_ROOM_BYTES - (100 << 10), LARGE_ROOM_BYTES - (3 << 20)]
+            [MEDIUM_POOL_BYTES - (100 << 10), LARGE_POOL_BYTES - (3 << 20)]
         );
-        drop((small, middling, large));
+        drop((small, medium, large));
     }
 
     #[tokio::test]
-    async fn without_room_the_caller_is_told_to_come_back_and_smaller_ones_are_served() {
+    async fn full_large_pool_refuses_large_bodies_but_not_smaller_ones() {
         let budget = BodyBudget {
             wait: Duration::from_millis(10),
             ..BodyBudget::default()
         };
-        let _all = budget.acquire(&budget.large, LARGE_ROOM_BYTES).await.unwrap();
-        let body = || stream_of(MIDDLING_BYTES + 1, 1 << 20);
-        for headers in [HeaderMap::new(), told_size(MIDDLING_BYTES + 1)] {
+        let _all = budget.acquire(&budget.large, LARGE_POOL_BYTES).await.unwrap();
+        let body = || stream_of(MEDIUM_BYTES + 1, 1 << 20);
+        for headers in [HeaderMap::new(), content_length(MEDIUM_BYTES + 1)] {
             let error = budget.read(&headers, body(), MAX_BODY_BYTES).await.unwrap_err();
             assert_eq!(error.problem().status, 429);
         }
-        for size in [0, 3000, SMALL_BYTES, SMALL_BYTES + 1, MIDDLING_BYTES] {
+        for size in [0, 3000, SMALL_BYTES, SMALL_BYTES + 1, MEDIUM_BYTES] {
             let body = stream_of(size, 1 << 20);
-            let held = budget.read(&told_size(size), body, MAX_BODY_BYTES).await.unwrap();
+            let held = budget
+                .read(&content_length(size), body, MAX_BODY_BYTES)
+                .await
+                .unwrap();
             assert_eq!(held.bytes.len(), size);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_promise_takes_no_room_and_little_time() {
+    async fn stalled_body_times_out_and_reserves_memory_only_as_data_arrives() {
         let budget = BodyBudget::default();
         let began = Instant::now();
-        let headers = told_size(MAX_BODY_BYTES);
+        let headers = content_length(MAX_BODY_BYTES);
         let read = budget.read(&headers, stalled(0), MAX_BODY_BYTES);
         assert_eq!(read.await.unwrap_err().problem().status, 408);
         assert!((FIRST_BYTE..FIRST_BYTE * 2).contains(&began.elapsed()));
-        // And what begins and stops has room for what came, by the step.
+        // The reservation of a stalled body depends on how much has arrived.
         for (came, taken) in [
             (SMALL_BYTES, [0, 0]),
-            (SMALL_BYTES + 1, [MIDDLING_BYTES, 0]),
-            (MIDDLING_BYTES + 1, [0, MAX_BODY_BYTES]),
+            (SMALL_BYTES + 1, [MEDIUM_BYTES, 0]),
+            (MEDIUM_BYTES + 1, [0, MAX_BODY_BYTES]),
         ] {
-            let headers = told_size(MAX_BODY_BYTES);
+            let headers = content_length(MAX_BODY_BYTES);
             let read = budget.read(&headers, stalled(came), MAX_BODY_BYTES);
             let look = async {
                 tokio::time::sleep(Duration::from_secs(1)).await;
@@ -449,18 +457,18 @@ mod tests {
             };
             let (ended, free) = tokio::join!(read, look);
             assert_eq!(ended.unwrap_err().problem().status, 408);
-            let free_of = [MIDDLING_ROOM_BYTES - taken[0], LARGE_ROOM_BYTES - taken[1]];
+            let free_of = [MEDIUM_POOL_BYTES - taken[0], LARGE_POOL_BYTES - taken[1]];
             assert_eq!(free, free_of, "{came}");
         }
-        assert_eq!(budget.free(), [MIDDLING_ROOM_BYTES, LARGE_ROOM_BYTES]);
+        assert_eq!(budget.free(), [MEDIUM_POOL_BYTES, LARGE_POOL_BYTES]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_body_that_does_not_come_is_given_up() {
+    async fn body_times_out_if_it_pauses_or_falls_below_the_minimum_rate() {
         let budget = BodyBudget::default();
         let began = Instant::now();
         let error = budget
-            .read(&told_size(1000), stalled(10), MAX_BODY_BYTES)
+            .read(&content_length(1000), stalled(10), MAX_BODY_BYTES)
             .await
             .unwrap_err();
         assert_eq!(error.problem().status, 408);
@@ -480,7 +488,7 @@ mod tests {
         };
         let began = Instant::now();
         let error = budget
-            .read(&told_size(MAX_BODY_BYTES), drip(), MAX_BODY_BYTES)
+            .read(&content_length(MAX_BODY_BYTES), drip(), MAX_BODY_BYTES)
             .await
             .unwrap_err();
         assert_eq!(error.problem().status, 408);
@@ -490,8 +498,8 @@ mod tests {
             .await
             .unwrap_err();
         assert_eq!(error.problem().status, 408);
-        assert_eq!(budget.free(), [MIDDLING_ROOM_BYTES, LARGE_ROOM_BYTES]);
-        // As slow as is allowed, for longer than the grace.
+        assert_eq!(budget.free(), [MEDIUM_POOL_BYTES, LARGE_POOL_BYTES]);
+        // A body at exactly the minimum rate may take longer than the grace period.
         let steady = futures_util::stream::unfold(0, async |n| {
             tokio::time::sleep(Duration::from_secs(1)).await;
             (n < 60).then(|| {
