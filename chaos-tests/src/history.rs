@@ -11,7 +11,7 @@ pub use pool::{PoolEvent, PoolOperation, ProtectedSeen};
 
 use anyhow::{Context, Result};
 use mooncake_proto::{
-    api::{JobList, JobSnapshot, JobStatus, PlacementState, ProblemCode, TaskState},
+    api::{JobDetails, JobList, JobStatus, PlacementState, ProblemCode, TaskState},
     digest::Digest,
 };
 use parking_lot::Mutex;
@@ -331,7 +331,7 @@ impl Disturbance {
 
 impl JobSeen {
     /// What is recorded of a snapshot. Live figures are left out.
-    pub fn of(snapshot: &JobSnapshot) -> Self {
+    pub fn of(snapshot: &JobDetails) -> Self {
         let mut rest = snapshot.clone();
         let placements = std::mem::take(&mut rest.placements)
             .into_iter()
@@ -377,7 +377,7 @@ impl Body {
     pub fn parse(kind: &Kind, status: u16, bytes: &[u8]) -> (Self, Option<String>) {
         if (200..300).contains(&status)
             && !matches!(kind, Kind::List { .. })
-            && let Ok(snapshot) = serde_json::from_slice::<JobSnapshot>(bytes)
+            && let Ok(snapshot) = serde_json::from_slice::<JobDetails>(bytes)
         {
             return (Self::Job(JobSeen::of(&snapshot)), snapshot.waiting_for);
         }
@@ -397,7 +397,7 @@ impl Body {
             Kind::List { .. } => serde_json::from_slice::<JobList>(bytes).map_or_else(
                 |_| other(),
                 |list| {
-                    let line = |l: mooncake_proto::api::JobSummary| LineSeen {
+                    let line = |l: mooncake_proto::api::JobEntry| LineSeen {
                         job: l.job_id.0,
                         status: l.status,
                     };

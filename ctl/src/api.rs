@@ -47,7 +47,7 @@ impl Api {
             }
         }
         // A linearizable read proves a quorum.
-        report.health.has_quorum = Some(true);
+        report.has_quorum = Some(true);
         Ok((earlier.min(of(&report)), report))
     }
 

@@ -14,8 +14,8 @@ use args::SnapshotCommand;
 use mooncake_api_client::Error;
 use mooncake_proto::{
     api::{
-        ALIVE_WITHIN, AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberView, MembershipAnswer,
-        ProblemCode, SetAddress, TransferLeadership,
+        ALIVE_WITHIN, AddMember, ClusterReport, ClusterStatus, MemberView, MembershipAnswer, ProblemCode,
+        SetAddress, TransferLeadership,
     },
     backup::{self, BackupInfo},
 };
@@ -154,17 +154,19 @@ async fn print_status(
     }
     match report.problems.iter().find(|problem| problem.code.is_sickness()) {
         Some(problem) => Err(Failure::Job(problem.cause.clone())),
-        None if report.health.has_quorum == Some(true) => Ok(()),
+        None if report.has_quorum == Some(true) => Ok(()),
         None => Err(Failure::Job(format!(
             "master {} cannot confirm a quorum",
-            report.health.status.served_by
+            report.status.served_by
         ))),
     }
 }
 
 /// The leader's view if there is one, otherwise the endpoint's own. With `confirm`, a quorum must respond now.
 async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> ClusterReport {
-    let ClusterHealth { status, has_quorum } = &local.health;
+    let ClusterReport {
+        status, has_quorum, ..
+    } = &local;
     let is_best_view =
         status.leader_id.is_none_or(|leader| leader == status.served_by) && local.problems.is_empty();
     if *has_quorum == Some(false) || (is_best_view && !confirm) {
@@ -173,7 +175,7 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
     // A linearizable read proves a quorum.
     match api.members().await {
         Ok(mut report) => {
-            report.health.has_quorum = Some(true);
+            report.has_quorum = Some(true);
             // A leader does not know of a follower's rival.
             if report.problems.is_empty() {
                 report.problems = local.problems;
@@ -181,7 +183,7 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
             report
         }
         Err(_) if confirm => {
-            local.health.has_quorum = Some(false);
+            local.has_quorum = Some(false);
             local
         }
         // The failed read may have taken a while.
@@ -191,7 +193,7 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
 
 /// As the leader knows it.
 async fn members(api: &Api) -> Result<ClusterStatus, Failure> {
-    Ok(api.members().await?.health.status)
+    Ok(api.members().await?.status)
 }
 
 async fn add(api: &Api, rpc_address: &str, id: Option<u64>) -> Result<MembershipAnswer, Failure> {

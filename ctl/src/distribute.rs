@@ -17,10 +17,7 @@ use crate::{
 };
 use mooncake_model_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
 use mooncake_proto::{
-    api::{
-        ChosenBy, CreateJobRequest, JobPolicy, MODEL_SCHEME, ManifestJob, ManifestSpec, ProblemCode,
-        SourceJob, Warning,
-    },
+    api::{ChosenBy, JobPolicy, MODEL_SCHEME, ManifestJob, ManifestSpec, ProblemCode, SourceJob, Warning},
     ids::{JobId, ModelRef, NodeId},
     manifest::SIGNATURE_FILE,
 };
@@ -150,7 +147,7 @@ async fn from_path(
     format: Format,
 ) -> Result<(), Failure> {
     let is_document = document::is_document(&args.what)?;
-    let mut request = CreateJobRequest::default();
+    let mut request = ManifestJob::default();
     if is_document {
         reject_local_options(input)?;
         request = document::read(api, input).await?;
@@ -179,7 +176,6 @@ async fn from_path(
     request.job_id = Some(id.to_string());
     request.policy = policy(args.max_attempts, args.deadline, request.policy);
     request.priority = args.priority.or(request.priority);
-    let mut request = ManifestJob::from(request);
     request.chosen_by = Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default());
     request.incomplete = warnings
         .iter()

@@ -107,7 +107,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
         ));
     }
     let api = cli.api()?;
-    if api.whoami().await?.who.role != Role::Admin {
+    if api.whoami().await?.role != Role::Admin {
         return Err(Failure::usage(
             "a drill needs an admin token. Pass one with --token-file",
         ));
@@ -118,7 +118,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
             .fault
             .as_ref()
             .map_or("transfer leadership".into(), |command| format!("run `{command}`"));
-        let (id, rounds) = (&cluster.health.status.cluster_id, args.rounds);
+        let (id, rounds) = (&cluster.status.cluster_id, args.rounds);
         let question =
             format!("In each of {rounds} round(s), the drill will {action} on the cluster {id}. Continue?");
         if !crate::prompt::confirm(&mooncake_proto::text::escape(&question), "Pass --yes")? {
@@ -245,7 +245,7 @@ impl Drill<'_> {
         traffic
             .check_works()
             .map_err(|why| Failure::usage(format!("requests fail even without a fault: {why}")))?;
-        let status = &before.health.status;
+        let status = &before.status;
         let leader = status.members.iter().find(|member| member.id == status.served_by);
         let leader: &MemberView =
             leader.ok_or_else(|| Failure::usage("the leader is being removed. Try again"))?;
@@ -272,7 +272,7 @@ impl Drill<'_> {
         while events.recovered_after.is_none() && healed.elapsed() < self.args.limits.max_recovery {
             if let Ok(report) = self.poller.members().await {
                 // The endpoint may have shown no leader during the fault.
-                let now = &report.health.status;
+                let now = &report.status;
                 events.successor = events
                     .successor
                     .or((now.term > status.term).then_some(now.served_by));
@@ -290,9 +290,9 @@ impl Drill<'_> {
         let mut elected = None;
         loop {
             if let Ok(report) = self.poller.members().await
-                && report.health.status.term > term
+                && report.status.term > term
             {
-                events.successor = Some(report.health.status.served_by);
+                events.successor = Some(report.status.served_by);
                 events.cut_off =
                     Vec::from_iter(report.cut_off_nodes.iter().map(|node| node.node_id.to_string()));
                 let elected = *elected.get_or_insert_with(Instant::now);

@@ -95,16 +95,16 @@ async fn with_id<T>(
         ..JobFilter::default()
     };
     let mut found = api.jobs(&filter, MAX_SEARCHED).await?;
-    found.jobs.retain(|entry| entry.job.job_id.is_uuid());
+    found.jobs.retain(|entry| entry.job_id.is_uuid());
     match &found.jobs[..] {
         [] => Err(not_found.into()),
         [only] if found.next_page_token.is_none() => {
-            note(format!("{given} is short for job {}", only.job.job_id));
-            Ok(request(&only.job.job_id).await?)
+            note(format!("{given} is short for job {}", only.job_id));
+            Ok(request(&only.job_id).await?)
         }
         several => Err(Failure::usage(format!(
             "several job ids start with {given}: {}{}. Give more of the id",
-            names(several.iter().take(MAX_CANDIDATES).map(|entry| &entry.job.job_id)),
+            names(several.iter().take(MAX_CANDIDATES).map(|entry| &entry.job_id)),
             if several.len() > MAX_CANDIDATES {
                 ", ..."
             } else {

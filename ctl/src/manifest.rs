@@ -12,7 +12,7 @@ use crate::{
 use clap::Subcommand;
 use mooncake_model_files::{Entry, Filter, LocalFile, Tree, derive_revision};
 use mooncake_proto::{
-    api::{CreateJobRequest, ManifestSpec, ModelSpec},
+    api::{ManifestJob, ManifestSpec, ModelSpec},
     digest::Digest,
     manifest::{ValidateOptions, validate},
 };
@@ -214,12 +214,12 @@ fn url_of(file: &LocalFile, prefix: Option<&Url>) -> Result<String, Failure> {
 /// Validates `spec` as a master would, and returns its manifest digest.
 pub(crate) fn check(spec: &ManifestSpec) -> Result<Digest, Failure> {
     let anyone = "node:1".to_owned();
-    let request = CreateJobRequest {
+    let request = ManifestJob {
         model: Some(model_of(spec)),
         manifest: Some(spec.clone()),
         seed_node_id: Some(anyone.clone()),
         target_nodes: Some(vec![anyone]),
-        ..CreateJobRequest::default()
+        ..ManifestJob::default()
     };
     validate(
         request,

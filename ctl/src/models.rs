@@ -85,7 +85,10 @@ async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
 /// A sentence for each pin that keeps the version only for rollback.
 async fn release_advice(api: &Api, model: &ModelRef) -> String {
     let pins = api.pins().await.map(|list| list.pins).unwrap_or_default();
-    let pins = pins.iter().filter(|pin| pin.wanted().model_ref != *model);
+    let pins = pins
+        .iter()
+        .map(|details| &details.pin)
+        .filter(|pin| pin.wanted().model_ref != *model);
     String::from_iter(pins.filter_map(|pin| {
         let newer = 1 + pin.previous.iter().position(|old| old.model_ref == *model)?;
         let keep = pin.settings.keep.map_or(newer, |keep| newer.min(keep as usize));

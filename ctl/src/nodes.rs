@@ -11,7 +11,7 @@ use crate::{
 };
 use jiff::Timestamp;
 use mooncake_proto::{
-    api::{DrainProgress, DrainStatus, NodePage, NodeStatus, NodeView, PinList, ProblemCode, STILL_CHECKING},
+    api::{DrainProgress, NodeEntry, NodeStatus, PinList, ProblemCode, STILL_CHECKING},
     ids::NodeId,
     labels::is_cordoned,
     text::escape,
@@ -23,7 +23,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
     match command {
         None | Some(NodesCommand::List) => {
-            let list = api.nodes().await?;
+            let mut list = api.nodes().await?;
+            // Only the choice of nodes uses this figure.
+            list.nodes.iter_mut().for_each(|node| node.queued_bytes = None);
             let report = match format == Format::Table
                 && list.nodes.iter().any(|node| node.status != NodeStatus::Up)
             {
@@ -31,13 +33,11 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
                 false => None,
             };
             let cut_off = report.as_ref().map(output::cut_off_nodes).unwrap_or_default();
-            output::print(format, &NodePage::from(list.clone()), |_| {
-                output::node_list(&list) + &cut_off
-            });
+            output::print(format, &list, |list| output::node_list(list) + &cut_off);
         }
         Some(NodesCommand::Get { node }) => {
             let details = output::NodeDetails {
-                node: api.node(node).await?.into(),
+                node: api.node(node).await?,
                 models: api.models_on(node).await?.models,
                 jobs: api.unfinished_jobs(Some(node.as_str())).await?,
             };
@@ -52,11 +52,11 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
             if *wait {
                 progress = wait_for_drain(api, progress, api.max_wait.unwrap_or(*wait_timeout)).await?;
             }
-            output::print(format, &progress, |progress| output::drain(&progress.status));
-            if progress.status.only_copies.is_empty() {
+            output::print(format, &progress, output::drain);
+            if progress.only_copies.is_empty() {
                 warn_of_short_pins(api, node).await;
             }
-            if !is_working(&progress) && !progress.status.only_copies.is_empty() {
+            if !is_working(&progress) && !progress.only_copies.is_empty() {
                 let first = progress.blocked.iter().flatten().next();
                 let why = first
                     .map(|b| format!(" ({}: {})", b.model_ref, b.reason))
@@ -69,7 +69,11 @@ pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> R
             }
         }
         Some(NodesCommand::Undrain { node }) => {
-            output::print(format, &api.undrain(node).await?.status, output::drain);
+            let progress = DrainProgress {
+                blocked: None,
+                ..api.undrain(node).await?
+            };
+            output::print(format, &progress, output::drain);
             if api.node(node).await.is_ok_and(|view| is_cordoned(&view.labels)) {
                 note(format!(
                     "warning: {node} is still cordoned. Run `mooncakectl nodes uncordon {node}`"
@@ -102,7 +106,11 @@ async fn warn_of_short_pins(api: &Api, node: &NodeId) {
     let (Ok(PinList { pins }), Ok(view)) = (api.pins().await, api.node(node).await) else {
         return;
     };
-    for pin in pins.iter().filter(|pin| pin.unavailable_nodes > 0) {
+    for pin in pins
+        .iter()
+        .map(|details| &details.pin)
+        .filter(|pin| pin.unavailable_nodes > 0)
+    {
         let settings = &pin.settings;
         let matches = settings
             .selector
@@ -124,9 +132,10 @@ async fn warn_of_short_pins(api: &Api, node: &NodeId) {
 }
 
 /// Whether a job runs, or the leader is checking a copy.
-fn is_working(DrainProgress { status, blocked, .. }: &DrainProgress) -> bool {
+fn is_working(status: &DrainProgress) -> bool {
     !status.jobs.is_empty()
-        || blocked
+        || status
+            .blocked
             .as_ref()
             .is_some_and(|blocked| blocked.len() < status.only_copies.len())
 }
@@ -139,10 +148,9 @@ async fn wait_for_drain(
     let start = Instant::now();
     let mut shown = Vec::new();
     while is_working(&progress) {
-        let status = &progress.status;
-        if status.jobs != shown && !status.jobs.is_empty() {
-            note(format!("waiting for jobs {}", names(&status.jobs)));
-            shown.clone_from(&status.jobs);
+        if progress.jobs != shown && !progress.jobs.is_empty() {
+            note(format!("waiting for jobs {}", names(&progress.jobs)));
+            shown.clone_from(&progress.jobs);
         }
         if start.elapsed() >= timeout {
             return Err(Failure::Job(format!(
@@ -150,7 +158,7 @@ async fn wait_for_drain(
             )));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-        progress = api.drain(&status.node_id).await?;
+        progress = api.drain(&progress.node_id).await?;
     }
     Ok(progress)
 }
@@ -204,7 +212,7 @@ async fn remove_down(
     }
 }
 
-fn is_down_for(node: &NodeView, time: Duration, now: Timestamp) -> bool {
+fn is_down_for(node: &NodeEntry, time: Duration, now: Timestamp) -> bool {
     let since = node.since.parse::<Timestamp>();
     let elapsed = since.map(|since| Duration::try_from(now.duration_since(since)).unwrap_or_default());
     node.status == NodeStatus::Down && elapsed.is_ok_and(|elapsed| elapsed >= time)
@@ -216,17 +224,18 @@ async fn remove(
     force: bool,
     existed: bool,
     deadline: Instant,
-) -> Result<DrainStatus, Failure> {
+) -> Result<DrainProgress, Failure> {
     let mut noted = false;
     loop {
         match api.remove_node(node, force, false).await {
             // An attempt whose response was lost has removed it.
             Err(e) if existed && e.is(ProblemCode::NodeNotFound) => {
-                return Ok(DrainStatus {
+                return Ok(DrainProgress {
                     node_id: node.clone(),
                     draining: false,
                     jobs: Vec::new(),
                     only_copies: Vec::new(),
+                    blocked: None,
                 });
             }
             Err(error) if error.has_fault(STILL_CHECKING) && Instant::now() < deadline => {
@@ -242,7 +251,7 @@ async fn remove(
     }
 }
 
-fn removed(status: &DrainStatus) -> String {
+fn removed(status: &DrainProgress) -> String {
     let node = names([&status.node_id]);
     match &*status.only_copies {
         [] => format!("removed {node}"),

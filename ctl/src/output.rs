@@ -18,8 +18,8 @@ use clap::ValueEnum;
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
-    ClusterHealth, ClusterReport, ClusterStatus, JobDetails, JobEntry, JobKind, JobPage, JobSnapshot,
-    JobStatus, MembershipAnswer, ModelList, NodeList, NodeStatus, PlacementState, Transfer, Warning,
+    ClusterReport, ClusterStatus, JobDetails, JobEntry, JobKind, JobList, JobStatus, MembershipAnswer,
+    ModelList, NodeList, NodeStatus, PlacementState, Transfer, Warning,
 };
 use mooncake_proto::{
     backup::BackupInfo,
@@ -181,7 +181,7 @@ fn shown(text: Option<&str>) -> &str {
     text.unwrap_or("-")
 }
 
-pub(crate) fn job_page(page: &JobPage) -> String {
+pub(crate) fn job_page(page: &JobList) -> String {
     match page.next_page_token {
         None if page.jobs.is_empty() => "no jobs".into(),
         None => job_table(&page.jobs),
@@ -193,11 +193,8 @@ fn job_table(jobs: &[JobEntry]) -> String {
     let mut t = table(&[
         "JOB", "STATUS", "PRIORITY", "MODEL", "STAGED", "BYTES", "CREATED", "KIND", "BY", "WAITING", "ERROR",
     ]);
-    for JobEntry {
-        job, origin, wait, ..
-    } in jobs
-    {
-        let p = &job.progress;
+    for job in jobs {
+        let (p, origin, wait) = (&job.progress, &job.origin, &job.wait);
         t.add_row(vec![
             cell(&job.job_id),
             job_cell(job.status),
@@ -216,8 +213,8 @@ fn job_table(jobs: &[JobEntry]) -> String {
 }
 
 /// A job that was just created.
-pub fn job(job: &JobSnapshot) -> String {
-    job_details(&JobDetails::new(job.clone(), None), true)
+pub fn job(job: &JobDetails) -> String {
+    job_details(job, true)
 }
 
 /// The bytes on the wire, if compression has saved any.
@@ -228,8 +225,8 @@ pub(crate) fn wire(transfer: &Transfer) -> Option<String> {
         .then(|| format!("{} for {} ({share:.1}%)", bytes(wire_bytes), bytes(content_bytes)))
 }
 
-pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
-    let (job, transfer, origin) = (&details.job, details.transfer.as_ref(), &details.origin);
+pub(crate) fn job_details(job: &JobDetails, with_error: bool) -> String {
+    let (transfer, origin) = (job.transfer.as_ref(), &job.origin);
     let p = &job.progress;
     let left = waiting::time_left(p).filter(|_| !job.status.is_terminal());
     let left = left.map_or(String::new(), |left| format!(", {left}"));
@@ -281,7 +278,7 @@ pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
         text += &line("error", error);
     }
     text.extend(
-        waiting::lines(&details.waiting)
+        waiting::lines(&job.waiting)
             .iter()
             .map(|reason| line("waits", reason)),
     );
@@ -335,7 +332,7 @@ pub fn node_list(list: &NodeList) -> String {
         "VERSION",
     ]);
     for node in &list.nodes {
-        let status = cell(mooncake_proto::api::NodeEntry::from(node.clone()).summary).fg(match node.status {
+        let status = cell(&node.summary).fg(match node.status {
             NodeStatus::Up => Color::Green,
             NodeStatus::Suspected => Color::Yellow,
             NodeStatus::Down => Color::Red,
@@ -464,7 +461,7 @@ pub fn cluster(status: &ClusterStatus) -> String {
 
 /// `cluster status`, followed by each problem and its remedy.
 pub(crate) fn cluster_report(report: &ClusterReport) -> String {
-    let mut text = cluster_health(&report.health).trim_end().to_owned();
+    let mut text = cluster_health(report).trim_end().to_owned();
     match report.failure_tolerance {
         Some(0) => text += "\n\nFailure tolerance: 0. No voter can stop without costing the quorum.",
         Some(count) => text += &format!("\n\nFailure tolerance: {count}."),
@@ -478,7 +475,7 @@ pub(crate) fn cluster_report(report: &ClusterReport) -> String {
             escape(&problem.remedy)
         );
     }
-    let version = report.health.status.cluster_version;
+    let version = report.status.cluster_version;
     for hold in &report.version_holds {
         let (id, max) = (hold.id, hold.max_cluster_version);
         if max <= version {
@@ -501,16 +498,16 @@ pub(crate) fn cut_off_nodes(report: &ClusterReport) -> String {
     format!(
         "\n\nCUT OFF: these nodes are running and reach another master, but not the leader, master {}: {}.\n\
          Check the firewall and the route to its RPC port, or run `mooncakectl cluster transfer {}`.",
-        report.health.status.served_by,
+        report.status.served_by,
         escape(&names(report.cut_off_nodes.iter().map(|node| &node.node_id))),
         report.cut_off_nodes[0].reaches_master,
     )
 }
 
 /// `cluster status`, headed by a warning if there is no quorum.
-fn cluster_health(health: &ClusterHealth) -> String {
-    let status = &health.status;
-    if health.has_quorum != Some(false) {
+fn cluster_health(report: &ClusterReport) -> String {
+    let status = &report.status;
+    if report.has_quorum != Some(false) {
         return cluster(status);
     }
     let cause = match status.members.iter().filter(|member| member.role != "learner").count() {

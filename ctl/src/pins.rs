@@ -66,7 +66,7 @@ pub async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
 
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
-        PinCommand::List => print(format, &api.pin_page().await?, output::list),
+        PinCommand::List => print(format, &api.pins().await?, output::list),
         PinCommand::Get { name, watch } => {
             if *watch {
                 finish(api, api.pin(name).await?.pin, Change::None, true, None).await?;

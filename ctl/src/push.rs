@@ -19,7 +19,7 @@ use crate::{
 use files::{Base, Files};
 use mooncake_proto::{
     api::{
-        JobPreview, JobSnapshot, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason, WarningCode,
+        JobDetails, JobPreview, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason, WarningCode,
         parse_pin_name,
     },
     ids::{JobId, ModelRef, NodeId},
@@ -280,7 +280,7 @@ async fn request(api: &Api, args: &PushArgs, manifest: ManifestSpec) -> Result<P
 
 async fn create(api: &Api, request: &mut PushRequest) -> Result<JobId, Failure> {
     request.job_id = Some(format!("push-{}", JobId::generate()));
-    let mut job: JobSnapshot = api.create_push(request).await?;
+    let mut job: JobDetails = api.create_push(request).await?;
     job.warnings
         .retain(|warning| !warning.is(WarningCode::SourceNotRead));
     output::warn(&job.warnings);

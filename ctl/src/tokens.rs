@@ -12,8 +12,8 @@ use crate::{
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use mooncake_proto::{
     api::{
-        CONFIRM_TOKENS_ADVICE, CallerDetails, CreateToken, NewToken, Role, TokenDetails, TokenLimits,
-        TokenRequest, Tokens, generate_token, hub_spelling,
+        CONFIRM_TOKENS_ADVICE, CallerDetails, CreateToken, Role, TokenCreated, TokenDetails, TokenLimits,
+        TokenList, generate_token, hub_spelling,
     },
     digest::Digest,
     text::escape,
@@ -108,18 +108,23 @@ pub async fn run(cli: &Globals, Command::Token { command, output }: &Command) ->
         } => {
             // The secret is generated here, so that a lost response cannot lose it.
             let secret = generate_token();
-            let mut request = TokenRequest::from(CreateToken {
+            let trimmed = |texts: &Vec<String>| texts.iter().map(|text| text.trim().to_owned()).collect();
+            let request = CreateToken {
                 name: name.clone(),
                 role: *role,
                 sha256: Some(Digest::sha256(secret.as_bytes()).to_string()),
-            });
-            let trimmed = |texts: &Vec<String>| texts.iter().map(|text| text.trim().to_owned()).collect();
-            (request.models, request.sources) = (models.as_ref().map(trimmed), sources.as_ref().map(trimmed));
-            (request.team, request.shared_models) = (team.clone(), trimmed(shared_models));
-            request.expires_in_s = expires.map(|lifetime| lifetime.as_secs().max(1));
+                models: models.as_ref().map(trimmed),
+                sources: sources.as_ref().map(trimmed),
+                expires_in_s: expires.map(|lifetime| lifetime.as_secs().max(1)),
+                team: team.clone(),
+                shared_models: trimmed(shared_models),
+            };
             let details = api.create_token(&request).await?;
             let secret = if *hf { hub_spelling(&secret) } else { secret };
-            let created = NewToken::new(details, Some(secret.clone()));
+            let created = TokenCreated {
+                details,
+                token: Some(secret.clone()),
+            };
             output::print(format, &created, |_| secret);
             if let Some(time) = &created.details.limits.expires_at {
                 note(format!("the token expires at {time}"));
@@ -130,7 +135,7 @@ pub async fn run(cli: &Globals, Command::Token { command, output }: &Command) ->
             if models.is_none() && sources.is_some() && team.is_none() {
                 note("warning: without --models, the token has every team's models");
             }
-            if api.whoami().await.is_ok_and(|caller| !caller.who.tokens_enabled) {
+            if api.whoami().await.is_ok_and(|caller| !caller.tokens_enabled) {
                 note("tokens are not enforced until the masters run with --admin-token-file");
             }
         }
@@ -156,7 +161,7 @@ pub async fn run(cli: &Globals, Command::Token { command, output }: &Command) ->
         }
         TokenCommand::Revoke { name } => {
             output::print(format, &revoke(&api, name).await?, |token| {
-                format!("revoked {}", escape(&token.view.name))
+                format!("revoked {}", escape(&token.name))
             });
         }
         TokenCommand::Whoami => output::print(format, &api.whoami().await?, caller_text),
@@ -186,11 +191,11 @@ async fn ask_to_confirm(api: &Api) -> Result<(), Failure> {
 }
 
 async fn revoke(api: &Api, name: &str) -> Result<TokenDetails, Failure> {
-    let Tokens { tokens, .. } = api.tokens().await?;
+    let TokenList { tokens, .. } = api.tokens().await?;
     // The argument is neither sent nor echoed until it is known to be a name and not a secret.
     let token = tokens
         .into_iter()
-        .find(|token| token.view.name == name)
+        .find(|token| token.name == name)
         .ok_or_else(|| Failure::usage("no token has this name. 'mooncakectl token list' shows the names"))?;
     Ok(api.revoke_token(name).await?.unwrap_or(token))
 }
@@ -224,10 +229,10 @@ fn limits(limits: &TokenLimits) -> [String; 4] {
 }
 
 fn caller_text(caller: &CallerDetails) -> String {
-    let Some(name) = &caller.who.name else {
+    let Some(name) = &caller.name else {
         return "tokens are disabled: every caller is an admin".into();
     };
-    let mut text = format!("{}: {}\n", escape(name), caller.who.role);
+    let mut text = format!("{}: {}\n", escape(name), caller.role);
     if caller.limits != TokenLimits::default() {
         let lines = ["models", "sources", "expires", "team"]
             .into_iter()
@@ -237,7 +242,7 @@ fn caller_text(caller: &CallerDetails) -> String {
     text
 }
 
-fn token_table(list: &Tokens) -> String {
+fn token_table(list: &TokenList) -> String {
     if list.tokens.is_empty() {
         return "no tokens".into();
     }
@@ -249,9 +254,9 @@ fn token_table(list: &Tokens) -> String {
             ""
         };
         let mut row = vec![
-            cell(format!("{}{mark}", token.view.name)),
-            cell(token.view.role),
-            cell(&token.view.created_at),
+            cell(format!("{}{mark}", token.name)),
+            cell(token.role),
+            cell(&token.created_at),
         ];
         row.extend(limits(&token.limits).map(cell));
         rows.add_row(row);

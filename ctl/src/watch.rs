@@ -6,33 +6,28 @@ use crate::{
     output::{self, Format, meter::Meter, name, waiting::Reported},
 };
 use mooncake_proto::{
-    api::{JobDetails, JobSnapshot, JobStatus, PlacementState, Warning, WarningCode},
+    api::{JobDetails, JobStatus, PlacementState, Warning, WarningCode},
     ids::JobId,
     text::escape,
 };
 use std::time::{Duration, Instant};
 
-/// How long a master holds an answer back while nothing happens: short where a progress bar shows the live
-/// byte counts, long where only changes are printed.
+/// The duration of a long poll. It is short for a progress bar, which shows live byte counts, and long if only changes
+/// are printed.
 const WAIT_BAR: Duration = Duration::from_secs(1);
 const WAIT_LINES: Duration = Duration::from_secs(5);
-/// How long unreachable masters are waited for: transfers go on without them.
-const PATIENCE: Duration = Duration::from_secs(120);
-
-/// One look at a job.
-pub async fn get(api: &Api, id: &JobId) -> Result<JobSnapshot, Failure> {
-    Ok(api.job(id).await?.job)
-}
+/// How long to wait for unreachable masters. Transfers continue without them.
+const MAX_OUTAGE: Duration = Duration::from_secs(120);
 
 /// Prints or follows the job that a request with job id `id` has created.
 pub(crate) async fn created(
     api: &Api,
     id: &JobId,
-    response: Result<JobSnapshot, impl Into<Failure>>,
+    response: Result<JobDetails, impl Into<Failure>>,
     watch: bool,
     format: Format,
 ) -> Result<(), Failure> {
-    let job = response.map_err(|failure| match failure.into() {
+    let mut job = response.map_err(|failure| match failure.into() {
         Failure::Unreachable(why) => Failure::Unreachable(format!(
             "{why}\nThe job may have been created. Check with `mooncakectl jobs get {id}`, or rerun the command with --job-id {id}"
         )),
@@ -48,8 +43,10 @@ pub(crate) async fn created(
         let last = until_finished(api, api.job(id).await?, format).await?;
         return finish(&last, &job.warnings, format);
     }
+    // The output of a create command leaves these to `jobs get`.
+    (job.transfer, job.origin, job.waiting) = Default::default();
     if job.status == JobStatus::Failed {
-        return finish(&JobDetails::new(job, None), &[], format);
+        return finish(&job, &[], format);
     }
     output::print(format, &job, output::job);
     match job
@@ -68,15 +65,15 @@ pub(crate) async fn created(
 fn finish(details: &JobDetails, shown: &[Warning], format: Format) -> Result<(), Failure> {
     output::print(format, details, |details| {
         let mut details = details.clone();
-        details.job.warnings.retain(|warning| !shown.contains(warning));
+        details.warnings.retain(|warning| !shown.contains(warning));
         output::job_details(&details, false)
     });
-    outcome(&details.job)
+    outcome(details)
 }
 
 /// Follows a job, and prints nothing on standard output. Fails unless it completes.
 pub(crate) async fn until_completed(api: &Api, id: &JobId) -> Result<(), Failure> {
-    outcome(&until_finished(api, api.job(id).await?, Format::Json).await?.job)
+    outcome(&until_finished(api, api.job(id).await?, Format::Json).await?)
 }
 
 pub(crate) async fn follow_from(api: &Api, job: JobDetails, format: Format) -> Result<(), Failure> {
@@ -84,12 +81,12 @@ pub(crate) async fn follow_from(api: &Api, job: JobDetails, format: Format) -> R
 }
 
 async fn until_finished(api: &Api, latest: JobDetails, format: Format) -> Result<JobDetails, Failure> {
-    api.within_max_wait(&format!("job {}", latest.job.job_id), poll(api, latest, format))
+    api.within_max_wait(&format!("job {}", latest.job_id), poll(api, latest, format))
         .await
 }
 
 async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDetails, Failure> {
-    let (id, mut reported) = (latest.job.job_id.clone(), Reported::default());
+    let (id, mut reported) = (latest.job_id.clone(), Reported::default());
     let mut meter = Meter::new(id.to_string());
     let wait = if format == Format::Table && output::is_live() {
         WAIT_BAR
@@ -105,12 +102,11 @@ async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDe
             .news(&latest.waiting)
             .iter()
             .for_each(|line| meter.note(line));
-        let job = &latest.job;
-        if job.status.is_terminal() {
+        if latest.status.is_terminal() {
             break;
         }
         match api
-            .wait_for_job(&id, job.version, wait)
+            .wait_for_job(&id, latest.version, wait)
             .await
             .map_err(Failure::from)
         {
@@ -121,11 +117,11 @@ async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDe
             Err(Failure::Unreachable(why)) => {
                 let since = *silent_since.get_or_insert_with(|| {
                     meter.note(&format!(
-                        "no master answers; transfers go on without them, still trying for {PATIENCE:?}"
+                        "no master answers; transfers go on without them, still trying for {MAX_OUTAGE:?}"
                     ));
                     Instant::now()
                 });
-                if since.elapsed() >= PATIENCE {
+                if since.elapsed() >= MAX_OUTAGE {
                     let hint = format!("mooncakectl jobs watch {id}");
                     return Err(Failure::Unreachable(format!(
                         "lost sight of job {id}: {why}\nGo on with: {hint}"
@@ -139,7 +135,7 @@ async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDe
 }
 
 /// Success only for a completed job.
-pub fn outcome(job: &JobSnapshot) -> Result<(), Failure> {
+pub fn outcome(job: &JobDetails) -> Result<(), Failure> {
     match job.status {
         JobStatus::Completed => Ok(()),
         status => {
@@ -153,8 +149,8 @@ pub fn outcome(job: &JobSnapshot) -> Result<(), Failure> {
     }
 }
 
-fn show(meter: &mut Meter, JobDetails { job, transfer, .. }: &JobDetails) {
-    let progress = &job.progress;
+fn show(meter: &mut Meter, job: &JobDetails) {
+    let (progress, transfer) = (&job.progress, &job.transfer);
     let failed = job
         .placements
         .iter()

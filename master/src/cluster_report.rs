@@ -1,20 +1,25 @@
 //! This master's view of the cluster, for the API and the metrics.
 
 use crate::context::MasterContext;
-use mooncake_proto::api::{ClusterHealth, ClusterReport, ClusterStatus, CutOffNode, MemberView};
+use mooncake_proto::api::{ClusterReport, ClusterStatus, CutOffNode, MemberView};
 
 pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterReport {
     let consensus = &ctx.consensus;
-    let health = ClusterHealth {
+    let mut report = ClusterReport {
         status: cluster_status(ctx, with_digest),
         has_quorum: Some(consensus.has_quorum()),
+        problems: consensus.problems(),
+        version_holds: consensus.version_holds(),
+        failure_tolerance: None,
+        connected_nodes: None,
+        cut_off_nodes: Vec::new(),
+        outbound_only_nodes: Vec::new(),
+        member_digests: Vec::new(),
     };
-    let mut report = ClusterReport::new(health, consensus.problems());
-    report.version_holds = consensus.version_holds();
     let (membership, health) = (consensus.stored_membership(), consensus.health());
     let stopping = health.stopping(consensus.identity().node_id);
-    let leads = report.health.status.leader_id == Some(consensus.identity().node_id);
-    report.failure_tolerance = (leads && report.health.has_quorum == Some(true)).then(|| {
+    let leads = report.status.leader_id == Some(consensus.identity().node_id);
+    report.failure_tolerance = (leads && report.has_quorum == Some(true)).then(|| {
         match &membership.membership().get_joint_config()[..] {
             [voters] => health.tolerance(
                 consensus.identity().node_id,
@@ -28,7 +33,10 @@ pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterR
     if consensus.leadership().borrow().is_serving {
         report.connected_nodes = Some(ctx.sessions.count() as u64);
         let cut_off = consensus.health().cut_off_nodes().into_iter();
-        report.cut_off_nodes = Vec::from_iter(cut_off.map(|(node, master)| CutOffNode::new(node, master)));
+        report.cut_off_nodes = Vec::from_iter(cut_off.map(|(node, master)| CutOffNode {
+            node_id: node,
+            reaches_master: master,
+        }));
         report.outbound_only_nodes = ctx.sessions.facts().outbound_only_nodes();
     }
     report

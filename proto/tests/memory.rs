@@ -2,7 +2,7 @@
 //! peak memory of the whole process.
 
 use mooncake_proto::{
-    api::CreateJobRequest,
+    api::ManifestJob,
     manifest::{MAX_BODY_BYTES, MAX_FILES, MAX_OBJECT_ID_BYTES, ValidateOptions, validate},
 };
 use serde_json::json;
@@ -25,7 +25,7 @@ fn peak_bytes() -> usize {
 
 /// Reads and validates a body; gives the faults' codes.
 fn faults(body: &[u8]) -> Vec<String> {
-    let request: CreateJobRequest = serde_json::from_slice(body).expect("JSON of the request's shape");
+    let request: ManifestJob = serde_json::from_slice(body).expect("JSON of the request's shape");
     match validate(request, ValidateOptions::default()) {
         Ok(_) => Vec::new(),
         Err(faults) => faults.into_iter().map(|f| f.code).collect(),

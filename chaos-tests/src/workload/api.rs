@@ -2,7 +2,7 @@
 
 use super::{ANSWER_TIMEOUT, Scene};
 use anyhow::{Context, Result, ensure};
-use mooncake_proto::api::{JobSnapshot, ModelList, ModelView};
+use mooncake_proto::api::{JobDetails, ModelList, ModelView};
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -19,12 +19,12 @@ pub(super) enum Outcome {
 
 impl Scene {
     /// Waits for the job to end.
-    pub(super) async fn ended(&self, job: &str) -> Result<JobSnapshot> {
+    pub(super) async fn ended(&self, job: &str) -> Result<JobDetails> {
         let mut since = 0;
         loop {
             let path = format!("model-distribution/jobs/{job}?wait=1s&since={since}");
             let status = self.call(&path, None).await?;
-            let status: JobSnapshot =
+            let status: JobDetails =
                 serde_json::from_value(status.with_context(|| format!("job {job} is lost"))?)?;
             if status.status.is_terminal() {
                 return Ok(status);

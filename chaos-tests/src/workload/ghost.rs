@@ -163,7 +163,7 @@ impl Ghost {
     async fn look(&mut self, master: usize) -> Result<()> {
         let Some(job) = &self.job else { return Ok(()) };
         let answer = self.get(master, &format!("{JOBS}/{job}")).send().await?;
-        let seen: mooncake_proto::api::JobSnapshot = answer.error_for_status()?.json().await?;
+        let seen: mooncake_proto::api::JobDetails = answer.error_for_status()?.json().await?;
         if seen.status.is_terminal() {
             self.job = None;
         }

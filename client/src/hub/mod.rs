@@ -448,7 +448,11 @@ impl Hub {
                 }
                 // The cluster does not repair the only copy of what it may evict.
                 Some(entry) if offer.may_pull && entry.is_pulled() => {
-                    let file = TreeFile::new(path.into(), u64::MAX, String::new());
+                    let file = TreeFile {
+                        path: path.into(),
+                        size_bytes: u64::MAX,
+                        checksum: String::new(),
+                    };
                     self.pull(
                         Pull::new(&offer.caller, &repo, &commit, PullKind::File, Some(&file)),
                         is_staged,

@@ -115,7 +115,11 @@ mod tests {
             pulled_as: Vec::from_iter(is_pulled.then(String::new)),
         };
         let mut tree = CommitTree::default();
-        tree.files.push(TreeFile::new("other".into(), 1, String::new()));
+        tree.files.push(TreeFile {
+            path: "other".into(),
+            size_bytes: 1,
+            checksum: String::new(),
+        });
         Offer {
             versions: vec![Entry::new(version, format == "files")],
             tree: Some(Arc::new(tree)),

@@ -114,7 +114,7 @@ impl Client {
             .await
     }
 
-    /// Creates a job from a source. `T` is a [`JobSnapshot`], or a [`JobPreview`] for a dry run.
+    /// Creates a job from a source. `T` is a [`JobDetails`], or a [`JobPreview`] for a dry run.
     pub async fn create_source_job<T: DeserializeOwned>(&self, request: &SourceJob) -> Result<T> {
         self.post_listing(&v1(&["model-distribution", "jobs"]), request, LISTING_TIME)
             .await
@@ -141,11 +141,11 @@ impl Client {
     }
 
     /// The newest `limit` jobs that match.
-    pub async fn jobs(&self, filter: &JobFilter, limit: u32) -> Result<JobPage> {
+    pub async fn jobs(&self, filter: &JobFilter, limit: u32) -> Result<JobList> {
         let status = filter
             .status
             .and_then(|status| serde_json::json!(status).as_str().map(String::from));
-        let mut all = JobPage::default();
+        let mut all = JobList::default();
         loop {
             let query = query([
                 ("status", status.clone()),
@@ -155,7 +155,7 @@ impl Client {
                 ("limit", Some(PAGE.min(limit - all.jobs.len() as u32).to_string())),
                 ("page_token", all.next_page_token.take()),
             ]);
-            let page: JobPage = self.get(&["model-distribution", "jobs"], &query).await?;
+            let page: JobList = self.get(&["model-distribution", "jobs"], &query).await?;
             all.jobs.extend(page.jobs);
             all.jobs.truncate(limit as usize);
             all.next_page_token = page.next_page_token;
@@ -172,7 +172,7 @@ impl Client {
             (filter.status, filter.node) = (Some(status), node.map(String::from));
             let page = self.jobs(&filter, u32::MAX).await?;
             // A job can advance between two requests.
-            jobs.retain(|old| page.jobs.iter().all(|new| new.job.job_id != old.job.job_id));
+            jobs.retain(|old| page.jobs.iter().all(|new| new.job_id != old.job_id));
             jobs.extend(page.jobs);
         }
         Ok(jobs)
@@ -185,7 +185,7 @@ impl Client {
     }
 
     /// Creates a job that retries the job `id`.
-    pub async fn retry_job(&self, id: &JobId, request: &RetryJob) -> Result<JobSnapshot> {
+    pub async fn retry_job(&self, id: &JobId, request: &RetryJob) -> Result<JobDetails> {
         self.post(
             &["model-distribution", "jobs", id.as_str(), "retry"],
             Some(request),
@@ -193,7 +193,7 @@ impl Client {
         .await
     }
 
-    /// Creates a job whose files the caller uploads. `T` is a [`JobSnapshot`], or a [`JobPreview`] for a dry run.
+    /// Creates a job whose files the caller uploads. `T` is a [`JobDetails`], or a [`JobPreview`] for a dry run.
     pub async fn create_push<T: DeserializeOwned>(&self, request: &PushRequest) -> Result<T> {
         self.post(&["pushes"], Some(request)).await
     }
@@ -264,7 +264,7 @@ impl Client {
     }
 
     /// Creates a job that rereads copies.
-    pub async fn verify_model(&self, request: &VerifyModel) -> Result<JobSnapshot> {
+    pub async fn verify_model(&self, request: &VerifyModel) -> Result<JobDetails> {
         self.post(&["models", "verify"], Some(request)).await
     }
 
@@ -283,13 +283,8 @@ impl Client {
         self.get(&["nodes"], &[]).await
     }
 
-    /// The registered nodes, with what is queued for each.
-    pub async fn node_page(&self) -> Result<mooncake_proto::api::NodePage> {
-        self.get(&["nodes"], &[]).await
-    }
-
     /// One node.
-    pub async fn node(&self, id: &NodeId) -> Result<NodeView> {
+    pub async fn node(&self, id: &NodeId) -> Result<NodeEntry> {
         self.get(&["nodes", id.as_str()], &[]).await
     }
 
@@ -304,7 +299,7 @@ impl Client {
     }
 
     /// Forgets a node that is down. `force` allows losing the only copy of a model.
-    pub async fn remove_node(&self, id: &NodeId, force: bool, dry_run: bool) -> Result<DrainStatus> {
+    pub async fn remove_node(&self, id: &NodeId, force: bool, dry_run: bool) -> Result<DrainProgress> {
         self.delete(
             &["nodes", id.as_str()],
             &query([("force", flag(force)), ("dry_run", flag(dry_run))]),
@@ -329,11 +324,6 @@ impl Client {
 
     /// All pins.
     pub async fn pins(&self) -> Result<PinList> {
-        self.get(&["pins"], &[]).await
-    }
-
-    /// All pins, with their details.
-    pub async fn pin_page(&self) -> Result<mooncake_proto::api::PinPage> {
         self.get(&["pins"], &[]).await
     }
 
@@ -406,17 +396,17 @@ impl Client {
     }
 
     /// All tokens.
-    pub async fn tokens(&self) -> Result<Tokens> {
+    pub async fn tokens(&self) -> Result<TokenList> {
         self.get(&["tokens"], &[]).await
     }
 
     /// Creates a token.
-    pub async fn create_token(&self, request: &TokenRequest) -> Result<TokenDetails> {
+    pub async fn create_token(&self, request: &CreateToken) -> Result<TokenDetails> {
         self.post(&["tokens"], Some(request)).await
     }
 
     /// Confirms the tokens that a restore has brought back, and returns them.
-    pub async fn confirm_tokens(&self) -> Result<Tokens> {
+    pub async fn confirm_tokens(&self) -> Result<TokenList> {
         self.post(&["cluster", "confirm-tokens"], None::<&()>).await
     }
 

@@ -10,7 +10,7 @@ use crate::{
 use mooncake_model_files::Filter;
 use mooncake_proto::manifest::SIGNATURE_FILE;
 use mooncake_proto::{
-    api::{CreateJobRequest, FileSpec, ManifestSpec},
+    api::{FileSpec, ManifestJob, ManifestSpec},
     lenient::Lenient,
     text::cut,
 };
@@ -64,7 +64,7 @@ pub fn is_document(path: &Path) -> Result<bool, Failure> {
 }
 
 /// The request in the file, with the name and filter options applied.
-pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failure> {
+pub async fn read(api: &Api, args: &Input<'_>) -> Result<ManifestJob, Failure> {
     #[derive(Deserialize)]
     #[serde(expecting = "a JSON object")]
     struct Shape {
@@ -86,7 +86,7 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
     let shape: Shape = serde_json::from_str(&text).map_err(|e| other_file(&cut(&e.to_string())))?;
     let request = match (shape.manifest, shape.files) {
         (Some(_), _) => parse(&text),
-        (None, Some(_)) => parse(&text).map(|manifest| CreateJobRequest {
+        (None, Some(_)) => parse(&text).map(|manifest| ManifestJob {
             manifest,
             ..Default::default()
         }),
@@ -98,6 +98,18 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
         (None, None) => return Err(other_file(&"it has neither `files` nor `manifest`")),
     };
     let mut request = request.map_err(|e| invalid(&e))?;
+    // The command's options decide these.
+    for (field, was_set) in [
+        ("seeds", request.seeds.take().is_some()),
+        ("chosen_by", request.chosen_by.take().is_some()),
+        ("base", request.base.take().is_some()),
+        ("dry_run", request.dry_run.take().is_some()),
+        ("incomplete", request.incomplete.take().is_some()),
+    ] {
+        if was_set {
+            note(format!("warning: ignoring unknown field `{field}`"));
+        }
+    }
     rename(&mut request, args.model);
     if let Some(manifest) = &mut request.manifest {
         let mut paths = manifest.files.iter().flatten().flat_map(|file| &file.path);
@@ -149,7 +161,7 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     parsed.map_err(|e| cut(&e.to_string()).replace("expected u64", "expected a non-negative integer"))
 }
 
-fn rename(request: &mut CreateJobRequest, name: &ModelArgs) {
+fn rename(request: &mut ManifestJob, name: &ModelArgs) {
     let set = |fields: [&mut Option<String>; 4]| {
         let given = [&name.model_id, &name.revision, &name.format, &name.provider];
         for (given, field) in given.into_iter().zip(fields) {

@@ -1,9 +1,9 @@
 //! Chooses the nodes of a job that has a manifest. For a source job the master does this.
 
 use super::DistributeArgs;
-use crate::{api::Api, error::Failure, output::note, watch};
+use crate::{api::Api, error::Failure, output::note};
 use mooncake_proto::{
-    api::{CreateJobRequest, ModelSpec, NodeStatus, NodeView, PlacementState, ProblemCode},
+    api::{ManifestJob, ModelSpec, NodeEntry, NodeStatus, PlacementState, ProblemCode},
     ids::{JobId, NodeId},
     labels::{is_cordoned, spread},
 };
@@ -40,11 +40,7 @@ pub fn missing() -> Failure {
 }
 
 /// Refuses the named nodes that a master would refuse, so that a dry run fails before it hashes the files.
-pub async fn check_named(
-    api: &Api,
-    args: &DistributeArgs,
-    request: &CreateJobRequest,
-) -> Result<(), Failure> {
+pub async fn check_named(api: &Api, args: &DistributeArgs, request: &ManifestJob) -> Result<(), Failure> {
     let mut targets: Vec<_> = args.to.iter().map(NodeId::as_str).collect();
     if targets.is_empty() && selector(args)?.is_none() {
         targets.extend(request.target_nodes.iter().flatten().map(String::as_str));
@@ -76,14 +72,14 @@ pub enum Targets {
         seed: Option<NodeId>,
     },
     /// `--count` chooses among them once the model's name is known.
-    Candidates(Vec<NodeView>),
+    Candidates(Vec<NodeEntry>),
 }
 
 impl Targets {
     pub async fn find(
         api: &Api,
         args: &DistributeArgs,
-        request: &CreateJobRequest,
+        request: &ManifestJob,
         id: Option<&JobId>,
     ) -> Result<Self, Failure> {
         let Some(labels) = selector(args)? else {
@@ -98,7 +94,7 @@ impl Targets {
         };
         // A rerun must send the same request, whichever nodes are up now.
         if let Some(id) = id {
-            match watch::get(api, id).await {
+            match api.job(id).await {
                 Ok(job) => {
                     note(format!(
                         "job {id} exists; using its {} nodes",
@@ -110,7 +106,7 @@ impl Targets {
                     });
                 }
                 Err(e) if e.is(ProblemCode::JobNotFound) => {}
-                Err(e) => return Err(e),
+                Err(e) => return Err(e.into()),
             }
         }
         candidates(api, &labels, args.count).await.map(Self::Candidates)
@@ -121,7 +117,7 @@ impl Targets {
         self,
         api: &Api,
         args: &DistributeArgs,
-        request: &mut CreateJobRequest,
+        request: &mut ManifestJob,
     ) -> Result<(), Failure> {
         let (nodes, seed) = match self {
             Self::Unchanged => (None, None),
@@ -133,7 +129,7 @@ impl Targets {
                         .manifest
                         .as_ref()
                         .and_then(|manifest| manifest.total_size_bytes);
-                    let tier = |n: &NodeView| {
+                    let tier = |n: &NodeEntry| {
                         (
                             holders.contains(&n.node_id),
                             args.seed.as_ref() == Some(&n.node_id),
@@ -160,17 +156,11 @@ impl Targets {
 }
 
 /// The matching nodes in service. Their `free_bytes` exclude what queued transfers will take, as in the master's own ranking.
-async fn candidates(api: &Api, labels: &Labels, count: Option<u32>) -> Result<Vec<NodeView>, Failure> {
-    let entries = api.node_page().await?.nodes.into_iter();
-    let mut nodes = Vec::from_iter(entries.map(|entry| {
-        NodeView {
-            free_bytes: entry
-                .node
-                .free_bytes
-                .saturating_sub(entry.queued_bytes.unwrap_or(0)),
-            ..entry.node
-        }
-    }));
+async fn candidates(api: &Api, labels: &Labels, count: Option<u32>) -> Result<Vec<NodeEntry>, Failure> {
+    let mut nodes = api.nodes().await?.nodes;
+    for node in &mut nodes {
+        node.free_bytes = node.free_bytes.saturating_sub(node.queued_bytes.unwrap_or(0));
+    }
     let total = nodes.len();
     let known = mooncake_proto::labels::advice(labels, nodes.iter().map(|node| &node.labels));
     nodes.retain(|n| labels.iter().all(|(key, value)| n.labels.get(key) == Some(value)));

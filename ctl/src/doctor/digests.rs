@@ -28,11 +28,13 @@ impl Digests {
                 usable.map(|endpoint| endpoint.target.read::<ClusterReport>(api, "cluster?digest=true"));
             let reports = join_all(own.chain([target.read(api, "cluster/members?digest=true")])).await;
             for report in reports.into_iter().flatten() {
-                let status = report.health.status;
+                let status = report.status;
                 if !super::masters::is_split(cluster, &status) {
-                    let own = status
-                        .state_digest
-                        .map(|digest| MemberDigest::new(status.served_by, status.applied_index, digest));
+                    let own = status.state_digest.map(|digest| MemberDigest {
+                        id: status.served_by,
+                        applied_index: status.applied_index,
+                        state_digest: digest,
+                    });
                     digests.extend(report.member_digests.into_iter().chain(own));
                 }
             }
@@ -99,7 +101,11 @@ mod tests {
     #[test]
     fn digests_are_compared_only_at_equal_indexes() {
         let mut digests = Digests::default();
-        let digest = |(id, index, digest): (u64, u64, &str)| MemberDigest::new(id, index, digest.into());
+        let digest = |(id, index, digest): (u64, u64, &str)| MemberDigest {
+            id,
+            applied_index: index,
+            state_digest: digest.into(),
+        };
         digests.extend([(1, 8, "b"), (2, 7, "a"), (3, 7, "a")].map(digest));
         assert_eq!((digests.difference(), digests.uncompared()), (None, [1].into()));
         digests.extend([digest((2, 8, "c"))]);

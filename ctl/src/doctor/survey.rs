@@ -4,8 +4,8 @@ use super::probe::{ProbeError, Scrape, Target};
 use crate::{api::Api, error::Failure, options::Globals, output::name};
 use mooncake_api_client::UNFINISHED;
 use mooncake_proto::api::{
-    CallerDetails, ClusterReport, ClusterStatus, CutOffNode, DeletionList, Fleet, JobEntry, JobPage,
-    MasterProblem, MemberView, NodeList, NodeStatus, NodeView, PinList, Role, TokenLimits, Tokens,
+    CallerDetails, ClusterReport, ClusterStatus, CutOffNode, DeletionList, Fleet, JobEntry, JobList,
+    MasterProblem, MemberView, NodeEntry, NodeList, NodeStatus, PinList, Role, TokenLimits, TokenList,
 };
 use mooncake_proto::dns;
 use serde::Deserialize;
@@ -44,7 +44,7 @@ pub(super) struct Master {
 }
 
 pub(super) struct Node {
-    pub(super) view: NodeView,
+    pub(super) view: NodeEntry,
     pub(super) host: Host,
     pub(super) data_port: io::Result<()>,
     /// Why the masters refuse its session, according to the node.
@@ -65,7 +65,7 @@ pub(super) struct Survey {
     pub(super) digests: super::digests::Digests,
     pub(super) nodes: Result<Vec<Node>, ProbeError>,
     /// The newest.
-    pub(super) jobs: Result<JobPage, ProbeError>,
+    pub(super) jobs: Result<JobList, ProbeError>,
     /// Empty without a leader, because only it knows why they wait.
     pub(super) unfinished_jobs: Result<Vec<JobEntry>, ProbeError>,
     /// The caller's, or all of them for an admin.
@@ -101,9 +101,7 @@ impl Survey {
         let own_views = endpoints
             .iter()
             .flat_map(|endpoint| &endpoint.view)
-            .filter(|view| {
-                confirmed.is_err() || view.health.status.leader_id != Some(view.health.status.served_by)
-            });
+            .filter(|view| confirmed.is_err() || view.status.leader_id != Some(view.status.served_by));
         for problem in confirmed
             .iter()
             .chain(own_views)
@@ -125,11 +123,11 @@ impl Survey {
         let view = |endpoint: &Endpoint| {
             Some((
                 endpoint.target.url.clone(),
-                endpoint.view.as_ref().ok()?.health.status.clone(),
+                endpoint.view.as_ref().ok()?.status.clone(),
             ))
         };
         let views = Vec::from_iter(endpoints.iter().filter_map(view));
-        let (local, confirmed) = (&local.health.status, confirmed.map(|report| report.health.status));
+        let (local, confirmed) = (&local.status, confirmed.map(|report| report.status));
         let query = if confirmed.is_ok() {
             ""
         } else {
@@ -189,7 +187,7 @@ impl Survey {
 async fn unfinished_jobs(api: &Api, target: &Target) -> Result<Vec<JobEntry>, ProbeError> {
     let mut jobs = Vec::new();
     for status in UNFINISHED.map(name) {
-        let mut page = JobPage::default();
+        let mut page = JobList::default();
         loop {
             let mut query = url::form_urlencoded::Serializer::new(String::new());
             query.extend_pairs([("status", &*status), ("limit", "1000")]);
@@ -206,14 +204,14 @@ async fn unfinished_jobs(api: &Api, target: &Target) -> Result<Vec<JobEntry>, Pr
 }
 
 async fn tokens(api: &Api, target: &Target, query: &str) -> Result<Vec<(String, TokenLimits)>, ProbeError> {
-    let CallerDetails { who, limits, .. } = target.read(api, "whoami").await?;
+    let who: CallerDetails = target.read(api, "whoami").await?;
     if !who.tokens_enabled || who.role != Role::Admin {
-        return Ok(Vec::from_iter(who.name.map(|name| (name, limits))));
+        return Ok(Vec::from_iter(who.name.map(|name| (name, who.limits))));
     }
-    let Tokens { tokens, .. } = target.read(api, &format!("tokens{query}")).await?;
+    let TokenList { tokens, .. } = target.read(api, &format!("tokens{query}")).await?;
     Ok(tokens
         .into_iter()
-        .map(|token| (token.view.name, token.limits))
+        .map(|token| (token.name, token.limits))
         .collect())
 }
 
@@ -288,7 +286,7 @@ struct Session {
     message: Option<String>,
 }
 
-async fn probe_node(view: NodeView, target: Resolved) -> Node {
+async fn probe_node(view: NodeEntry, target: Resolved) -> Node {
     let mut refusal = None;
     let scrape = async {
         let target = target?;

@@ -38,7 +38,7 @@ pub(super) fn jobs(survey: &Survey, check: &mut Check) {
         .flatten()
     {
         if let Some(wait) = entry.wait.as_ref().filter(|wait| is_stalled(wait)) {
-            let (id, idle) = (&entry.job.job_id, waiting::duration(wait.idle_s));
+            let (id, idle) = (&entry.job_id, waiting::duration(wait.idle_s));
             check.warn(
                 "job_stalled",
                 format!(
@@ -60,7 +60,6 @@ pub(super) fn jobs(survey: &Survey, check: &mut Check) {
         .iter()
         // Pins retry their own jobs, and have their own check.
         .filter(|entry| !is_of_pin(entry))
-        .map(|entry| &entry.job)
         .filter(|job| models.insert(job.model_ref.clone()))
     {
         let finished = job
@@ -183,7 +182,7 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
             );
         }
     }
-    for pin in &list.pins {
+    for pin in list.pins.iter().map(|details| &details.pin) {
         let versions = pin.pending.iter().chain([&pin.current]);
         if let Some(failure) = versions.flat_map(|version| &version.failures).next() {
             check.warn("pin_failing", format!("pin {} fails on node {}: {}", pin.name, failure.node_id, failure.error),

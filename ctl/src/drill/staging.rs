@@ -90,8 +90,8 @@ impl<'a> Staging<'a> {
             return Ok(());
         }
         for entry in self.api.unfinished_jobs(None).await? {
-            if entry.job.model_ref.model_id == MODEL_ID
-                && let Err(error) = self.api.cancel_job(&entry.job.job_id).await
+            if entry.model_ref.model_id == MODEL_ID
+                && let Err(error) = self.api.cancel_job(&entry.job_id).await
                 && !error.is(ProblemCode::JobTerminal)
             {
                 return Err(error.into());

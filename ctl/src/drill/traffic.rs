@@ -11,7 +11,7 @@ use mooncake_api_client::http;
 use mooncake_proto::{
     api::{
         CreateToken, HEADER_APPLIED_INDEX, HEADER_SERVED_BY, HEADER_TERM, Problem, ProblemCode, Role,
-        SetQuota, TeamList, TokenRequest,
+        SetQuota, TeamList,
     },
     digest::Digest,
     text::cut,
@@ -75,12 +75,16 @@ impl<'a> Registers<'a> {
     /// Nobody knows its secret.
     async fn create_token(&self, name: &str, register: usize) -> Result<(), Failure> {
         let sha256 = Some(Digest::sha256(uuid::Uuid::new_v4().as_bytes()).to_string());
-        let mut request = TokenRequest::from(CreateToken {
+        let request = CreateToken {
             name: name.into(),
             role: Role::Read,
             sha256,
-        });
-        request.team = Some(team(register));
+            models: None,
+            sources: None,
+            expires_in_s: None,
+            team: Some(team(register)),
+            shared_models: Vec::new(),
+        };
         self.api.create_token(&request).await?;
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use super::{bytes, cell, line, name, names, placement_cell, render, shown, table, warning_lines};
 use mooncake_proto::api::{
-    DeletionList, DrainStatus, JobPreview, ModelDeleted, ModelDetails, ModelView, RefList,
+    DeletionList, DrainProgress, JobPreview, ModelDeleted, ModelDetails, ModelView, RefList,
 };
 
 /// `distribute --dry-run`.
@@ -140,7 +140,7 @@ pub fn deletions(list: &DeletionList) -> String {
 }
 
 /// `nodes drain` and `nodes undrain`.
-pub fn drain(status: &DrainStatus) -> String {
+pub fn drain(status: &DrainProgress) -> String {
     let node = names([&status.node_id]);
     if !status.draining {
         format!("{node} is in service")

@@ -17,7 +17,7 @@ pub(crate) struct NodeDetails {
 }
 
 pub(crate) fn node_details(NodeDetails { node, models, jobs }: &NodeDetails) -> String {
-    let NodeEntry { node, summary, .. } = node;
+    let summary = &node.summary;
     let labels = Vec::from_iter(node.labels.iter().map(|(key, value)| format!("{key}={value}"))).join(",");
     let mut text = [
         line("node", &node.node_id),

@@ -14,7 +14,7 @@ use crate::{
     output::{Format, names, note, print},
 };
 use mooncake_proto::{
-    api::{PinApplied, PinList, PinOutcome, PinSpec, PinTeam, PinView},
+    api::{PinApplied, PinOutcome, PinSpec, PinTeam, PinView},
     digest::Digest,
     ids::ModelRef,
 };
@@ -166,7 +166,7 @@ async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
 
 /// The pins to prune. A scoped token sees only those in its scope.
 async fn unlisted(api: &Api, entries: &[Entry], is_confirmed: bool) -> Result<Vec<String>, Failure> {
-    let PinList { pins } = api.pins().await?;
+    let pins = Vec::from_iter(api.pins().await?.pins.into_iter().map(|details| details.pin));
     let is_listed = |pin: &PinView| entries.iter().any(|entry| entry.name == pin.name);
     let mut unlisted = Vec::new();
     for pin in pins.iter().filter(|pin| !is_listed(pin)) {

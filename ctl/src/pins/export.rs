@@ -19,7 +19,7 @@ type Fields = Vec<(&'static str, Value)>;
 
 pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {
     let mut pins = Vec::new();
-    for listed in api.pin_page().await?.pins {
+    for listed in api.pins().await?.pins {
         let name = &listed.pin.name;
         match api.find_pin(name).await? {
             Some(details) if details.owner.is_none() && details.team != Some(PinTeam::Other) => {

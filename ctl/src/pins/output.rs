@@ -6,7 +6,7 @@ use crate::output::{
     waiting,
 };
 use mooncake_proto::api::{
-    EngineAvailability, EngineGroup, EngineStatus, MinReady, PinApplied, PinDetails, PinHistory, PinPage,
+    EngineAvailability, EngineGroup, EngineStatus, MinReady, PinApplied, PinDetails, PinHistory, PinList,
     PinSpec, PinVersionView, PinView, VersionOrigin, Wait,
 };
 use mooncake_proto::ids::ModelRef;
@@ -96,7 +96,7 @@ pub fn history(history: &PinHistory) -> String {
     render(rows)
 }
 
-pub fn list(list: &PinPage) -> String {
+pub fn list(list: &PinList) -> String {
     if list.pins.is_empty() {
         return "no pins".into();
     }

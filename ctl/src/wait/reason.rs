@@ -118,10 +118,10 @@ async fn from_node(source: &Source, name: &ModelName) -> Option<NodeTransfer> {
 async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<String> {
     let node = node_id(source).await;
     for entry in api.unfinished_jobs(node.as_deref()).await.ok()? {
-        if !is_meant(name, &entry.job.model_ref, entry.origin.pin.as_slice()) {
+        if !is_meant(name, &entry.model_ref, entry.origin.pin.as_slice()) {
             continue;
         }
-        let (id, mut waits) = (&entry.job.job_id, Vec::from_iter(entry.wait));
+        let (id, mut waits) = (&entry.job_id, Vec::from_iter(entry.wait));
         if let Some(node) = &node
             && waits.iter().any(|wait| wait.node_id.as_str() != node)
         {

@@ -89,7 +89,7 @@ async fn a_manifest_in_two_steps() {
     ];
     let output = ctl(&[&fake.url], &args).await;
     exits(&output, 0, &[]);
-    let job: JobSnapshot = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
+    let job: JobDetails = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
     let request = creates(&fake).remove(0);
     assert_eq!(
         request.job_id.as_deref(),
@@ -122,7 +122,7 @@ async fn a_whole_request_is_sent_as_it_is() {
     let file = at(&dir, "request.json");
     let whole = include_str!("../../../proto/tests/data/rfc_example.json");
     std::fs::write(&file, whole).unwrap();
-    let whole: CreateJobRequest = serde_json::from_str(whole).unwrap();
+    let whole: ManifestJob = serde_json::from_str(whole).unwrap();
     let run = async |args: &[&str]| {
         let args = [&["distribute", &file], args].concat();
         exits(&ctl(&[&fake.url], &args).await, 0, &[]);

@@ -5,7 +5,7 @@ use crate::*;
 #[tokio::test]
 async fn odd_nodes_and_expiring_tokens_are_named() {
     let closed = nobody().to_string();
-    let node = |(id, version): (&str, &str)| NodeView {
+    let node = |(id, version): (&str, &str)| NodeEntry {
         version: version.into(),
         data_address: closed.clone(),
         http_address: closed.clone(),

@@ -13,8 +13,8 @@ mod waiting;
 use fake::{Fake, Request, nobody, ok, problem, refuse};
 use mooncake_proto::{
     api::{
-        ClusterStatus, CreateJobRequest, JobList, JobSnapshot, JobStatus, JobSummary, MemberView, ModelList,
-        ModelPlacementView, ModelView, NodeList, NodeStatus, NodeView, PlacementState, PlacementView,
+        ClusterStatus, JobDetails, JobEntry, JobList, JobStatus, ManifestJob, MemberView, ModelList,
+        ModelPlacementView, ModelView, NodeEntry, NodeList, NodeStatus, PlacementState, PlacementView,
         Problem, ProblemCode, Progress, Warning,
     },
     ids::{JobId, ModelRef, NodeId},
@@ -75,13 +75,13 @@ fn node(id: &str) -> NodeId {
     NodeId(id.into())
 }
 
-fn snapshot(id: &str, status: JobStatus, staged: u64, version: u64) -> JobSnapshot {
+fn snapshot(id: &str, status: JobStatus, staged: u64, version: u64) -> JobDetails {
     let state = match status {
         JobStatus::Completed => PlacementState::Staged,
         JobStatus::Failed => PlacementState::Failed,
         _ => PlacementState::Acquiring,
     };
-    JobSnapshot {
+    JobDetails {
         job_id: JobId(id.into()),
         status,
         placements: vec![PlacementView {
@@ -118,11 +118,14 @@ fn snapshot(id: &str, status: JobStatus, staged: u64, version: u64) -> JobSnapsh
         }],
         tasks: vec![],
         version,
+        transfer: None,
+        origin: Default::default(),
+        waiting: vec![],
     }
 }
 
-fn node_view(id: &str, status: NodeStatus) -> NodeView {
-    NodeView {
+fn node_view(id: &str, status: NodeStatus) -> NodeEntry {
+    NodeEntry {
         node_id: node(id),
         status,
         data_address: id.into(),
@@ -138,6 +141,9 @@ fn node_view(id: &str, status: NodeStatus) -> NodeView {
         max_transfers: None,
         since: "2026-01-01T00:00:00Z".into(),
         draining: false,
+        cordoned: false,
+        summary: status.summary(false, false),
+        queued_bytes: None,
     }
 }
 
@@ -231,7 +237,7 @@ fn at(dir: &tempfile::TempDir, path: &str) -> String {
     dir.path().join(path).to_str().unwrap().to_owned()
 }
 
-fn creates(fake: &Fake) -> Vec<CreateJobRequest> {
+fn creates(fake: &Fake) -> Vec<ManifestJob> {
     let log = fake.log.lock().unwrap();
     let posts = log
         .iter()
@@ -421,7 +427,7 @@ async fn watching_tells_how_the_job_ended() {
     let fake = Fake::start(|_| ok(snapshot("j", JobStatus::Failed, 0, 1))).await;
     let output = ctl(&[&fake.url], &["jobs", "watch", "j", "-o", "json"]).await;
     exits(&output, 1, &["disk full"]);
-    let job: JobSnapshot = serde_json::from_slice(&output.stdout).unwrap();
+    let job: JobDetails = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(job.status, JobStatus::Failed);
 }
 
@@ -452,7 +458,7 @@ async fn lists_go_through_all_pages() {
         );
         let page: usize = r.query.get("page_token").map_or(0, |t| t.parse().unwrap());
         let jobs = (0..r.query["limit"].parse().unwrap())
-            .map(|i| JobSummary {
+            .map(|i| JobEntry {
                 job_id: JobId(format!("j-{page}-{i}")),
                 status: JobStatus::Failed,
                 model_ref: model(),
@@ -462,6 +468,8 @@ async fn lists_go_through_all_pages() {
                 created_at: "2026-01-01T00:00:00Z".into(),
                 finished_at: None,
                 last_error: Some("disk full".into()),
+                origin: Default::default(),
+                wait: None,
             })
             .collect();
         ok(JobList {

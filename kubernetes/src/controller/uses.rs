@@ -170,7 +170,10 @@ fn request(in_use: &InUse<'_>) -> PinUse {
     let mut request = PinUse::default();
     for (&model, nodes) in in_use {
         let nodes = nodes.iter().copied().cloned().collect();
-        request.versions.push(VersionUse::new(model.clone(), nodes));
+        request.versions.push(VersionUse {
+            model_ref: model.clone(),
+            nodes,
+        });
     }
     request
 }

@@ -20,8 +20,11 @@ pub(crate) async fn member_digests(handle: &Handle) -> Vec<MemberDigest> {
             ..Default::default()
         };
         let found = client.probe(request).await.ok()?.into_inner();
-        (found.disk_id == node.disk_id)
-            .then(|| MemberDigest::new(id, found.applied_index, found.state_digest))
+        (found.disk_id == node.disk_id).then(|| MemberDigest {
+            id,
+            applied_index: found.applied_index,
+            state_digest: found.state_digest,
+        })
     });
     let digests = join_all(digests.map(|digest| tokio::time::timeout(TIMEOUT, digest))).await;
     digests.into_iter().flatten().flatten().collect()

@@ -67,7 +67,7 @@ async fn cluster(State(ctx): Context, params: Params) -> Result<Response, ApiErr
     let slots = ctx.slots.statuses.clone();
     let work = move || cluster_report(&ctx, with_digest);
     let report = at_most(slots, "cluster status", work).await?;
-    Ok(json_at(report.health.status.applied_index, &report))
+    Ok(json_at(report.status.applied_index, &report))
 }
 
 /// Get the leader's view of the cluster, with each master's lag.
@@ -82,7 +82,7 @@ async fn members(State(ctx): Context, params: Params) -> Result<Response, ApiErr
         let _slot = ctx.slots.member_digests.acquire().await;
         report.member_digests = crate::consensus::digests::member_digests(&ctx.consensus).await;
     }
-    Ok(json_at(report.health.status.applied_index, &report))
+    Ok(json_at(report.status.applied_index, &report))
 }
 
 /// Add an empty master as a learner.

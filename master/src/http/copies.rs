@@ -80,7 +80,13 @@ async fn copies(
     .await;
     let (holds, (signers, summaries)): (_, (BTreeSet<_>, Vec<_>)) = local.into_iter().flatten().unzip();
     let outbound_only = ctx.sessions.facts().outbound_only_nodes();
-    let mut details = ModelDetails::new(view, explain::copies(&state, model, &holds, &outbound_only));
+    let mut details = ModelDetails {
+        model: view,
+        copies: explain::copies(&state, model, &holds, &outbound_only),
+        signers: Vec::new(),
+        summary: None,
+        checksum_mismatch: None,
+    };
     let signers = signers.iter().filter(|signer| !signer.is_empty());
     details.signers = signers.map(|signer| cut(signer).into_owned()).collect();
     details.checksum_mismatch = state.checksum_mismatch(model);

@@ -143,7 +143,7 @@ fn validate(
     let (base, chosen_by) = (job.base.take(), job.chosen_by.take().unwrap_or_default());
     let (dry_run, is_incomplete) = (job.dry_run == Some(true), job.incomplete == Some(true));
     let (seed, targets) = (job.seed_node_id.clone(), job.target_nodes.clone());
-    let examined = examine(job.into(), options).map_err(|mut faults| {
+    let examined = examine(job, options).map_err(|mut faults| {
         let targets = targets.iter().flatten().map(String::as_str);
         intake::unknown_nodes(state, &seed.unwrap_or_default(), targets, &mut faults);
         faults

@@ -14,7 +14,7 @@ use serde::Serialize;
 /// What a caller is told to wait where waiting helps, in seconds: longer than any election.
 const RETRY_AFTER_S: u64 = 1;
 
-/// [`Problem`] is released, and so cannot grow.
+/// The body of an error response.
 #[derive(Serialize)]
 struct Document<'a> {
     #[serde(flatten)]

@@ -13,7 +13,7 @@ use super::{
 use crate::{caller::Access, context::MasterContext, leader::Waits};
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
-    api::{JobDetails, JobEntry, JobPage, JobStatus, ProblemCode, Role, Wait},
+    api::{JobDetails, JobEntry, JobList, JobStatus, ProblemCode, Role, Wait},
     ids::JobId,
     text::cut,
 };
@@ -187,9 +187,12 @@ pub(super) fn status_response(
         if let Some(transfer) = &mut transfer {
             transfer.bases.retain(|base| access.sees(base));
         }
-        let mut details = JobDetails::new(snapshot, transfer);
-        details.origin = state.job_origin(id);
-        details.waiting = waits.all(job).map(|wait| visible(state, access, wait)).collect();
+        let details = JobDetails {
+            transfer,
+            origin: state.job_origin(id),
+            waiting: waits.all(job).map(|wait| visible(state, access, wait)).collect(),
+            ..snapshot
+        };
         Ok(json_at(state.applied_index, &details))
     })
 }
@@ -209,7 +212,11 @@ pub(super) fn entry(
     if let Some(error) = &mut summary.last_error {
         access.disclose(error, state.cause(id, None));
     }
-    Some(JobEntry::new(summary, state.job_origin(id), wait))
+    Some(JobEntry {
+        origin: state.job_origin(id),
+        wait,
+        ..summary
+    })
 }
 
 /// A job's id can contain the name of its model.
@@ -244,7 +251,7 @@ fn list(
     let after = params.job_token()?;
     let prefix = params.get("id_prefix").unwrap_or_default();
     Ok(with_waits(ctx, consistency, |state, live, waits| {
-        let (mut page, mut last) = (JobPage::default(), None);
+        let (mut page, mut last) = (JobList::default(), None);
         // A page token contains a job's id, so it must be one that the caller sees.
         let jobs = state
             .jobs_newest_first(after)

@@ -11,7 +11,7 @@ use super::{
 use crate::{context::MasterContext, leader::Departure};
 use axum::{extract::State, response::Response};
 use mooncake_proto::{
-    api::{BlockedModel, DrainProgress, DrainStatus, ProblemCode, Role, STILL_CHECKING},
+    api::{BlockedModel, DrainProgress, ProblemCode, Role, STILL_CHECKING},
     ids::NodeId,
     manifest::Faults,
     text::cut,
@@ -117,16 +117,14 @@ async fn remove_node(
         ctx.sessions.forget_departure(&node);
         tracing::info!(%node, "node removed");
     }
-    let status = DrainStatus {
+    let status = DrainProgress {
         node_id: node,
         draining: false,
         jobs: Vec::new(),
         only_copies: lost,
+        blocked: None,
     };
-    Ok(json_at(
-        ctx.consensus.state().applied_index,
-        &DrainProgress::from(status),
-    ))
+    Ok(json_at(ctx.consensus.state().applied_index, &status))
 }
 
 async fn set_draining(ctx: &MasterContext, node: &NodeId, draining: bool) -> Result<(), ApiError> {
@@ -162,18 +160,17 @@ fn progress(ctx: &MasterContext, node: NodeId, departure: Departure) -> Response
     });
     let jobs = active.flat_map(|model| state.live_jobs_of(model));
     let jobs = BTreeSet::from_iter(jobs.chain(state.jobs_relying_on(&node)).map(|(id, _)| id.clone()));
-    let mut progress = DrainProgress::from(DrainStatus {
+    let blocked = departure
+        .blocked
+        .into_iter()
+        .map(|(model_ref, reason)| BlockedModel { model_ref, reason });
+    let progress = DrainProgress {
         draining: state.is_draining(&node),
         jobs: jobs.into_iter().collect(),
         only_copies: pending.into_iter().collect(),
         node_id: node,
-    });
-    let blocked = departure.blocked.into_iter();
-    progress.blocked = Some(
-        blocked
-            .map(|(model, reason)| BlockedModel::new(model, reason))
-            .collect(),
-    );
+        blocked: Some(blocked.collect()),
+    };
     json_at(state.applied_index, &progress)
 }
 

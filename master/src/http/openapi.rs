@@ -8,7 +8,7 @@ use axum::{
     routing::{MethodRouter, get},
 };
 use bytes::Bytes;
-use mooncake_proto::api::{CreateJobRequest, JobDetails, JobPage, JobPreview, PROBLEM_JSON, Problem};
+use mooncake_proto::api::{JobDetails, JobList, JobPreview, PROBLEM_JSON, Problem};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use utoipa::{
@@ -22,8 +22,7 @@ use utoipa::{
         title = "Mooncake distribution",
         description = "Distributes model checkpoints to a fleet of nodes. Any master accepts any request."
     ),
-    // No route refers to `CreateJobRequest`, but generated clients have a type of that name.
-    components(schemas(Problem, mooncake_proto::api::Refusal, CreateJobRequest))
+    components(schemas(Problem, mooncake_proto::api::Refusal))
 )]
 struct Base;
 
@@ -77,9 +76,79 @@ impl Document {
     }
 
     pub fn handler(&self) -> MethodRouter<Arc<MasterContext>> {
-        let body = Bytes::from(self.0.to_string());
+        let mut document = self.0.clone();
+        add_base_schemas(&mut document["components"]["schemas"]);
+        let body = Bytes::from(document.to_string());
         get(([(header::CONTENT_TYPE, "application/json")], body))
     }
+}
+
+/// Schemas that the document presents as the extension of a base, because generated clients have a type for each base.
+/// An entry has the schema, its base, and the fields and flattened schemas that the base lacks. A new field needs no entry.
+const BASES: [(&str, &str, &str); 7] = [
+    ("CallerDetails", "WhoAmI", "TokenLimits"),
+    (
+        "ClusterReport",
+        "ClusterHealth",
+        "problems version_holds failure_tolerance connected_nodes cut_off_nodes outbound_only_nodes member_digests",
+    ),
+    ("DrainProgress", "DrainStatus", "blocked"),
+    ("JobDetails", "JobSnapshot", "JobOrigin transfer waiting"),
+    ("JobEntry", "JobSummary", "JobOrigin wait"),
+    ("NodeEntry", "NodeView", "cordoned summary queued_bytes"),
+    ("TokenDetails", "TokenView", "TokenLimits"),
+];
+
+fn add_base_schemas(schemas: &mut Value) {
+    for (name, base, additions) in BASES {
+        let schema = schemas[name].take();
+        schemas[base] = base_schema(&schema, additions);
+        let mut all_of = vec![json!({"$ref": format!("#/components/schemas/{base}")})];
+        all_of.extend(parts(&schema, |item| {
+            additions.split(' ').any(|added| added == item)
+        }));
+        schemas[name] = json!({"allOf": all_of, "description": schema["description"]});
+    }
+    // No route refers to this one.
+    schemas["CreateJobRequest"] = base_schema(
+        &schemas["ManifestJobRequest"],
+        "seeds chosen_by base dry_run incomplete",
+    );
+}
+
+fn base_schema(schema: &Value, additions: &str) -> Value {
+    let mut base = match &parts(schema, |item| additions.split(' ').all(|added| added != item))[..] {
+        [object] => object.clone(),
+        several => json!({"allOf": several}),
+    };
+    base["description"] = schema["description"].clone();
+    base
+}
+
+/// The parts of a struct's schema, reduced to the fields and flattened schemas whose names `keeps` accepts.
+fn parts(schema: &Value, keeps: impl Fn(&str) -> bool) -> Vec<Value> {
+    let mut parts = schema["allOf"]
+        .as_array()
+        .cloned()
+        .unwrap_or_else(|| vec![schema.clone()]);
+    parts.retain_mut(|part| {
+        if let Some(target) = part["$ref"].as_str() {
+            return keeps(target.trim_start_matches("#/components/schemas/"));
+        }
+        let Some(object) = part.as_object_mut() else {
+            return false;
+        };
+        object.remove("description");
+        if let Some(Value::Array(mut required)) = object.remove("required") {
+            required.retain(|field| field.as_str().is_some_and(&keeps));
+            object.extend((!required.is_empty()).then(|| ("required".into(), required.into())));
+        }
+        part["properties"].as_object_mut().is_some_and(|fields| {
+            fields.retain(|field, _| keeps(field));
+            !fields.is_empty()
+        })
+    });
+    parts
 }
 
 /// OpenAPI Generator pastes the default of an object or a union into Go and Java code, which then does not compile.
@@ -130,4 +199,4 @@ macro_rules! either {
 }
 
 either!(JobOrPreview: JobDetails | JobPreview);
-either!(JobOrList: JobDetails | JobPage);
+either!(JobOrList: JobDetails | JobList);

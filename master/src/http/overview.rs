@@ -13,7 +13,7 @@ use super::{
 use crate::{caller::Access, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
-    api::{JobEntry, NodeEntry, NodeStatus, NodeView, PlacementState, Role},
+    api::{JobEntry, NodeEntry, NodeStatus, PlacementState, Role},
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::{Artifact, Live, LiveProgress, State as Replicated};
@@ -191,7 +191,7 @@ fn jobs(
     )
 }
 
-fn activity(state: &Replicated, node: NodeView, transfers: &Transfers) -> NodeActivity {
+fn activity(state: &Replicated, node: NodeEntry, transfers: &Transfers) -> NodeActivity {
     let running = transfers.values().filter_map(|nodes| nodes.get(&node.node_id));
     let bytes_per_second = running
         .map(|progress| progress.bytes_per_second)
@@ -203,7 +203,7 @@ fn activity(state: &Replicated, node: NodeView, transfers: &Transfers) -> NodeAc
         .filter_map(|model| Some(state.artifact(model)?.total_size_bytes))
         .fold(0, u64::saturating_add);
     NodeActivity {
-        node: node.into(),
+        node,
         bytes_per_second,
         staged_bytes,
     }

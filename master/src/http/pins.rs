@@ -25,7 +25,7 @@ use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use mooncake_proto::{
     api::{
         Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
-        PinOutcome, PinPage, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
+        PinList, PinOutcome, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
         RollbackPin, UpdateBegun, Warning, WarningCode, parse_pin_name,
     },
     catalog::MAIN,
@@ -58,12 +58,12 @@ pub(super) fn register(api: &mut Routes) {
 /// List the pins.
 #[utoipa::path(
     get, path = "/api/v1/pins", operation_id = "list_pins",
-    responses((status = 200, description = "All pins", body = PinPage))
+    responses((status = 200, description = "All pins", body = PinList))
 )]
 async fn list(State(ctx): Context, Extension(access): Extension<Access>) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     at_most(ctx.slots.pin_lists.clone(), "pin list", move || {
-        let (mut page, mut engines) = (PinPage::default(), PinEngines::collect(&ctx, &state, |_| true));
+        let (mut page, mut engines) = (PinList::default(), PinEngines::collect(&ctx, &state, |_| true));
         for (name, pin) in state.pins().filter(|(name, _)| access.sees_pin(&state, name)) {
             let mut details =
                 with_engines(details(&state, &access, name, pin), &access, engines.remove(name));
@@ -103,7 +103,13 @@ async fn fleet(
         fleet.nodes.extend(state.nodes().map(|(id, node)| {
             let mut ready = ready_pins(&state, id, node);
             ready.retain(|name| access.sees_pin(&state, name));
-            let mut node = FleetNode::new(id.clone(), node.status, state.labels_version(id), ready);
+            let mut node = FleetNode {
+                node_id: id.clone(),
+                status: node.status,
+                labels_version: state.labels_version(id),
+                ready_pins: ready,
+                evictable_bytes: None,
+            };
             node.evictable_bytes = evictable.as_ref().map(|all| all.get(id).copied().unwrap_or(0));
             node
         }));
@@ -484,7 +490,7 @@ fn with_progress(ctx: &MasterContext, access: &Access, mut details: PinDetails) 
         )
     });
     let size_of = |copies: u64| wanted.total_size_bytes.saturating_mul(copies);
-    let running = || jobs.iter().map(|entry| &entry.job.progress);
+    let running = || jobs.iter().map(|entry| &entry.progress);
     let partial = running().map(|job| job.bytes_staged.saturating_sub(size_of(job.placements_staged)));
     details.progress = Some(Progress {
         bytes_total: size_of(nodes),

@@ -12,7 +12,7 @@ use super::{
 use crate::{caller::Access, consensus::StateAt, context::MasterContext, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
-    api::{ModelList, NodeEntry, NodePage, ObjectLookup, ObjectView, ProblemCode, Role},
+    api::{ModelList, NodeEntry, NodeList, ObjectLookup, ObjectView, ProblemCode, Role},
     digest::Digest,
     ids::ModelRef,
     manifest::MAX_OBJECT_ID_BYTES,
@@ -34,19 +34,16 @@ pub(super) fn register(api: &mut Routes) {
 /// List the nodes.
 #[utoipa::path(
     get, path = "/api/v1/nodes", operation_id = "list_nodes",
-    responses((status = 200, description = "All registered nodes", body = NodePage))
+    responses((status = 200, description = "All registered nodes", body = NodeList))
 )]
 async fn nodes(
     State(ctx): Context,
     Extension(consistency): Extension<Consistency>,
 ) -> Result<Response, ApiError> {
     Ok(with_live(&ctx, consistency, |state, live| {
-        let (mut page, queued) = (
-            NodePage::from(state.node_list(live)),
-            crate::placement::loads(state),
-        );
+        let (mut page, queued) = (state.node_list(live), crate::placement::loads(state));
         for entry in &mut page.nodes {
-            entry.queued_bytes = Some(queued[&entry.node.node_id].bytes).filter(|bytes| *bytes > 0);
+            entry.queued_bytes = Some(queued[&entry.node_id].bytes).filter(|bytes| *bytes > 0);
         }
         json_at(state.applied_index, &page)
     }))
@@ -66,7 +63,7 @@ async fn node(
     let id = node_id(&id)?;
     with_live(&ctx, consistency, |state, live| {
         match state.node_view(&id, live) {
-            Some(view) => Ok(json_at(state.applied_index, &NodeEntry::from(view))),
+            Some(view) => Ok(json_at(state.applied_index, &view)),
             None => {
                 let detail =
                     format!("no node '{id}' has registered; GET /api/v1/nodes lists those that have");

@@ -92,10 +92,10 @@ async fn transfer(
     let state = ctx.consensus.state();
     let pin = pins::find(&state, &access, &name)?;
     let warnings = state.team_of_pin(&name).map(|team| obstacles(&state, team, pin));
-    let transferred = PinTransferred::new(
-        pins::details(&state, &access, &name, pin),
-        warnings.unwrap_or_default(),
-    );
+    let transferred = PinTransferred {
+        pin: pins::details(&state, &access, &name, pin),
+        warnings: warnings.unwrap_or_default(),
+    };
     Ok(json_at(state.applied_index, &transferred))
 }
 

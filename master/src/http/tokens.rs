@@ -18,8 +18,8 @@ use axum::{
 };
 use mooncake_proto::{
     api::{
-        CONFIRM_TOKENS_ADVICE, CallerDetails, NewToken, PUSH_SOURCE, ProblemCode, Role, TokenDetails,
-        TokenLimits, TokenRequest, TokenView, Tokens, WhoAmI, generate_token, parse_pin_name,
+        CONFIRM_TOKENS_ADVICE, CallerDetails, CreateToken, PUSH_SOURCE, ProblemCode, Role, TokenCreated,
+        TokenDetails, TokenLimits, TokenList, generate_token, parse_pin_name,
     },
     digest::Digest,
     scope::Scope,
@@ -50,18 +50,18 @@ async fn whoami(State(ctx): Context, caller: Option<Extension<Caller>>) -> Json<
             ctx.now_ms(),
         )
     });
-    let who = WhoAmI {
+    Json(CallerDetails {
         tokens_enabled: caller.is_some(),
         role: caller.as_ref().map_or(Role::Admin, |caller| caller.role),
         name: caller.map(|Extension(caller)| caller.name),
-    };
-    Json(CallerDetails::new(who, limits.unwrap_or_default()))
+        limits: limits.unwrap_or_default(),
+    })
 }
 
 /// List the tokens, without their secrets.
-#[utoipa::path(get, path = "/api/v1/tokens", responses((status = 200, description = "All tokens", body = Tokens)))]
+#[utoipa::path(get, path = "/api/v1/tokens", responses((status = 200, description = "All tokens", body = TokenList)))]
 async fn list_tokens(State(ctx): Context) -> Result<Response, ApiError> {
-    let (state, now_ms, mut list) = (ctx.consensus.state(), ctx.now_ms(), Tokens::default());
+    let (state, now_ms, mut list) = (ctx.consensus.state(), ctx.now_ms(), TokenList::default());
     list.tokens.extend(
         state
             .tokens()
@@ -73,19 +73,19 @@ async fn list_tokens(State(ctx): Context) -> Result<Response, ApiError> {
 /// Create a token.
 #[utoipa::path(
     post, path = "/api/v1/tokens",
-    request_body = TokenRequest,
+    request_body = CreateToken,
     responses(
-        (status = 201, description = "The token was created", body = NewToken),
-        (status = 200, description = "A token with this name, role, scope and hash exists", body = NewToken),
+        (status = 201, description = "The token was created", body = TokenCreated),
+        (status = 200, description = "A token with this name, role, scope and hash exists", body = TokenCreated),
     )
 )]
 async fn create_token(
     State(ctx): Context,
-    JsonBody(mut request, _): JsonBody<TokenRequest>,
+    JsonBody(mut request, _): JsonBody<CreateToken>,
 ) -> Result<Response, ApiError> {
     let membership = join_team(&mut request)?;
     let restriction = restriction(&request, ctx.now_ms())?;
-    let TokenRequest {
+    let CreateToken {
         name, role, sha256, ..
     } = request;
     check_name(&ctx, &name)?;
@@ -110,13 +110,13 @@ async fn create_token(
     Ok((
         status,
         [(header::CACHE_CONTROL, "no-store")],
-        Json(NewToken::new(view, token)),
+        Json(TokenCreated { details: view, token }),
     )
         .into_response())
 }
 
 /// Fills in a team's defaults, and adds its shared models to the scope.
-fn join_team(request: &mut TokenRequest) -> Result<Option<Membership>, ApiError> {
+fn join_team(request: &mut CreateToken) -> Result<Option<Membership>, ApiError> {
     let Some(team) = request.team.clone() else {
         return match request.shared_models.is_empty() {
             true => Ok(None),
@@ -147,7 +147,7 @@ fn join_team(request: &mut TokenRequest) -> Result<Option<Membership>, ApiError>
     Ok(Some(membership))
 }
 
-fn restriction(request: &TokenRequest, now_ms: u64) -> Result<Restriction, ApiError> {
+fn restriction(request: &CreateToken, now_ms: u64) -> Result<Restriction, ApiError> {
     let mut restriction = Restriction::default();
     if request.models.is_some() || request.sources.is_some() {
         if request.role == Role::Admin {
@@ -257,10 +257,10 @@ async fn revoke_token(
 /// They then work again, with their secrets unchanged. First revoke those that were revoked after the backup.
 #[utoipa::path(
     post, path = "/api/v1/cluster/confirm-tokens",
-    responses((status = 200, description = "The tokens that this request has confirmed", body = Tokens))
+    responses((status = 200, description = "The tokens that this request has confirmed", body = TokenList))
 )]
-async fn confirm_tokens(State(ctx): Context) -> Result<Json<Tokens>, ApiError> {
-    let (before, mut confirmed) = (ctx.consensus.state().state, Tokens::default());
+async fn confirm_tokens(State(ctx): Context) -> Result<Json<TokenList>, ApiError> {
+    let (before, mut confirmed) = (ctx.consensus.state().state, TokenList::default());
     match ctx
         .consensus
         .commit(&Mutation::confirm_tokens().at(ctx.now_ms()))
@@ -308,17 +308,17 @@ fn find(ctx: &MasterContext, name: &str) -> Result<TokenDetails, ApiError> {
 
 fn details(state: &mooncake_state::State, name: &str, now_ms: u64) -> Option<TokenDetails> {
     let token = state.token(name)?;
-    let view = TokenView {
-        name: name.to_owned(),
-        role: token.role,
-        created_at: rfc3339(token.created_ms),
-    };
     let limits = state
         .restriction(name)
         .map(|restriction| limits(restriction, state.membership(name), token.created_ms, now_ms));
     let mut limits = limits.unwrap_or_default();
     limits.unconfirmed = state.is_unconfirmed(token);
-    Some(TokenDetails::new(view, limits))
+    Some(TokenDetails {
+        name: name.to_owned(),
+        role: token.role,
+        created_at: rfc3339(token.created_ms),
+        limits,
+    })
 }
 
 fn limits(

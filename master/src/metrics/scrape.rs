@@ -87,7 +87,7 @@ impl Scrape {
         ctx.consensus.stats().register(&mut self.0);
 
         let report = cluster_report(ctx, false);
-        let status = &report.health.status;
+        let status = &report.status;
         // An empty master has no cluster yet.
         let epoch = Some(status.recovery_epoch).filter(|_| !status.members.is_empty());
         let help = "Recovery epoch of this master's cluster";

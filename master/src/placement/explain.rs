@@ -66,7 +66,12 @@ pub(crate) fn copies(
                     LocalHold::Linked | LocalHold::Unspecified => None,
                 }),
         );
-        CopyDetails::new(node.clone(), status, reasons.join(", "), holds)
+        CopyDetails {
+            node_id: node.clone(),
+            node_status: status,
+            reason: reasons.join(", "),
+            kept_by: holds,
+        }
     };
     nodes.map(copy).collect()
 }

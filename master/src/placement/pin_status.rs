@@ -314,10 +314,10 @@ pub(crate) fn rollout(state: &State, access: &Access, pin: &Pin, view: &PinView)
     shown.ahead =
         ahead.map(|ahead| version_view(state, access, pin, ahead, &selected(state, &view.name, pin).0));
     shown.leaving_nodes.extend(rollout.leaving.iter().cloned());
-    let uses = rollout
-        .in_use
-        .iter()
-        .map(|(model, nodes)| VersionUse::new(model.clone(), nodes.iter().cloned().collect()));
+    let uses = rollout.in_use.iter().map(|(model, nodes)| VersionUse {
+        model_ref: model.clone(),
+        nodes: nodes.iter().cloned().collect(),
+    });
     shown.in_use.extend(uses);
     // The same for every caller, so it leaves out the text of errors.
     let versions = [&view.current]

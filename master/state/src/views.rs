@@ -84,14 +84,14 @@ pub struct LiveProgress {
 
 impl State {
     /// A job's status, as the API returns it.
-    pub fn job_snapshot(&self, id: &JobId, live: &dyn Live) -> Option<JobSnapshot> {
+    pub fn job_snapshot(&self, id: &JobId, live: &dyn Live) -> Option<JobDetails> {
         let job = self.job(id)?;
         let placements: Vec<_> = job
             .nodes()
             .enumerate()
             .map(|(at, n)| placement_view(job, at, n, live))
             .collect();
-        Some(JobSnapshot {
+        Some(JobDetails {
             job_id: id.clone(),
             status: job.status,
             progress: progress(job, live),
@@ -110,6 +110,9 @@ impl State {
                 .filter_map(|(at, n)| task_view(job, at, n, live))
                 .collect(),
             version: job.version,
+            transfer: None,
+            origin: JobOrigin::default(),
+            waiting: Vec::new(),
         })
     }
 
@@ -153,9 +156,9 @@ impl State {
     }
 
     /// One line of a job list.
-    pub fn job_summary(&self, id: &JobId, live: &dyn Live) -> Option<JobSummary> {
+    pub fn job_summary(&self, id: &JobId, live: &dyn Live) -> Option<JobEntry> {
         let job = self.job(id)?;
-        Some(JobSummary {
+        Some(JobEntry {
             job_id: id.clone(),
             status: job.status,
             model_ref: job.model.clone(),
@@ -165,11 +168,13 @@ impl State {
             created_at: rfc3339(job.created_ms()),
             finished_at: job.finished_ms().map(rfc3339),
             last_error: job.last_error.clone(),
+            origin: JobOrigin::default(),
+            wait: None,
         })
     }
 
     /// A node, as the API returns it.
-    pub fn node_view(&self, id: &NodeId, live: &dyn Live) -> Option<NodeView> {
+    pub fn node_view(&self, id: &NodeId, live: &dyn Live) -> Option<NodeEntry> {
         let node = self.node(id)?;
         let staged = self.models_on(id).filter(|m| {
             let placement = self.artifact(m).and_then(|a| a.placements.get(id));
@@ -179,7 +184,8 @@ impl State {
             names: node.about.transports.clone(),
             problems: Vec::new(),
         });
-        Some(NodeView {
+        let cordoned = mooncake_proto::labels::is_cordoned(&node.about.labels);
+        Some(NodeEntry {
             node_id: id.clone(),
             status: node.status,
             data_address: node.about.data_address.clone(),
@@ -197,6 +203,9 @@ impl State {
                 .map(|t| u32::try_from(t.most).unwrap_or(u32::MAX)),
             since: rfc3339(node.since_ms),
             draining: self.is_draining(id),
+            cordoned,
+            summary: node.status.summary(self.is_draining(id), cordoned),
+            queued_bytes: None,
         })
     }
 

@@ -1,6 +1,6 @@
 //! Tokens with a scope or an expiry, and who created each job and version of a pin.
 
-use super::{CreateToken, Role, TokenView, WhoAmI};
+use super::Role;
 use crate::{ids::ModelRef, scope::Scope};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -8,8 +8,7 @@ use utoipa::ToSchema;
 /// A request to create a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = CreateToken)]
-pub struct TokenRequest {
+pub struct CreateToken {
     /// Identifies the token in lists and in the audit log.
     #[schema(pattern = "^[A-Za-z0-9][A-Za-z0-9._@-]{0,63}$")]
     pub name: String,
@@ -37,21 +36,6 @@ pub struct TokenRequest {
     /// More model ids, which the team may use but not redefine. Requires `team`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub shared_models: Vec<String>,
-}
-
-impl From<CreateToken> for TokenRequest {
-    fn from(CreateToken { name, role, sha256 }: CreateToken) -> Self {
-        Self {
-            name,
-            role,
-            sha256,
-            models: None,
-            sources: None,
-            expires_in_s: None,
-            team: None,
-            shared_models: Vec::new(),
-        }
-    }
 }
 
 /// What a token is limited to. Fields that do not apply are absent.
@@ -84,25 +68,20 @@ pub struct TokenLimits {
 /// A stored token and its limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokenDetails {
-    /// Its name, role and creation time.
-    #[serde(flatten)]
-    pub view: TokenView,
+    /// Unique in the cluster.
+    pub name: String,
+    /// What the token allows.
+    pub role: Role,
+    /// RFC 3339.
+    pub created_at: String,
     /// Its scope and expiry.
     #[serde(flatten)]
     pub limits: TokenLimits,
 }
 
-impl TokenDetails {
-    /// From its fields.
-    pub fn new(view: TokenView, limits: TokenLimits) -> Self {
-        Self { view, limits }
-    }
-}
-
 /// A newly created token and its limits.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
-#[schema(as = TokenCreated)]
-pub struct NewToken {
+pub struct TokenCreated {
     /// What is stored.
     #[serde(flatten)]
     pub details: TokenDetails,
@@ -110,17 +89,9 @@ pub struct NewToken {
     pub token: Option<String>,
 }
 
-impl NewToken {
-    /// From its fields.
-    pub fn new(details: TokenDetails, token: Option<String>) -> Self {
-        Self { details, token }
-    }
-}
-
 /// The stored tokens. Those in `--admin-token-file` are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = TokenList)]
-pub struct Tokens {
+pub struct TokenList {
     /// Sorted by name.
     pub tokens: Vec<TokenDetails>,
 }
@@ -128,19 +99,15 @@ pub struct Tokens {
 /// The caller's identity and limits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CallerDetails {
-    /// Its name and role.
-    #[serde(flatten)]
-    pub who: WhoAmI,
+    /// The token's name; null if tokens are disabled.
+    pub name: Option<String>,
+    /// What the caller may do; `admin` if tokens are disabled.
+    pub role: Role,
+    /// Whether this master requires tokens.
+    pub tokens_enabled: bool,
     /// Its scope and expiry.
     #[serde(flatten)]
     pub limits: TokenLimits,
-}
-
-impl CallerDetails {
-    /// From its fields.
-    pub fn new(who: WhoAmI, limits: TokenLimits) -> Self {
-        Self { who, limits }
-    }
 }
 
 /// Why a job exists.
@@ -285,7 +252,7 @@ pub struct PinEvent {
 }
 
 impl PinEvent {
-    /// From its fields.
+    /// Without a step, and labeled without a branch or tag.
     pub fn new(time: String, action: PinAction, model_ref: ModelRef, by: Option<String>) -> Self {
         Self {
             time,

@@ -1,9 +1,7 @@
 //! The bodies that create jobs and pins. Clients send these types, and masters derive their parser and `/openapi.json`
 //! from them. A new field is serialized only if it is set, because masters of the previous release refuse it.
 
-use super::{
-    ChosenBy, CreateJobRequest, JobPolicy, ManifestSpec, MinReady, ModelSpec, PinSpec, ReplicaPolicy, at_most,
-};
+use super::{ChosenBy, JobPolicy, ManifestSpec, MinReady, ModelSpec, PinSpec, ReplicaPolicy, at_most};
 use crate::{digest::Digest, ids::ModelRef, manifest::MAX_TARGETS};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -73,7 +71,7 @@ impl SourceJob {
 
 /// A job whose request lists the files.
 // Required fields are optional here, so that one response can name all that are missing.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(expecting = "an object")]
 #[schema(as = ManifestJobRequest)]
 pub struct ManifestJob {
@@ -118,38 +116,6 @@ pub struct ManifestJob {
     /// The caller has found that a file is damaged or a shard is missing, so the version takes no name from a whole one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub incomplete: Option<bool>,
-}
-
-/// The fields that the released validator checks.
-impl From<ManifestJob> for CreateJobRequest {
-    fn from(job: ManifestJob) -> Self {
-        Self {
-            job_id: job.job_id,
-            model: job.model,
-            manifest: job.manifest,
-            seed_node_id: job.seed_node_id,
-            target_nodes: job.target_nodes,
-            replica_policy: job.replica_policy,
-            policy: job.policy,
-            priority: job.priority,
-        }
-    }
-}
-
-impl From<CreateJobRequest> for ManifestJob {
-    fn from(job: CreateJobRequest) -> Self {
-        Self {
-            job_id: job.job_id,
-            model: job.model,
-            manifest: job.manifest,
-            seed_node_id: job.seed_node_id,
-            target_nodes: job.target_nodes,
-            replica_policy: job.replica_policy,
-            policy: job.policy,
-            priority: job.priority,
-            ..Self::default()
-        }
-    }
 }
 
 /// Creates or updates a pin. With neither `source` nor `manifest`, only the settings of an existing pin change.

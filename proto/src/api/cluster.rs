@@ -44,23 +44,15 @@ pub struct ClusterStatus {
     pub state_digest: Option<String>,
 }
 
-/// The status of the cluster, and whether it has a quorum.
+/// The response of `GET /api/v1/cluster` and `GET /api/v1/cluster/members`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct ClusterHealth {
+pub struct ClusterReport {
     /// The members and the log position.
     #[serde(flatten)]
     pub status: ClusterStatus,
     /// Whether the responding master knows that a majority acknowledged a leader in the last 3 s.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub has_quorum: Option<bool>,
-}
-
-/// The response of `GET /api/v1/cluster` and `GET /api/v1/cluster/members`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct ClusterReport {
-    /// The members and the quorum.
-    #[serde(flatten)]
-    pub health: ClusterHealth,
     /// Losses of redundancy. The leader reports on every master, and a follower only on itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<MasterProblem>,
@@ -96,17 +88,6 @@ pub struct MemberDigest {
     pub state_digest: String,
 }
 
-impl MemberDigest {
-    /// From its fields.
-    pub fn new(id: u64, applied_index: u64, state_digest: String) -> Self {
-        Self {
-            id,
-            applied_index,
-            state_digest,
-        }
-    }
-}
-
 /// A node that reaches another master, but not the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CutOffNode {
@@ -114,16 +95,6 @@ pub struct CutOffNode {
     pub node_id: NodeId,
     /// A master that it reaches.
     pub reaches_master: u64,
-}
-
-impl CutOffNode {
-    /// From its fields.
-    pub fn new(node_id: NodeId, reaches_master: u64) -> Self {
-        Self {
-            node_id,
-            reaches_master,
-        }
-    }
 }
 
 /// A master that keeps the cluster version from rising.
@@ -135,34 +106,10 @@ pub struct VersionHold {
     pub max_cluster_version: u32,
 }
 
-impl VersionHold {
-    /// From its fields.
-    pub fn new(id: u64, max_cluster_version: u32) -> Self {
-        Self {
-            id,
-            max_cluster_version,
-        }
-    }
-}
-
 impl ClusterReport {
-    /// From its fields.
-    pub fn new(health: ClusterHealth, problems: Vec<MasterProblem>) -> Self {
-        Self {
-            health,
-            problems,
-            version_holds: Vec::new(),
-            failure_tolerance: None,
-            connected_nodes: None,
-            cut_off_nodes: Vec::new(),
-            outbound_only_nodes: Vec::new(),
-            member_digests: Vec::new(),
-        }
-    }
-
     /// The voters that count towards the failure tolerance. The masters in `stopping` do not.
     pub fn healthy_voters(&self, stopping: &[u64]) -> Vec<u64> {
-        let status = &self.health.status;
+        let status = &self.status;
         let voters = status.members.iter().filter(|member| member.role != "learner");
         let is_healthy = |member: &&MemberView| {
             let is_sick = |problem: &MasterProblem| problem.id == member.id && problem.code.is_sickness();

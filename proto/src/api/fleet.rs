@@ -68,16 +68,3 @@ pub struct FleetNode {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub evictable_bytes: Option<u64>,
 }
-
-impl FleetNode {
-    /// From its fields.
-    pub fn new(node_id: NodeId, status: NodeStatus, labels_version: u64, ready_pins: Vec<String>) -> Self {
-        Self {
-            node_id,
-            status,
-            labels_version,
-            ready_pins,
-            evictable_bytes: None,
-        }
-    }
-}

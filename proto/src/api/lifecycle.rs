@@ -1,7 +1,7 @@
 //! Requests and responses for verifying, deleting and retrying, and for draining nodes.
 
 use super::NodeStatus;
-use crate::ids::{JobId, ModelRef, NodeId};
+use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -83,18 +83,4 @@ pub struct PendingDeletion {
     pub node_status: NodeStatus,
     /// Why the node cannot remove the copy at present.
     pub last_error: Option<String>,
-}
-
-/// The response to `POST /api/v1/nodes/{id}/drain`, `POST /api/v1/nodes/{id}/undrain` and
-/// `DELETE /api/v1/nodes/{id}[?force=true]`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct DrainStatus {
-    /// The node.
-    pub node_id: NodeId,
-    /// New jobs cannot target the node.
-    pub draining: bool,
-    /// Unfinished jobs that involve the node, including those that replicate its `only_copies`.
-    pub jobs: Vec<JobId>,
-    /// Models that are staged here and not yet known to be intact on another node in service.
-    pub only_copies: Vec<ModelRef>,
 }

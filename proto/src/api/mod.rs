@@ -34,9 +34,7 @@ pub use placement::*;
 pub use problem::{Problem, ProblemCode, Refusal};
 pub use push::*;
 pub use request::at_most;
-pub use request::{
-    ArtifactSpec, ChunkLayout, CreateJobRequest, FileSpec, JobPolicy, ManifestSpec, ModelSpec, ReplicaPolicy,
-};
+pub use request::{ArtifactSpec, ChunkLayout, FileSpec, JobPolicy, ManifestSpec, ModelSpec, ReplicaPolicy};
 pub use rollouts::*;
 pub use source::*;
 pub use source_options::*;

@@ -139,13 +139,4 @@ impl TreeFile {
     pub fn is_masked(&self) -> bool {
         self.checksum.ends_with('*')
     }
-
-    /// From its fields.
-    pub fn new(path: String, size_bytes: u64, checksum: String) -> Self {
-        Self {
-            path,
-            size_bytes,
-            checksum,
-        }
-    }
 }

@@ -85,13 +85,6 @@ pub struct RollbackPin {
     pub if_generation: Option<u64>,
 }
 
-/// All pins.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct PinList {
-    /// Sorted by name.
-    pub pins: Vec<PinView>,
-}
-
 /// A pin and its progress.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PinView {

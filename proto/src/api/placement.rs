@@ -1,10 +1,7 @@
 //! Why copies exist, what a drain still needs, and how a job's nodes were chosen.
 
-use super::{
-    DrainStatus, ModelView, NodeList, NodeStatus, NodeView, PinRollout, PinView, Progress, VersionOrigin,
-    Wait,
-};
-use crate::ids::{ModelRef, NodeId};
+use super::{ModelView, NodeStatus, PinRollout, PinView, Progress, VersionOrigin, Wait};
+use crate::ids::{JobId, ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
@@ -29,21 +26,17 @@ pub struct ChosenBy {
 /// What still depends on a node. It can be stopped once `jobs` and `only_copies` are empty.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DrainProgress {
-    /// The node and its unfinished work.
-    #[serde(flatten)]
-    pub status: DrainStatus,
+    /// The node.
+    pub node_id: NodeId,
+    /// New jobs cannot target the node.
+    pub draining: bool,
+    /// Unfinished jobs that involve the node, including those that replicate its `only_copies`.
+    pub jobs: Vec<JobId>,
+    /// Models that are staged here and not yet known to be intact on another node in service.
+    pub only_copies: Vec<ModelRef>,
     /// Those of `only_copies` that cannot be replicated for now. The leader keeps trying.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Vec<BlockedModel>>,
-}
-
-impl From<DrainStatus> for DrainProgress {
-    fn from(status: DrainStatus) -> Self {
-        Self {
-            status,
-            blocked: None,
-        }
-    }
 }
 
 /// A model that keeps a node from leaving.
@@ -53,13 +46,6 @@ pub struct BlockedModel {
     pub model_ref: ModelRef,
     /// Why it has no other copy.
     pub reason: String,
-}
-
-impl BlockedModel {
-    /// From its fields.
-    pub fn new(model_ref: ModelRef, reason: String) -> Self {
-        Self { model_ref, reason }
-    }
 }
 
 /// `GET /api/v1/pins/{name}`.
@@ -118,68 +104,9 @@ pub struct PinDetails {
 
 /// `GET /api/v1/pins`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = PinList)]
-pub struct PinPage {
+pub struct PinList {
     /// Sorted by name.
     pub pins: Vec<PinDetails>,
-}
-
-/// A node, and its status for people.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct NodeEntry {
-    /// The node.
-    #[serde(flatten)]
-    pub node: NodeView,
-    /// Pins and jobs that select their nodes give it no new models.
-    #[serde(default)]
-    #[schema(required = true)]
-    pub cordoned: bool,
-    /// Its `status`, then `draining` and `cordoned` if they apply, separated by commas.
-    #[serde(default)]
-    #[schema(required = true)]
-    pub summary: String,
-    /// The size of the transfers that jobs have queued for it, and that `free_bytes` may not reflect yet. Only in the list of
-    /// nodes, and absent if 0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub queued_bytes: Option<u64>,
-}
-
-impl From<NodeView> for NodeEntry {
-    fn from(node: NodeView) -> Self {
-        let cordoned = crate::labels::is_cordoned(&node.labels);
-        let status = match node.status {
-            NodeStatus::Up => "up",
-            NodeStatus::Suspected => "suspected",
-            NodeStatus::Down => "down",
-        };
-        let words = [
-            Some(status),
-            node.draining.then_some("draining"),
-            cordoned.then_some("cordoned"),
-        ];
-        Self {
-            summary: Vec::from_iter(words.into_iter().flatten()).join(","),
-            queued_bytes: None,
-            cordoned,
-            node,
-        }
-    }
-}
-
-/// `GET /api/v1/nodes`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = NodeList)]
-pub struct NodePage {
-    /// Sorted by id.
-    pub nodes: Vec<NodeEntry>,
-}
-
-impl From<NodeList> for NodePage {
-    fn from(list: NodeList) -> Self {
-        Self {
-            nodes: list.nodes.into_iter().map(Into::into).collect(),
-        }
-    }
 }
 
 /// Whose pin it is, from the point of view of a scoped token.
@@ -196,7 +123,7 @@ pub enum PinTeam {
 }
 
 impl PinDetails {
-    /// From its fields.
+    /// With every other detail at its default.
     pub fn new(pin: PinView, keep_last_copy: bool) -> Self {
         Self {
             summary: pin.summary().into(),
@@ -264,19 +191,6 @@ pub struct ModelComponent {
     pub precision: Option<String>,
 }
 
-impl ModelDetails {
-    /// From its fields.
-    pub fn new(model: ModelView, copies: Vec<CopyDetails>) -> Self {
-        Self {
-            model,
-            copies,
-            signers: Vec::new(),
-            summary: None,
-            checksum_mismatch: None,
-        }
-    }
-}
-
 /// Why one copy exists, and what keeps it from eviction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct CopyDetails {
@@ -290,18 +204,6 @@ pub struct CopyDetails {
     pub kept_by: Vec<Hold>,
 }
 
-impl CopyDetails {
-    /// From its fields.
-    pub fn new(node_id: NodeId, node_status: NodeStatus, reason: String, kept_by: Vec<Hold>) -> Self {
-        Self {
-            node_id,
-            node_status,
-            reason,
-            kept_by,
-        }
-    }
-}
-
 /// Something that keeps a copy from eviction.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Hold {
@@ -312,7 +214,7 @@ pub struct Hold {
 }
 
 impl Hold {
-    /// From its fields.
+    /// A hold of this kind.
     pub fn new(kind: HoldKind, detail: impl Into<String>) -> Self {
         let detail = detail.into();
         Self { kind, detail }

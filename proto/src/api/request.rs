@@ -1,6 +1,6 @@
-//! The create request as it arrives: every field optional, so that one answer can name every fault.
+//! The parts of a create request. Every field is optional, so that one response can name every validation error.
 
-use crate::manifest::{MAX_CHUNKS, MAX_FILES, MAX_TARGETS};
+use crate::manifest::{MAX_CHUNKS, MAX_FILES};
 use serde::{
     Deserialize, Deserializer, Serialize,
     de::{IgnoredAny, SeqAccess, Visitor},
@@ -50,36 +50,6 @@ where
     }
 
     deserializer.deserialize_option(List::<LIMIT, T>(PhantomData))
-}
-
-/// `POST /api/v1/model-distribution/jobs`.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct CreateJobRequest {
-    /// Makes the request safe to retry. Default: a new UUID.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub job_id: Option<String>,
-    /// The model version; must agree with the manifest.
-    #[schema(required = true, nullable = false)]
-    pub model: Option<ModelSpec>,
-    /// What is distributed.
-    #[schema(required = true, nullable = false)]
-    pub manifest: Option<ManifestSpec>,
-    /// The node that downloads from the source.
-    #[schema(required = true, nullable = false)]
-    pub seed_node_id: Option<String>,
-    /// Target node ids, at most 4,096.
-    #[serde(default, deserialize_with = "at_most::<MAX_TARGETS, _, _>")]
-    #[schema(required = true, nullable = false)]
-    pub target_nodes: Option<Vec<String>>,
-    /// Checked against the nodes named.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub replica_policy: Option<ReplicaPolicy>,
-    /// Attempts and deadline.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub policy: Option<JobPolicy>,
-    /// -10 to 10. Higher values get a node's link, slots and space first. Default: 0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub priority: Option<i64>,
 }
 
 /// The four components of a model's name.

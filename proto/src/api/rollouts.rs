@@ -167,13 +167,6 @@ pub struct VersionUse {
     pub nodes: Vec<NodeId>,
 }
 
-impl VersionUse {
-    /// From its fields.
-    pub fn new(model_ref: ModelRef, nodes: Vec<NodeId>) -> Self {
-        Self { model_ref, nodes }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

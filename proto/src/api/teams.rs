@@ -58,10 +58,3 @@ pub struct PinTransferred {
     #[serde(default)]
     pub warnings: Vec<Warning>,
 }
-
-impl PinTransferred {
-    /// From its fields.
-    pub fn new(pin: PinDetails, warnings: Vec<Warning>) -> Self {
-        Self { pin, warnings }
-    }
-}

@@ -1,70 +1,8 @@
-//! What later releases added to a job's status, such as what its copies took on the wire.
+//! What a job's copies took on the wire.
 
-use super::{JobOrigin, JobSnapshot, JobSummary, Wait};
 use crate::ids::ModelRef;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-/// A job's status, with the fields that later releases added.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct JobDetails {
-    /// The job and its progress.
-    #[serde(flatten)]
-    pub job: JobSnapshot,
-    /// Advisory: the sum of what the connected nodes report for their latest attempt. Absent if nothing came from
-    /// peers, and in stale reads.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub transfer: Option<Transfer>,
-    /// Its kind and creator.
-    #[serde(flatten)]
-    pub origin: JobOrigin,
-    /// One entry for each unfinished placement, the most important first. Absent in stale reads.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub waiting: Vec<Wait>,
-}
-
-impl JobDetails {
-    /// Without an origin or reasons.
-    pub fn new(job: JobSnapshot, transfer: Option<Transfer>) -> Self {
-        Self {
-            job,
-            transfer,
-            origin: JobOrigin::default(),
-            waiting: Vec::new(),
-        }
-    }
-}
-
-/// One job in a list.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct JobEntry {
-    /// The job and its progress.
-    #[serde(flatten)]
-    pub job: JobSummary,
-    /// Its kind and creator.
-    #[serde(flatten)]
-    pub origin: JobOrigin,
-    /// The most important reason of its unfinished placements. Absent in stale reads.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub wait: Option<Wait>,
-}
-
-impl JobEntry {
-    /// From its fields.
-    pub fn new(job: JobSummary, origin: JobOrigin, wait: Option<Wait>) -> Self {
-        Self { job, origin, wait }
-    }
-}
-
-/// A page of jobs.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = JobList)]
-pub struct JobPage {
-    /// Newest first.
-    pub jobs: Vec<JobEntry>,
-    /// Continues the list; null at its end. A page can be short or empty and still have one.
-    pub next_page_token: Option<String>,
-}
 
 /// Blocks that came from peers, including repeated ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

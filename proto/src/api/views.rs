@@ -1,5 +1,6 @@
 //! What the API answers.
 
+use super::{JobOrigin, Transfer, Wait};
 use crate::ids::{JobId, ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -56,9 +57,26 @@ pub enum NodeStatus {
     Down,
 }
 
+impl NodeStatus {
+    /// The [`NodeEntry::summary`] of a node with this status.
+    pub fn summary(self, draining: bool, cordoned: bool) -> String {
+        let status = match self {
+            Self::Up => "up",
+            Self::Suspected => "suspected",
+            Self::Down => "down",
+        };
+        let words = [
+            Some(status),
+            draining.then_some("draining"),
+            cordoned.then_some("cordoned"),
+        ];
+        Vec::from_iter(words.into_iter().flatten()).join(",")
+    }
+}
+
 /// A job's status.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct JobSnapshot {
+pub struct JobDetails {
     /// Its id.
     pub job_id: JobId,
     /// Its status.
@@ -90,6 +108,16 @@ pub struct JobSnapshot {
     /// Log index of the last recorded change of this job: pass it as `since` of a long poll. Live figures (byte
     /// counts, rates, objects done, `running`, `waiting_for`) change without it.
     pub version: u64,
+    /// Advisory: the sum of what the connected nodes report for their latest attempt. Absent if nothing came from
+    /// peers, and in stale reads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub transfer: Option<Transfer>,
+    /// Its kind and creator.
+    #[serde(flatten)]
+    pub origin: JobOrigin,
+    /// One entry for each unfinished placement, the most important first. Absent in stale reads.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub waiting: Vec<Wait>,
 }
 
 /// One placement as one job sees it.
@@ -193,18 +221,18 @@ pub struct TaskView {
     pub objects_total: u64,
 }
 
-/// `GET /api/v1/model-distribution/jobs` without `job_id`.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+/// A page of jobs.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct JobList {
     /// Newest first.
-    pub jobs: Vec<JobSummary>,
-    /// Pass as `page_token` for the next page.
+    pub jobs: Vec<JobEntry>,
+    /// Continues the list; null at its end. A page can be short or empty and still have one.
     pub next_page_token: Option<String>,
 }
 
-/// One line of a job list.
+/// One job in a list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct JobSummary {
+pub struct JobEntry {
     /// Its id.
     pub job_id: JobId,
     /// Its status.
@@ -224,18 +252,24 @@ pub struct JobSummary {
     pub finished_at: Option<String>,
     /// Why it failed.
     pub last_error: Option<String>,
+    /// Its kind and creator.
+    #[serde(flatten)]
+    pub origin: JobOrigin,
+    /// The most important reason of its unfinished placements. Absent in stale reads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub wait: Option<Wait>,
 }
 
 /// `GET /api/v1/nodes`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeList {
-    /// By node id.
-    pub nodes: Vec<NodeView>,
+    /// Sorted by id.
+    pub nodes: Vec<NodeEntry>,
 }
 
 /// One node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct NodeView {
+pub struct NodeEntry {
     /// `host:port`.
     pub node_id: NodeId,
     /// Its status.
@@ -271,6 +305,18 @@ pub struct NodeView {
     /// New jobs cannot target the node.
     #[serde(default)]
     pub draining: bool,
+    /// Pins and jobs that select their nodes give it no new models.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub cordoned: bool,
+    /// Its `status`, then `draining` and `cordoned` if they apply, separated by commas.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub summary: String,
+    /// The size of the transfers that jobs have queued for it, and that `free_bytes` may not reflect yet. Only in the list of
+    /// nodes, and absent if 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queued_bytes: Option<u64>,
 }
 
 /// `GET /api/v1/models`.

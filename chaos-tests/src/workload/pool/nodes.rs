@@ -7,7 +7,7 @@ use crate::{
     workload::{Template, api::Outcome, churn::damage},
 };
 use anyhow::{Context, Result, ensure};
-use mooncake_proto::api::{DrainStatus, JobStatus};
+use mooncake_proto::api::{DrainProgress, JobStatus};
 use rand::{RngExt, rngs::StdRng, seq::SliceRandom};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -144,7 +144,7 @@ impl Pool {
     }
 
     /// Starts or polls a drain, and returns it while it is unfinished. A finished one is audited.
-    async fn drain(&self, node: &str) -> Result<Option<DrainStatus>> {
+    async fn drain(&self, node: &str) -> Result<Option<DrainProgress>> {
         let path = format!("nodes/{node}/drain");
         let status = loop {
             match self
@@ -156,7 +156,7 @@ impl Pool {
                 Outcome::Unknown => self.state.lock().drains_in_doubt.insert(node.to_owned()),
             };
         };
-        let status: DrainStatus =
+        let status: DrainProgress =
             serde_json::from_value(status.with_context(|| format!("cannot drain {node}"))?)?;
         if !status.draining || !status.jobs.is_empty() || !status.only_copies.is_empty() {
             return Ok(Some(status));

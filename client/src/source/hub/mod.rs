@@ -214,7 +214,11 @@ async fn entries(
                     checksum: Some(checksum.clone()),
                 });
             }
-            let file = TreeFile::new(file.path, file.size, checksum);
+            let file = TreeFile {
+                path: file.path,
+                size_bytes: file.size,
+                checksum,
+            };
             match tree.files.len() < MAX_TREE_FILES && !file.is_masked() {
                 true => tree.files.push(file),
                 false => tree.is_partial = true,

@@ -550,11 +550,12 @@ impl Handle {
             true => self.versions().hold,
             false => state.peers.get(&id)?.hold,
         };
-        Vec::from_iter(
-            members
-                .iter()
-                .filter_map(|member| Some(VersionHold::new(member.id, hold(member.id)?))),
-        )
+        Vec::from_iter(members.iter().filter_map(|member| {
+            Some(VersionHold {
+                id: member.id,
+                max_cluster_version: hold(member.id)?,
+            })
+        }))
     }
 }
 

@@ -192,7 +192,11 @@ impl Found {
                     Checksum::Sha256(digest) => format!("sha256:{digest}"),
                     Checksum::Opaque(text) => text,
                 };
-                let file = TreeFile::new(file.path, file.size_bytes, checksum);
+                let file = TreeFile {
+                    path: file.path,
+                    size_bytes: file.size_bytes,
+                    checksum,
+                };
                 if file.path == SIGNATURE_FILE
                     && stored
                         .as_ref()
@@ -430,7 +434,13 @@ pub(super) fn tree_of(manifest: ManifestSpec) -> CommitTree {
     tree.repo = model.model_id;
     let files = manifest.files.into_iter().flatten();
     tree.files = files
-        .filter_map(|file| Some(TreeFile::new(file.path?, file.size_bytes?, file.checksum?)))
+        .filter_map(|file| {
+            Some(TreeFile {
+                path: file.path?,
+                size_bytes: file.size_bytes?,
+                checksum: file.checksum?,
+            })
+        })
         .collect();
     tree
 }

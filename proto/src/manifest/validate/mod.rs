@@ -5,7 +5,7 @@ mod rules;
 
 use super::*;
 use crate::{
-    api::{CreateJobRequest, JobPolicy, ManifestSpec, ModelSpec, Warning, WarningCode},
+    api::{JobPolicy, ManifestJob, ManifestSpec, ModelSpec, Warning, WarningCode},
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, NodeId},
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -90,7 +90,7 @@ pub struct Examined {
 }
 
 /// Checks a request; see the module docs.
-pub fn validate(request: CreateJobRequest, options: ValidateOptions) -> Result<ValidJob, Vec<Fault>> {
+pub fn validate(request: ManifestJob, options: ValidateOptions) -> Result<ValidJob, Vec<Fault>> {
     match examine(request, options) {
         Ok(Examined { job, policy }) if policy.is_empty() => Ok(job),
         Ok(Examined { policy: faults, .. }) | Err(faults) => Err(faults.into_vec()),
@@ -99,7 +99,7 @@ pub fn validate(request: CreateJobRequest, options: ValidateOptions) -> Result<V
 
 /// As [`validate()`], but what is against the site's policy only is told apart. On failure those are among the
 /// faults. Time and memory follow the size of the request, whatever it asks for.
-pub fn examine(request: CreateJobRequest, options: ValidateOptions) -> Result<Examined, Faults> {
+pub fn examine(request: ManifestJob, options: ValidateOptions) -> Result<Examined, Faults> {
     let mut v = Validator {
         options,
         ..Validator::default()
@@ -206,7 +206,7 @@ impl Validator {
         value
     }
 
-    fn job(&mut self, request: CreateJobRequest) -> Option<ValidJob> {
+    fn job(&mut self, request: ManifestJob) -> Option<ValidJob> {
         let job_id = match request.job_id.as_deref().map(JobId::parse) {
             Some(Err(why)) => {
                 self.fault("/job_id", "invalid_job_id", why);
