@@ -23,6 +23,7 @@ pub(super) fn access(endpoints: &[Endpoint], check: &mut Check) {
             ProbeError::Token(_) => check.fail("token_rejected", cause,
                 "Give a valid token with --token-file or MOONCAKE_TOKEN. An admin can create one with \
                  `mooncakectl token create NAME --role read`"),
+            ProbeError::Denied(_) => check.fail("token_rejected", cause, "Follow the master's message"),
             ProbeError::Unreachable(_) => check.fail("endpoint_unreachable", cause,
                 "Start the master or correct --endpoint. If this is a load balancer, give the masters' own addresses"),
             ProbeError::Unexpected(_) => check.fail("wrong_endpoint", cause,

@@ -3,7 +3,7 @@
 use crate::{api::Api, options::Globals};
 use jiff::{Timestamp, fmt::rfc2822::DateTimeParser};
 use mooncake_proto::{
-    api::{HEADER_SERVED_BY, Problem},
+    api::{HEADER_SERVED_BY, Problem, ProblemCode},
     text::cut,
 };
 use reqwest::{Client, RequestBuilder, StatusCode, header::HeaderMap};
@@ -25,6 +25,9 @@ pub(super) enum ProbeError {
     Certificate(CertificateError),
     #[error("{0}")]
     Token(String),
+    /// A master denies this caller. Its message includes the remedies.
+    #[error("{0}")]
+    Denied(String),
     #[error("{0}")]
     Unexpected(String),
 }
@@ -148,6 +151,9 @@ impl Response {
             return Ok(self);
         }
         let detail = match self.json::<Problem>() {
+            Ok(problem) if problem.code == ProblemCode::Forbidden => {
+                return Err(ProbeError::Denied(format!("{}: {}", self.status, problem.detail)));
+            }
             Ok(problem) => format!("{}: {}", self.status, cut(&problem.detail)),
             Err(_) => self.status.to_string(),
         };

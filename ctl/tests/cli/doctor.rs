@@ -1,6 +1,7 @@
 //! Findings of `doctor` that a real cluster of one build cannot produce quickly.
 
 use crate::*;
+use mooncake_runtime::anonymous::Refusal;
 
 #[tokio::test]
 async fn odd_nodes_and_expiring_tokens_are_named() {
@@ -66,4 +67,28 @@ async fn different_digests_fail_only_at_the_same_applied_index() {
             "{report}"
         );
     }
+}
+
+#[tokio::test]
+async fn refusal_by_a_master_without_tokens_is_shown_whole_and_without_advice_on_roles() {
+    for refusal in [
+        Refusal::OtherMachine("192.0.2.7".into()),
+        Refusal::OtherHost("masters.example".into()),
+    ] {
+        let message = refusal.explain("master");
+        let detail = message.clone();
+        let fake = Fake::start(move |_| problem(ProblemCode::Forbidden, &detail)).await;
+        let output = run(&fake, "doctor").await;
+        exits(&output, 1, &["failed checks: access"]);
+        let report = stdout(&output);
+        assert!(report.contains(&message), "{report}");
+        assert!(!report.contains("--role"), "{report}");
+    }
+}
+
+#[tokio::test]
+async fn unknown_token_gets_the_advice_to_create_one() {
+    let fake = Fake::start(|_| problem(ProblemCode::Unauthenticated, "the token is unknown")).await;
+    let report = stdout(&run(&fake, "doctor").await);
+    assert!(report.contains("token create NAME --role read"), "{report}");
 }
