@@ -7,7 +7,7 @@ use std::{ops::Deref, time::Duration};
 use url::Url;
 
 /// A client for the masters.
-pub struct Api {
+pub(crate) struct Api {
     client: Client,
     /// `--max-wait`.
     pub(crate) max_wait: Option<Duration>,

@@ -4,6 +4,6 @@ use crate::error::Failure;
 use std::path::Path;
 
 /// The file gets exactly `mode`. Without one, the umask decides.
-pub fn write(path: &Path, text: &str, mode: Option<u32>) -> Result<(), Failure> {
+pub(crate) fn write(path: &Path, text: &str, mode: Option<u32>) -> Result<(), Failure> {
     mooncake_runtime::atomic_file::write(path, text, mode).map_err(Failure::usage)
 }

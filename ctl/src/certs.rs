@@ -21,7 +21,7 @@ use x509_parser::extensions::GeneralName;
 const MASTER_NAME: &str = "mooncake-master";
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Create a certificate authority and the first certificates
     #[command(after_help = "\
 Example:
@@ -35,7 +35,7 @@ Give each process ca.crt and its own .crt and .key. Keep ca.key away from the cl
 }
 
 #[derive(Debug, Args)]
-pub struct Request {
+pub(crate) struct Request {
     /// Directory for the authority and the certificates
     #[arg(value_parser = input::path())]
     dir: PathBuf,
@@ -109,7 +109,7 @@ fn parse_client(text: &str) -> Result<Subject, String> {
     })
 }
 
-pub fn run(command: &Command, json: bool) -> Result<(), Failure> {
+pub(crate) fn run(command: &Command, json: bool) -> Result<(), Failure> {
     let files = write_all(command).map_err(|e| Failure::usage(format!("{e:#}")))?;
     let files: Vec<_> = files.iter().map(|path| path.to_string_lossy()).collect();
     if json {

@@ -43,12 +43,12 @@ pub(crate) struct Cli {
 
 impl Cli {
     /// The definition of the command line, with its help arranged by task.
-    pub fn definition() -> clap::Command {
+    pub(crate) fn definition() -> clap::Command {
         help::arrange(Self::command())
     }
 
     /// Parses a command line that starts with the program's name.
-    pub fn from_arguments(
+    pub(crate) fn from_arguments(
         arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
         let mut definition = Self::definition();

@@ -2,7 +2,7 @@
 
 mod args;
 
-pub use args::ClusterCommand;
+pub(crate) use args::ClusterCommand;
 
 use crate::{
     api::Api,
@@ -37,7 +37,7 @@ const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two remarks about how far it is.
 const REMARK_INTERVAL: Duration = Duration::from_secs(5);
 
-pub async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<(), Failure> {
     let (api, format) = (|| cli.api(), |args| cli.format(args));
     let Some(command) = &group.command else {
         return print_status(&api()?, format(&group.output), false, None).await;

@@ -8,7 +8,7 @@ use crate::{
 };
 
 /// Runs the command line.
-pub async fn run(cli: Cli) -> Result<(), Failure> {
+pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
     let Cli {
         globals: cli,
         command,

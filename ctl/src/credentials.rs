@@ -26,14 +26,14 @@ fn variable(name: &str) -> Option<std::ffi::OsString> {
 }
 
 impl CredentialFlags {
-    pub fn ca_file(&self) -> Option<PathBuf> {
+    pub(crate) fn ca_file(&self) -> Option<PathBuf> {
         self.ca_file
             .clone()
             .or_else(|| variable("MOONCAKE_CA_FILE").map(Into::into))
     }
 
     /// Reads the files only once, because they may be pipes.
-    pub fn get(&self) -> Result<&Credentials, Failure> {
+    pub(crate) fn get(&self) -> Result<&Credentials, Failure> {
         if let Some(loaded) = self.loaded.get() {
             return Ok(loaded);
         }
@@ -48,7 +48,7 @@ impl CredentialFlags {
     }
 
     /// With the token that its file has now. `None` unless that is a regular file.
-    pub fn renewed(&self) -> Option<Credentials> {
+    pub(crate) fn renewed(&self) -> Option<Credentials> {
         let path = self
             .token_file
             .clone()

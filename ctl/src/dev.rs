@@ -79,14 +79,14 @@ start it again, it is stopped with the others. The nodes use your own logins: th
 variables HF_*, AWS_*, GOOGLE_* and AZURE_*. Those are not written to DIR.";
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Run a local cluster of three masters and three nodes until Ctrl-C
     #[command(after_help = DETAILS)]
     Dev(Args),
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Args {
+pub(crate) struct Args {
     /// Directory for data, logs and cluster.json
     #[arg(long, default_value = ".mooncake")]
     dir: PathBuf,
@@ -109,7 +109,7 @@ impl Args {
     }
 }
 
-pub async fn run(cli: &Globals, Command::Dev(args): &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Dev(args): &Command) -> Result<(), Failure> {
     let mut signals = Signals::new().map_err(Failure::usage)?;
     let mut hangup = signal(SignalKind::hangup()).map_err(Failure::usage)?;
     let dir = absolute(&args.dir)?;

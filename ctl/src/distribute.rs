@@ -4,7 +4,7 @@ mod args;
 mod document;
 pub(crate) mod targets;
 
-pub use args::{DistributeArgs, EXAMPLES};
+pub(crate) use args::{DistributeArgs, EXAMPLES};
 
 use crate::{
     api::Api,
@@ -36,7 +36,7 @@ pub(crate) struct Input<'a> {
 
 impl Input<'_> {
     /// The URL for a node to list or of a staged version, or `None` for a local path.
-    pub async fn url(&self, api: &Api) -> Result<Option<String>, Failure> {
+    pub(crate) async fn url(&self, api: &Api) -> Result<Option<String>, Failure> {
         let Some(text) = self.what.to_str().filter(|_| !self.what.exists()).map(str::trim) else {
             return Ok(None);
         };
@@ -72,7 +72,7 @@ impl Input<'_> {
     }
 
     /// The manifest of a local path and the warnings about its files, or the manifest in a JSON document.
-    pub async fn manifest(&self, api: &Api) -> Result<(Option<ManifestSpec>, Vec<Warning>), Failure> {
+    pub(crate) async fn manifest(&self, api: &Api) -> Result<(Option<ManifestSpec>, Vec<Warning>), Failure> {
         if !document::is_document(self.what)? {
             let (manifest, warnings) = hash_local(api, self).await?;
             return Ok((Some(manifest), warnings));
@@ -82,7 +82,7 @@ impl Input<'_> {
     }
 }
 
-pub async fn run(api: &Api, args: &DistributeArgs, format: Format) -> Result<(), Failure> {
+pub(crate) async fn run(api: &Api, args: &DistributeArgs, format: Format) -> Result<(), Failure> {
     let signature = args.signature.as_deref().map(Detached::read).transpose()?;
     let base = models::find_base(api, args.base.as_deref()).await?;
     let input = Input {

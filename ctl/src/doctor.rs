@@ -21,7 +21,7 @@ use survey::Survey;
 
 /// The diagnostic command.
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Check the masters and nodes, and print the cause and remedy of each problem
     ///
     /// Exits with code 1 if a check fails. Warnings and checks that could not run are printed, but do not change the
@@ -50,7 +50,7 @@ const CHECKS: [(&str, Inspect); 13] = [
 ];
 
 /// Runs every check and prints the report.
-pub async fn run(cli: &Globals, Command::Doctor(args): &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Doctor(args): &Command) -> Result<(), Failure> {
     let api = cli.api()?;
     let endpoints = survey::endpoints(cli, &api).await;
     let survey = Survey::collect(cli, &api, &endpoints).await?;

@@ -22,13 +22,13 @@ const COMMANDS: [(&str, &str); 5] = [
 ];
 
 /// Makes [`Failure::print`] write each error as one line of JSON.
-pub fn print_as_json() {
+pub(crate) fn print_as_json() {
     PRINTS_JSON.store(true, Ordering::Relaxed);
 }
 
 /// Why a command did not succeed.
 #[derive(Debug, thiserror::Error)]
-pub enum Failure {
+pub(crate) enum Failure {
     /// The job ended as `failed` or `canceled`, or a drain did not finish. Exit code 1.
     #[error("{0}")]
     Job(String),
@@ -77,12 +77,12 @@ impl Failure {
     }
 
     /// Whether a master rejected the request with `code`.
-    pub fn is(&self, code: ProblemCode) -> bool {
+    pub(crate) fn is(&self, code: ProblemCode) -> bool {
         matches!(self, Self::Refused(problem) if problem.code == code)
     }
 
     /// 1: the job failed or was canceled; 2: bad usage or a refused request; 3: unreachable; above 128: a signal.
-    pub const fn exit_code(&self) -> u8 {
+    pub(crate) const fn exit_code(&self) -> u8 {
         match self {
             Self::Job(_) => 1,
             Self::Usage(_) | Self::Refused(_) => 2,
@@ -92,7 +92,7 @@ impl Failure {
     }
 
     /// Writes the error to standard error.
-    pub fn print(&self) {
+    pub(crate) fn print(&self) {
         self.print_message(&self.to_string());
     }
 

@@ -54,7 +54,7 @@ const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Load each new version of a pin into an engine on this node, or print it
     #[command(after_help = "\
 Examples:
@@ -72,7 +72,7 @@ needing a restart.")]
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("server").args(["sglang", "vllm"])))]
 #[command(group(clap::ArgGroup::new("engine").args(["sglang", "vllm", "exec"]).multiple(true)))]
-pub struct FollowArgs {
+pub(crate) struct FollowArgs {
     /// Pin name
     #[arg(value_parser = parse_pin_name)]
     pin: String,
@@ -133,7 +133,7 @@ fn parse_server(text: &str) -> Result<Url, String> {
     Ok(url)
 }
 
-pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), Failure> {
     let node = || wait::connect(cli, args.node.as_ref());
     let source = match &args.root {
         Some(root) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),

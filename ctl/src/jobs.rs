@@ -2,7 +2,7 @@
 
 mod args;
 
-pub use args::JobsCommand;
+pub(crate) use args::JobsCommand;
 
 use crate::{
     api::Api,
@@ -24,7 +24,7 @@ const MAX_SEARCHED: u32 = 1000;
 /// A pipeline's own id, such as `1`, would too easily be the start of a UUID.
 const MIN_PREFIX_CHARS: usize = 4;
 
-pub async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
     let api = &cli.api()?;
     match command {
         JobsCommand::List {

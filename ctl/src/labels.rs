@@ -17,7 +17,7 @@ use mooncake_proto::{
 };
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Keep new models off a node, without moving any
     Cordon {
         /// Node id, as HOST:PORT
@@ -42,7 +42,7 @@ Examples:
 
 Pins follow the change. These labels override the client's --label, and last until the node is removed or returns \
 with a new disk.")]
-pub struct LabelArgs {
+pub(crate) struct LabelArgs {
     /// Node id, as HOST:PORT
     #[arg(value_parser = parse_node)]
     node: NodeId,

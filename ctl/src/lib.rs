@@ -8,6 +8,8 @@
 //! Not guaranteed: that a job of which nothing was heard any more (exit code 3) was not created or did not go
 //! on: ask for it by its id.
 
+#![warn(unreachable_pub)]
+
 mod api;
 mod atomic_file;
 mod certs;

@@ -30,7 +30,7 @@ const READ_BYTES: usize = 256 << 10;
 
 /// `manifest …`.
 #[derive(Debug, Subcommand)]
-pub enum ManifestCommand {
+pub(crate) enum ManifestCommand {
     /// Hash a local directory or file and write its manifest
     #[command(after_help = "\
 Examples:
@@ -53,7 +53,7 @@ Subdirectories, dotfiles and empty files are included, and symbolic links are fo
     },
 }
 
-pub fn run(
+pub(crate) fn run(
     ManifestCommand::Create {
         folder,
         model,
@@ -76,7 +76,7 @@ pub fn run(
 }
 
 /// Hashes the files that `filter` selects, with a progress bar on a terminal. Warnings go to standard error.
-pub fn create(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
+pub(crate) fn create(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
     let tree = list(path, self::filter(filter)?, args)?;
     output::warn(&tree.warnings);
     hash_tree(&tree, args)
@@ -140,7 +140,7 @@ pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, F
 }
 
 /// The model's name as a request repeats it beside the manifest.
-pub fn model_of(spec: &ManifestSpec) -> ModelSpec {
+pub(crate) fn model_of(spec: &ManifestSpec) -> ModelSpec {
     ModelSpec {
         model_id: spec.model_id.clone(),
         revision: spec.revision.clone(),

@@ -3,8 +3,8 @@
 mod args;
 mod name;
 
-pub use args::{ModelName, ModelsCommand};
-pub use name::find_base;
+pub(crate) use args::{ModelName, ModelsCommand};
+pub(crate) use name::find_base;
 
 pub(crate) use name::{find_id, note_pending_source, pin_name, plain_name, source_of, staged_source};
 
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
+pub(crate) async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
     match command {
         None | Some(ModelsCommand::List { node: None }) => {
             output::print(format, &api.models(None).await?, output::model_list)

@@ -2,7 +2,7 @@
 
 mod args;
 
-pub use args::NodesCommand;
+pub(crate) use args::NodesCommand;
 
 use crate::{
     api::Api,
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
+pub(crate) async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
     match command {
         None | Some(NodesCommand::List) => {
             let mut list = api.nodes().await?;

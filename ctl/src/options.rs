@@ -43,12 +43,12 @@ const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:9003";
 
 impl Globals {
     /// A client for the endpoints.
-    pub fn api(&self) -> Result<Api, Failure> {
+    pub(crate) fn api(&self) -> Result<Api, Failure> {
         self.api_at(&self.endpoints())
     }
 
     /// A client for other addresses, with the same token and certificate authority.
-    pub fn api_at(&self, endpoints: &[Url]) -> Result<Api, Failure> {
+    pub(crate) fn api_at(&self, endpoints: &[Url]) -> Result<Api, Failure> {
         let mut api = Api::connect(endpoints, self.timeout, self.credentials.get()?)?;
         api.max_wait = self.max_wait;
         Ok(api)
@@ -64,7 +64,7 @@ impl Globals {
     }
 
     /// The endpoints in order; an empty variable or list is as good as none.
-    pub fn endpoints(&self) -> Vec<Url> {
+    pub(crate) fn endpoints(&self) -> Vec<Url> {
         let given: Vec<Url> = self.endpoints.iter().flatten().cloned().collect();
         if given.is_empty() {
             parse_endpoint(DEFAULT_ENDPOINT)
@@ -80,7 +80,7 @@ impl Globals {
 
 /// `-o`.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct OutputArgs {
+pub(crate) struct OutputArgs {
     /// Format of standard output
     #[arg(
         short,
@@ -95,7 +95,7 @@ pub struct OutputArgs {
 
 /// A command group that lists its objects when it has no subcommand.
 #[derive(Debug, Args)]
-pub struct Group<C: Subcommand> {
+pub(crate) struct Group<C: Subcommand> {
     #[command(subcommand)]
     pub command: Option<C>,
     #[command(flatten)]
@@ -103,7 +103,7 @@ pub struct Group<C: Subcommand> {
 }
 
 #[derive(Debug, Args)]
-pub struct NewJobArgs {
+pub(crate) struct NewJobArgs {
     /// Show progress until the job finishes
     #[arg(long, short)]
     pub watch: bool,
@@ -114,7 +114,7 @@ pub struct NewJobArgs {
 
 /// How a folder becomes a model version.
 #[derive(Clone, Debug, Default, Args)]
-pub struct ModelArgs {
+pub(crate) struct ModelArgs {
     /// Model id, e.g. org/name [default: the source's name]
     #[arg(long, value_name = "ID")]
     pub model_id: Option<String>,
@@ -137,7 +137,7 @@ pub struct ModelArgs {
 
 impl ModelArgs {
     /// The parts of the model's name that were given.
-    pub fn name(&self) -> ModelSpec {
+    pub(crate) fn name(&self) -> ModelSpec {
         ModelSpec {
             model_id: self.model_id.clone(),
             revision: self.revision.clone(),
@@ -149,7 +149,7 @@ impl ModelArgs {
 
 /// Which files belong to the model.
 #[derive(Clone, Debug, Default, Args)]
-pub struct FilterArgs {
+pub(crate) struct FilterArgs {
     /// Select only paths that match this pattern, e.g. '*.safetensors' or 'onnx/'; repeatable
     #[arg(long, value_name = "GLOB")]
     pub include: Vec<String>,

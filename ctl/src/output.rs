@@ -9,10 +9,10 @@ pub(crate) mod waiting;
 
 pub(crate) use lifecycle::model_details;
 pub(crate) use lifecycle::refs;
-pub use lifecycle::{deleted, deletions, drain, preview};
+pub(crate) use lifecycle::{deleted, deletions, drain, preview};
 pub(crate) use node::{NodeDetails, node_details};
 
-pub use mooncake_proto::text::bytes;
+pub(crate) use mooncake_proto::text::bytes;
 
 use clap::ValueEnum;
 use comfy_table::{Cell, Color};
@@ -32,7 +32,7 @@ use table::{cell, render, table};
 
 /// Which format standard output has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub(crate) enum Format {
     /// Human-readable tables
     Table,
     /// The API response
@@ -40,7 +40,7 @@ pub enum Format {
 }
 
 /// A reader that has seen enough (`mooncakectl … | head`) ends this program silently, as it ends others.
-pub fn die_on_closed_pipe() {
+pub(crate) fn die_on_closed_pipe() {
     std::panic::set_hook({
         let usual = std::panic::take_hook();
         Box::new(move |info| {
@@ -62,7 +62,7 @@ fn is_dumb_terminal() -> bool {
 }
 
 /// Red where standard error is a terminal.
-pub fn red_on_stderr(text: &str) -> String {
+pub(crate) fn red_on_stderr(text: &str) -> String {
     if std::io::stderr().is_terminal() && !no_color() {
         format!("\x1b[31;1m{text}\x1b[0m")
     } else {
@@ -71,12 +71,12 @@ pub fn red_on_stderr(text: &str) -> String {
 }
 
 /// Whether somebody looks at standard error.
-pub fn is_live() -> bool {
+pub(crate) fn is_live() -> bool {
     std::io::stderr().is_terminal() && !is_dumb_terminal()
 }
 
 /// A bar over bytes; hidden where nobody looks.
-pub fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
+pub(crate) fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
     let style = "{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} left";
     bar.set_style(ProgressStyle::with_template(style).expect("a valid template"));
@@ -84,7 +84,7 @@ pub fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
 }
 
 /// Whole per cent, 100 only when everything is there.
-pub fn percent(done: u64, total: u64) -> u64 {
+pub(crate) fn percent(done: u64, total: u64) -> u64 {
     if total == 0 {
         100
     } else {
@@ -93,7 +93,7 @@ pub fn percent(done: u64, total: u64) -> u64 {
 }
 
 /// The lower-case name that JSON has.
-pub fn name(value: impl Serialize) -> String {
+pub(crate) fn name(value: impl Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(name)) => name,
         other => format!("{other:?}"),
@@ -101,7 +101,7 @@ pub fn name(value: impl Serialize) -> String {
 }
 
 /// Prints `value` as JSON or as what `table` makes of it.
-pub fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) {
+pub(crate) fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) {
     let text = match format {
         Format::Json => {
             escape_json(&serde_json::to_string_pretty(value).expect("plain data always encodes")).into()
@@ -213,7 +213,7 @@ fn job_table(jobs: &[JobEntry]) -> String {
 }
 
 /// A job that was just created.
-pub fn job(job: &JobDetails) -> String {
+pub(crate) fn job(job: &JobDetails) -> String {
     job_details(job, true)
 }
 
@@ -319,7 +319,7 @@ pub(crate) fn job_details(job: &JobDetails, with_error: bool) -> String {
 }
 
 /// `nodes`.
-pub fn node_list(list: &NodeList) -> String {
+pub(crate) fn node_list(list: &NodeList) -> String {
     let mut t = table(&[
         "NODE",
         "STATUS",
@@ -388,7 +388,7 @@ fn transport_problems(list: &NodeList) -> String {
 }
 
 /// `models`.
-pub fn model_list(list: &ModelList) -> String {
+pub(crate) fn model_list(list: &ModelList) -> String {
     let mut t = table(&[
         "MODEL",
         "REVISION",
@@ -429,7 +429,7 @@ pub fn model_list(list: &ModelList) -> String {
 }
 
 /// `cluster status`.
-pub fn cluster(status: &ClusterStatus) -> String {
+pub(crate) fn cluster(status: &ClusterStatus) -> String {
     let leader = status
         .leader_id
         .map_or_else(|| "none".to_owned(), |id| id.to_string());
@@ -535,7 +535,7 @@ fn silence_cell(silent_ms: Option<u64>) -> Cell {
 }
 
 /// `cluster snapshot status`, and the end of `save`.
-pub fn backup(info: &BackupInfo) -> String {
+pub(crate) fn backup(info: &BackupInfo) -> String {
     format!(
         "cluster   {}\ntaken     {} by master {} ({})\nlog       index {}, term {}\njobs      {} ({} not ended)\n\
          models    {}\nnodes     {}\nversion   {}\nepoch     {}\nmasters   {}\n",
@@ -556,7 +556,7 @@ pub fn backup(info: &BackupInfo) -> String {
 }
 
 /// The end of every change of the masters.
-pub fn membership(answer: &MembershipAnswer) -> String {
+pub(crate) fn membership(answer: &MembershipAnswer) -> String {
     format!("{}\n\n{}", escape(&answer.detail), cluster(&answer.cluster))
 }
 

@@ -11,8 +11,8 @@ mod values;
 
 pub(crate) use output::{BUDGET_SPENT, stop_advice};
 
-pub use args::{Command, PinArgs};
-pub use pushed::PushedPin;
+pub(crate) use args::{Command, PinArgs};
+pub(crate) use pushed::PushedPin;
 
 use crate::{
     api::Api,
@@ -52,7 +52,7 @@ const MAX_TRIES: usize = 3;
 /// Jobs of one pin whose reasons are read.
 const MAX_JOBS: usize = 16;
 
-pub async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
     let api = &cli.api()?;
     let (Command::Pin { output, .. } | Command::Apply { output, .. }) = command;
     let format = cli.format(output);

@@ -43,7 +43,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const MAX_IDLE_JOBS: u32 = 3;
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Upload a local model to the cluster, and optionally make it a pin's next version
     #[command(after_help = "\
 Examples:
@@ -61,7 +61,7 @@ and of its output_dir the checkpoints, unless you pass --include.")]
 }
 
 #[derive(Debug, clap::Args)]
-pub struct PushArgs {
+pub(crate) struct PushArgs {
     /// Model directory or file
     #[arg(value_parser = input::path())]
     path: PathBuf,
@@ -103,7 +103,7 @@ pub(crate) struct Pushed {
     superseded: bool,
 }
 
-pub async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Failure> {
     if let Some(pushed) = push(cli, args).await? {
         show(&pushed, cli.format(&args.output));
     }

@@ -14,7 +14,7 @@ use mooncake_runtime::input;
 use std::path::{Path, PathBuf};
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Check a local model against its OpenSSF signature, offline
     #[command(after_help = "\
 Example:
@@ -38,7 +38,10 @@ fn read(path: &Path, max_bytes: u64) -> Result<String, Failure> {
         .map_err(|why| Failure::usage(format!("cannot read {}: {why}", path.display())))
 }
 
-pub fn run(cli: &Globals, Command::VerifySignature { dir, key, signature }: &Command) -> Result<(), Failure> {
+pub(crate) fn run(
+    cli: &Globals,
+    Command::VerifySignature { dir, key, signature }: &Command,
+) -> Result<(), Failure> {
     let mut keys = Vec::new();
     for file in key {
         let found = Key::from_pem(file, &read(file, signature::MAX_KEY_FILE_BYTES)?);
@@ -120,7 +123,7 @@ pub(crate) struct Detached {
 }
 
 impl Detached {
-    pub fn read(path: &Path) -> Result<Self, Failure> {
+    pub(crate) fn read(path: &Path) -> Result<Self, Failure> {
         let text = read(path, MAX_DETACHED_SIGNATURE_BYTES as u64)?;
         Ok(Self {
             path: path.into(),
@@ -135,7 +138,7 @@ impl Detached {
     }
 
     /// Removes the files that the signature ignores or replaces, before the rest is hashed.
-    pub fn select(&self, filter: &Filter, tree: &mut Tree) -> Result<(), Failure> {
+    pub(crate) fn select(&self, filter: &Filter, tree: &mut Tree) -> Result<(), Failure> {
         drop_signatures(tree, &self.path);
         compare(&self.signature, filter, tree);
         self.signature
@@ -144,7 +147,7 @@ impl Detached {
     }
 
     /// Makes it the manifest's `model.sig`. Its digests become the checksums of the files that have none.
-    pub fn attach(&self, manifest: &mut ManifestSpec) -> Result<(), Failure> {
+    pub(crate) fn attach(&self, manifest: &mut ManifestSpec) -> Result<(), Failure> {
         fn path(file: &FileSpec) -> &str {
             file.path.as_deref().unwrap_or_default()
         }

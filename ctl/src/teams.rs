@@ -11,7 +11,7 @@ use crate::{
 use mooncake_proto::api::{SetQuota, TeamView};
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// List teams and set their quotas. `token create --team` creates a team
     #[command(alias = "teams")]
     Team {
@@ -23,7 +23,7 @@ pub enum Command {
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub enum TeamCommand {
+pub(crate) enum TeamCommand {
     /// List teams with their pins and the space that they use (the default)
     List,
     /// Limit the total size of the versions that a team keeps, each counted once
@@ -44,7 +44,7 @@ fn parse_quota(text: &str) -> Result<SetQuota, String> {
     Ok(quota)
 }
 
-pub async fn run(cli: &Globals, Command::Team { command, output }: &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Team { command, output }: &Command) -> Result<(), Failure> {
     let (api, format) = (cli.api()?, cli.format(output));
     match command {
         None | Some(TeamCommand::List) => {

@@ -21,7 +21,7 @@ use mooncake_proto::{
 use std::time::Duration;
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Create, list, confirm and revoke API tokens
     #[command(alias = "tokens")]
     Token {
@@ -33,7 +33,7 @@ pub enum Command {
 }
 
 #[derive(Debug, clap::Subcommand)]
-pub enum TokenCommand {
+pub(crate) enum TokenCommand {
     /// Create a token and print it. It cannot be shown again
     Create {
         /// Identifies the token in lists and in the audit log
@@ -92,7 +92,7 @@ fn lifetime(text: &str) -> Result<Duration, String> {
     }
 }
 
-pub async fn run(cli: &Globals, Command::Token { command, output }: &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Token { command, output }: &Command) -> Result<(), Failure> {
     let api = cli.api()?;
     let format = cli.format(output);
     match command.as_ref().unwrap_or(&TokenCommand::List) {

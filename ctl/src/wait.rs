@@ -34,7 +34,7 @@ const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_REQUEST_TIME: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Wait until a node has a model or pin, then print its directory
     #[command(after_help = "Example:\n  vllm serve \"$(mooncakectl wait chat --root /nvme/models)\"")]
     #[command(mut_arg("model", |arg| arg.value_name("PIN|ID[@REV]").value_parser(clap::builder::NonEmptyStringValueParser::new())
@@ -43,7 +43,7 @@ pub enum Command {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct WaitArgs {
+pub(crate) struct WaitArgs {
     #[command(flatten)]
     name: ModelName,
     /// The node's --root, which may be mounted read-only. Needs no network or token
@@ -94,7 +94,7 @@ enum Lookup {
     Failed(String),
 }
 
-pub async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<(), Failure> {
     let source = match (&args.root, &args.node) {
         (Some(root), None) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
         (_, node) => connect(cli, node.as_ref()).map(|(url, api)| Source::Node(url, api))?,

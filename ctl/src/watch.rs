@@ -135,7 +135,7 @@ async fn poll(api: &Api, mut latest: JobDetails, format: Format) -> Result<JobDe
 }
 
 /// Success only for a completed job.
-pub fn outcome(job: &JobDetails) -> Result<(), Failure> {
+pub(crate) fn outcome(job: &JobDetails) -> Result<(), Failure> {
     match job.status {
         JobStatus::Completed => Ok(()),
         status => {

@@ -28,14 +28,14 @@ const LIMITS: http::Limits = http::Limits {
 };
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-pub struct Health {
+pub(crate) struct Health {
     heartbeat: Mutex<Instant>,
     is_ready: AtomicBool,
     registry: Mutex<Registry>,
 }
 
 impl Health {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             heartbeat: Mutex::new(Instant::now()),
             is_ready: AtomicBool::new(false),
@@ -44,16 +44,16 @@ impl Health {
     }
 
     /// The main loop has come round, whatever its outcome.
-    pub fn beat(&self) {
+    pub(crate) fn beat(&self) {
         *self.heartbeat.lock() = Instant::now();
     }
 
-    pub fn set_ready(&self, is_ready: bool) {
+    pub(crate) fn set_ready(&self, is_ready: bool) {
         self.is_ready.store(is_ready, Ordering::Relaxed);
     }
 
     /// Registers a new metric.
-    pub fn metric<M: Metric + Clone + Default>(&self, name: &str, help: &str) -> M {
+    pub(crate) fn metric<M: Metric + Clone + Default>(&self, name: &str, help: &str) -> M {
         let metric = M::default();
         self.registry.lock().register(name, help, metric.clone());
         metric
@@ -79,7 +79,7 @@ impl Health {
     }
 
     /// Returns only if it cannot listen.
-    pub async fn serve(self: Arc<Self>, address: Option<SocketAddr>) -> anyhow::Result<()> {
+    pub(crate) async fn serve(self: Arc<Self>, address: Option<SocketAddr>) -> anyhow::Result<()> {
         let Some(address) = address else {
             return std::future::pending().await;
         };

@@ -1,6 +1,8 @@
 //! `mooncake_kubernetes`: everything that knows about Kubernetes. It uses only the masters' HTTP API, and a node's
 //! catalog and leases. The Helm chart starts it; `docs/kubernetes.md` describes the result.
 
+#![warn(unreachable_pub)]
+
 mod controller;
 mod health;
 mod master_key;

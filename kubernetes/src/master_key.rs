@@ -17,7 +17,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
-pub struct Args {
+pub(crate) struct Args {
     /// File with the master's id
     #[arg(long, value_name = "FILE")]
     id_file: PathBuf,
@@ -32,7 +32,7 @@ pub struct Args {
     once: bool,
 }
 
-pub async fn run(client: Client, args: Args) -> anyhow::Result<()> {
+pub(crate) async fn run(client: Client, args: Args) -> anyhow::Result<()> {
     let copy = async || {
         // Read each time, because a master that restarts reads its id again too.
         let id =

@@ -12,30 +12,30 @@ use mooncake_proto::{
 use serde::{Deserialize, Serialize};
 
 /// The API group, and the default name of the driver.
-pub const GROUP: &str = "mooncake.distribution";
-pub const READY: &str = "Ready";
+pub(crate) const GROUP: &str = "mooncake.distribution";
+pub(crate) const READY: &str = "Ready";
 /// The reasons of [`READY`] that are no fault.
-pub const STAGED: &str = "Staged";
-pub const STAGING: &str = "Staging";
-pub const WAITING_FOR_NODES: &str = "WaitingForNodes";
+pub(crate) const STAGED: &str = "Staged";
+pub(crate) const STAGING: &str = "Staging";
+pub(crate) const WAITING_FOR_NODES: &str = "WaitingForNodes";
 /// Of a pin's name, and of the name part of a label key.
 const MAX_NAME_BYTES: usize = 63;
 const HASH_DIGITS: usize = 24;
 
 /// The spec stays untyped, so that one malformed object cannot fail the list of all.
-pub type Pin = Object<serde_json::Value, Status>;
+pub(crate) type Pin = Object<serde_json::Value, Status>;
 
-pub fn resource() -> ApiResource {
+pub(crate) fn resource() -> ApiResource {
     ApiResource::from_gvk(&GroupVersionKind::gvk(GROUP, "v1", "Pin"))
 }
 
-pub fn api(client: &kube::Client, namespace: &str) -> kube::Api<Pin> {
+pub(crate) fn api(client: &kube::Client, namespace: &str) -> kube::Api<Pin> {
     kube::Api::namespaced_with(client.clone(), namespace, &resource())
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
-pub struct Spec {
+pub(crate) struct Spec {
     #[serde(rename = "driver")]
     _driver: Option<String>,
     pub source: String,
@@ -68,7 +68,7 @@ pub struct Spec {
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Status {
+pub(crate) struct Status {
     pub observed_generation: i64,
     pub conditions: Vec<Condition>,
     pub pin: String,
@@ -90,7 +90,7 @@ pub struct Status {
 /// A version that the masters keep, and a source that meant it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Kept {
+pub(crate) struct Kept {
     pub source: String,
     pub model: String,
 }
@@ -98,7 +98,7 @@ pub struct Kept {
 /// What the masters last accepted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct Applied {
+pub(crate) struct Applied {
     pub generation: i64,
     pub source: String,
     pub model: String,
@@ -116,12 +116,12 @@ pub struct Applied {
 
 impl Status {
     /// `applied`, unless the masters no longer have the pin.
-    pub fn in_effect(&self) -> Option<&Applied> {
+    pub(crate) fn in_effect(&self) -> Option<&Applied> {
         self.applied.as_ref().filter(|_| self.current_model.is_some())
     }
 
     /// `versions`, and what a controller of an earlier release recorded instead.
-    pub fn kept(&self) -> Vec<Kept> {
+    pub(crate) fn kept(&self) -> Vec<Kept> {
         let latest = self
             .applied
             .iter()
@@ -147,35 +147,35 @@ impl Status {
 
     /// The version that a volume with this source gets. Of several, as after a `refresh`: the fallback, the current one,
     /// or else the latest.
-    pub fn model_of(&self, source: &str) -> Option<String> {
+    pub(crate) fn model_of(&self, source: &str) -> Option<String> {
         let named = self.kept().into_iter().filter(|kept| kept.source == source);
         let models = named.map(|kept| kept.model);
         let preferred = [&self.fallback_model, &self.current_model];
         models.min_by_key(|model| preferred.map(|other| other.as_ref() != Some(model)))
     }
 
-    pub fn condition(&self, kind: &str) -> Option<&Condition> {
+    pub(crate) fn condition(&self, kind: &str) -> Option<&Condition> {
         self.conditions.iter().find(|condition| condition.type_ == kind)
     }
 }
 
 /// The driver whose installation handles the Pin.
-pub fn driver(pin: &Pin) -> &str {
+pub(crate) fn driver(pin: &Pin) -> &str {
     pin.spec["driver"].as_str().unwrap_or(GROUP)
 }
 
-pub fn is_ready(pin: &Pin) -> bool {
+pub(crate) fn is_ready(pin: &Pin) -> bool {
     let ready = pin.status.as_ref().and_then(|status| status.condition(READY));
     ready.is_some_and(|ready| ready.status == "True")
 }
 
-pub fn namespace(pin: &Pin) -> &str {
+pub(crate) fn namespace(pin: &Pin) -> &str {
     pin.metadata.namespace.as_deref().unwrap_or_default()
 }
 
 /// The name of the Pin's counterpart on the masters. No two Pins share one: a namespace has no dot, and no object's name
 /// has an underscore.
-pub fn cluster_name(pin: &Pin) -> String {
+pub(crate) fn cluster_name(pin: &Pin) -> String {
     let name = format!("{}.{}", namespace(pin), pin.name_any());
     match name.len() {
         ..=MAX_NAME_BYTES => name,
@@ -184,23 +184,23 @@ pub fn cluster_name(pin: &Pin) -> String {
 }
 
 /// The key of the label that Nodes with its current version get.
-pub fn node_label(pin: &Pin) -> String {
+pub(crate) fn node_label(pin: &Pin) -> String {
     format!("{}/{}", driver(pin), cluster_name(pin))
 }
 
 /// A short digest that is the same in every release.
-pub fn digest(value: &impl Serialize) -> String {
+pub(crate) fn digest(value: &impl Serialize) -> String {
     let json = serde_json::to_vec(value).expect("plain data");
     Digest::sha256(&json).to_string()[..HASH_DIGITS].to_owned()
 }
 
 #[cfg(test)]
-pub mod tests {
+pub(crate) mod tests {
     use super::*;
     use mooncake_proto::api::parse_pin_name;
     use serde_json::json;
 
-    pub fn pin(namespace: &str, name: &str, spec: serde_json::Value) -> Pin {
+    pub(crate) fn pin(namespace: &str, name: &str, spec: serde_json::Value) -> Pin {
         let metadata = json!({"namespace": namespace, "name": name, "generation": 1});
         serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap()
     }

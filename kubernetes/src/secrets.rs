@@ -5,12 +5,12 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::{Api, Client};
 
 /// The value of `key`, if it is text.
-pub fn text<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
+pub(crate) fn text<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
     std::str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok()
 }
 
 /// The first of these Secrets that exists and that `read` accepts.
-pub async fn first<T>(
+pub(crate) async fn first<T>(
     client: &Client,
     names: &[String],
     wanted: &str,

@@ -9,7 +9,7 @@ mod compat;
 pub mod config;
 pub mod consensus;
 pub mod context;
-pub mod http;
+mod http;
 mod intake;
 mod leader;
 mod manifests;

@@ -108,7 +108,7 @@ impl Client {
     }
 
     /// Like [`Self::call`] for a POST that lists a source. It is retried for as long as the listing continues.
-    pub async fn post_listing<T: DeserializeOwned>(
+    pub(crate) async fn post_listing<T: DeserializeOwned>(
         &self,
         path: &[&str],
         body: &impl Serialize,

@@ -14,7 +14,7 @@ use serde::{
 use std::time::Duration;
 
 /// How much longer a request may take if a node must first list its source.
-pub const LISTING_TIME: Duration = Duration::from_secs(120);
+const LISTING_TIME: Duration = Duration::from_secs(120);
 /// The statuses of jobs that have not ended.
 pub const UNFINISHED: [JobStatus; 3] = [JobStatus::Planned, JobStatus::Seeding, JobStatus::Replicating];
 /// Entries requested per page.

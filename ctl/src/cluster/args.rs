@@ -7,7 +7,7 @@ use std::{path::PathBuf, time::Duration};
 
 /// `cluster …`.
 #[derive(Debug, Subcommand)]
-pub enum ClusterCommand {
+pub(crate) enum ClusterCommand {
     /// Show the masters' roles, replication lag and quorum (the default)
     #[command(alias = "health")]
     Status {
@@ -116,7 +116,7 @@ The command is safe to retry.")]
 
 /// `--promote`.
 #[derive(Clone, Copy, Debug, Args)]
-pub struct PromoteArgs {
+pub(crate) struct PromoteArgs {
     /// Wait for the learner to catch up, then promote it
     #[arg(long)]
     pub promote: bool,
@@ -127,7 +127,7 @@ pub struct PromoteArgs {
 
 /// `cluster snapshot …`.
 #[derive(Debug, Subcommand)]
-pub enum SnapshotCommand {
+pub(crate) enum SnapshotCommand {
     Save(SaveArgs),
     /// Verify a backup file and show a summary, offline
     Status {
@@ -145,7 +145,7 @@ pub enum SnapshotCommand {
 The backup contains every write acknowledged before the command started. It is verified, then atomically replaces \
 FILE. Its mode is 0600, because unfinished jobs may contain signed URLs. Restore it with `mooncake_master restore`.
   mooncakectl cluster snapshot save /backup/mooncake-$(date +%F).mcb")]
-pub struct SaveArgs {
+pub(crate) struct SaveArgs {
     /// Output file
     #[arg(value_name = "FILE")]
     pub file: PathBuf,

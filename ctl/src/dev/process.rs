@@ -22,7 +22,7 @@ const LOG_TAIL_BYTES: u64 = 2000;
 
 /// How to start a master or client.
 #[derive(Serialize)]
-pub struct Spec {
+pub(crate) struct Spec {
     pub role: &'static str,
     pub id: String,
     pub addresses: BTreeMap<&'static str, SocketAddr>,
@@ -33,7 +33,7 @@ pub struct Spec {
 
 /// A started process, and its entry in `cluster.json`.
 #[derive(Serialize)]
-pub struct Process {
+pub(crate) struct Process {
     #[serde(flatten)]
     pub spec: Spec,
     pid: u32,
@@ -49,7 +49,7 @@ pub struct Process {
 impl Process {
     /// The kernel kills the child when the calling thread exits, so call this on the main thread. It gets the
     /// variables in `logins` too, which are not recorded.
-    pub fn start(
+    pub(crate) fn start(
         spec: Spec,
         env: BTreeMap<&'static str, String>,
         logins: Vec<(OsString, OsString)>,
@@ -95,7 +95,7 @@ impl Process {
     }
 
     /// Reaps the process if it has exited, and describes the exit once.
-    pub fn take_exit(&mut self) -> Option<String> {
+    pub(crate) fn take_exit(&mut self) -> Option<String> {
         let status = self.child.as_mut()?.try_wait().ok()??;
         self.child = None;
         let Spec { role, id, log, .. } = &self.spec;
@@ -103,7 +103,7 @@ impl Process {
     }
 
     /// The end of this run's log; empty if it cannot be read.
-    pub fn log_tail(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let mut tail = Vec::new();
         let _ = File::open(&self.spec.log).and_then(|mut file| {
             let start = file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES);
@@ -115,7 +115,7 @@ impl Process {
 }
 
 /// Stops the cluster with SIGTERM, then with SIGKILL after a timeout or another signal.
-pub async fn stop(processes: &mut [Process], signals: &mut Signals) {
+pub(crate) async fn stop(processes: &mut [Process], signals: &mut Signals) {
     for signal in [Signal::TERM, Signal::KILL] {
         for pid in running(processes) {
             // It may have exited meanwhile.

@@ -7,7 +7,7 @@ use mooncake_proto::ids::{JobId, NodeId};
 use mooncake_runtime::units::positive_duration;
 use std::{path::PathBuf, time::Duration};
 
-pub const EXAMPLES: &str = "\
+pub(crate) const EXAMPLES: &str = "\
 Examples:
   mooncakectl distribute hf://distilbert/distilgpt2 --all --watch
   mooncakectl distribute s3://models/llama/ --selector pool=a --exclude '*.bin'
@@ -21,7 +21,7 @@ pass --url-prefix. `mooncakectl push` uploads it instead.";
 
 /// `distribute …`.
 #[derive(Debug, Args)]
-pub struct DistributeArgs {
+pub(crate) struct DistributeArgs {
     /// An hf://, oci://, s3://, gs://, az://, http(s):// or file:// URL, a local directory or model file, a JSON
     /// manifest or a create request with one, or a staged version (model://ID@REV, pin://NAME)
     #[arg(value_name = "SOURCE")]

@@ -35,7 +35,7 @@ const FIELDS: &str = "job_id model manifest seed_node_id target_nodes replica_po
 
 /// Whether `path` is meant as a document rather than as the model itself. Small text counts as a document, so
 /// that a malformed manifest is reported instead of being distributed.
-pub fn is_document(path: &Path) -> Result<bool, Failure> {
+pub(crate) fn is_document(path: &Path) -> Result<bool, Failure> {
     let unreadable = |e| {
         Failure::usage(format!(
             "cannot read {}: {e}. Pass a directory, a model file, a URL such as hf://org/name or oci://registry/name:tag, or the output of `mooncakectl manifest create`",
@@ -64,7 +64,7 @@ pub fn is_document(path: &Path) -> Result<bool, Failure> {
 }
 
 /// The request in the file, with the name and filter options applied.
-pub async fn read(api: &Api, args: &Input<'_>) -> Result<ManifestJob, Failure> {
+pub(crate) async fn read(api: &Api, args: &Input<'_>) -> Result<ManifestJob, Failure> {
     #[derive(Deserialize)]
     #[serde(expecting = "a JSON object")]
     struct Shape {

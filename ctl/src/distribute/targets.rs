@@ -15,12 +15,12 @@ use std::{
 type Labels = BTreeMap<String, String>;
 
 /// The labels that targets must have, or `None` if the targets are listed explicitly.
-pub fn selector(args: &DistributeArgs) -> Result<Option<Labels>, Failure> {
+pub(crate) fn selector(args: &DistributeArgs) -> Result<Option<Labels>, Failure> {
     let labels = labels(&args.selector)?;
     Ok((args.all || args.count.is_some() || !labels.is_empty()).then_some(labels))
 }
 
-pub fn labels(pairs: &[(String, String)]) -> Result<Labels, Failure> {
+pub(crate) fn labels(pairs: &[(String, String)]) -> Result<Labels, Failure> {
     let mut labels = Labels::new();
     for (key, value) in pairs {
         if labels
@@ -35,12 +35,16 @@ pub fn labels(pairs: &[(String, String)]) -> Result<Labels, Failure> {
     Ok(labels)
 }
 
-pub fn missing() -> Failure {
+pub(crate) fn missing() -> Failure {
     Failure::usage("no target nodes. Pass --all, --to NODE,..., --selector KEY=VALUE or --count N")
 }
 
 /// Refuses the named nodes that a master would refuse, so that a dry run fails before it hashes the files.
-pub async fn check_named(api: &Api, args: &DistributeArgs, request: &ManifestJob) -> Result<(), Failure> {
+pub(crate) async fn check_named(
+    api: &Api,
+    args: &DistributeArgs,
+    request: &ManifestJob,
+) -> Result<(), Failure> {
     let mut targets: Vec<_> = args.to.iter().map(NodeId::as_str).collect();
     if targets.is_empty() && selector(args)?.is_none() {
         targets.extend(request.target_nodes.iter().flatten().map(String::as_str));
@@ -64,7 +68,7 @@ pub async fn check_named(api: &Api, args: &DistributeArgs, request: &ManifestJob
     Ok(())
 }
 
-pub enum Targets {
+pub(crate) enum Targets {
     /// Those in the request file.
     Unchanged,
     Fixed {
@@ -76,7 +80,7 @@ pub enum Targets {
 }
 
 impl Targets {
-    pub async fn find(
+    pub(crate) async fn find(
         api: &Api,
         args: &DistributeArgs,
         request: &ManifestJob,
@@ -113,7 +117,7 @@ impl Targets {
     }
 
     /// Sets the request's targets and seed.
-    pub async fn apply(
+    pub(crate) async fn apply(
         self,
         api: &Api,
         args: &DistributeArgs,

@@ -12,7 +12,7 @@ use mooncake_proto::{
 
 /// `jobs …`.
 #[derive(Debug, Subcommand)]
-pub enum JobsCommand {
+pub(crate) enum JobsCommand {
     /// List jobs, newest first (the default)
     List {
         /// Only jobs of this status

@@ -7,7 +7,7 @@ use mooncake_runtime::units::duration;
 use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
-pub enum ModelsCommand {
+pub(crate) enum ModelsCommand {
     /// List model versions and the nodes that have them (the default)
     List {
         /// Only versions that this node has or is receiving
@@ -39,7 +39,7 @@ pub enum ModelsCommand {
 }
 
 #[derive(Debug, Args)]
-pub struct ModelName {
+pub(crate) struct ModelName {
     /// A pin, or a model id with a branch, tag, commit or revision (4 hex digits suffice)
     #[arg(value_name = "PIN|ID@REV")]
     pub model: String,
@@ -64,7 +64,7 @@ impl ModelName {
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("scope").required(true))]
-pub struct DeleteArgs {
+pub(crate) struct DeleteArgs {
     #[command(flatten)]
     pub name: ModelName,
     /// Delete every copy and free the name

@@ -117,7 +117,7 @@ pub(crate) async fn staged_source(api: &Api, text: &str) -> Result<Option<String
 }
 
 /// What `--base` names. A base may have been evicted, which must not fail a command that worked the day before.
-pub async fn find_base(api: &Api, text: Option<&str>) -> Result<Option<ModelRef>, Failure> {
+pub(crate) async fn find_base(api: &Api, text: Option<&str>) -> Result<Option<ModelRef>, Failure> {
     let Some(text) = text else { return Ok(None) };
     let mut versions = api.find_bases(&plain_name(text)).await?;
     if versions.len() != 1

@@ -7,7 +7,7 @@ use mooncake_runtime::units::{duration, positive_duration};
 use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
-pub enum NodesCommand {
+pub(crate) enum NodesCommand {
     /// List the nodes (the default)
     List,
     /// Show a node, its models and its unfinished jobs
@@ -43,7 +43,7 @@ pub enum NodesCommand {
 
 #[derive(Debug, Args)]
 #[command(group = clap::ArgGroup::new("nodes").required(true))]
-pub struct RemoveArgs {
+pub(crate) struct RemoveArgs {
     /// Node id, as HOST:PORT
     #[arg(group = "nodes", value_parser = parse_node)]
     pub(crate) node: Option<NodeId>,

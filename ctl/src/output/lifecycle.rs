@@ -6,7 +6,7 @@ use mooncake_proto::api::{
 };
 
 /// `distribute --dry-run`.
-pub fn preview(preview: &JobPreview) -> String {
+pub(crate) fn preview(preview: &JobPreview) -> String {
     let mut files = table(&["FILE", "SIZE"]);
     for (path, size) in &preview.files {
         files.add_row(vec![cell(path), cell(bytes(*size))]);
@@ -103,7 +103,7 @@ fn described_model(model: &ModelView, description: String) -> String {
 }
 
 /// `models delete`.
-pub fn deleted(deleted: &ModelDeleted) -> String {
+pub(crate) fn deleted(deleted: &ModelDeleted) -> String {
     format!(
         "{} {}, {} per copy, from: {}{}",
         if deleted.dry_run {
@@ -123,7 +123,7 @@ pub fn deleted(deleted: &ModelDeleted) -> String {
 }
 
 /// `models deletions`.
-pub fn deletions(list: &DeletionList) -> String {
+pub(crate) fn deletions(list: &DeletionList) -> String {
     if list.deletions.is_empty() {
         return "no pending deletions".into();
     }
@@ -140,7 +140,7 @@ pub fn deletions(list: &DeletionList) -> String {
 }
 
 /// `nodes drain` and `nodes undrain`.
-pub fn drain(status: &DrainProgress) -> String {
+pub(crate) fn drain(status: &DrainProgress) -> String {
     let node = names([&status.node_id]);
     if !status.draining {
         format!("{node} is in service")

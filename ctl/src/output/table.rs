@@ -7,17 +7,17 @@ use std::fmt::Display;
 const GAP: u16 = 2;
 
 /// A cell with escaped content.
-pub fn cell(content: impl Display) -> Cell {
+pub(crate) fn cell(content: impl Display) -> Cell {
     Cell::new(escape(&content.to_string()))
 }
 
-pub struct Table {
+pub(crate) struct Table {
     header: &'static [&'static str],
     optional: &'static [&'static str],
     rows: Vec<Vec<Cell>>,
 }
 
-pub fn table(header: &'static [&'static str]) -> Table {
+pub(crate) fn table(header: &'static [&'static str]) -> Table {
     Table {
         header,
         optional: &[],
@@ -26,18 +26,18 @@ pub fn table(header: &'static [&'static str]) -> Table {
 }
 
 /// Piped output always has one line per row.
-pub fn render(table: Table) -> String {
+pub(crate) fn render(table: Table) -> String {
     let terminal = comfy_table::Table::new().width().filter(|width| *width > 0);
     table.fit(terminal.map_or(usize::MAX, usize::from))
 }
 
 impl Table {
     /// Shows these columns only if a row has a value in them.
-    pub fn optional(self, optional: &'static [&'static str]) -> Self {
+    pub(crate) fn optional(self, optional: &'static [&'static str]) -> Self {
         Self { optional, ..self }
     }
 
-    pub fn add_row(&mut self, row: Vec<Cell>) {
+    pub(crate) fn add_row(&mut self, row: Vec<Cell>) {
         self.rows.push(row);
     }
 

@@ -31,7 +31,7 @@ struct Planned {
 }
 
 /// A pin whose source or settings are refused does not hold up the others, but nothing is pruned then.
-pub async fn run(
+pub(crate) async fn run(
     api: &Api,
     path: &Path,
     prune: PruneArgs,

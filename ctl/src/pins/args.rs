@@ -16,7 +16,7 @@ use mooncake_runtime::units::positive_duration;
 use std::{path::PathBuf, time::Duration};
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Keep a model staged on matching nodes, including nodes that join later
     #[command(
         alias = "pins",
@@ -58,7 +58,7 @@ unless you pass --prune.")]
 }
 
 #[derive(Debug, Subcommand)]
-pub enum PinCommand {
+pub(crate) enum PinCommand {
     /// List pins (the default)
     List,
     /// Show a pin's versions, jobs and failures, and what its nodes are waiting for
@@ -169,7 +169,7 @@ Target and job options that you omit keep their values. Options that select file
 }
 
 #[derive(Clone, Copy, Debug, Args)]
-pub struct PruneArgs {
+pub(crate) struct PruneArgs {
     /// Delete the pins that the file does not list, except those with an owner. Their models stay staged
     #[arg(long)]
     pub prune: bool,
@@ -179,7 +179,7 @@ pub struct PruneArgs {
 }
 
 #[derive(Clone, Copy, Debug, Args)]
-pub struct ChangeArgs {
+pub(crate) struct ChangeArgs {
     /// Show the outcome without changing anything
     #[arg(long)]
     pub dry_run: bool,
@@ -189,7 +189,7 @@ pub struct ChangeArgs {
 }
 
 #[derive(Debug, Default, Args)]
-pub struct PinArgs {
+pub(crate) struct PinArgs {
     /// Keep the model on these nodes, comma-separated
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node)]
     pub to: Vec<NodeId>,
@@ -267,7 +267,7 @@ impl PinArgs {
     }
 
     /// `base` with the given options applied. Conflicts are checked here because files bypass clap.
-    pub fn settings(&self, base: PinSpec) -> Result<PinSpec, Failure> {
+    pub(crate) fn settings(&self, base: PinSpec) -> Result<PinSpec, Failure> {
         let labels = Some(targets::labels(&self.selector)?).filter(|labels| self.all || !labels.is_empty());
         let by_label = labels.is_some() || self.count.is_some();
         if self.all && self.count.is_some() {

@@ -34,7 +34,7 @@ const LINK_GRACE: Duration = Duration::from_secs(30);
 
 /// The engines that have been seen to follow a pin.
 #[derive(Default)]
-pub struct Engines {
+pub(crate) struct Engines {
     count: u64,
     /// As far as the masters name them.
     nodes: BTreeSet<NodeId>,
@@ -57,7 +57,7 @@ enum Verdict {
 
 impl Engines {
     /// Call it before the change, so that an engine which disappears meanwhile is missed.
-    pub async fn if_awaited(api: &Api, pin: &str, is_awaited: bool) -> Result<Option<Self>, Failure> {
+    pub(crate) async fn if_awaited(api: &Api, pin: &str, is_awaited: bool) -> Result<Option<Self>, Failure> {
         let mut engines = Self::default();
         if is_awaited && let Some(details) = api.find_pin(pin).await? {
             engines.add(&details.engines);
@@ -221,7 +221,12 @@ impl Engines {
         }
     }
 
-    pub async fn wait_until_loaded(mut self, api: &Api, name: &str, model: &ModelRef) -> Result<(), Failure> {
+    pub(crate) async fn wait_until_loaded(
+        mut self,
+        api: &Api,
+        name: &str,
+        model: &ModelRef,
+    ) -> Result<(), Failure> {
         let (started, mut since, mut last_kind) = (Instant::now(), Instant::now(), None);
         let mut unreported_since = None;
         let mut meter = Meter::new(format!("mooncakectl: pin {name}"));

@@ -31,14 +31,14 @@ static OPTIONS: LazyLock<Command> = LazyLock::new(|| {
 });
 
 #[derive(Default)]
-pub struct Entry {
+pub(crate) struct Entry {
     pub name: String,
     pub source: PathBuf,
     pub args: PinArgs,
 }
 
 /// Every pin in the file, or the first error.
-pub fn read(path: &Path) -> Result<Vec<Entry>, Failure> {
+pub(crate) fn read(path: &Path) -> Result<Vec<Entry>, Failure> {
     let file = if path == Path::new("-") {
         Path::new("/dev/stdin")
     } else {

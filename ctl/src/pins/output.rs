@@ -13,7 +13,7 @@ use mooncake_proto::ids::ModelRef;
 
 /// The result of `pin get`.
 #[derive(serde::Serialize)]
-pub struct Status {
+pub(crate) struct Status {
     #[serde(flatten)]
     pub details: PinDetails,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -21,12 +21,12 @@ pub struct Status {
 }
 
 /// The version as it was requested, if `origins` know that.
-pub fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
+pub(crate) fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
     let origin = origins.iter().find(|origin| origin.model_ref == *model);
     mooncake_proto::names::label(model, origin.and_then(|origin| origin.name.as_deref()))
 }
 
-pub fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
+pub(crate) fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
     origins.iter().find(|origin| origin.model_ref == *model)?.step
 }
 
@@ -53,7 +53,7 @@ fn optional(value: Option<impl ToString>) -> String {
     value.map_or("-".into(), |value| value.to_string())
 }
 
-pub fn progress(pin: &PinView) -> String {
+pub(crate) fn progress(pin: &PinView) -> String {
     staging(pin, pin.summary())
 }
 
@@ -69,16 +69,16 @@ fn staging(pin: &PinView, summary: &str) -> String {
     )
 }
 
-pub fn outcome(applied: &PinApplied) -> String {
+pub(crate) fn outcome(applied: &PinApplied) -> String {
     change(&applied.pin, &name(applied.outcome), applied.dry_run)
 }
 
-pub fn change(pin: &PinView, outcome: &str, dry_run: bool) -> String {
+pub(crate) fn change(pin: &PinView, outcome: &str, dry_run: bool) -> String {
     let suffix = if dry_run { " (dry run)" } else { "" };
     format!("pin {} {outcome}{suffix}\n", names([&pin.name]))
 }
 
-pub fn history(history: &PinHistory) -> String {
+pub(crate) fn history(history: &PinHistory) -> String {
     if history.events.is_empty() {
         return "no recorded changes".into();
     }
@@ -96,7 +96,7 @@ pub fn history(history: &PinHistory) -> String {
     render(rows)
 }
 
-pub fn list(list: &PinList) -> String {
+pub(crate) fn list(list: &PinList) -> String {
     if list.pins.is_empty() {
         return "no pins".into();
     }
@@ -163,7 +163,7 @@ fn engine_counts(details: &PinDetails) -> Option<String> {
         .reduce(|text, part| format!("{text}, {part}"))
 }
 
-pub fn get(
+pub(crate) fn get(
     Status {
         details: pin,
         waiting,
@@ -310,7 +310,7 @@ fn engines(group: &EngineGroup, origins: &[VersionOrigin]) -> String {
     text
 }
 
-pub fn details(pin: &PinView, origins: &[VersionOrigin]) -> String {
+pub(crate) fn details(pin: &PinView, origins: &[VersionOrigin]) -> String {
     describe(pin, origins, pin.summary())
 }
 
@@ -353,7 +353,7 @@ fn describe(pin: &PinView, origins: &[VersionOrigin], summary: &str) -> String {
     .concat()
 }
 
-pub fn versions(pin: &PinView) -> impl Iterator<Item = (&'static str, &PinVersionView)> {
+pub(crate) fn versions(pin: &PinView) -> impl Iterator<Item = (&'static str, &PinVersionView)> {
     let pending = pin.pending.iter().map(|version| ("pending", version));
     pending
         .chain([("current", &pin.current)])

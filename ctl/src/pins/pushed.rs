@@ -15,7 +15,7 @@ use mooncake_proto::{
 };
 use std::path::Path;
 
-pub struct PushedPin<'a> {
+pub(crate) struct PushedPin<'a> {
     name: &'a str,
     path: &'a Path,
     args: &'a PinArgs,
@@ -28,10 +28,10 @@ pub struct PushedPin<'a> {
     step: Option<u64>,
 }
 
-pub struct Updated(PinView, Change, Option<Engines>);
+pub(crate) struct Updated(PinView, Change, Option<Engines>);
 
 impl<'a> PushedPin<'a> {
-    pub fn new(name: &'a str, path: &'a Path, args: &'a PinArgs, keeps_targets: bool) -> Self {
+    pub(crate) fn new(name: &'a str, path: &'a Path, args: &'a PinArgs, keeps_targets: bool) -> Self {
         Self {
             name,
             path,
@@ -44,7 +44,7 @@ impl<'a> PushedPin<'a> {
     }
 
     /// `None` if the pin does not exist, and the options can create it.
-    pub async fn find(&self, api: &Api) -> Result<Option<PinDetails>, Failure> {
+    pub(crate) async fn find(&self, api: &Api) -> Result<Option<PinDetails>, Failure> {
         match (
             api.find_pin(self.name).await?,
             self.args.settings(PinSpec::default()),
@@ -58,13 +58,13 @@ impl<'a> PushedPin<'a> {
     }
 
     /// Rollbacks from now on, and updates that begin later, supersede the push.
-    pub async fn begin(&mut self, api: &Api) -> Result<(), Failure> {
+    pub(crate) async fn begin(&mut self, api: &Api) -> Result<(), Failure> {
         self.began = api.begin_update(self.name).await?;
         Ok(())
     }
 
     /// Fails if the pin would refuse the version. Gives the job the pin's options.
-    pub async fn check(&mut self, api: &Api, push: &mut PushRequest) -> Result<(), Failure> {
+    pub(crate) async fn check(&mut self, api: &Api, push: &mut PushRequest) -> Result<(), Failure> {
         let mut content = PinRequest::default();
         content.manifest = Some(ManifestSpec::clone(&push.manifest));
         let mut request = self.request(api, Some(self.path), content).await?;
@@ -90,7 +90,7 @@ impl<'a> PushedPin<'a> {
     }
 
     /// Makes a staged version the pin's latest. `None` if it is superseded, which has been printed.
-    pub async fn update(
+    pub(crate) async fn update(
         &self,
         api: &Api,
         model: &ModelRef,
@@ -158,7 +158,7 @@ impl<'a> PushedPin<'a> {
 }
 
 impl Updated {
-    pub async fn wait(self, api: &Api, watch: bool) -> Result<(), Failure> {
+    pub(crate) async fn wait(self, api: &Api, watch: bool) -> Result<(), Failure> {
         finish(api, self.0, self.1, watch, self.2).await.map(drop)
     }
 }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 const MAX_ITEMS: usize = 1024;
 
 /// The entries of a mapping, or `None` for another kind of value.
-pub fn entries(node: &Node) -> Result<Option<Vec<(&str, &Node)>>, String> {
+pub(crate) fn entries(node: &Node) -> Result<Option<Vec<(&str, &Node)>>, String> {
     let Kind::Map(entries) = &node.kind else {
         return Ok(None);
     };
@@ -21,14 +21,14 @@ pub fn entries(node: &Node) -> Result<Option<Vec<(&str, &Node)>>, String> {
     }
 }
 
-pub fn text(node: &Node) -> Result<&str, String> {
+pub(crate) fn text(node: &Node) -> Result<&str, String> {
     match &node.kind {
         Kind::Scalar(text) => Ok(text),
         _ => Err("expected one value, found a list or mapping".into()),
     }
 }
 
-pub fn number(node: &Node) -> Result<i64, String> {
+pub(crate) fn number(node: &Node) -> Result<i64, String> {
     let text = text(node)?.trim();
     let prefixed = |(prefix, radix)| Some((text.strip_prefix(prefix)?, radix));
     let (digits, radix) = [("0x", 16), ("0o", 8), ("0b", 2)]
@@ -38,7 +38,7 @@ pub fn number(node: &Node) -> Result<i64, String> {
     i64::from_str_radix(digits, radix).map_err(|_| format!("{:?} is not a whole number", cut(text)))
 }
 
-pub fn boolean(node: &Node) -> Result<bool, String> {
+pub(crate) fn boolean(node: &Node) -> Result<bool, String> {
     let text = text(node)?.trim();
     BoolishValueParser::new()
         .parse_ref(&clap::Command::default(), None, text.as_ref())
@@ -65,7 +65,7 @@ fn split<T>(node: &Node, parse: fn(&str) -> Result<T, String>, all: &mut Vec<T>)
 }
 
 /// A list, or comma-separated text.
-pub fn list<T>(node: &Node, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
+pub(crate) fn list<T>(node: &Node, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, String> {
     let mut all = Vec::new();
     for item in items(node) {
         split(item, parse, &mut all)?;
@@ -74,7 +74,7 @@ pub fn list<T>(node: &Node, parse: fn(&str) -> Result<T, String>) -> Result<Vec<
 }
 
 /// A list, or one pattern.
-pub fn patterns(node: &Node) -> Result<Vec<String>, String> {
+pub(crate) fn patterns(node: &Node) -> Result<Vec<String>, String> {
     if text(node).is_ok_and(|text| text.trim().contains([',', '\n'])) {
         return Err("write several patterns as a list, such as ['*.json', '*.md']".into());
     }
@@ -83,7 +83,7 @@ pub fn patterns(node: &Node) -> Result<Vec<String>, String> {
 }
 
 /// A mapping, `KEY=VALUE,...`, or a list of either.
-pub fn labels(node: &Node) -> Result<Vec<(String, String)>, String> {
+pub(crate) fn labels(node: &Node) -> Result<Vec<(String, String)>, String> {
     let mut labels = Vec::new();
     for item in items(node) {
         let Some(entries) = entries(item)? else {

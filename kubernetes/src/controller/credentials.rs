@@ -21,13 +21,13 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const ISSUED_WITH: &str = "mooncake.distribution/issued-with";
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Kind {
+pub(crate) enum Kind {
     Tls,
     Token,
 }
 
 /// Never returns.
-pub async fn maintain(client: &Client, args: &Args) {
+pub(crate) async fn maintain(client: &Client, args: &Args) {
     let secrets = Generated {
         api: Api::default_namespaced(client.clone()),
         args,

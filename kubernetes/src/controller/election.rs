@@ -16,7 +16,7 @@ const LEASE_DURATION: Duration = Duration::from_secs(15);
 const RENEW_DEADLINE: Duration = Duration::from_secs(10);
 const INTERVAL: Duration = Duration::from_secs(2);
 
-pub struct Election {
+pub(crate) struct Election {
     api: Api<Lease>,
     name: String,
     identity: String,
@@ -27,7 +27,7 @@ pub struct Election {
 }
 
 impl Election {
-    pub fn new(client: Client, name: String, identity: String, health: Arc<Health>) -> Self {
+    pub(crate) fn new(client: Client, name: String, identity: String, health: Arc<Health>) -> Self {
         Self {
             api: Api::default_namespaced(client),
             name,
@@ -38,7 +38,7 @@ impl Election {
     }
 
     /// Waits for the lease, and returns when the successful attempt began.
-    pub async fn win(&mut self) -> Instant {
+    pub(crate) async fn win(&mut self) -> Instant {
         loop {
             let started = Instant::now();
             if timeout(RENEW_DEADLINE, self.claim()).await == Ok(Some(true)) {
@@ -49,7 +49,7 @@ impl Election {
     }
 
     /// Renews the lease, and returns as soon as another process might take it.
-    pub async fn keep(&mut self, mut renewed: Instant) {
+    pub(crate) async fn keep(&mut self, mut renewed: Instant) {
         loop {
             let attempt = async {
                 sleep(INTERVAL).await;
@@ -64,7 +64,7 @@ impl Election {
     }
 
     /// Lets a standby take over without waiting. Best effort.
-    pub async fn resign(&self) {
+    pub(crate) async fn resign(&self) {
         let release = async {
             let mut lease = self.api.get(&self.name).await.ok()?;
             let holder = &mut lease.spec.as_mut()?.holder_identity;

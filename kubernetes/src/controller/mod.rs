@@ -43,7 +43,7 @@ const MAX_MESSAGE_BYTES: usize = 1000;
 const API_PORT: u16 = 9003;
 
 #[derive(clap::Args)]
-pub struct Args {
+pub(crate) struct Args {
     /// The Helm release. The names of the Lease and of the generated Secrets start with it
     #[arg(long)]
     release: String,
@@ -100,7 +100,7 @@ struct Metrics {
     unready_pins: Gauge,
 }
 
-pub async fn run(
+pub(crate) async fn run(
     client: Client,
     args: Args,
     health: Arc<Health>,

@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-pub const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+pub(crate) const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
 /// Tells the nodes of this Kubernetes cluster from others that joined the same masters. The chart sets it too.
 const MARKER: &str = "mooncake.distribution/kubernetes";
 /// The chart's node ids are the Node's name and this.
@@ -41,18 +41,18 @@ const WRITES: Limits = Limits {
 };
 
 /// The value of a pin's label.
-pub const READY_LABEL: &str = "ready";
+pub(crate) const READY_LABEL: &str = "ready";
 
-pub type Node = Object<NodeSpec, NotUsed>;
+pub(crate) type Node = Object<NodeSpec, NotUsed>;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct NodeSpec {
+pub(crate) struct NodeSpec {
     unschedulable: bool,
 }
 
 /// Whether the masters would match the selector with any of these Nodes, once it runs a client.
-pub fn any_matches(nodes: &[Arc<Node>], selector: &Labels, args: &Args) -> bool {
+pub(crate) fn any_matches(nodes: &[Arc<Node>], selector: &Labels, args: &Args) -> bool {
     let selected = selector.keys().map(String::as_str).collect();
     nodes.iter().any(|node| {
         let labels = managed_labels(node, &args.driver, &args.rack_label, &selected);
@@ -60,11 +60,11 @@ pub fn any_matches(nodes: &[Arc<Node>], selector: &Labels, args: &Args) -> bool 
     })
 }
 
-pub fn node_id(name: &str) -> String {
+pub(crate) fn node_id(name: &str) -> String {
     format!("{name}{ID_SUFFIX}")
 }
 
-pub struct Work {
+pub(crate) struct Work {
     ctx: Context,
     copies: Tasks,
     marks: Tasks,
@@ -72,7 +72,7 @@ pub struct Work {
 }
 
 impl Work {
-    pub fn new(ctx: &Context) -> Self {
+    pub(crate) fn new(ctx: &Context) -> Self {
         // These two are wanted again after a success, and then only read.
         let resting = |seconds| Limits {
             rest: Duration::from_secs(seconds),
@@ -86,7 +86,13 @@ impl Work {
         }
     }
 
-    pub fn round(&mut self, masters: &Arc<Masters>, fleet: &Fleet, pins: &[Arc<Pin>], objects: &[Arc<Node>]) {
+    pub(crate) fn round(
+        &mut self,
+        masters: &Arc<Masters>,
+        fleet: &Fleet,
+        pins: &[Arc<Pin>],
+        objects: &[Arc<Node>],
+    ) {
         let (ctx, args) = (&self.ctx, &self.ctx.args);
         let named = fleet
             .nodes

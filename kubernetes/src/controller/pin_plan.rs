@@ -17,7 +17,7 @@ use std::fmt;
 
 /// What an installation allows.
 #[derive(Clone, Copy)]
-pub struct Policy<'a> {
+pub(crate) struct Policy<'a> {
     pub sources: &'a [sources::Rule],
     /// The installation's own namespace, which is not restricted.
     pub namespace: &'a str,
@@ -25,19 +25,19 @@ pub struct Policy<'a> {
 
 /// Why a Pin's spec is not in effect.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Refusal {
+pub(crate) struct Refusal {
     pub reason: &'static str,
     pub message: String,
 }
 
-pub const UNAVAILABLE: &str = "Unavailable";
-pub const INVALID: &str = "InvalidSpec";
-pub const NOT_ALLOWED: &str = "SourceNotAllowed";
+pub(crate) const UNAVAILABLE: &str = "Unavailable";
+pub(crate) const INVALID: &str = "InvalidSpec";
+pub(crate) const NOT_ALLOWED: &str = "SourceNotAllowed";
 /// Of `status.versions`. The masters keep up to 12, and each can have had several sources.
 const MAX_KEPT: usize = 32;
 
 impl Refusal {
-    pub fn new(reason: &'static str, cause: impl fmt::Display) -> Self {
+    pub(crate) fn new(reason: &'static str, cause: impl fmt::Display) -> Self {
         let message = message(&cause.to_string());
         Self { reason, message }
     }
@@ -53,7 +53,7 @@ impl std::error::Error for Refusal {}
 
 /// A change to send to the masters.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Request {
+pub(crate) struct Request {
     pub body: PinRequest,
     /// To be resolved and added to `body`.
     pub base: Option<String>,
@@ -63,24 +63,24 @@ pub struct Request {
     source_digest: String,
 }
 
-pub fn owner(pin: &Pin) -> String {
+pub(crate) fn owner(pin: &Pin) -> String {
     format!("{}/{}/{}", pin::driver(pin), pin::namespace(pin), pin.name_any())
 }
 
-pub fn in_effect(pin: &Pin) -> Option<&Applied> {
+pub(crate) fn in_effect(pin: &Pin) -> Option<&Applied> {
     pin.status.as_ref()?.in_effect()
 }
 
-pub fn applied(pin: &Pin) -> Option<&Applied> {
+pub(crate) fn applied(pin: &Pin) -> Option<&Applied> {
     pin.status.as_ref()?.applied.as_ref()
 }
 
-pub fn generation(pin: &Pin) -> i64 {
+pub(crate) fn generation(pin: &Pin) -> i64 {
     pin.metadata.generation.unwrap_or_default()
 }
 
 /// All versions that the masters keep for the pin.
-pub fn versions(actual: &PinDetails) -> impl Iterator<Item = &ModelRef> {
+pub(crate) fn versions(actual: &PinDetails) -> impl Iterator<Item = &ModelRef> {
     let pin = &actual.pin;
     let live = [&pin.current]
         .into_iter()
@@ -94,7 +94,7 @@ fn settings_digest(actual: &PinDetails) -> String {
 }
 
 impl Policy<'_> {
-    pub fn check_source(self, pin: &Pin, source: &str) -> Result<(), Refusal> {
+    pub(crate) fn check_source(self, pin: &Pin, source: &str) -> Result<(), Refusal> {
         match pin::namespace(pin) {
             own if own == self.namespace => Ok(()),
             _ if [MODEL_SCHEME, PIN_SCHEME]
@@ -115,7 +115,7 @@ impl Policy<'_> {
     }
 
     /// Whether the masters must drop the pin: it is being deleted, or its namespace has lost the source in effect.
-    pub fn is_withdrawn(self, pin: &Pin) -> bool {
+    pub(crate) fn is_withdrawn(self, pin: &Pin) -> bool {
         let mut sources = in_effect(pin)
             .into_iter()
             .flat_map(|applied| applied.current_source.iter().chain([&applied.source]));
@@ -124,7 +124,7 @@ impl Policy<'_> {
     }
 
     /// The request that brings the masters' pin of this name in step, if it is not.
-    pub fn plan(self, pin: &Pin, actual: Option<&PinDetails>) -> Result<Option<Request>, Refusal> {
+    pub(crate) fn plan(self, pin: &Pin, actual: Option<&PinDetails>) -> Result<Option<Request>, Refusal> {
         for field in ["minReady", "maxReloading"] {
             if let Some(Err(why)) = pin.spec.get(field).map(MinReady::deserialize) {
                 return Err(Refusal::new(INVALID, format!("{field}: {why}")));
@@ -298,13 +298,13 @@ fn settings(spec: &Spec) -> Result<PinSpec, Refusal> {
 
 impl Request {
     /// Whether a node must list the source.
-    pub fn needs_node(&self) -> bool {
+    pub(crate) fn needs_node(&self) -> bool {
         self.body.source.is_some()
     }
 
     /// Records in the object that the masters accepted this request, with `actual` as the result. Returns a
     /// warning if the version has changed although the spec has not.
-    pub fn record(self, pin: &mut Pin, actual: &PinDetails) -> Option<String> {
+    pub(crate) fn record(self, pin: &mut Pin, actual: &PinDetails) -> Option<String> {
         let model = &actual.pin.wanted().model_ref;
         let moved = applied(pin)
             .filter(|old| old.source_digest == self.source_digest && old.model != model.to_string());
@@ -338,4 +338,4 @@ impl Request {
 }
 
 #[cfg(test)]
-pub mod tests;
+pub(crate) mod tests;

@@ -14,7 +14,7 @@ const SERVING: &str = "Serving";
 const DEGRADED: &str = "Degraded";
 
 /// The status of a Pin whose spec is either in effect or refused. `has_node` says whether any Node matches a selector.
-pub fn status(
+pub(crate) fn status(
     pin: &Pin,
     actual: Option<&PinDetails>,
     refusal: Option<&Refusal>,
@@ -52,7 +52,7 @@ pub fn status(
 
 /// The versions that pods may mount: those that the masters keep, except those whose source is no longer allowed.
 /// If that is the current or the latest one, the whole pin is withdrawn instead.
-pub fn mountable(policy: Policy<'_>, pin: &Pin, actual: Option<&PinDetails>) -> Vec<Kept> {
+pub(crate) fn mountable(policy: Policy<'_>, pin: &Pin, actual: Option<&PinDetails>) -> Vec<Kept> {
     let Some((status, actual)) = pin
         .status
         .as_ref()
@@ -125,7 +125,7 @@ fn progress(actual: &PinDetails, earlier_failure: Option<&str>) -> (&'static str
 }
 
 /// The Pin's status with new conditions about staging. Helm and Flux wait until, of those, only `Ready` is true.
-pub fn with_conditions(pin: &Pin, is_ready: bool, reason: &str, text: &str, now: &Time) -> Status {
+pub(crate) fn with_conditions(pin: &Pin, is_ready: bool, reason: &str, text: &str, now: &Time) -> Status {
     let old = pin.status.clone().unwrap_or_default();
     let is_stalled = [INVALID, NOT_ALLOWED].contains(&reason);
     let is_busy = !is_ready && !is_stalled && reason != WAITING_FOR_NODES;
@@ -149,7 +149,7 @@ pub fn with_conditions(pin: &Pin, is_ready: bool, reason: &str, text: &str, now:
 }
 
 /// Updates what `status` says about engines. Separate from [`status`], because the response to an apply omits them.
-pub fn with_engines(pin: &Pin, mut status: Status, actual: Option<&PinDetails>, now: &Time) -> Status {
+pub(crate) fn with_engines(pin: &Pin, mut status: Status, actual: Option<&PinDetails>, now: &Time) -> Status {
     status.conditions.retain(|condition| !is_about_engines(condition));
     status.fallback_model = None;
     let Some(actual) = actual.filter(|actual| actual.owner == Some(owner(pin))) else {

@@ -38,7 +38,7 @@ const APPLIES: Limits = Limits {
     ..WRITES
 };
 
-pub struct Work {
+pub(crate) struct Work {
     ctx: Context,
     applies: Tasks,
     reports: Tasks,
@@ -50,7 +50,7 @@ fn finalizer(pin: &Pin) -> String {
 }
 
 impl Work {
-    pub fn new(ctx: &Context) -> Self {
+    pub(crate) fn new(ctx: &Context) -> Self {
         Self {
             ctx: ctx.clone(),
             applies: Tasks::new("apply the Pin", APPLIES),
@@ -59,7 +59,13 @@ impl Work {
         }
     }
 
-    pub fn round(&mut self, masters: &Arc<Masters>, fleet: &Fleet, pins: &[Arc<Pin>], nodes: &[Arc<Node>]) {
+    pub(crate) fn round(
+        &mut self,
+        masters: &Arc<Masters>,
+        fleet: &Fleet,
+        pins: &[Arc<Pin>],
+        nodes: &[Arc<Node>],
+    ) {
         let ctx = self.ctx.clone();
         let policy = Policy {
             sources: &ctx.args.sources,
@@ -119,7 +125,7 @@ impl Work {
     }
 
     /// Tells new and edited Pins why nothing happens. The others keep their status, because their volumes still work.
-    pub fn round_without_masters(&mut self, pins: &[Arc<Pin>], error: &str) {
+    pub(crate) fn round_without_masters(&mut self, pins: &[Arc<Pin>], error: &str) {
         for pin in pins {
             if pin.status.as_ref().map(|status| status.observed_generation) != pin.metadata.generation {
                 self.report(

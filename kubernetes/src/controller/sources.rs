@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// Allows a prefix in one namespace, or in all whose names start alike.
 #[derive(Clone, Debug)]
-pub struct Rule {
+pub(crate) struct Rule {
     namespace: String,
     prefix: String,
 }
@@ -63,7 +63,7 @@ impl Rule {
 }
 
 /// The error names the allowed prefixes.
-pub fn check(rules: &[Rule], namespace: &str, source: &str) -> Result<(), String> {
+pub(crate) fn check(rules: &[Rule], namespace: &str, source: &str) -> Result<(), String> {
     let rules = rules.iter().filter(|rule| rule.applies_to(namespace));
     if rules.clone().any(|rule| rule.covers(source)) {
         return Ok(());

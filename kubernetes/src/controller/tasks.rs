@@ -18,7 +18,7 @@ use tokio::{
 const FIRST_RETRY: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy)]
-pub struct Limits {
+pub(crate) struct Limits {
     pub concurrency: usize,
     pub timeout: Duration,
     pub max_retry: Duration,
@@ -27,7 +27,7 @@ pub struct Limits {
 }
 
 /// One kind of work, by subject.
-pub struct Tasks {
+pub(crate) struct Tasks {
     action: &'static str,
     limits: Limits,
     slots: Arc<Semaphore>,
@@ -51,7 +51,7 @@ impl Drop for Task {
 
 impl Tasks {
     /// `action` completes "cannot".
-    pub fn new(action: &'static str, limits: Limits) -> Self {
+    pub(crate) fn new(action: &'static str, limits: Limits) -> Self {
         Self {
             action,
             limits,
@@ -62,7 +62,7 @@ impl Tasks {
 
     /// Starts `work` unless it is running or not due. A new `input` cancels the running work and forgets its failures.
     /// Returns the last error while the retry is not due.
-    pub fn want<F>(
+    pub(crate) fn want<F>(
         &mut self,
         subject: &str,
         input: impl Hash,
@@ -113,7 +113,7 @@ impl Tasks {
     }
 
     /// Ends a round: cancels and forgets the work that it did not want.
-    pub fn sweep(&mut self) {
+    pub(crate) fn sweep(&mut self) {
         self.tasks.retain(|_, task| std::mem::take(&mut task.is_wanted));
     }
 }

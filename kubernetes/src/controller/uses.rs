@@ -20,7 +20,7 @@ use std::{
 };
 
 /// The pods that have a node and have not ended.
-pub const POD_FIELDS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
+pub(crate) const POD_FIELDS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
 
 const WRITES: Limits = Limits {
     concurrency: 8,
@@ -29,11 +29,11 @@ const WRITES: Limits = Limits {
     rest: Duration::from_secs(2),
 };
 
-pub type Pod = Object<PodSpec, PodStatus>;
+pub(crate) type Pod = Object<PodSpec, PodStatus>;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct PodSpec {
+pub(crate) struct PodSpec {
     node_name: String,
     volumes: Vec<Volume>,
 }
@@ -52,7 +52,7 @@ struct CsiVolume {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct PodStatus {
+pub(crate) struct PodStatus {
     phase: String,
 }
 
@@ -66,7 +66,7 @@ struct Claim<'a> {
 type InUse<'a> = BTreeMap<&'a ModelRef, BTreeSet<&'a NodeId>>;
 
 /// The Pin and the source that each of the pod's volumes names.
-pub fn volumes<'a>(pod: &'a Pod, driver: &'a str) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
+pub(crate) fn volumes<'a>(pod: &'a Pod, driver: &'a str) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
     pod.spec.volumes.iter().filter_map(move |volume| {
         let csi = volume.csi.as_ref().filter(|csi| csi.driver == driver)?;
         let attribute = |key: &str| csi.volume_attributes.get(key).map(String::as_str);
@@ -128,18 +128,18 @@ fn in_use<'a>(pin: &Pin, actual: &'a PinDetails, claims: &[Claim<'a>]) -> InUse<
     in_use
 }
 
-pub struct Work {
+pub(crate) struct Work {
     posts: Tasks,
 }
 
 impl Work {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             posts: Tasks::new("tell the masters where pods use the pin", WRITES),
         }
     }
 
-    pub fn round(
+    pub(crate) fn round(
         &mut self,
         masters: &Arc<Masters>,
         fleet: &Fleet,

@@ -12,14 +12,14 @@ const KUBELET_PREFIX: &str = "csi.storage.k8s.io/";
 
 /// What a pod asks for.
 #[derive(Debug, PartialEq)]
-pub enum Wanted {
+pub(crate) enum Wanted {
     Pin(PinVolume),
     /// Any model or pin of the node, as for `mooncakectl wait`.
     Model(String),
 }
 
 #[derive(Debug, PartialEq)]
-pub struct PinVolume {
+pub(crate) struct PinVolume {
     pub namespace: String,
     pub name: String,
     /// Names one of the versions that the Pin keeps.
@@ -30,7 +30,10 @@ pub struct PinVolume {
 
 impl Wanted {
     /// Only pods of `own_namespace`, which could mount the store anyway, may name a model.
-    pub fn parse(mut attributes: BTreeMap<String, String>, own_namespace: &str) -> Result<Self, String> {
+    pub(crate) fn parse(
+        mut attributes: BTreeMap<String, String>,
+        own_namespace: &str,
+    ) -> Result<Self, String> {
         let namespace = attributes.remove(&format!("{KUBELET_PREFIX}pod.namespace"));
         let namespace =
             namespace.ok_or("the request names no pod. Set podInfoOnMount in the CSIDriver object")?;
@@ -75,7 +78,7 @@ impl Wanted {
 }
 
 /// The version that `mooncakectl wait` would print, or the reason to keep waiting.
-pub fn of_model<'a>(name: &str, catalog: &'a NodeCatalog) -> Result<&'a Entry, String> {
+pub(crate) fn of_model<'a>(name: &str, catalog: &'a NodeCatalog) -> Result<&'a Entry, String> {
     let versions = catalog.locate_all(name).unwrap_or_default();
     let found = versions.first().copied();
     if found.is_some_and(|version| version.needs_others && (version.is_pulled() || versions.len() > 1)) {
@@ -117,7 +120,7 @@ fn not_kept(source: &str, latest: &str) -> String {
 }
 
 impl PinVolume {
-    pub fn following(namespace: String, name: String) -> Self {
+    pub(crate) fn following(namespace: String, name: String) -> Self {
         Self {
             namespace,
             name,
@@ -129,7 +132,7 @@ impl PinVolume {
     /// The kept version that the source names, or else the one that the node links for the Pin, or the reason to keep
     /// waiting. The link must agree with the Pin's status, because it may lag behind an update or be left from an earlier
     /// pin of this name.
-    pub fn choose<'a>(
+    pub(crate) fn choose<'a>(
         &self,
         pin: Option<&Pin>,
         driver: &str,

@@ -24,7 +24,7 @@ const PIN_FILE: &str = ".mooncake/pin";
 const CURRENT: &str = "current";
 
 /// A mounted volume.
-pub struct Following {
+pub(crate) struct Following {
     pub target: Target,
     pub namespace: String,
     pub name: String,
@@ -44,7 +44,7 @@ fn lease_id(target: &Target, version: &Path) -> String {
 
 impl Mounts {
     /// Does nothing if the volume is mounted.
-    pub fn mount_following(
+    pub(crate) fn mount_following(
         &self,
         target: &Target,
         pin: (&str, &str),
@@ -70,7 +70,7 @@ impl Mounts {
     }
 
     /// Mounts the version, and then makes it the pin's in the volume's catalog.
-    pub fn advance(&self, target: &Target, cluster_name: &str, version: &Entry) -> io::Result<()> {
+    pub(crate) fn advance(&self, target: &Target, cluster_name: &str, version: &Entry) -> io::Result<()> {
         // The pod may have gone since the volume was listed.
         if !target.is_mounted()? {
             return Ok(());
@@ -91,7 +91,7 @@ impl Mounts {
     }
 
     /// Passes on what the pin's engines wait for.
-    pub fn set_reload_gate(&self, target: &Target, gate: Option<ReloadGate>) -> io::Result<()> {
+    pub(crate) fn set_reload_gate(&self, target: &Target, gate: Option<ReloadGate>) -> io::Result<()> {
         if !target.is_mounted()? {
             return Ok(());
         }
@@ -121,14 +121,14 @@ impl Mounts {
     }
 
     /// Releases the versions of a volume that is no longer mounted. Does nothing to another kind of volume.
-    pub fn release_following(&self, target: &Target) -> io::Result<()> {
+    pub(crate) fn release_following(&self, target: &Target) -> io::Result<()> {
         let (leases, prefix) = (Leases::of(&self.root), lease_prefix(target));
         let mut own = leases.list()?.into_keys().filter(|id| id.starts_with(&prefix));
         own.try_for_each(|id| leases.release(&id))
     }
 
     /// Lists these volumes, and removes from each the versions that are neither current nor in use.
-    pub fn following(&self) -> io::Result<Vec<Following>> {
+    pub(crate) fn following(&self) -> io::Result<Vec<Following>> {
         let all = Leases::of(&self.root).list()?;
         let mut volumes = BTreeMap::<_, Vec<_>>::new();
         for (id, version) in &all {

@@ -6,9 +6,11 @@ mod following;
 mod mounts;
 mod queue;
 
+#[allow(unreachable_pub, reason = "generated code")]
 mod csi {
     tonic::include_proto!("csi.v1");
 }
+#[allow(unreachable_pub, reason = "generated code")]
 mod registration {
     tonic::include_proto!("pluginregistration");
 }
@@ -55,7 +57,7 @@ const API_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CATALOG_BYTES: u64 = 32 << 20;
 
 #[derive(clap::Args)]
-pub struct Args {
+pub(crate) struct Args {
     /// The name of the CSIDriver object
     #[arg(long, default_value = pin::GROUP)]
     driver: String,
@@ -81,7 +83,7 @@ struct Driver {
     timeouts: Counter,
 }
 
-pub async fn run(
+pub(crate) async fn run(
     client: kube::Client,
     args: Args,
     health: Arc<Health>,

@@ -23,7 +23,7 @@ const MOUNT_DIR: &str = "mount";
 /// Exists beside the mount point while its mount is being replaced, so that an interrupted replacement is finished.
 const REMOUNTING: &str = "remounting";
 
-pub struct Mounts {
+pub(crate) struct Mounts {
     /// The store.
     pub root: PathBuf,
     /// The kubelet's directory of pods.
@@ -32,7 +32,7 @@ pub struct Mounts {
 
 /// One volume of one pod.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Target {
+pub(crate) struct Target {
     /// The directory that the kubelet made for the volume.
     dir: PathBuf,
     pub lease: String,
@@ -40,7 +40,7 @@ pub struct Target {
 
 impl Mounts {
     /// Accepts only the paths that the kubelet uses, so that a lease's id leads back to its mount.
-    pub fn target(&self, path: &str) -> Result<Target, String> {
+    pub(crate) fn target(&self, path: &str) -> Result<Target, String> {
         let mut parts = Path::new(path).strip_prefix(&self.pods).into_iter().flatten();
         let (pod, volume) = (parts.next(), parts.nth(2));
         let target = pod
@@ -56,7 +56,7 @@ impl Mounts {
             })
     }
 
-    pub fn volume(&self, pod: &str, volume: &str) -> Option<Target> {
+    pub(crate) fn volume(&self, pod: &str, volume: &str) -> Option<Target> {
         let is_plain =
             |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
         (is_plain(pod) && is_plain(volume)).then(|| Target {
@@ -66,7 +66,7 @@ impl Mounts {
     }
 
     /// Does nothing if the volume is mounted, whatever its version.
-    pub fn mount(&self, target: &Target, version: &Path) -> io::Result<()> {
+    pub(crate) fn mount(&self, target: &Target, version: &Path) -> io::Result<()> {
         if target.is_mounted()? {
             return Ok(());
         }
@@ -81,7 +81,7 @@ impl Mounts {
     }
 
     /// Leases the version, and returns a read-only mount of it that is not attached yet.
-    pub fn lease(&self, target: &Target, id: &str, version: &Path) -> io::Result<OwnedFd> {
+    pub(crate) fn lease(&self, target: &Target, id: &str, version: &Path) -> io::Result<OwnedFd> {
         let directory = Leases::of(&self.root).acquire(id, version)?;
         let flags =
             OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_EMPTY_PATH;
@@ -121,7 +121,7 @@ impl Mounts {
     }
 
     /// Releases the leases of a volume that was [removed](Target::remove).
-    pub fn release(&self, target: &Target) -> io::Result<()> {
+    pub(crate) fn release(&self, target: &Target) -> io::Result<()> {
         if target.is_mounted()? {
             return Ok(());
         }
@@ -131,7 +131,7 @@ impl Mounts {
 
     /// Ends the leases that a crash or a reboot left without a mount, and renews the mounts of replaced directories.
     /// Returns the number of mounts.
-    pub fn maintain(&self) -> io::Result<i64> {
+    pub(crate) fn maintain(&self) -> io::Result<i64> {
         let (leases, mut mounted) = (Leases::of(&self.root), 0);
         for (id, version) in leases.list()? {
             let parts = id
@@ -160,7 +160,7 @@ impl Mounts {
 
 impl Target {
     /// Creates the mount point. Returns false if it exists.
-    pub fn create(&self) -> io::Result<bool> {
+    pub(crate) fn create(&self) -> io::Result<bool> {
         match fs::create_dir(self.dir.join(MOUNT_DIR)) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
             other => other.map(|()| true),
@@ -168,36 +168,36 @@ impl Target {
     }
 
     /// Unmounts the volume, and deletes the mount point. Needs nothing from the store, whose drive may have died.
-    pub fn remove(&self) -> io::Result<()> {
+    pub(crate) fn remove(&self) -> io::Result<()> {
         ignore(ErrorKind::NotFound, fs::remove_file(self.dir.join(REMOUNTING)))?;
         self.detach()?;
         ignore(ErrorKind::NotFound, fs::remove_dir(self.path()))
     }
 
     /// The mount point.
-    pub fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.dir.join(MOUNT_DIR)
     }
 
     /// The pod's id and the volume's name, joined by a dot.
-    pub fn id(&self) -> &str {
+    pub(crate) fn id(&self) -> &str {
         &self.lease[LEASE_PREFIX.len()..]
     }
 
     /// Unmounts the volume, with the mounts inside it if it follows its Pin.
-    pub fn detach(&self) -> io::Result<()> {
+    pub(crate) fn detach(&self) -> io::Result<()> {
         while self.is_mounted()? {
             unmount(self.path(), UnmountFlags::NOFOLLOW | UnmountFlags::DETACH)?;
         }
         Ok(())
     }
 
-    pub fn is_mounted(&self) -> io::Result<bool> {
+    pub(crate) fn is_mounted(&self) -> io::Result<bool> {
         is_mounted_below(&self.dir, Path::new(MOUNT_DIR))
     }
 }
 
-pub fn attach(tree: &OwnedFd, point: &Path) -> io::Result<()> {
+pub(crate) fn attach(tree: &OwnedFd, point: &Path) -> io::Result<()> {
     Ok(move_mount(
         tree,
         "",
@@ -208,7 +208,7 @@ pub fn attach(tree: &OwnedFd, point: &Path) -> io::Result<()> {
 }
 
 /// Unlike a comparison of device numbers, this also detects a bind mount within one file system.
-pub fn is_mounted_below(dir: &Path, point: &Path) -> io::Result<bool> {
+pub(crate) fn is_mounted_below(dir: &Path, point: &Path) -> io::Result<bool> {
     let dir = match File::open(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         other => other?,
@@ -252,7 +252,7 @@ fn restrict(tree: &OwnedFd) -> io::Result<()> {
     }
 }
 
-pub fn ignore(kind: ErrorKind, result: io::Result<()>) -> io::Result<()> {
+pub(crate) fn ignore(kind: ErrorKind, result: io::Result<()>) -> io::Result<()> {
     result.or_else(|error| if error.kind() == kind { Ok(()) } else { Err(error) })
 }
 

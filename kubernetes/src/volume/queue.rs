@@ -7,14 +7,14 @@ use tokio::{sync::Mutex, task::spawn_blocking, time::timeout};
 /// An unmount waits this long for anything that uses the store, whose drive may hang.
 const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub struct MountQueue {
+pub(crate) struct MountQueue {
     pub mounts: Arc<Mounts>,
     /// Fair, so an unmount does not overtake a mount whose caller has given up.
     lock: Arc<Mutex<()>>,
 }
 
 impl MountQueue {
-    pub fn new(mounts: Mounts) -> Self {
+    pub(crate) fn new(mounts: Mounts) -> Self {
         Self {
             mounts: Arc::new(mounts),
             lock: Arc::default(),
@@ -22,7 +22,7 @@ impl MountQueue {
     }
 
     /// Once `change` has begun, it runs to its end, even if this future is dropped.
-    pub async fn run<T: Send + 'static>(
+    pub(crate) async fn run<T: Send + 'static>(
         &self,
         change: impl FnOnce(&Mounts) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
@@ -32,7 +32,7 @@ impl MountQueue {
 
     /// Succeeds even if the store hangs. A change that it then overtakes fails, because its mount point is gone, and
     /// [`Mounts::maintain`] or [`Mounts::following`] releases the leases later.
-    pub async fn unmount(&self, target: Target) -> io::Result<()> {
+    pub(crate) async fn unmount(&self, target: Target) -> io::Result<()> {
         let (guard, volume) = (timeout(STORE_TIMEOUT, self.lock.lock()).await, target.clone());
         spawn_blocking(move || volume.remove()).await??;
         drop(guard);

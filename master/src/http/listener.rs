@@ -17,7 +17,7 @@ const LIMITS: Limits = Limits {
 
 /// Serves the API on `listener` until `cancel`; then finishes the requests in flight (long polls are
 /// answered at once) and returns. The caller bounds how long it waits for that.
-pub async fn serve(ctx: Arc<MasterContext>, listener: TcpListener, cancel: CancellationToken) {
+pub(crate) async fn serve(ctx: Arc<MasterContext>, listener: TcpListener, cancel: CancellationToken) {
     let tls = ctx.tls.clone();
     mooncake_proto::http::serve_with(
         listener,

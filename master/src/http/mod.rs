@@ -31,7 +31,7 @@ mod teams;
 mod tokens;
 mod ui;
 
-pub use listener::serve;
+pub(crate) use listener::serve;
 
 pub(crate) use forward::reachability::probe_masters;
 
@@ -52,8 +52,8 @@ use mooncake_proto::{
 use params::Params;
 use std::{panic::AssertUnwindSafe, sync::Arc, time::Instant};
 
-/// The routes, ready to be served (or called directly, in tests).
-pub fn router(ctx: Arc<MasterContext>) -> Router {
+/// The routes with their middleware.
+fn router(ctx: Arc<MasterContext>) -> Router {
     let routes = routes(&ctx);
     finish(ctx, routes)
 }

@@ -63,7 +63,7 @@ fn update(pin: Pin, actual: &mut PinDetails, source: &str, revision: &str) -> Pi
 }
 
 /// From revision 1 of hf://org/m to revision 2 of hf://org/new.
-pub fn updating() -> (Pin, PinDetails) {
+pub(crate) fn updating() -> (Pin, PinDetails) {
     let (pin, mut actual) = settled();
     (update(pin, &mut actual, "hf://org/new", "2"), actual)
 }
