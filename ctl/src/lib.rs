@@ -1,12 +1,11 @@
 //! `mooncakectl`: the operator's command line.
 //!
-//! Guaranteed: what is printed to standard output is the answer, in the format asked for, and nothing else
-//! (progress, remarks and errors go to standard error); the exit code tells success, a failed job, a refused
-//! request and an unreachable cluster apart (`Failure::exit_code`); a create request always carries a
-//! job id, so that repeating it at another master cannot make two jobs.
+//! - Standard output has only the result, in the requested format. Progress, notes and errors go to standard error.
+//! - The exit code distinguishes success, a failed job, a refused request and an unreachable cluster
+//!   (`Failure::exit_code`).
+//! - A create request always has a job id, so a retry at another master cannot create a second job.
 //!
-//! Not guaranteed: that a job of which nothing was heard any more (exit code 3) was not created or did not go
-//! on: ask for it by its id.
+//! After exit code 3, a job may still have been created and be running. Look it up by its id.
 
 #![warn(unreachable_pub)]
 

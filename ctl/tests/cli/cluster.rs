@@ -44,7 +44,7 @@ fn changed(id: u64, detail: &str) -> Response {
 }
 
 #[tokio::test]
-async fn a_lost_master_is_replaced_step_by_step_and_waited_for() {
+async fn replace_runs_each_step_and_waits_for_the_new_master() {
     let fake = Fake::start(|r| match r.line().as_str() {
         "GET /api/v1/cluster/members" => ok(status(1, &[1, 2, 3])),
         "POST /api/v1/cluster/add" => changed(4, "master 4 was added"),
@@ -80,7 +80,7 @@ async fn a_lost_master_is_replaced_step_by_step_and_waited_for() {
 }
 
 #[tokio::test]
-async fn a_mistyped_id_replaces_nobody() {
+async fn replace_with_an_unknown_id_changes_nothing() {
     let fake = Fake::start(|_| ok(status(1, &[1, 2, 3]))).await;
     let output = ctl(&[&fake.url], &["cluster", "replace", "7", "m4:50051"]).await;
     exits(&output, 2, &["master 7 is no member", "nothing was changed"]);
@@ -136,7 +136,7 @@ fn backup_file() -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_backup_gets_its_name_only_whole() {
+async fn backup_gets_its_final_name_only_when_complete() {
     let dir = folder();
     let file = at(&dir, "backup.mcb");
     std::fs::write(&file, "the last one").unwrap();

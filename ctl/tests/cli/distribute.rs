@@ -194,7 +194,7 @@ async fn a_rerun_finds_a_job_whose_seed_the_cluster_replaced() {
 
 /// Who repeats a command with `--all` under the job's id repeats the same request, whatever nodes are up now.
 #[tokio::test]
-async fn all_nodes_of_a_job_that_exists_are_its_own() {
+async fn rerun_of_an_existing_job_keeps_its_nodes() {
     let fake = Fake::start(|r| match r.line().as_str() {
         "GET /api/v1/model-distribution/jobs/j-1" => {
             let mut job = snapshot("j-1", JobStatus::Planned, 0, 1);

@@ -248,7 +248,7 @@ fn creates(fake: &Fake) -> Vec<ManifestJob> {
 }
 
 #[tokio::test]
-async fn an_election_is_sat_out() {
+async fn request_is_retried_during_an_election() {
     let fake = Fake::start(|r| {
         if r.number < 2 {
             problem(ProblemCode::NoLeader, "electing")
@@ -264,7 +264,7 @@ async fn an_election_is_sat_out() {
 }
 
 #[tokio::test]
-async fn unreachable_is_three() {
+async fn unreachable_masters_exit_with_code_3() {
     let dead = format!("http://{}", nobody());
     let stranger = Fake::start(|_| ok("hello")).await;
     let output = ctl(&[&dead, &stranger.url], &["nodes"]).await;
@@ -327,7 +327,7 @@ async fn plain_http_needs_no_certificates() {
 }
 
 #[tokio::test]
-async fn refusals_and_bad_usage_are_two() {
+async fn refusals_and_usage_errors_exit_with_code_2() {
     let fake = Fake::start(|r| match r.line().as_str() {
         "POST /api/v1/model-distribution/jobs" => {
             let fault = Fault {
@@ -432,7 +432,7 @@ async fn watching_tells_how_the_job_ended() {
 }
 
 #[tokio::test]
-async fn a_lost_cancel_is_repeated() {
+async fn cancel_is_retried_after_a_lost_response() {
     let fake = Fake::start(|r| match (r.method.as_str(), r.number) {
         ("POST", 0) => problem(ProblemCode::OutcomeUnknown, "the leader died"),
         _ => ok(snapshot("j", JobStatus::Canceled, 10, 5)),
@@ -570,7 +570,7 @@ async fn help_teaches() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_a_manifest_that_cannot_be_made() {
+async fn failed_manifest_command_leaves_no_file() {
     let dir = folder();
     std::os::unix::fs::symlink("nowhere", Path::new(&at(&dir, "m/broken"))).unwrap();
     let file = at(&dir, "out.json");

@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_caller_gives_the_room_back() {
+    async fn slow_download_releases_its_slot() {
         let size_bytes = 30 * LEAST_BYTES_PER_S as usize;
         let limit = DOWNLOAD_GRACE + Duration::from_secs(30);
         // Always within the patience for one piece.

@@ -1,4 +1,4 @@
-//! From a problem to a response.
+//! Turns an error into a response.
 
 pub(super) use crate::problem::{ApiError, Elsewhere};
 
@@ -11,7 +11,7 @@ use axum::{
 use mooncake_proto::api::{PROBLEM_JSON, Problem, ProblemCode, Refusal};
 use serde::Serialize;
 
-/// What a caller is told to wait where waiting helps, in seconds: longer than any election.
+/// The default `Retry-After`, in seconds. It is longer than an election.
 const RETRY_AFTER_S: u64 = 1;
 
 /// The body of an error response.

@@ -242,7 +242,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_lead_says_who_does() {
+    fn follower_names_the_leader() {
         let master = |id| Master {
             id,
             rpc_address: "127.0.0.1:50052".into(),

@@ -15,7 +15,7 @@ const SEED: &str = "127.0.0.1:25001";
 const FOLLOWER: &str = "127.0.0.1:25002";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn twenty_at_once_through_all_masters_make_one_job() -> Result<()> {
+async fn concurrent_identical_requests_through_all_masters_create_one_job() -> Result<()> {
     let cluster = TestCluster::start(3).await?;
     let leader = cluster.leader().await?;
     let rpc = cluster.masters[leader].rpc.clone();
@@ -57,7 +57,7 @@ async fn twenty_at_once_through_all_masters_make_one_job() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_is_passed_on_once() -> Result<()> {
+async fn request_is_forwarded_only_once() -> Result<()> {
     let cluster = TestCluster::start(3).await?;
     let follower = cluster.a_follower().await?;
     let headers = [(HEADER_FORWARDED_BY, "9")];
@@ -126,7 +126,7 @@ async fn a_follower_sends_nodes_to_the_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_leader_goes_and_nothing_is_forgotten() -> Result<()> {
+async fn state_survives_the_loss_of_the_leader() -> Result<()> {
     let mut cluster = TestCluster::start(3).await?;
     let old = cluster.leader().await?;
     let (a, b) = ((old + 1) % 3, (old + 2) % 3);
@@ -220,7 +220,7 @@ async fn serve_once(listener: &tokio::net::TcpListener, answer: &str) -> Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_write_is_not_hidden_by_what_its_repeat_is_answered() -> Result<()> {
+async fn response_to_a_retry_does_not_hide_an_unknown_outcome() -> Result<()> {
     let mut cluster = TestCluster::start(3).await?;
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % 3;
@@ -259,7 +259,7 @@ async fn a_lost_write_is_not_hidden_by_what_its_repeat_is_answered() -> Result<(
 
 /// What changes while a long poll looks for the next leader is not missed: it goes on from what there was when it came.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_poll_that_is_sent_again_goes_on_from_where_it_began() -> Result<()> {
+async fn retried_long_poll_continues_from_its_start() -> Result<()> {
     let mut cluster = TestCluster::start(3).await?;
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % 3;

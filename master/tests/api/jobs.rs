@@ -258,7 +258,7 @@ async fn a_long_poll_wakes_at_a_change_and_gives_up_after_its_wait() -> Result<(
 
 /// Whatever can be held back has the place of a long poll, not that of a request.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_poll_is_one_however_it_is_asked_for() -> Result<()> {
+async fn every_spelling_of_a_long_poll_counts_as_one() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _seed = FakeNode::start(&cluster.masters[0].rpc, SEED, Manner::Dawdles).await?;
     for (number, (method, query)) in [
@@ -411,7 +411,7 @@ async fn a_priority_is_part_of_the_request_and_of_every_answer() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_says_that_it_waits_for_a_place_on_a_node() -> Result<()> {
+async fn job_reports_waiting_for_a_transfer_slot() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let rpc = &cluster.masters[0].rpc;
     let limited = pb::Register {

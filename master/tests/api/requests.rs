@@ -330,7 +330,7 @@ async fn wrong_requests_are_problems_and_nobody_logs_an_error() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_fault_comes_at_once_with_its_pointer() -> Result<()> {
+async fn one_response_lists_every_validation_error_with_its_pointer() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let node = FakeNode::start(&cluster.masters[0].rpc, "127.0.0.1:25001", Manner::Works).await?;
     let mut body = rfc_example();

@@ -108,7 +108,7 @@ async fn a_lost_node_is_suspected_then_down_and_comes_back() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_goodbye_needs_no_grace() -> Result<()> {
+async fn deregistered_node_is_down_without_a_grace_period() -> Result<()> {
     let options = mooncake_master::context::Options {
         node_grace: std::time::Duration::from_secs(3600),
         ..super::cluster::options()

@@ -1,11 +1,11 @@
-//! The masters themselves: who they are, and how that is changed.
+//! The status of the masters, and requests that change their membership.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// A master that has not answered its leader for this long is not counted among the living.
+/// A master that has not responded to its leader for this long counts as down.
 pub const ALIVE_WITHIN: Duration = Duration::from_secs(3);
 /// A master that is further behind the leader's log is not ready, and counts as failed.
 pub const MAX_READY_LAG: u64 = 1000;
@@ -14,12 +14,12 @@ pub const TOLERANCE_SILENCE: Duration = Duration::from_secs(1);
 /// Two wall clocks agree if they differ by at most this much.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
-/// `GET /api/v1/cluster` (what the master asked knows), `GET /api/v1/cluster/members` (what the leader knows).
+/// One master's view of the members and the log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterStatus {
     /// The cluster's id.
     pub cluster_id: String,
-    /// Who answered.
+    /// The id of the responding master.
     pub served_by: u64,
     /// The Raft term.
     pub term: u64,
@@ -29,12 +29,11 @@ pub struct ClusterStatus {
     pub applied_index: u64,
     /// Last log index on the answering master.
     pub last_log_index: u64,
-    /// The term of its last log entry. Of two disks the one with the higher term holds more of what was acknowledged,
-    /// whatever the indexes; of equal terms the one with the higher index. 0: an empty log, or a master from before
-    /// this field.
+    /// The term of its last log entry, or 0 for an empty log. Of two logs, the one with the higher term has more
+    /// acknowledged entries. If the terms are equal, the one with the higher index has.
     #[serde(default)]
     pub last_log_term: u64,
-    /// The gate for commands and encodings.
+    /// Determines which log entries and encodings the masters may write.
     pub cluster_version: u32,
     /// Raised by restore and by recovery after quorum loss.
     pub recovery_epoch: u64,
@@ -260,10 +259,10 @@ pub struct MemberView {
     pub disk_id: String,
     /// `leader`, `follower`, or `learner`.
     pub role: String,
-    /// Entries behind the leader's log, where the leader answers.
+    /// How many entries it is behind the leader's log. Only the leader reports it.
     pub lag: Option<u64>,
-    /// Since its last answer to the leader, where the leader answers; none of the leader itself, nor of a master that
-    /// never answered this leader.
+    /// The time since it last responded to the leader. Only the leader reports it, and not for itself or for a master
+    /// that has never responded to it.
     #[serde(default)]
     pub silent_ms: Option<u64>,
 }
@@ -274,7 +273,7 @@ pub struct MemberView {
 pub struct AddMember {
     /// `host:port` of the new master's RPC port, as the other masters and the nodes reach it.
     pub rpc_address: String,
-    /// The id that is expected there; left out: whichever it has.
+    /// The id that the new master must have. Default: any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
 }
@@ -295,27 +294,27 @@ pub struct SetAddress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MemberId {
-    /// Which master.
+    /// The master's id.
     pub id: u64,
 }
 
-/// Body of `POST /api/v1/cluster/transfer`. At least one of the two, so that the request can be repeated: what it
-/// asks for is either still to be done or done.
+/// Body of `POST /api/v1/cluster/transfer`. At least one field is required, so that a retry cannot transfer leadership
+/// twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TransferLeadership {
-    /// Who shall lead.
+    /// The master that is to lead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
-    /// Who shall lead no more; with `to` left out, the master closest behind the log takes over.
+    /// The master that must give up leadership. Without `to`, the most up-to-date follower takes over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<u64>,
 }
 
-/// Answer to each of these requests.
+/// The response to a change of membership or leadership.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct MembershipAnswer {
-    /// False: it was so before; a repeated request is answered like this.
+    /// False if the cluster was already as requested, as after a retry.
     pub changed: bool,
     /// The master that the request was about.
     pub id: u64,

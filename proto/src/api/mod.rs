@@ -1,4 +1,4 @@
-//! The HTTP JSON types. Field names and lower-case states are the RFC's; what it does not name stands beside.
+//! The JSON types of the HTTP API. They use the RFC's field names and states where it defines them.
 
 mod access;
 mod bodies;
@@ -45,14 +45,13 @@ pub use views::*;
 pub use waiting::*;
 pub use warning::WarningCode;
 
-/// Header on every answer: the master (its Raft id) that served it.
+/// The response header with the Raft id of the master that served the request.
 pub const HEADER_SERVED_BY: &str = "x-mooncake-served-by";
-/// Header on every answer: the serving master's Raft term.
+/// The response header with that master's Raft term.
 pub const HEADER_TERM: &str = "x-mooncake-term";
-/// Header on every answer: the log index applied when the answer was made. Pass it as `min_index` to a
-/// stale read to never go backwards.
+/// The response header with the applied log index. Pass it as `min_index`, so that a stale read returns nothing older.
 pub const HEADER_APPLIED_INDEX: &str = "x-mooncake-applied-index";
-/// Header a forwarding follower sets; a request that carries it is never forwarded again.
+/// The request header that a forwarding follower sets. A request with it is not forwarded again.
 pub const HEADER_FORWARDED_BY: &str = "x-mooncake-forwarded-by";
 /// Content type of [`Problem`].
 pub const PROBLEM_JSON: &str = "application/problem+json";

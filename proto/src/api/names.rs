@@ -44,7 +44,7 @@ pub struct RefView {
     pub passed_over_by: Vec<crate::ids::NodeId>,
 }
 
-/// A [`ListRequest`] with the options that later releases added.
+/// A [`ListRequest`] and the options of the listing.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ListSource {
     /// The source and its patterns.
@@ -71,7 +71,7 @@ pub struct ListSource {
     pub scope: Option<crate::scope::Scope>,
 }
 
-/// A node's response to [`ListSource`]. It extends [`super::Listing`].
+/// A node's response to [`ListSource`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SourceListing {
     /// The selected files.

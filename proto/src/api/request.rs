@@ -8,8 +8,8 @@ use serde::{
 use std::{fmt, marker::PhantomData};
 use utoipa::ToSchema;
 
-/// Reads a list, and keeps one entry more than its limit: enough to see that it is over, and no memory for what is
-/// refused anyway (`{},` are three bytes, an entry is hundreds).
+/// Reads a list, and keeps at most one entry more than `LIMIT`. That shows the excess without storing it, which matters
+/// because three bytes of JSON (`{},`) can take hundreds in memory.
 pub fn at_most<'de, const LIMIT: usize, T, D>(deserializer: D) -> Result<Option<Vec<T>>, D::Error>
 where
     T: Deserialize<'de>,

@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn text_keeps_the_kinds_for_older_masters() {
+    fn kinds_are_recovered_from_truncated_text() {
         let patterns = ["a b".to_owned(), "--model-id \"".repeat(100)];
         let mut options = SourceOptions::new(Some("org/m"), Some("auto"), &patterns, &patterns[1..]);
         options.truncate();

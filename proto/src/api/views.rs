@@ -1,4 +1,4 @@
-//! What the API answers.
+//! Responses about jobs, nodes, models and objects.
 
 use super::{JobOrigin, Transfer, Wait};
 use crate::ids::{JobId, ModelRef, NodeId};
@@ -39,7 +39,7 @@ pub enum PlacementState {
     Planned,
     /// A task is under way.
     Acquiring,
-    /// The final folder is there and every byte of it was proven.
+    /// The copy is in its final directory, and every byte is verified.
     Staged,
     /// It will not be staged by this job.
     Failed,
@@ -51,9 +51,9 @@ pub enum PlacementState {
 pub enum NodeStatus {
     /// Its session is alive.
     Up,
-    /// Its session was lost; the grace runs.
+    /// Its session was lost, and the grace period has not ended.
     Suspected,
-    /// The grace is over, or it deregistered.
+    /// The grace period has ended, or the node deregistered.
     Down,
 }
 
@@ -85,12 +85,12 @@ pub struct JobDetails {
     pub placements: Vec<PlacementView>,
     /// Why it failed, or `canceled`.
     pub last_error: Option<String>,
-    /// Why it has not begun, where that is not to be seen otherwise.
+    /// Why the job has not started, if no other field shows it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<String>,
     /// The model version.
     pub model_ref: ModelRef,
-    /// The higher, the sooner, where not all can be served at once.
+    /// When transfers are queued, higher values start first.
     #[serde(default)]
     pub priority: i8,
     /// The seed.
@@ -101,7 +101,7 @@ pub struct JobDetails {
     pub progress: Progress,
     /// When each status was reached (RFC 3339), e.g. `{"planned": "…", "seeding": "…"}`.
     pub transitions: BTreeMap<JobStatus, String>,
-    /// What the caller should know although nothing failed.
+    /// Conditions that the caller should know of, and that did not fail the job.
     pub warnings: Vec<Warning>,
     /// The download and copy tasks.
     pub tasks: Vec<TaskView>,
@@ -123,7 +123,7 @@ pub struct JobDetails {
 /// One placement as one job sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct PlacementView {
-    /// Where.
+    /// The node.
     pub node_id: NodeId,
     /// Its state.
     pub state: PlacementState,
@@ -137,15 +137,15 @@ pub struct PlacementView {
     pub last_error: Option<String>,
     /// False for a seed that is not a target.
     pub requested: bool,
-    /// The last try authorised for this placement; 0: none yet. Tries are counted per model version, over all its
-    /// nodes and jobs: the first one here need not be 1, and numbers may be left out.
+    /// The number of the last attempt authorized for this placement, or 0 if there is none. Attempts are numbered per
+    /// model version, across its nodes and jobs, so the numbers of one placement can have gaps and need not start at 1.
     pub attempt: u64,
     /// Attempts on this node that failed during this job.
     #[serde(default)]
     pub failures: u32,
-    /// By what the node's last copy of the model came from its peers (`rdma`, `tcp`, both), as its client says itself of what
-    /// it fetched since it was started: nothing while it is not connected, and where nothing came from peers. Advisory, and
-    /// in linearizable answers only.
+    /// The transports (`rdma`, `tcp` or both) over which the node last received this model from peers. Empty if the node
+    /// is not connected, or has received none of it from peers since it started. Advisory, and only in linearizable
+    /// reads.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transports: Vec<String>,
     /// When each state was reached (RFC 3339).
@@ -163,7 +163,7 @@ pub struct Progress {
     pub bytes_per_second: u64,
     /// Requested placements.
     pub placements_total: u64,
-    /// Of these, staged.
+    /// Requested placements that are staged.
     pub placements_staged: u64,
 }
 
@@ -193,7 +193,7 @@ pub enum TaskType {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TaskState {
-    /// Authorised; no sign of life yet, or the node is away.
+    /// Authorized, but the node has not reported on it yet or is disconnected.
     Pending,
     /// Under way.
     Running,
@@ -239,7 +239,7 @@ pub struct JobEntry {
     pub status: JobStatus,
     /// The model version.
     pub model_ref: ModelRef,
-    /// As in the snapshot.
+    /// When transfers are queued, higher values start first.
     #[serde(default)]
     pub priority: i8,
     /// The seed.
@@ -278,15 +278,15 @@ pub struct NodeEntry {
     pub data_address: String,
     /// Its own HTTP address.
     pub http_address: String,
-    /// `tcp`, `rdma`; `rdma-off:memlock` and the like where it has a device that cannot be used. As the node said last
-    /// (leader only, else as registered).
+    /// `tcp`, `rdma`, or a value such as `rdma-off:memlock` for a device that cannot be used. The leader shows the node's
+    /// last report, and other masters its registration.
     pub transports: Vec<String>,
-    /// What keeps a transport from being used, or from its best, each with what to do about it (leader only).
+    /// Problems that disable or slow a transport, each with its remedy. Only the leader reports them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub transport_problems: Vec<String>,
     /// E.g. `rack`, `zone`.
     pub labels: BTreeMap<String, String>,
-    /// Counts up when the node comes back with another disk.
+    /// Increases when the node returns with another disk.
     pub incarnation: u64,
     /// Its software's version.
     pub version: String,
@@ -296,8 +296,8 @@ pub struct NodeEntry {
     pub free_bytes: u64,
     /// Model versions staged there.
     pub staged_models: u64,
-    /// Model versions that it fetches at once at most, as it said to the leader; none: it has no such limit, or who
-    /// answers does not know it.
+    /// The most model versions that the node fetches concurrently. Absent if it has no limit, or if the responding master
+    /// does not know it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_transfers: Option<u32>,
     /// RFC 3339: since when it has this status.
@@ -337,7 +337,7 @@ pub struct ModelView {
     pub generation: u64,
     /// Hex.
     pub manifest_digest: String,
-    /// Whether its content is proven and fixed.
+    /// Whether its root digest is committed, so that its content cannot change.
     pub sealed: bool,
     /// Hex, once sealed.
     pub root: Option<String>,
@@ -351,14 +351,14 @@ pub struct ModelView {
     pub files: u64,
     /// Objects.
     pub objects: u64,
-    /// Where it is, or is going to.
+    /// The nodes that have it or are receiving it.
     pub placements: Vec<ModelPlacementView>,
 }
 
-/// Where a model version is.
+/// A model version on one node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ModelPlacementView {
-    /// Where.
+    /// The node.
     pub node_id: NodeId,
     /// Its state.
     pub state: PlacementState,
