@@ -351,6 +351,8 @@ impl JobSeen {
             })
             .collect();
         rest.waiting_for = None; // of what other jobs do: see Answer::waiting_for
+        // The HTTP handler adds these, so a replayed state lacks them.
+        (rest.transfer, rest.origin, rest.waiting) = Default::default();
         rest.progress.bytes_staged = 0;
         rest.progress.bytes_per_second = 0;
         for task in &mut rest.tasks {
