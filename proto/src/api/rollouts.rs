@@ -12,8 +12,6 @@ use utoipa::{
     openapi::{ObjectBuilder, OneOfBuilder, RefOr, Schema, Type},
 };
 
-/// The cluster version that introduces [`MinReady`], held updates and cordons.
-pub const ROLLOUT_CLUSTER_VERSION: u32 = 10;
 /// Starts a source that names a staged version: `model://ID@REVISION`, optionally with `?format=F&provider=P`.
 pub const MODEL_SCHEME: &str = "model://";
 /// Starts a source that names the current version of a pin: `pin://NAME`.
