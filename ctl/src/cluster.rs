@@ -1,16 +1,21 @@
 //! `cluster …`: the masters.
 
+mod args;
+
+pub(crate) use args::ClusterCommand;
+
 use crate::{
     api::Api,
-    cli::{ClusterCommand, Format, OutputArgs, SnapshotCommand},
     error::Failure,
-    output,
+    options::{Globals, Group},
+    output::{self, Format},
 };
+use args::SnapshotCommand;
 use mooncake_api_client::Error;
 use mooncake_proto::{
     api::{
-        ALIVE_WITHIN, AddMember, ClusterHealth, ClusterReport, ClusterStatus, MemberView, MembershipAnswer,
-        ProblemCode, SetAddress, TOLERANCE_SILENCE, TransferLeadership,
+        ALIVE_WITHIN, AddMember, ClusterReport, ClusterStatus, MemberView, MembershipAnswer, ProblemCode,
+        SetAddress, TransferLeadership,
     },
     backup::{self, BackupInfo},
 };
@@ -32,16 +37,18 @@ const PROMOTE_INTERVAL: Duration = Duration::from_secs(1);
 /// The least time between two remarks about how far it is.
 const REMARK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Runs a command of this group.
-pub async fn run(
-    command: &ClusterCommand,
-    api: impl Fn() -> Result<Api, Failure>,
-    json: bool,
-) -> Result<(), Failure> {
-    let format = |args: &OutputArgs| if json { Format::Json } else { args.output };
+pub(crate) async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<(), Failure> {
+    let (api, format) = (|| cli.api(), |args| cli.format(args));
+    let Some(command) = &group.command else {
+        return print_status(&api()?, format(&group.output), false, None).await;
+    };
     match command {
-        ClusterCommand::Status(args) => print_status(&api()?, format(args), false, None).await,
-        ClusterCommand::Health { check, output } => print_status(&api()?, format(output), *check, None).await,
+        ClusterCommand::Status {
+            check,
+            output,
+            min_tolerance,
+        } => print_status(&api()?, format(output), *check, *min_tolerance).await,
+        ClusterCommand::Drill(args) => crate::drill::run(cli, args).await,
         ClusterCommand::SetAddress {
             id,
             rpc_address,
@@ -104,10 +111,10 @@ pub async fn run(
             output::print(format(output), &answer, output::membership);
             Ok(())
         }
-        ClusterCommand::Snapshot(SnapshotCommand::Save { file, stale, output }) => {
-            let info = unless_interrupted(save(&api()?, file, *stale)).await?;
-            eprintln!("mooncakectl: wrote {}", file.display());
-            output::print(format(output), &info, output::backup);
+        ClusterCommand::Snapshot(SnapshotCommand::Save(args)) | ClusterCommand::Backup(args) => {
+            let info = unless_interrupted(save(&api()?, &args.file, args.stale)).await?;
+            eprintln!("mooncakectl: wrote {}", args.file.display());
+            output::print(format(&args.output), &info, output::backup);
             Ok(())
         }
         ClusterCommand::Snapshot(SnapshotCommand::Status { file, output }) => {
@@ -117,7 +124,7 @@ pub async fn run(
     }
 }
 
-pub(crate) async fn print_status(
+async fn print_status(
     api: &Api,
     format: Format,
     check: bool,
@@ -125,14 +132,14 @@ pub(crate) async fn print_status(
 ) -> Result<(), Failure> {
     let local = api.cluster().await?;
     let confirmed = match min_tolerance {
-        Some(_) => confirmed_tolerance(api).await.ok(),
+        Some(_) => api.confirmed_tolerance().await.ok(),
         None => None,
     };
     let (tolerance, mut report) = match confirmed {
         Some((tolerance, report)) => (Some(tolerance), report),
         None => (None, best_report(api, local, check).await),
     };
-    report.failure_tolerance = tolerance.or(report.tolerance());
+    report.failure_tolerance = tolerance.or(report.failure_tolerance);
     output::print(format, &report, output::cluster_report);
     if tolerance < min_tolerance {
         return Err(Failure::Job(match tolerance {
@@ -147,52 +154,36 @@ pub(crate) async fn print_status(
     }
     match report.problems.iter().find(|problem| problem.code.is_sickness()) {
         Some(problem) => Err(Failure::Job(problem.cause.clone())),
-        None if report.health.has_quorum == Some(true) => Ok(()),
+        None if report.has_quorum == Some(true) => Ok(()),
         None => Err(Failure::Job(format!(
             "master {} cannot confirm a quorum",
-            report.health.status.served_by
+            report.status.served_by
         ))),
     }
 }
 
-/// The failure tolerance and the leader's view. It looks twice, because a master that has just stopped still counts.
-pub(crate) async fn confirmed_tolerance(api: &Api) -> Result<(u32, ClusterReport), Failure> {
-    let of = |report: &ClusterReport| report.tolerance().unwrap_or(0);
-    let (mut earlier, mut report) = (0, api.members().await?);
-    // A new leader has yet to hear from the others, so a tolerance that is rising gets one more look.
-    for _ in 0..2 {
-        earlier = of(&report);
-        tokio::time::sleep(TOLERANCE_SILENCE).await;
-        report = api.members().await?;
-        if of(&report) <= earlier {
-            break;
-        }
-    }
-    // The read proves it, even on masters too old to report it.
-    report.health.has_quorum = Some(true);
-    Ok((earlier.min(of(&report)), report))
-}
-
 /// The leader's view if there is one, otherwise the endpoint's own. With `confirm`, a quorum must respond now.
 async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> ClusterReport {
-    let ClusterHealth { status, has_quorum } = &local.health;
+    let ClusterReport {
+        status, has_quorum, ..
+    } = &local;
     let is_best_view =
         status.leader_id.is_none_or(|leader| leader == status.served_by) && local.problems.is_empty();
     if *has_quorum == Some(false) || (is_best_view && !confirm) {
         return local;
     }
-    // A linearizable read proves a quorum, even on masters too old to report one.
+    // A linearizable read proves a quorum.
     match api.members().await {
         Ok(mut report) => {
-            report.health.has_quorum = Some(true);
-            // An older leader reports none, and no leader knows of a follower's rival.
+            report.has_quorum = Some(true);
+            // A leader does not know of a follower's rival.
             if report.problems.is_empty() {
                 report.problems = local.problems;
             }
             report
         }
         Err(_) if confirm => {
-            local.health.has_quorum = Some(false);
+            local.has_quorum = Some(false);
             local
         }
         // The failed read may have taken a while.
@@ -202,7 +193,7 @@ async fn best_report(api: &Api, mut local: ClusterReport, confirm: bool) -> Clus
 
 /// As the leader knows it.
 async fn members(api: &Api) -> Result<ClusterStatus, Failure> {
-    Ok(api.members().await?.health.status)
+    Ok(api.members().await?.status)
 }
 
 async fn add(api: &Api, rpc_address: &str, id: Option<u64>) -> Result<MembershipAnswer, Failure> {

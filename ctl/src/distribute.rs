@@ -1,23 +1,23 @@
 //! `distribute`: creates a job from a source URL, a local path or a manifest.
 
+mod args;
 mod document;
-mod dry_run;
 pub(crate) mod targets;
+
+pub(crate) use args::{DistributeArgs, EXAMPLES};
 
 use crate::{
     api::Api,
-    cli::{DistributeArgs, FilterArgs, Format, ModelArgs},
     error::Failure,
-    manifest, models, output,
+    manifest, models,
+    options::{FilterArgs, ModelArgs},
+    output::{self, Format},
     signature::{self, Detached},
     watch,
 };
 use mooncake_model_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
 use mooncake_proto::{
-    api::{
-        ChosenBy, CreateJobRequest, JobPolicy, MODEL_SCHEME, ManifestJob, ManifestSpec, ProblemCode,
-        SourceJob, Warning,
-    },
+    api::{ChosenBy, JobPolicy, MODEL_SCHEME, ManifestJob, ManifestSpec, ProblemCode, SourceJob, Warning},
     ids::{JobId, ModelRef, NodeId},
     manifest::SIGNATURE_FILE,
 };
@@ -36,7 +36,7 @@ pub(crate) struct Input<'a> {
 
 impl Input<'_> {
     /// The URL for a node to list or of a staged version, or `None` for a local path.
-    pub async fn url(&self, api: &Api) -> Result<Option<String>, Failure> {
+    pub(crate) async fn url(&self, api: &Api) -> Result<Option<String>, Failure> {
         let Some(text) = self.what.to_str().filter(|_| !self.what.exists()).map(str::trim) else {
             return Ok(None);
         };
@@ -72,7 +72,7 @@ impl Input<'_> {
     }
 
     /// The manifest of a local path and the warnings about its files, or the manifest in a JSON document.
-    pub async fn manifest(&self, api: &Api) -> Result<(Option<ManifestSpec>, Vec<Warning>), Failure> {
+    pub(crate) async fn manifest(&self, api: &Api) -> Result<(Option<ManifestSpec>, Vec<Warning>), Failure> {
         if !document::is_document(self.what)? {
             let (manifest, warnings) = hash_local(api, self).await?;
             return Ok((Some(manifest), warnings));
@@ -82,19 +82,14 @@ impl Input<'_> {
     }
 }
 
-pub async fn run(
-    api: &Api,
-    args: &DistributeArgs,
-    (weights, base, signature): (Option<&Weights>, Option<&str>, Option<&Path>),
-    format: Format,
-) -> Result<(), Failure> {
-    let signature = signature.map(Detached::read).transpose()?;
-    let base = models::find_base(api, base).await?;
+pub(crate) async fn run(api: &Api, args: &DistributeArgs, format: Format) -> Result<(), Failure> {
+    let signature = args.signature.as_deref().map(Detached::read).transpose()?;
+    let base = models::find_base(api, args.base.as_deref()).await?;
     let input = Input {
         what: &args.what,
         model: &args.model,
         filter: &args.filter,
-        weights,
+        weights: args.weights.as_ref(),
         signature: signature.as_ref(),
         dry_run: args.dry_run,
     };
@@ -152,7 +147,7 @@ async fn from_path(
     format: Format,
 ) -> Result<(), Failure> {
     let is_document = document::is_document(&args.what)?;
-    let mut request = CreateJobRequest::default();
+    let mut request = ManifestJob::default();
     if is_document {
         reject_local_options(input)?;
         request = document::read(api, input).await?;
@@ -181,11 +176,6 @@ async fn from_path(
     request.job_id = Some(id.to_string());
     request.policy = policy(args.max_attempts, args.deadline, request.policy);
     request.priority = args.priority.or(request.priority);
-    if args.dry_run && !api.supports_dry_runs().await? {
-        output::print(format, &dry_run::preview_locally(request)?, output::preview);
-        return Ok(());
-    }
-    let mut request = ManifestJob::from(request);
     request.chosen_by = Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default());
     request.incomplete = warnings
         .iter()
@@ -228,7 +218,7 @@ pub(crate) fn policy(
 pub(crate) async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
     let is_signed = args.signature.is_none()
         && args.what.join(SIGNATURE_FILE).is_file()
-        && api.requires_signatures().await?;
+        && api.fleet().await?.requires_signatures;
     let filter = args.filter(args.filter)?.with_signature(is_signed);
     let mut tree = manifest::list(args.what, filter.clone(), args.model)?;
     let mut existing = None;

@@ -9,13 +9,12 @@ mod verdict;
 
 use crate::{
     api::Api,
-    cli::{Globals, OutputArgs},
-    cluster::confirmed_tolerance,
     error::Failure,
+    options::{Globals, OutputArgs},
     output::{self, note},
 };
 use fault::Fault;
-use mooncake_proto::api::{ClusterReport, MemberView, NodeStatus, Role, TransferLeadership};
+use mooncake_proto::api::{ClusterReport, MemberView, Role, TransferLeadership};
 use mooncake_runtime::{process::Signals, units::positive_duration};
 use staging::Staging;
 use std::{
@@ -108,7 +107,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
         ));
     }
     let api = cli.api()?;
-    if api.whoami().await?.who.role != Role::Admin {
+    if api.whoami().await?.role != Role::Admin {
         return Err(Failure::usage(
             "a drill needs an admin token. Pass one with --token-file",
         ));
@@ -119,10 +118,10 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
             .fault
             .as_ref()
             .map_or("transfer leadership".into(), |command| format!("run `{command}`"));
-        let (id, rounds) = (&cluster.health.status.cluster_id, args.rounds);
+        let (id, rounds) = (&cluster.status.cluster_id, args.rounds);
         let question =
             format!("In each of {rounds} round(s), the drill will {action} on the cluster {id}. Continue?");
-        if !output::confirm(&mooncake_proto::text::escape(&question), "Pass --yes")? {
+        if !crate::prompt::confirm(&mooncake_proto::text::escape(&question), "Pass --yes")? {
             return Err(Failure::usage("the drill was not started"));
         }
     }
@@ -170,7 +169,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
 
 /// The leader's view, if the cluster can lose a master.
 async fn check_safe(api: &Api) -> Result<ClusterReport, Failure> {
-    match confirmed_tolerance(api).await? {
+    match api.confirmed_tolerance().await? {
         (0, _) => Err(Failure::usage(
             "the cluster cannot lose a master now, so a drill could stop it. It needs three healthy voters: see `mooncakectl cluster status`",
         )),
@@ -242,11 +241,11 @@ impl Drill<'_> {
         }
         sleep(CALM).await;
         let before = check_safe(self.api).await?;
-        let nodes_before = self.count_nodes(&before).await?;
+        let nodes_before = before.connected_nodes.unwrap_or(0);
         traffic
             .check_works()
             .map_err(|why| Failure::usage(format!("requests fail even without a fault: {why}")))?;
-        let status = &before.health.status;
+        let status = &before.status;
         let leader = status.members.iter().find(|member| member.id == status.served_by);
         let leader: &MemberView =
             leader.ok_or_else(|| Failure::usage("the leader is being removed. Try again"))?;
@@ -269,15 +268,15 @@ impl Drill<'_> {
         let (injected, ()) = tokio::join!(inject, self.watch(status.term, began, &is_injected, &mut events));
         events.command_error = injected.and(self.fault.heal().await).err();
 
-        let (healed, tolerance) = (Instant::now(), before.tolerance());
+        let (healed, tolerance) = (Instant::now(), before.failure_tolerance);
         while events.recovered_after.is_none() && healed.elapsed() < self.args.limits.max_recovery {
             if let Ok(report) = self.poller.members().await {
                 // The endpoint may have shown no leader during the fault.
-                let now = &report.health.status;
+                let now = &report.status;
                 events.successor = events
                     .successor
                     .or((now.term > status.term).then_some(now.served_by));
-                events.recovered_after = (report.tolerance() >= tolerance).then(|| healed.elapsed());
+                events.recovered_after = (report.failure_tolerance >= tolerance).then(|| healed.elapsed());
             }
             sleep(POLL).await;
         }
@@ -291,18 +290,18 @@ impl Drill<'_> {
         let mut elected = None;
         loop {
             if let Ok(report) = self.poller.members().await
-                && report.health.status.term > term
+                && report.status.term > term
             {
-                events.successor = Some(report.health.status.served_by);
+                events.successor = Some(report.status.served_by);
                 events.cut_off =
                     Vec::from_iter(report.cut_off_nodes.iter().map(|node| node.node_id.to_string()));
                 let elected = *elected.get_or_insert_with(Instant::now);
-                // Nodes that leave later are not the failover's fault, but an older leader notices a missing one late.
-                let is_settled = events.reconnected_after.is_some() && report.connected_nodes.is_some();
-                if !is_settled && let Ok(count) = self.count_nodes(&report).await {
+                // Nodes that leave later are not the failover's fault.
+                if events.reconnected_after.is_none()
+                    && let Some(count) = report.connected_nodes
+                {
                     events.nodes_after = Some(count);
-                    events.reconnected_after = (count >= events.nodes_before)
-                        .then(|| events.reconnected_after.unwrap_or(elected.elapsed()));
+                    events.reconnected_after = (count >= events.nodes_before).then(|| elected.elapsed());
                 }
             }
             let awaits_nodes = events.reconnected_after.is_none()
@@ -315,15 +314,6 @@ impl Drill<'_> {
             }
             sleep(POLL).await;
         }
-    }
-
-    /// An older leader does not report its sessions, and lists a missing node as up for a few seconds.
-    async fn count_nodes(&self, report: &ClusterReport) -> Result<u64, Failure> {
-        if let Some(count) = report.connected_nodes {
-            return Ok(count);
-        }
-        let nodes = self.poller.nodes().await?.nodes;
-        Ok(nodes.iter().filter(|node| node.status == NodeStatus::Up).count() as u64)
     }
 
     /// Returns what could not be undone, each with what to do.

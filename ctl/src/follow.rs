@@ -14,8 +14,8 @@ mod version;
 
 use crate::{
     api::Api,
-    cli::Globals,
     error::Failure,
+    options::Globals,
     output::{note, waiting::without_digits},
     wait::{self, Source},
 };
@@ -54,7 +54,7 @@ const FAREWELL_TIMEOUT: Duration = Duration::from_secs(1);
 const REFUSAL_PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Load each new version of a pin into an engine on this node, or print it
     #[command(after_help = "\
 Examples:
@@ -72,7 +72,7 @@ needing a restart.")]
 #[derive(Debug, clap::Args)]
 #[command(group(clap::ArgGroup::new("server").args(["sglang", "vllm"])))]
 #[command(group(clap::ArgGroup::new("engine").args(["sglang", "vllm", "exec"]).multiple(true)))]
-pub struct FollowArgs {
+pub(crate) struct FollowArgs {
     /// Pin name
     #[arg(value_parser = parse_pin_name)]
     pin: String,
@@ -99,7 +99,7 @@ pub struct FollowArgs {
     #[arg(long, value_name = "CHECK,...", value_delimiter = ',', requires = "engine")]
     ignore: Vec<profile::Check>,
     /// The engine's nodes, which must all have a version before it reloads [default: all of the pin's, unless the server says that it has one]
-    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = crate::cli::parse_node, requires = "engine")]
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = crate::options::parse_node, requires = "engine")]
     spans: Vec<NodeId>,
     /// Longest time for loading one version, and for the engine's start
     #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = units::positive_duration)]
@@ -133,7 +133,7 @@ fn parse_server(text: &str) -> Result<Url, String> {
     Ok(url)
 }
 
-pub async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Result<(), Failure> {
     let node = || wait::connect(cli, args.node.as_ref());
     let source = match &args.root {
         Some(root) => Source::Root(std::path::absolute(root).map_err(Failure::usage)?),
@@ -346,7 +346,7 @@ async fn report(
                     Error::Unreachable(errors) => errors.join("; "),
                     other => Failure::from(other).to_string(),
                 };
-                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node-url, and that it runs 0.3.0 or later", escape(&cause))
+                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node-url", escape(&cause))
             }));
         }
         // A node that has restarted knows no engine until it hears of it.

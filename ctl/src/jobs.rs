@@ -1,9 +1,13 @@
 //! `jobs …`.
 
+mod args;
+
+pub(crate) use args::JobsCommand;
+
 use crate::{
     api::Api,
-    cli::{Globals, JobsCommand},
     error::Failure,
+    options::Globals,
     output::{self, names, note},
     watch,
 };
@@ -20,7 +24,7 @@ const MAX_SEARCHED: u32 = 1000;
 /// A pipeline's own id, such as `1`, would too easily be the start of a UUID.
 const MIN_PREFIX_CHARS: usize = 4;
 
-pub async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
     let api = &cli.api()?;
     match command {
         JobsCommand::List {
@@ -30,9 +34,12 @@ pub async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Failure> {
             limit,
             output,
         } => {
-            let mut filter = JobFilter::default();
-            (filter.status, filter.node, filter.model_id) =
-                (*status, node.as_ref().map(ToString::to_string), model_id.clone());
+            let mut filter = JobFilter {
+                status: *status,
+                node: node.as_ref().map(ToString::to_string),
+                model_id: model_id.clone(),
+                id_prefix: None,
+            };
             let mut page = api.jobs(&filter, *limit).await?;
             // It may be a name as other commands print it.
             if let Some(text) = model_id.as_ref().filter(|_| page.jobs.is_empty())
@@ -83,17 +90,21 @@ async fn with_id<T>(
         Err(error) if error.is(ProblemCode::JobNotFound) && given.as_str().len() >= MIN_PREFIX_CHARS => error,
         other => return Ok(other?),
     };
-    let mut found = api.jobs_with_prefix(given.as_str(), MAX_SEARCHED).await?;
-    found.jobs.retain(|entry| entry.job.job_id.is_uuid());
+    let filter = JobFilter {
+        id_prefix: Some(given.to_string()),
+        ..JobFilter::default()
+    };
+    let mut found = api.jobs(&filter, MAX_SEARCHED).await?;
+    found.jobs.retain(|entry| entry.job_id.is_uuid());
     match &found.jobs[..] {
         [] => Err(not_found.into()),
         [only] if found.next_page_token.is_none() => {
-            note(format!("{given} is short for job {}", only.job.job_id));
-            Ok(request(&only.job.job_id).await?)
+            note(format!("{given} is short for job {}", only.job_id));
+            Ok(request(&only.job_id).await?)
         }
         several => Err(Failure::usage(format!(
             "several job ids start with {given}: {}{}. Give more of the id",
-            names(several.iter().take(MAX_CANDIDATES).map(|entry| &entry.job.job_id)),
+            names(several.iter().take(MAX_CANDIDATES).map(|entry| &entry.job_id)),
             if several.len() > MAX_CANDIDATES {
                 ", ..."
             } else {

@@ -2,10 +2,10 @@
 
 use crate::{
     api::Api,
-    cli::{Format, parse_label, parse_node},
     error::Failure,
+    options::{parse_label, parse_node},
     output::{
-        self, note,
+        self, Format, note,
         table::{cell, render, table},
     },
 };
@@ -17,7 +17,7 @@ use mooncake_proto::{
 };
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Keep new models off a node, without moving any
     Cordon {
         /// Node id, as HOST:PORT
@@ -42,7 +42,7 @@ Examples:
 
 Pins follow the change. These labels override the client's --label, and last until the node is removed or returns \
 with a new disk.")]
-pub struct LabelArgs {
+pub(crate) struct LabelArgs {
     /// Node id, as HOST:PORT
     #[arg(value_parser = parse_node)]
     node: NodeId,
@@ -93,7 +93,11 @@ async fn label(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failur
 }
 
 async fn cordon(api: &Api, node: &NodeId, cordoned: bool, format: Format) -> Result<(), Failure> {
-    let labels = api.set_cordon(node, cordoned).await?;
+    let request = LabelNode {
+        assigned: [(CORDONED.into(), cordoned.then(|| "true".into()))].into(),
+        managed: None,
+    };
+    let labels = api.label_node(node, &request).await?;
     if is_cordoned(&labels.labels) != cordoned {
         let origin = origin(&labels, CORDONED);
         return Err(Failure::usage(format!(

@@ -3,14 +3,16 @@
 //! A file that changes while it is hashed is an error. The seed detects later changes by their checksums.
 
 use crate::{
-    cli::{FilterArgs, ModelArgs},
+    atomic_file,
     digest_cache::{DigestCache, fingerprint},
     error::Failure,
+    options::{FilterArgs, ModelArgs},
     output,
 };
+use clap::Subcommand;
 use mooncake_model_files::{Entry, Filter, LocalFile, Tree, derive_revision};
 use mooncake_proto::{
-    api::{CreateJobRequest, ManifestSpec, ModelSpec},
+    api::{ManifestJob, ManifestSpec, ModelSpec},
     digest::Digest,
     manifest::{ValidateOptions, validate},
 };
@@ -18,7 +20,7 @@ use rayon::prelude::*;
 use std::{
     fs::{self, File, Metadata},
     io::Read,
-    path::Path,
+    path::{Path, PathBuf},
     time::SystemTime,
 };
 use url::Url;
@@ -26,13 +28,55 @@ use url::Url;
 /// Read buffer per hashing thread.
 const READ_BYTES: usize = 256 << 10;
 
-/// Hashes `folder`, with a progress bar on a terminal. Warnings go to standard error.
-pub fn create(folder: &Path, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
-    create_filtered(folder, args, &FilterArgs::default())
+/// `manifest …`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum ManifestCommand {
+    /// Hash a local directory or file and write its manifest
+    #[command(after_help = "\
+Examples:
+  mooncakectl manifest create /models/llama -o llama.json
+  mooncakectl manifest create /models/llama --url-prefix https://store/llama --model-id meta/llama --revision r1
+
+Subdirectories, dotfiles and empty files are included, and symbolic links are followed. Pass the result to \
+`mooncakectl distribute`, or use it as the `manifest` field of a create request.")]
+    Create {
+        /// Model directory or file
+        #[arg(value_name = "PATH")]
+        folder: PathBuf,
+        #[command(flatten)]
+        model: ModelArgs,
+        #[command(flatten)]
+        filter: FilterArgs,
+        /// Output file [default: standard output]
+        #[arg(short, long, value_name = "FILE")]
+        output: Option<PathBuf>,
+    },
 }
 
-/// Like [`create`], for the files that `filter` selects.
-pub fn create_filtered(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
+pub(crate) fn run(
+    ManifestCommand::Create {
+        folder,
+        model,
+        filter,
+        output,
+    }: &ManifestCommand,
+) -> Result<(), Failure> {
+    let spec = create(folder, model, filter)?;
+    let text = serde_json::to_string_pretty(&spec).expect("plain data always encodes") + "\n";
+    match output {
+        None => print!("{text}"),
+        Some(path) => {
+            atomic_file::write(path, &text, None)?;
+            let files = spec.files.as_ref().map_or(0, Vec::len);
+            let size = output::bytes(spec.total_size_bytes.unwrap_or_default());
+            eprintln!("wrote {}: {files} files, {size}", path.display());
+        }
+    }
+    Ok(())
+}
+
+/// Hashes the files that `filter` selects, with a progress bar on a terminal. Warnings go to standard error.
+pub(crate) fn create(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
     let tree = list(path, self::filter(filter)?, args)?;
     output::warn(&tree.warnings);
     hash_tree(&tree, args)
@@ -96,7 +140,7 @@ pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, F
 }
 
 /// The model's name as a request repeats it beside the manifest.
-pub fn model_of(spec: &ManifestSpec) -> ModelSpec {
+pub(crate) fn model_of(spec: &ManifestSpec) -> ModelSpec {
     ModelSpec {
         model_id: spec.model_id.clone(),
         revision: spec.revision.clone(),
@@ -170,12 +214,12 @@ fn url_of(file: &LocalFile, prefix: Option<&Url>) -> Result<String, Failure> {
 /// Validates `spec` as a master would, and returns its manifest digest.
 pub(crate) fn check(spec: &ManifestSpec) -> Result<Digest, Failure> {
     let anyone = "node:1".to_owned();
-    let request = CreateJobRequest {
+    let request = ManifestJob {
         model: Some(model_of(spec)),
         manifest: Some(spec.clone()),
         seed_node_id: Some(anyone.clone()),
         target_nodes: Some(vec![anyone]),
-        ..CreateJobRequest::default()
+        ..ManifestJob::default()
     };
     validate(
         request,
@@ -221,7 +265,7 @@ mod tests {
     #[test]
     fn everything_in_the_folder_is_in_the_manifest() {
         let (_dir, root) = folder();
-        let spec = create(&root, &ModelArgs::default()).unwrap();
+        let spec = create(&root, &ModelArgs::default(), &FilterArgs::default()).unwrap();
         assert_eq!(
             paths(&spec),
             [
@@ -252,7 +296,12 @@ mod tests {
     #[test]
     fn the_revision_is_the_content() {
         let (_dir, root) = folder();
-        let revision = |root: &Path| create(root, &ModelArgs::default()).unwrap().revision.unwrap();
+        let revision = |root: &Path| {
+            create(root, &ModelArgs::default(), &FilterArgs::default())
+                .unwrap()
+                .revision
+                .unwrap()
+        };
         let first = revision(&root);
         assert_eq!(first, "347de41d1d50", "as in earlier releases");
         let moved = root.with_file_name("elsewhere");
@@ -271,7 +320,7 @@ mod tests {
             chunk_size: Some(1000),
             ..ModelArgs::default()
         };
-        let spec = create(&root, &args).unwrap();
+        let spec = create(&root, &args, &FilterArgs::default()).unwrap();
         let files = spec.files.as_ref().unwrap();
         let url = files[4].download_url.as_deref();
         assert_eq!(
@@ -288,7 +337,7 @@ mod tests {
         let blob = dir.path().join("blob");
         fs::write(&blob, "linked").unwrap();
         symlink(&blob, root.join("link.bin")).unwrap();
-        let spec = create(&root, &ModelArgs::default()).unwrap();
+        let spec = create(&root, &ModelArgs::default(), &FilterArgs::default()).unwrap();
         let link = spec
             .files
             .unwrap()
@@ -302,7 +351,7 @@ mod tests {
         );
         symlink("nowhere", root.join("broken")).unwrap();
         assert!(
-            create(&root, &ModelArgs::default())
+            create(&root, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap_err()
                 .to_string()
                 .contains("broken")
@@ -310,7 +359,7 @@ mod tests {
         fs::remove_file(root.join("broken")).unwrap();
         symlink(&root, root.join("loop")).unwrap();
         assert!(
-            create(&root, &ModelArgs::default())
+            create(&root, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap_err()
                 .to_string()
                 .contains("loop")
@@ -321,13 +370,17 @@ mod tests {
     fn folders_that_are_none() {
         let (dir, root) = folder();
         assert!(matches!(
-            create(&dir.path().join("missing"), &ModelArgs::default()),
+            create(
+                &dir.path().join("missing"),
+                &ModelArgs::default(),
+                &FilterArgs::default()
+            ),
             Err(Failure::Usage(_))
         ));
         let empty = dir.path().join("nothing");
         fs::create_dir(&empty).unwrap();
         assert!(
-            create(&empty, &ModelArgs::default())
+            create(&empty, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap_err()
                 .to_string()
                 .contains("holds no file")
@@ -335,7 +388,7 @@ mod tests {
         let control = root.join("bell\u{7}");
         fs::write(&control, "x").unwrap();
         assert!(
-            create(&root, &ModelArgs::default())
+            create(&root, &ModelArgs::default(), &FilterArgs::default())
                 .unwrap_err()
                 .to_string()
                 .contains("control character")

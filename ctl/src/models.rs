@@ -1,18 +1,20 @@
 //! `models …`.
 
+mod args;
 mod name;
 
-pub use name::find_base;
+pub(crate) use args::{ModelName, ModelsCommand};
+pub(crate) use name::find_base;
 
 pub(crate) use name::{find_id, note_pending_source, pin_name, plain_name, source_of, staged_source};
 
 use crate::{
     api::Api,
-    cli::{DeleteArgs, Format, ModelsCommand},
     error::Failure,
-    output::{self, names, note},
+    output::{self, Format, names, note},
     watch,
 };
+use args::DeleteArgs;
 use mooncake_proto::{
     api::{DeleteModel, ModelDeleted, ModelDetails, NodeStatus, ProblemCode, VerifyModel},
     ids::{JobId, ModelRef, NodeId},
@@ -22,22 +24,18 @@ use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
+pub(crate) async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
     match command {
-        None | Some(ModelsCommand::List) => {
+        None | Some(ModelsCommand::List { node: None }) => {
             output::print(format, &api.models(None).await?, output::model_list)
         }
-        Some(ModelsCommand::ListMatching(filter)) => {
-            let list = match &filter.node {
-                Some(node) => api.models_on(&api.node(node).await?.node_id).await?,
-                None => api.models(None).await?,
-            };
+        Some(ModelsCommand::List { node: Some(node) }) => {
+            let list = api.models_on(&api.node(node).await?.node_id).await?;
             output::print(format, &list, output::model_list)
         }
         Some(ModelsCommand::Get(name)) => {
             let view = resolve(api, name, Purpose::Read).await?;
             let details = api.model_details(&view.model_ref).await?;
-            let details = details.unwrap_or_else(|| ModelDetails::new(view, Vec::new()));
             output::print(format, &details, output::model_details)
         }
         Some(ModelsCommand::Verify { name, on, job }) => {
@@ -65,7 +63,7 @@ pub async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> 
 
 /// A node that lags behind its pin links a version that the pin no longer keeps. This is advisory.
 async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
-    let Ok(Some(ModelDetails { copies, .. })) = api.model_details(&plan.model_ref).await else {
+    let Ok(ModelDetails { copies, .. }) = api.model_details(&plan.model_ref).await else {
         return;
     };
     let linked = copies.iter().filter(|copy| {
@@ -87,7 +85,10 @@ async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
 /// A sentence for each pin that keeps the version only for rollback.
 async fn release_advice(api: &Api, model: &ModelRef) -> String {
     let pins = api.pins().await.map(|list| list.pins).unwrap_or_default();
-    let pins = pins.iter().filter(|pin| pin.wanted().model_ref != *model);
+    let pins = pins
+        .iter()
+        .map(|details| &details.pin)
+        .filter(|pin| pin.wanted().model_ref != *model);
     String::from_iter(pins.filter_map(|pin| {
         let newer = 1 + pin.previous.iter().position(|old| old.model_ref == *model)?;
         let keep = pin.settings.keep.map_or(newer, |keep| newer.min(keep as usize));
@@ -167,7 +168,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
 
 fn confirm(plan: &ModelDeleted) -> Result<(), Failure> {
     let question = format!("{}\nDelete?", output::deleted(plan));
-    match output::confirm(&question, "Pass --yes, or --dry-run to preview")? {
+    match crate::prompt::confirm(&question, "Pass --yes, or --dry-run to preview")? {
         true => Ok(()),
         false => Err(Failure::usage("nothing was deleted")),
     }

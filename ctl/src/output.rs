@@ -9,18 +9,17 @@ pub(crate) mod waiting;
 
 pub(crate) use lifecycle::model_details;
 pub(crate) use lifecycle::refs;
-pub use lifecycle::{deleted, deletions, drain, model, preview};
+pub(crate) use lifecycle::{deleted, deletions, drain, preview};
 pub(crate) use node::{NodeDetails, node_details};
 
-pub use mooncake_proto::text::bytes;
+pub(crate) use mooncake_proto::text::bytes;
 
-use crate::{cli::Format, error::Failure};
+use clap::ValueEnum;
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use mooncake_proto::api::{
-    ClusterHealth, ClusterReport, ClusterStatus, JobDetails, JobEntry, JobKind, JobList, JobOrigin, JobPage,
-    JobSnapshot, JobStatus, MembershipAnswer, ModelList, NodeList, NodeStatus, PlacementState, Transfer,
-    Warning,
+    ClusterReport, ClusterStatus, JobDetails, JobEntry, JobKind, JobList, JobStatus, MembershipAnswer,
+    ModelList, NodeList, NodeStatus, PlacementState, Transfer, Warning,
 };
 use mooncake_proto::{
     backup::BackupInfo,
@@ -31,8 +30,17 @@ use serde::Serialize;
 use std::{collections::BTreeMap, fmt::Display, io::IsTerminal};
 use table::{cell, render, table};
 
+/// Which format standard output has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    /// Human-readable tables
+    Table,
+    /// The API response
+    Json,
+}
+
 /// A reader that has seen enough (`mooncakectl … | head`) ends this program silently, as it ends others.
-pub fn die_on_closed_pipe() {
+pub(crate) fn die_on_closed_pipe() {
     std::panic::set_hook({
         let usual = std::panic::take_hook();
         Box::new(move |info| {
@@ -54,7 +62,7 @@ fn is_dumb_terminal() -> bool {
 }
 
 /// Red where standard error is a terminal.
-pub fn red_on_stderr(text: &str) -> String {
+pub(crate) fn red_on_stderr(text: &str) -> String {
     if std::io::stderr().is_terminal() && !no_color() {
         format!("\x1b[31;1m{text}\x1b[0m")
     } else {
@@ -63,12 +71,12 @@ pub fn red_on_stderr(text: &str) -> String {
 }
 
 /// Whether somebody looks at standard error.
-pub fn is_live() -> bool {
+pub(crate) fn is_live() -> bool {
     std::io::stderr().is_terminal() && !is_dumb_terminal()
 }
 
 /// A bar over bytes; hidden where nobody looks.
-pub fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
+pub(crate) fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
     let bar = ProgressBar::with_draw_target(Some(total), ProgressDrawTarget::stderr());
     let style = "{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta} left";
     bar.set_style(ProgressStyle::with_template(style).expect("a valid template"));
@@ -76,7 +84,7 @@ pub fn bytes_bar(total: u64, what: &'static str) -> ProgressBar {
 }
 
 /// Whole per cent, 100 only when everything is there.
-pub fn percent(done: u64, total: u64) -> u64 {
+pub(crate) fn percent(done: u64, total: u64) -> u64 {
     if total == 0 {
         100
     } else {
@@ -85,7 +93,7 @@ pub fn percent(done: u64, total: u64) -> u64 {
 }
 
 /// The lower-case name that JSON has.
-pub fn name(value: impl Serialize) -> String {
+pub(crate) fn name(value: impl Serialize) -> String {
     match serde_json::to_value(value) {
         Ok(serde_json::Value::String(name)) => name,
         other => format!("{other:?}"),
@@ -93,7 +101,7 @@ pub fn name(value: impl Serialize) -> String {
 }
 
 /// Prints `value` as JSON or as what `table` makes of it.
-pub fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) {
+pub(crate) fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) {
     let text = match format {
         Format::Json => {
             escape_json(&serde_json::to_string_pretty(value).expect("plain data always encodes")).into()
@@ -103,30 +111,9 @@ pub fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> 
     println!("{}", text.trim_end());
 }
 
-/// Writes a file so that it is there as a whole or not at all.
-pub fn write_file(path: &std::path::Path, text: &str) -> Result<(), Failure> {
-    crate::atomic_file::write(path, text, None)
-}
-
 /// Prints one escaped line on standard error.
 pub(crate) fn note(text: impl AsRef<str>) {
     eprintln!("mooncakectl: {}", escape(text.as_ref()));
-}
-
-/// Asks a yes-or-no question on the terminal. Without one, the error ends with `remedy`.
-pub(crate) fn confirm(question: &str, remedy: &str) -> Result<bool, Failure> {
-    if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(format!(
-            "cannot ask for confirmation without a terminal. {remedy}"
-        )));
-    }
-    eprint!("{question} [y/N] ");
-    let reply = std::io::stdin()
-        .lines()
-        .next()
-        .and_then(Result::ok)
-        .unwrap_or_default();
-    Ok(matches!(reply.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
 }
 
 pub(crate) fn warn(warnings: &[Warning]) {
@@ -194,19 +181,7 @@ fn shown(text: Option<&str>) -> &str {
     text.unwrap_or("-")
 }
 
-/// `jobs list`, without kinds, creators and reasons.
-pub fn job_list(list: &JobList) -> String {
-    let mut page = JobPage::default();
-    page.jobs.extend(
-        list.jobs
-            .iter()
-            .map(|job| JobEntry::new(job.clone(), JobOrigin::default(), None)),
-    );
-    page.next_page_token.clone_from(&list.next_page_token);
-    job_page(&page)
-}
-
-pub(crate) fn job_page(page: &JobPage) -> String {
+pub(crate) fn job_page(page: &JobList) -> String {
     match page.next_page_token {
         None if page.jobs.is_empty() => "no jobs".into(),
         None => job_table(&page.jobs),
@@ -218,11 +193,8 @@ fn job_table(jobs: &[JobEntry]) -> String {
     let mut t = table(&[
         "JOB", "STATUS", "PRIORITY", "MODEL", "STAGED", "BYTES", "CREATED", "KIND", "BY", "WAITING", "ERROR",
     ]);
-    for JobEntry {
-        job, origin, wait, ..
-    } in jobs
-    {
-        let p = &job.progress;
+    for job in jobs {
+        let (p, origin, wait) = (&job.progress, &job.origin, &job.wait);
         t.add_row(vec![
             cell(&job.job_id),
             job_cell(job.status),
@@ -241,8 +213,8 @@ fn job_table(jobs: &[JobEntry]) -> String {
 }
 
 /// A job that was just created.
-pub fn job(job: &JobSnapshot) -> String {
-    job_details(&JobDetails::new(job.clone(), None), true)
+pub(crate) fn job(job: &JobDetails) -> String {
+    job_details(job, true)
 }
 
 /// The bytes on the wire, if compression has saved any.
@@ -253,8 +225,8 @@ pub(crate) fn wire(transfer: &Transfer) -> Option<String> {
         .then(|| format!("{} for {} ({share:.1}%)", bytes(wire_bytes), bytes(content_bytes)))
 }
 
-pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
-    let (job, transfer, origin) = (&details.job, details.transfer.as_ref(), &details.origin);
+pub(crate) fn job_details(job: &JobDetails, with_error: bool) -> String {
+    let (transfer, origin) = (job.transfer.as_ref(), &job.origin);
     let p = &job.progress;
     let left = waiting::time_left(p).filter(|_| !job.status.is_terminal());
     let left = left.map_or(String::new(), |left| format!(", {left}"));
@@ -305,12 +277,11 @@ pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
     if with_error && let Some(error) = &job.last_error {
         text += &line("error", error);
     }
-    let reasons = waiting::lines(&details.waiting);
-    // Older masters give only `waiting_for`.
-    let reasons = reasons
-        .iter()
-        .chain(job.waiting_for.iter().filter(|_| details.waiting.is_empty()));
-    text.extend(reasons.map(|reason| line("waits", reason)));
+    text.extend(
+        waiting::lines(&job.waiting)
+            .iter()
+            .map(|reason| line("waits", reason)),
+    );
     text += &warning_lines(&job.warnings);
     let is_job_error = |error: &str| {
         let cause = error.trim_start_matches("seed failed: ");
@@ -348,7 +319,7 @@ pub(crate) fn job_details(details: &JobDetails, with_error: bool) -> String {
 }
 
 /// `nodes`.
-pub fn node_list(list: &NodeList) -> String {
+pub(crate) fn node_list(list: &NodeList) -> String {
     let mut t = table(&[
         "NODE",
         "STATUS",
@@ -361,7 +332,7 @@ pub fn node_list(list: &NodeList) -> String {
         "VERSION",
     ]);
     for node in &list.nodes {
-        let status = cell(mooncake_proto::api::NodeEntry::from(node.clone()).summary).fg(match node.status {
+        let status = cell(&node.summary).fg(match node.status {
             NodeStatus::Up => Color::Green,
             NodeStatus::Suspected => Color::Yellow,
             NodeStatus::Down => Color::Red,
@@ -417,7 +388,7 @@ fn transport_problems(list: &NodeList) -> String {
 }
 
 /// `models`.
-pub fn model_list(list: &ModelList) -> String {
+pub(crate) fn model_list(list: &ModelList) -> String {
     let mut t = table(&[
         "MODEL",
         "REVISION",
@@ -458,7 +429,7 @@ pub fn model_list(list: &ModelList) -> String {
 }
 
 /// `cluster status`.
-pub fn cluster(status: &ClusterStatus) -> String {
+pub(crate) fn cluster(status: &ClusterStatus) -> String {
     let leader = status
         .leader_id
         .map_or_else(|| "none".to_owned(), |id| id.to_string());
@@ -490,7 +461,7 @@ pub fn cluster(status: &ClusterStatus) -> String {
 
 /// `cluster status`, followed by each problem and its remedy.
 pub(crate) fn cluster_report(report: &ClusterReport) -> String {
-    let mut text = cluster_health(&report.health).trim_end().to_owned();
+    let mut text = cluster_health(report).trim_end().to_owned();
     match report.failure_tolerance {
         Some(0) => text += "\n\nFailure tolerance: 0. No voter can stop without costing the quorum.",
         Some(count) => text += &format!("\n\nFailure tolerance: {count}."),
@@ -504,7 +475,7 @@ pub(crate) fn cluster_report(report: &ClusterReport) -> String {
             escape(&problem.remedy)
         );
     }
-    let version = report.health.status.cluster_version;
+    let version = report.status.cluster_version;
     for hold in &report.version_holds {
         let (id, max) = (hold.id, hold.max_cluster_version);
         if max <= version {
@@ -527,16 +498,16 @@ pub(crate) fn cut_off_nodes(report: &ClusterReport) -> String {
     format!(
         "\n\nCUT OFF: these nodes are running and reach another master, but not the leader, master {}: {}.\n\
          Check the firewall and the route to its RPC port, or run `mooncakectl cluster transfer {}`.",
-        report.health.status.served_by,
+        report.status.served_by,
         escape(&names(report.cut_off_nodes.iter().map(|node| &node.node_id))),
         report.cut_off_nodes[0].reaches_master,
     )
 }
 
 /// `cluster status`, headed by a warning if there is no quorum.
-fn cluster_health(health: &ClusterHealth) -> String {
-    let status = &health.status;
-    if health.has_quorum != Some(false) {
+fn cluster_health(report: &ClusterReport) -> String {
+    let status = &report.status;
+    if report.has_quorum != Some(false) {
         return cluster(status);
     }
     let cause = match status.members.iter().filter(|member| member.role != "learner").count() {
@@ -564,7 +535,7 @@ fn silence_cell(silent_ms: Option<u64>) -> Cell {
 }
 
 /// `cluster snapshot status`, and the end of `save`.
-pub fn backup(info: &BackupInfo) -> String {
+pub(crate) fn backup(info: &BackupInfo) -> String {
     format!(
         "cluster   {}\ntaken     {} by master {} ({})\nlog       index {}, term {}\njobs      {} ({} not ended)\n\
          models    {}\nnodes     {}\nversion   {}\nepoch     {}\nmasters   {}\n",
@@ -585,7 +556,7 @@ pub fn backup(info: &BackupInfo) -> String {
 }
 
 /// The end of every change of the masters.
-pub fn membership(answer: &MembershipAnswer) -> String {
+pub(crate) fn membership(answer: &MembershipAnswer) -> String {
     format!("{}\n\n{}", escape(&answer.detail), cluster(&answer.cluster))
 }
 

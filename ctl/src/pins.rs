@@ -11,17 +11,16 @@ mod values;
 
 pub(crate) use output::{BUDGET_SPENT, stop_advice};
 
-pub use args::{Command, PinArgs};
-pub use output::wanted;
-pub use pushed::PushedPin;
+pub(crate) use args::{Command, PinArgs};
+pub(crate) use pushed::PushedPin;
 
 use crate::{
     api::Api,
-    cli::{Format, Globals},
     distribute::Input,
     error::Failure,
     models,
-    output::{meter::Meter, names, note, print, waiting::Reported, warn},
+    options::Globals,
+    output::{Format, meter::Meter, names, note, print, waiting::Reported, warn},
     signature::Detached,
 };
 use args::{ChangeArgs, PinCommand};
@@ -29,9 +28,9 @@ use engines::Engines;
 use mooncake_model_files::{check_model, is_incomplete};
 use mooncake_proto::{
     api::{
-        ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinList, PinOutcome, PinRequest, PinSpec,
-        PinStatus, PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin,
-        Wait, Warning,
+        ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec, PinStatus,
+        PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin, Wait,
+        Warning,
     },
     ids::ModelRef,
     names::typed_name,
@@ -53,7 +52,7 @@ const MAX_TRIES: usize = 3;
 /// Jobs of one pin whose reasons are read.
 const MAX_JOBS: usize = 16;
 
-pub async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
     let api = &cli.api()?;
     let (Command::Pin { output, .. } | Command::Apply { output, .. }) = command;
     let format = cli.format(output);
@@ -67,17 +66,7 @@ pub async fn run(cli: &Globals, command: &Command) -> Result<(), Failure> {
 
 async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Failure> {
     match command {
-        PinCommand::List => {
-            let page = api.pin_page().await?;
-            // Older masters list no details, so the JSON would show their defaults as facts.
-            match page.pins.iter().any(|details| details.summary.is_empty()) {
-                true => {
-                    let pins = page.pins.iter().map(|details| details.pin.clone()).collect();
-                    print(format, &PinList { pins }, |_| output::list(&page));
-                }
-                false => print(format, &page, output::list),
-            }
-        }
+        PinCommand::List => print(format, &api.pins().await?, output::list),
         PinCommand::Get { name, watch } => {
             if *watch {
                 finish(api, api.pin(name).await?.pin, Change::None, true, None).await?;
@@ -122,7 +111,6 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 false => None,
             };
             let (mut request, pin) = request(api, name, source.as_deref(), args, change.dry_run).await?;
-            // Older masters refuse the field, and report no good version.
             request.pin.release_good_version = source.is_none()
                 && args
                     .keep
@@ -285,7 +273,7 @@ async fn promote(api: &Api, name: &str, revision: Option<&str>) -> Result<PinVie
         versions,
         ..
     } = api.pin(name).await?;
-    let latest = &output::wanted(&pin).model_ref;
+    let latest = &pin.wanted().model_ref;
     if let Some(revision) = revision
         && matching(api, &[latest], &versions, revision).await?.is_empty()
     {
@@ -446,7 +434,7 @@ async fn request_for(
     }
     pin.base = models::find_base(api, args.base.as_deref()).await?;
     pin.allow_incomplete = args.allow_incomplete || is_vouched_for;
-    // Older masters refuse these fields, so they are set only if they change something.
+    // These are set only if they change something, because `apply` lists the changes from them.
     pin.min_ready = args.min_ready.filter(|wanted| *wanted != min_ready);
     pin.keep_last_copy = args.keep_last_copy.filter(|keep| *keep != keeps_last_copy);
     pin.max_reloading = args.max_reloading.filter(|wanted| *wanted != max_reloading);
@@ -711,7 +699,7 @@ async fn matching<'a>(
 /// Waits until the pin is ready with the version that it wants now. A change waits only for as many nodes as
 /// the pin had then, because nodes that keep joining would otherwise never let it end.
 async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failure> {
-    let (name, model) = (&pin.name, &output::wanted(&pin).model_ref);
+    let (name, model) = (&pin.name, &pin.wanted().model_ref);
     let failed = |why: String| Err(Failure::Job(escape(&format!("pin {name} {why}")).into()));
     let enough_nodes = match pin.pending {
         // The switch itself waits for the nodes that had the pin, but not for newly selected ones.
@@ -734,7 +722,7 @@ async fn poll(api: &Api, pin: PinView, change: Change) -> Result<PinView, Failur
             return Ok(pin);
         }
         let ahead = rollout.ahead.as_ref().filter(|ahead| ahead.model_ref == *model);
-        let wanted = ahead.unwrap_or(output::wanted(&pin));
+        let wanted = ahead.unwrap_or(pin.wanted());
         if wanted.model_ref != *model {
             return failed(format!(
                 "was changed to {} in the meantime",

@@ -7,11 +7,11 @@ mod upload;
 
 use crate::{
     api::Api,
-    cli::{Format, Globals, OutputArgs},
     distribute::{self, Input, targets},
     error::Failure,
     models,
-    output::{self, bytes, note, waiting::Reported},
+    options::{Globals, OutputArgs},
+    output::{self, Format, bytes, note, waiting::Reported},
     pins::{PinArgs, PushedPin, has_version},
     signature::Detached,
     watch,
@@ -19,7 +19,7 @@ use crate::{
 use files::{Base, Files};
 use mooncake_proto::{
     api::{
-        JobPreview, JobSnapshot, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason, WarningCode,
+        JobDetails, JobPreview, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason, WarningCode,
         parse_pin_name,
     },
     ids::{JobId, ModelRef, NodeId},
@@ -43,7 +43,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const MAX_IDLE_JOBS: u32 = 3;
 
 #[derive(Debug, clap::Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Upload a local model to the cluster, and optionally make it a pin's next version
     #[command(after_help = "\
 Examples:
@@ -61,7 +61,7 @@ and of its output_dir the checkpoints, unless you pass --include.")]
 }
 
 #[derive(Debug, clap::Args)]
-pub struct PushArgs {
+pub(crate) struct PushArgs {
     /// Model directory or file
     #[arg(value_parser = input::path())]
     path: PathBuf,
@@ -103,7 +103,7 @@ pub(crate) struct Pushed {
     superseded: bool,
 }
 
-pub async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Failure> {
+pub(crate) async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<(), Failure> {
     if let Some(pushed) = push(cli, args).await? {
         show(&pushed, cli.format(&args.output));
     }
@@ -280,7 +280,7 @@ async fn request(api: &Api, args: &PushArgs, manifest: ManifestSpec) -> Result<P
 
 async fn create(api: &Api, request: &mut PushRequest) -> Result<JobId, Failure> {
     request.job_id = Some(format!("push-{}", JobId::generate()));
-    let mut job: JobSnapshot = api.create_push(request).await?;
+    let mut job: JobDetails = api.create_push(request).await?;
     job.warnings
         .retain(|warning| !warning.is(WarningCode::SourceNotRead));
     output::warn(&job.warnings);
@@ -345,7 +345,6 @@ impl Push<'_> {
         self.request.unreachable_nodes.push(unreachable.0.clone());
         let mut trial = self.request.clone();
         (trial.job_id, trial.dry_run) = (None, true);
-        // Older masters refuse the field.
         let preview = self.api.create_push::<JobPreview>(&trial).await.ok();
         let Some(other) = preview
             .map(|it| it.seed_node_id)

@@ -8,7 +8,7 @@ mod cluster_report;
 pub mod config;
 pub mod consensus;
 pub mod context;
-pub mod http;
+mod http;
 mod intake;
 mod leader;
 mod manifests;

@@ -10,10 +10,9 @@ mod credentials;
 mod error;
 pub mod http;
 mod names;
-mod older_masters;
 mod routes;
 
 pub use client::Client;
 pub use credentials::Credentials;
 pub use error::{Error, Result, describe_faults, describe_problem};
-pub use routes::{JobFilter, LISTING_TIME, UNFINISHED};
+pub use routes::{JobFilter, UNFINISHED};

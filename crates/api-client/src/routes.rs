@@ -1,9 +1,9 @@
-//! One method per route. Those that need a fallback for older masters are in `older_masters`.
+//! One method per route.
 
 use crate::{Client, Error, Result};
 use mooncake_proto::{
     api::*,
-    ids::{JobId, NodeId},
+    ids::{JobId, ModelRef, NodeId},
     names::NodeCatalog,
 };
 use reqwest::Method;
@@ -14,7 +14,7 @@ use serde::{
 use std::time::Duration;
 
 /// How much longer a request may take if a node must first list its source.
-pub const LISTING_TIME: Duration = Duration::from_secs(120);
+const LISTING_TIME: Duration = Duration::from_secs(120);
 /// The statuses of jobs that have not ended.
 pub const UNFINISHED: [JobStatus; 3] = [JobStatus::Planned, JobStatus::Seeding, JobStatus::Replicating];
 /// Entries requested per page.
@@ -30,10 +30,11 @@ pub struct JobFilter {
     pub node: Option<String>,
     /// Their model's id.
     pub model_id: Option<String>,
-    pub(crate) id_prefix: Option<String>,
+    /// The start of their id.
+    pub id_prefix: Option<String>,
 }
 
-pub(crate) fn v1<'a>(path: &[&'a str]) -> Vec<&'a str> {
+fn v1<'a>(path: &[&'a str]) -> Vec<&'a str> {
     [&["api", "v1"], path].concat()
 }
 
@@ -51,20 +52,12 @@ fn flag(is_set: bool) -> Option<String> {
 }
 
 impl Client {
-    pub(crate) async fn get<T: DeserializeOwned>(
-        &self,
-        path: &[&str],
-        query: &[(&str, String)],
-    ) -> Result<T> {
+    async fn get<T: DeserializeOwned>(&self, path: &[&str], query: &[(&str, String)]) -> Result<T> {
         self.call(Method::GET, &v1(path), query, NO_BODY, Duration::ZERO)
             .await
     }
 
-    pub(crate) async fn post<T: DeserializeOwned>(
-        &self,
-        path: &[&str],
-        body: Option<&impl Serialize>,
-    ) -> Result<T> {
+    async fn post<T: DeserializeOwned>(&self, path: &[&str], body: Option<&impl Serialize>) -> Result<T> {
         self.call(Method::POST, &v1(path), &[], body, Duration::ZERO)
             .await
     }
@@ -121,13 +114,13 @@ impl Client {
             .await
     }
 
-    /// Creates a job from a source. `T` is a [`JobSnapshot`], or a [`JobPreview`] for a dry run.
+    /// Creates a job from a source. `T` is a [`JobDetails`], or a [`JobPreview`] for a dry run.
     pub async fn create_source_job<T: DeserializeOwned>(&self, request: &SourceJob) -> Result<T> {
         self.post_listing(&v1(&["model-distribution", "jobs"]), request, LISTING_TIME)
             .await
     }
 
-    /// Like [`Self::create_source_job`], from a manifest. A dry run requires [`Self::supports_dry_runs`].
+    /// Like [`Self::create_source_job`], from a manifest.
     pub async fn create_manifest_job<T: DeserializeOwned>(&self, request: &ManifestJob) -> Result<T> {
         self.post(&["model-distribution", "jobs"], Some(request)).await
     }
@@ -148,11 +141,11 @@ impl Client {
     }
 
     /// The newest `limit` jobs that match.
-    pub async fn jobs(&self, filter: &JobFilter, limit: u32) -> Result<JobPage> {
+    pub async fn jobs(&self, filter: &JobFilter, limit: u32) -> Result<JobList> {
         let status = filter
             .status
             .and_then(|status| serde_json::json!(status).as_str().map(String::from));
-        let mut all = JobPage::default();
+        let mut all = JobList::default();
         loop {
             let query = query([
                 ("status", status.clone()),
@@ -162,7 +155,7 @@ impl Client {
                 ("limit", Some(PAGE.min(limit - all.jobs.len() as u32).to_string())),
                 ("page_token", all.next_page_token.take()),
             ]);
-            let page: JobPage = self.get(&["model-distribution", "jobs"], &query).await?;
+            let page: JobList = self.get(&["model-distribution", "jobs"], &query).await?;
             all.jobs.extend(page.jobs);
             all.jobs.truncate(limit as usize);
             all.next_page_token = page.next_page_token;
@@ -179,7 +172,7 @@ impl Client {
             (filter.status, filter.node) = (Some(status), node.map(String::from));
             let page = self.jobs(&filter, u32::MAX).await?;
             // A job can advance between two requests.
-            jobs.retain(|old| page.jobs.iter().all(|new| new.job.job_id != old.job.job_id));
+            jobs.retain(|old| page.jobs.iter().all(|new| new.job_id != old.job_id));
             jobs.extend(page.jobs);
         }
         Ok(jobs)
@@ -192,12 +185,17 @@ impl Client {
     }
 
     /// Creates a job that retries the job `id`.
-    pub async fn retry_job(&self, id: &JobId, request: &RetryJob) -> Result<JobSnapshot> {
+    pub async fn retry_job(&self, id: &JobId, request: &RetryJob) -> Result<JobDetails> {
         self.post(
             &["model-distribution", "jobs", id.as_str(), "retry"],
             Some(request),
         )
         .await
+    }
+
+    /// Creates a job whose files the caller uploads. `T` is a [`JobDetails`], or a [`JobPreview`] for a dry run.
+    pub async fn create_push<T: DeserializeOwned>(&self, request: &PushRequest) -> Result<T> {
+        self.post(&["pushes"], Some(request)).await
     }
 
     /// Where to upload a push, and how many copies it has.
@@ -210,7 +208,12 @@ impl Client {
         self.filtered_models("model_id", model_id).await
     }
 
-    pub(crate) async fn filtered_models(&self, name: &str, value: Option<&str>) -> Result<ModelList> {
+    /// The versions with a placement on `node`.
+    pub async fn models_on(&self, node: &NodeId) -> Result<ModelList> {
+        self.filtered_models("node", Some(node.as_str())).await
+    }
+
+    async fn filtered_models(&self, name: &str, value: Option<&str>) -> Result<ModelList> {
         let mut all = ModelList {
             models: Vec::new(),
             next_page_token: None,
@@ -223,6 +226,12 @@ impl Client {
                 return Ok(all);
             }
         }
+    }
+
+    /// A version, and what keeps each of its copies.
+    pub async fn model_details(&self, model: &ModelRef) -> Result<ModelDetails> {
+        let query = model.components().map(|(name, value)| (name, value.to_owned()));
+        self.get(&["models", "copies"], &query).await
     }
 
     /// The branches and tags of one model, or of all.
@@ -255,7 +264,7 @@ impl Client {
     }
 
     /// Creates a job that rereads copies.
-    pub async fn verify_model(&self, request: &VerifyModel) -> Result<JobSnapshot> {
+    pub async fn verify_model(&self, request: &VerifyModel) -> Result<JobDetails> {
         self.post(&["models", "verify"], Some(request)).await
     }
 
@@ -274,13 +283,8 @@ impl Client {
         self.get(&["nodes"], &[]).await
     }
 
-    /// The registered nodes, with what is queued for each.
-    pub async fn node_page(&self) -> Result<mooncake_proto::api::NodePage> {
-        self.get(&["nodes"], &[]).await
-    }
-
     /// One node.
-    pub async fn node(&self, id: &NodeId) -> Result<NodeView> {
+    pub async fn node(&self, id: &NodeId) -> Result<NodeEntry> {
         self.get(&["nodes", id.as_str()], &[]).await
     }
 
@@ -295,7 +299,7 @@ impl Client {
     }
 
     /// Forgets a node that is down. `force` allows losing the only copy of a model.
-    pub async fn remove_node(&self, id: &NodeId, force: bool, dry_run: bool) -> Result<DrainStatus> {
+    pub async fn remove_node(&self, id: &NodeId, force: bool, dry_run: bool) -> Result<DrainProgress> {
         self.delete(
             &["nodes", id.as_str()],
             &query([("force", flag(force)), ("dry_run", flag(dry_run))]),
@@ -323,11 +327,6 @@ impl Client {
         self.get(&["pins"], &[]).await
     }
 
-    /// All pins, with their details.
-    pub async fn pin_page(&self) -> Result<mooncake_proto::api::PinPage> {
-        self.get(&["pins"], &[]).await
-    }
-
     /// One pin.
     pub async fn pin(&self, name: &str) -> Result<PinDetails> {
         self.get(&["pins", name], &[]).await
@@ -339,6 +338,24 @@ impl Client {
             Err(error) if error.is(ProblemCode::PinNotFound) => Ok(None),
             other => other.map(Some),
         }
+    }
+
+    /// The [`PinRequest::began`] of an update whose work begins now.
+    pub async fn begin_update(&self, name: &str) -> Result<Option<u64>> {
+        let begun: UpdateBegun = self.post(&["pins", name, "begin"], NO_BODY).await?;
+        Ok(begun.began)
+    }
+
+    /// Creates or updates a pin.
+    pub async fn apply_pin(&self, request: &PinRequest) -> Result<PinApplied> {
+        let has_version = request.source.is_some() || request.manifest.is_some();
+        let extra = if has_version { LISTING_TIME } else { Duration::ZERO };
+        self.post_listing(&v1(&["pins"]), request, extra).await
+    }
+
+    /// Who changed a pin, and when.
+    pub async fn pin_history(&self, name: &str) -> Result<PinHistory> {
+        self.get(&["pins", name, "history"], &[]).await
     }
 
     /// Switches a pin back to a kept version.
@@ -379,12 +396,17 @@ impl Client {
     }
 
     /// All tokens.
-    pub async fn tokens(&self) -> Result<Tokens> {
+    pub async fn tokens(&self) -> Result<TokenList> {
         self.get(&["tokens"], &[]).await
     }
 
+    /// Creates a token.
+    pub async fn create_token(&self, request: &CreateToken) -> Result<TokenDetails> {
+        self.post(&["tokens"], Some(request)).await
+    }
+
     /// Confirms the tokens that a restore has brought back, and returns them.
-    pub async fn confirm_tokens(&self) -> Result<Tokens> {
+    pub async fn confirm_tokens(&self) -> Result<TokenList> {
         self.post(&["cluster", "confirm-tokens"], None::<&()>).await
     }
 
@@ -429,19 +451,15 @@ impl Client {
         self.get(&["transfers"], &[]).await
     }
 
-    /// Tells a node that an engine waits for a pin or model. That lasts for a few seconds. Older nodes ignore it.
+    /// Tells a node that an engine waits for a pin or model. That lasts for a few seconds.
     pub async fn announce_wait(&self, name: &str) -> Result<()> {
         self.get(&["transfers"], &[("awaited", name.to_owned())])
             .await
             .map(|IgnoredAny| ())
     }
 
-    /// The version that this engine last reported to a node, within the last minutes. Older nodes refuse the request.
-    pub async fn engine_version(
-        &self,
-        pin: &str,
-        name: &str,
-    ) -> Result<Option<mooncake_proto::ids::ModelRef>> {
+    /// The version that this engine last reported to a node, within the last minutes.
+    pub async fn engine_version(&self, pin: &str, name: &str) -> Result<Option<ModelRef>> {
         self.get(
             &["engines"],
             &[("pin", pin.to_owned()), ("name", name.to_owned())],

@@ -3,14 +3,14 @@
 use super::Input;
 use crate::{
     api::Api,
-    cli::ModelArgs,
     error::Failure,
+    options::ModelArgs,
     output::{self, note},
 };
 use mooncake_model_files::Filter;
 use mooncake_proto::manifest::SIGNATURE_FILE;
 use mooncake_proto::{
-    api::{CreateJobRequest, FileSpec, ManifestSpec},
+    api::{FileSpec, ManifestJob, ManifestSpec},
     lenient::Lenient,
     text::cut,
 };
@@ -35,7 +35,7 @@ const FIELDS: &str = "job_id model manifest seed_node_id target_nodes replica_po
 
 /// Whether `path` is meant as a document rather than as the model itself. Small text counts as a document, so
 /// that a malformed manifest is reported instead of being distributed.
-pub fn is_document(path: &Path) -> Result<bool, Failure> {
+pub(crate) fn is_document(path: &Path) -> Result<bool, Failure> {
     let unreadable = |e| {
         Failure::usage(format!(
             "cannot read {}: {e}. Pass a directory, a model file, a URL such as hf://org/name or oci://registry/name:tag, or the output of `mooncakectl manifest create`",
@@ -64,7 +64,7 @@ pub fn is_document(path: &Path) -> Result<bool, Failure> {
 }
 
 /// The request in the file, with the name and filter options applied.
-pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failure> {
+pub(crate) async fn read(api: &Api, args: &Input<'_>) -> Result<ManifestJob, Failure> {
     #[derive(Deserialize)]
     #[serde(expecting = "a JSON object")]
     struct Shape {
@@ -86,7 +86,7 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
     let shape: Shape = serde_json::from_str(&text).map_err(|e| other_file(&cut(&e.to_string())))?;
     let request = match (shape.manifest, shape.files) {
         (Some(_), _) => parse(&text),
-        (None, Some(_)) => parse(&text).map(|manifest| CreateJobRequest {
+        (None, Some(_)) => parse(&text).map(|manifest| ManifestJob {
             manifest,
             ..Default::default()
         }),
@@ -98,10 +98,23 @@ pub async fn read(api: &Api, args: &Input<'_>) -> Result<CreateJobRequest, Failu
         (None, None) => return Err(other_file(&"it has neither `files` nor `manifest`")),
     };
     let mut request = request.map_err(|e| invalid(&e))?;
+    // The command's options decide these.
+    for (field, was_set) in [
+        ("seeds", request.seeds.take().is_some()),
+        ("chosen_by", request.chosen_by.take().is_some()),
+        ("base", request.base.take().is_some()),
+        ("dry_run", request.dry_run.take().is_some()),
+        ("incomplete", request.incomplete.take().is_some()),
+    ] {
+        if was_set {
+            note(format!("warning: ignoring unknown field `{field}`"));
+        }
+    }
     rename(&mut request, args.model);
     if let Some(manifest) = &mut request.manifest {
         let mut paths = manifest.files.iter().flatten().flat_map(|file| &file.path);
-        let keep_signature = paths.any(|path| path == SIGNATURE_FILE) && api.requires_signatures().await?;
+        let keep_signature =
+            paths.any(|path| path == SIGNATURE_FILE) && api.fleet().await?.requires_signatures;
         select_files(manifest, args, keep_signature)?;
         if let Some(detached) = args.signature {
             detached.attach(manifest)?;
@@ -148,7 +161,7 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     parsed.map_err(|e| cut(&e.to_string()).replace("expected u64", "expected a non-negative integer"))
 }
 
-fn rename(request: &mut CreateJobRequest, name: &ModelArgs) {
+fn rename(request: &mut ManifestJob, name: &ModelArgs) {
     let set = |fields: [&mut Option<String>; 4]| {
         let given = [&name.model_id, &name.revision, &name.format, &name.provider];
         for (given, field) in given.into_iter().zip(fields) {

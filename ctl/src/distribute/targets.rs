@@ -1,8 +1,9 @@
 //! Chooses the nodes of a job that has a manifest. For a source job the master does this.
 
-use crate::{api::Api, cli::DistributeArgs, error::Failure, output::note, watch};
+use super::DistributeArgs;
+use crate::{api::Api, error::Failure, output::note};
 use mooncake_proto::{
-    api::{CreateJobRequest, ModelSpec, NodeStatus, NodeView, PlacementState, ProblemCode},
+    api::{ManifestJob, ModelSpec, NodeEntry, NodeStatus, PlacementState, ProblemCode},
     ids::{JobId, NodeId},
     labels::{is_cordoned, spread},
 };
@@ -14,12 +15,12 @@ use std::{
 type Labels = BTreeMap<String, String>;
 
 /// The labels that targets must have, or `None` if the targets are listed explicitly.
-pub fn selector(args: &DistributeArgs) -> Result<Option<Labels>, Failure> {
+pub(crate) fn selector(args: &DistributeArgs) -> Result<Option<Labels>, Failure> {
     let labels = labels(&args.selector)?;
     Ok((args.all || args.count.is_some() || !labels.is_empty()).then_some(labels))
 }
 
-pub fn labels(pairs: &[(String, String)]) -> Result<Labels, Failure> {
+pub(crate) fn labels(pairs: &[(String, String)]) -> Result<Labels, Failure> {
     let mut labels = Labels::new();
     for (key, value) in pairs {
         if labels
@@ -34,15 +35,15 @@ pub fn labels(pairs: &[(String, String)]) -> Result<Labels, Failure> {
     Ok(labels)
 }
 
-pub fn missing() -> Failure {
+pub(crate) fn missing() -> Failure {
     Failure::usage("no target nodes. Pass --all, --to NODE,..., --selector KEY=VALUE or --count N")
 }
 
-/// For a dry run, which no master sees: refuses the named nodes that a master would refuse.
-pub async fn check_named(
+/// Refuses the named nodes that a master would refuse, so that a dry run fails before it hashes the files.
+pub(crate) async fn check_named(
     api: &Api,
     args: &DistributeArgs,
-    request: &CreateJobRequest,
+    request: &ManifestJob,
 ) -> Result<(), Failure> {
     let mut targets: Vec<_> = args.to.iter().map(NodeId::as_str).collect();
     if targets.is_empty() && selector(args)?.is_none() {
@@ -67,7 +68,7 @@ pub async fn check_named(
     Ok(())
 }
 
-pub enum Targets {
+pub(crate) enum Targets {
     /// Those in the request file.
     Unchanged,
     Fixed {
@@ -75,14 +76,14 @@ pub enum Targets {
         seed: Option<NodeId>,
     },
     /// `--count` chooses among them once the model's name is known.
-    Candidates(Vec<NodeView>),
+    Candidates(Vec<NodeEntry>),
 }
 
 impl Targets {
-    pub async fn find(
+    pub(crate) async fn find(
         api: &Api,
         args: &DistributeArgs,
-        request: &CreateJobRequest,
+        request: &ManifestJob,
         id: Option<&JobId>,
     ) -> Result<Self, Failure> {
         let Some(labels) = selector(args)? else {
@@ -97,7 +98,7 @@ impl Targets {
         };
         // A rerun must send the same request, whichever nodes are up now.
         if let Some(id) = id {
-            match watch::get(api, id).await {
+            match api.job(id).await {
                 Ok(job) => {
                     note(format!(
                         "job {id} exists; using its {} nodes",
@@ -109,18 +110,18 @@ impl Targets {
                     });
                 }
                 Err(e) if e.is(ProblemCode::JobNotFound) => {}
-                Err(e) => return Err(e),
+                Err(e) => return Err(e.into()),
             }
         }
         candidates(api, &labels, args.count).await.map(Self::Candidates)
     }
 
     /// Sets the request's targets and seed.
-    pub async fn apply(
+    pub(crate) async fn apply(
         self,
         api: &Api,
         args: &DistributeArgs,
-        request: &mut CreateJobRequest,
+        request: &mut ManifestJob,
     ) -> Result<(), Failure> {
         let (nodes, seed) = match self {
             Self::Unchanged => (None, None),
@@ -132,7 +133,7 @@ impl Targets {
                         .manifest
                         .as_ref()
                         .and_then(|manifest| manifest.total_size_bytes);
-                    let tier = |n: &NodeView| {
+                    let tier = |n: &NodeEntry| {
                         (
                             holders.contains(&n.node_id),
                             args.seed.as_ref() == Some(&n.node_id),
@@ -159,17 +160,11 @@ impl Targets {
 }
 
 /// The matching nodes in service. Their `free_bytes` exclude what queued transfers will take, as in the master's own ranking.
-async fn candidates(api: &Api, labels: &Labels, count: Option<u32>) -> Result<Vec<NodeView>, Failure> {
-    let entries = api.node_page().await?.nodes.into_iter();
-    let mut nodes = Vec::from_iter(entries.map(|entry| {
-        NodeView {
-            free_bytes: entry
-                .node
-                .free_bytes
-                .saturating_sub(entry.queued_bytes.unwrap_or(0)),
-            ..entry.node
-        }
-    }));
+async fn candidates(api: &Api, labels: &Labels, count: Option<u32>) -> Result<Vec<NodeEntry>, Failure> {
+    let mut nodes = api.nodes().await?.nodes;
+    for node in &mut nodes {
+        node.free_bytes = node.free_bytes.saturating_sub(node.queued_bytes.unwrap_or(0));
+    }
     let total = nodes.len();
     let known = mooncake_proto::labels::advice(labels, nodes.iter().map(|node| &node.labels));
     nodes.retain(|n| labels.iter().all(|(key, value)| n.labels.get(key) == Some(value)));

@@ -1,6 +1,6 @@
 //! Pushes a small model, to show that the leader and the nodes work together.
 
-use crate::{api::Api, cli::Globals, error::Failure, push::PushArgs};
+use crate::{api::Api, error::Failure, options::Globals, push::PushArgs};
 use clap::{Args, FromArgMatches};
 use mooncake_proto::api::{DeleteModel, NodeStatus, ProblemCode};
 use std::{
@@ -90,8 +90,8 @@ impl<'a> Staging<'a> {
             return Ok(());
         }
         for entry in self.api.unfinished_jobs(None).await? {
-            if entry.job.model_ref.model_id == MODEL_ID
-                && let Err(error) = self.api.cancel_job(&entry.job.job_id).await
+            if entry.model_ref.model_id == MODEL_ID
+                && let Err(error) = self.api.cancel_job(&entry.job_id).await
                 && !error.is(ProblemCode::JobTerminal)
             {
                 return Err(error.into());

@@ -2,11 +2,11 @@
 
 use super::{bytes, cell, line, name, names, placement_cell, render, shown, table, warning_lines};
 use mooncake_proto::api::{
-    DeletionList, DrainStatus, JobPreview, ModelDeleted, ModelDetails, ModelView, RefList,
+    DeletionList, DrainProgress, JobPreview, ModelDeleted, ModelDetails, ModelView, RefList,
 };
 
 /// `distribute --dry-run`.
-pub fn preview(preview: &JobPreview) -> String {
+pub(crate) fn preview(preview: &JobPreview) -> String {
     let mut files = table(&["FILE", "SIZE"]);
     for (path, size) in &preview.files {
         files.add_row(vec![cell(path), cell(bytes(*size))]);
@@ -42,11 +42,6 @@ pub(crate) fn model_details(details: &ModelDetails) -> String {
         described_model(&details.model, description(details)),
         render(copies)
     )
-}
-
-/// A model version and the state of each copy.
-pub fn model(model: &ModelView) -> String {
-    described_model(model, String::new())
 }
 
 fn description(details: &ModelDetails) -> String {
@@ -108,7 +103,7 @@ fn described_model(model: &ModelView, description: String) -> String {
 }
 
 /// `models delete`.
-pub fn deleted(deleted: &ModelDeleted) -> String {
+pub(crate) fn deleted(deleted: &ModelDeleted) -> String {
     format!(
         "{} {}, {} per copy, from: {}{}",
         if deleted.dry_run {
@@ -128,7 +123,7 @@ pub fn deleted(deleted: &ModelDeleted) -> String {
 }
 
 /// `models deletions`.
-pub fn deletions(list: &DeletionList) -> String {
+pub(crate) fn deletions(list: &DeletionList) -> String {
     if list.deletions.is_empty() {
         return "no pending deletions".into();
     }
@@ -145,7 +140,7 @@ pub fn deletions(list: &DeletionList) -> String {
 }
 
 /// `nodes drain` and `nodes undrain`.
-pub fn drain(status: &DrainStatus) -> String {
+pub(crate) fn drain(status: &DrainProgress) -> String {
     let node = names([&status.node_id]);
     if !status.draining {
         format!("{node} is in service")

@@ -9,13 +9,12 @@ use super::{
 };
 use crate::{
     api::Api,
-    cli::Format,
     error::Failure,
     manifest,
-    output::{names, note, print},
+    output::{Format, names, note, print},
 };
 use mooncake_proto::{
-    api::{PinApplied, PinList, PinOutcome, PinSpec, PinTeam, PinView},
+    api::{PinApplied, PinOutcome, PinSpec, PinTeam, PinView},
     digest::Digest,
     ids::ModelRef,
 };
@@ -32,7 +31,7 @@ struct Planned {
 }
 
 /// A pin whose source or settings are refused does not hold up the others, but nothing is pruned then.
-pub async fn run(
+pub(crate) async fn run(
     api: &Api,
     path: &Path,
     prune: PruneArgs,
@@ -113,7 +112,7 @@ async fn apply(
                 "the cluster would have {MAX_PINS} pins, which is the limit. Delete unused ones"
             )));
         }
-        let version = output::wanted(&applied.pin);
+        let version = applied.pin.wanted();
         let (model, size) = (&version.model_ref, version.total_size_bytes);
         let (other, other_size, other_digest) =
             planned
@@ -167,7 +166,7 @@ async fn prunable(api: &Api, name: &str) -> Result<Option<PinView>, Failure> {
 
 /// The pins to prune. A scoped token sees only those in its scope.
 async fn unlisted(api: &Api, entries: &[Entry], is_confirmed: bool) -> Result<Vec<String>, Failure> {
-    let PinList { pins } = api.pins().await?;
+    let pins = Vec::from_iter(api.pins().await?.pins.into_iter().map(|details| details.pin));
     let is_listed = |pin: &PinView| entries.iter().any(|entry| entry.name == pin.name);
     let mut unlisted = Vec::new();
     for pin in pins.iter().filter(|pin| !is_listed(pin)) {

@@ -1,7 +1,11 @@
 //! `pin export`: prints the pins as a file for `apply`.
 
 use super::{file, request};
-use crate::{api::Api, cli::Format, error::Failure, output::note};
+use crate::{
+    api::Api,
+    error::Failure,
+    output::{Format, note},
+};
 use mooncake_proto::{
     api::{MODEL_SCHEME, MinReady, PIN_SCHEME, PinDetails, PinOutcome, PinSpec, PinTeam, ProblemCode},
     manifest::DEFAULT_MAX_ATTEMPTS,
@@ -15,7 +19,7 @@ type Fields = Vec<(&'static str, Value)>;
 
 pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {
     let mut pins = Vec::new();
-    for listed in api.pin_page().await?.pins {
+    for listed in api.pins().await?.pins {
         let name = &listed.pin.name;
         match api.find_pin(name).await? {
             Some(details) if details.owner.is_none() && details.team != Some(PinTeam::Other) => {

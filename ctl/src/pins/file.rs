@@ -1,7 +1,7 @@
 //! Reads the file of `apply`. Its keys are the options of `pin create`.
 
 use super::{args::PinArgs, values};
-use crate::{cli::parse_node, error::Failure};
+use crate::{error::Failure, options::parse_node};
 use clap::{Arg, ArgAction, Args, Command, FromArgMatches};
 use mooncake_proto::{
     api::{PinSpec, parse_pin_name},
@@ -31,14 +31,14 @@ static OPTIONS: LazyLock<Command> = LazyLock::new(|| {
 });
 
 #[derive(Default)]
-pub struct Entry {
+pub(crate) struct Entry {
     pub name: String,
     pub source: PathBuf,
     pub args: PinArgs,
 }
 
 /// Every pin in the file, or the first error.
-pub fn read(path: &Path) -> Result<Vec<Entry>, Failure> {
+pub(crate) fn read(path: &Path) -> Result<Vec<Entry>, Failure> {
     let file = if path == Path::new("-") {
         Path::new("/dev/stdin")
     } else {

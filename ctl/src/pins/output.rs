@@ -6,32 +6,27 @@ use crate::output::{
     waiting,
 };
 use mooncake_proto::api::{
-    EngineAvailability, EngineGroup, EngineStatus, MinReady, PinApplied, PinDetails, PinHistory, PinPage,
+    EngineAvailability, EngineGroup, EngineStatus, MinReady, PinApplied, PinDetails, PinHistory, PinList,
     PinSpec, PinVersionView, PinView, VersionOrigin, Wait,
 };
 use mooncake_proto::ids::ModelRef;
 
 /// The result of `pin get`.
 #[derive(serde::Serialize)]
-pub struct Status {
+pub(crate) struct Status {
     #[serde(flatten)]
     pub details: PinDetails,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub waiting: Vec<Wait>,
 }
 
-/// The version that the pin has or is moving to.
-pub fn wanted(pin: &PinView) -> &PinVersionView {
-    pin.wanted()
-}
-
 /// The version as it was requested, if `origins` know that.
-pub fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
+pub(crate) fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
     let origin = origins.iter().find(|origin| origin.model_ref == *model);
     mooncake_proto::names::label(model, origin.and_then(|origin| origin.name.as_deref()))
 }
 
-pub fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
+pub(crate) fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
     origins.iter().find(|origin| origin.model_ref == *model)?.step
 }
 
@@ -58,7 +53,7 @@ fn optional(value: Option<impl ToString>) -> String {
     value.map_or("-".into(), |value| value.to_string())
 }
 
-pub fn progress(pin: &PinView) -> String {
+pub(crate) fn progress(pin: &PinView) -> String {
     staging(pin, pin.summary())
 }
 
@@ -69,21 +64,21 @@ fn staging(pin: &PinView, summary: &str) -> String {
     };
     format!(
         "{summary}, staged on {} of {} nodes{others}",
-        wanted(pin).staged_nodes,
+        pin.wanted().staged_nodes,
         pin.nodes
     )
 }
 
-pub fn outcome(applied: &PinApplied) -> String {
+pub(crate) fn outcome(applied: &PinApplied) -> String {
     change(&applied.pin, &name(applied.outcome), applied.dry_run)
 }
 
-pub fn change(pin: &PinView, outcome: &str, dry_run: bool) -> String {
+pub(crate) fn change(pin: &PinView, outcome: &str, dry_run: bool) -> String {
     let suffix = if dry_run { " (dry run)" } else { "" };
     format!("pin {} {outcome}{suffix}\n", names([&pin.name]))
 }
 
-pub fn history(history: &PinHistory) -> String {
+pub(crate) fn history(history: &PinHistory) -> String {
     if history.events.is_empty() {
         return "no recorded changes".into();
     }
@@ -94,18 +89,14 @@ pub fn history(history: &PinHistory) -> String {
             cell(&event.time),
             cell(name(event.action)),
             cell(by),
-            cell(if event.label.is_empty() {
-                label(&[], &event.model_ref)
-            } else {
-                event.label.clone()
-            }),
+            cell(&event.label),
             cell(optional(event.step)),
         ]);
     }
     render(rows)
 }
 
-pub fn list(list: &PinPage) -> String {
+pub(crate) fn list(list: &PinList) -> String {
     if list.pins.is_empty() {
         return "no pins".into();
     }
@@ -125,8 +116,8 @@ pub fn list(list: &PinPage) -> String {
         let failure = versions(pin).find_map(|(_, version)| version.failures.first());
         rows.add_row(vec![
             cell(&pin.name),
-            cell(summary(details)),
-            cell(format!("{}/{}", wanted(pin).staged_nodes, pin.nodes)),
+            cell(&details.summary),
+            cell(format!("{}/{}", pin.wanted().staged_nodes, pin.nodes)),
             cell(targets(&pin.settings)),
             cell(label(origins, &pin.current.model_ref)),
             cell(optional(step(origins, &pin.current.model_ref))),
@@ -143,14 +134,6 @@ pub fn list(list: &PinPage) -> String {
         ]);
     }
     render(rows)
-}
-
-/// Older masters give no summary.
-fn summary(details: &PinDetails) -> &str {
-    match details.summary.is_empty() {
-        true => details.pin.summary(),
-        false => &details.summary,
-    }
 }
 
 fn engine_counts(details: &PinDetails) -> Option<String> {
@@ -180,13 +163,13 @@ fn engine_counts(details: &PinDetails) -> Option<String> {
         .reduce(|text, part| format!("{text}, {part}"))
 }
 
-pub fn get(
+pub(crate) fn get(
     Status {
         details: pin,
         waiting,
     }: &Status,
 ) -> String {
-    let mut text = describe(&pin.pin, &pin.versions, summary(pin));
+    let mut text = describe(&pin.pin, &pin.versions, &pin.summary);
     text.extend(
         pin.progress
             .iter()
@@ -327,7 +310,7 @@ fn engines(group: &EngineGroup, origins: &[VersionOrigin]) -> String {
     text
 }
 
-pub fn details(pin: &PinView, origins: &[VersionOrigin]) -> String {
+pub(crate) fn details(pin: &PinView, origins: &[VersionOrigin]) -> String {
     describe(pin, origins, pin.summary())
 }
 
@@ -370,7 +353,7 @@ fn describe(pin: &PinView, origins: &[VersionOrigin], summary: &str) -> String {
     .concat()
 }
 
-pub fn versions(pin: &PinView) -> impl Iterator<Item = (&'static str, &PinVersionView)> {
+pub(crate) fn versions(pin: &PinView) -> impl Iterator<Item = (&'static str, &PinVersionView)> {
     let pending = pin.pending.iter().map(|version| ("pending", version));
     pending
         .chain([("current", &pin.current)])

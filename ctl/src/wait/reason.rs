@@ -1,11 +1,7 @@
 //! Finds out why a node does not have a model yet. This is advisory, so every error means that no reason is known.
 
 use super::Source;
-use crate::{
-    api::Api,
-    cli::{Globals, ModelName},
-    output::waiting,
-};
+use crate::{api::Api, models::ModelName, options::Globals, output::waiting};
 use mooncake_proto::{
     api::{
         NO_PEER_SENDS, NodeTransfer, NodeTransfers, PinStatus, Progress, TRANSFERS_FILE, WaitReason,
@@ -122,10 +118,10 @@ async fn from_node(source: &Source, name: &ModelName) -> Option<NodeTransfer> {
 async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<String> {
     let node = node_id(source).await;
     for entry in api.unfinished_jobs(node.as_deref()).await.ok()? {
-        if !is_meant(name, &entry.job.model_ref, entry.origin.pin.as_slice()) {
+        if !is_meant(name, &entry.model_ref, entry.origin.pin.as_slice()) {
             continue;
         }
-        let (id, mut waits) = (&entry.job.job_id, Vec::from_iter(entry.wait));
+        let (id, mut waits) = (&entry.job_id, Vec::from_iter(entry.wait));
         if let Some(node) = &node
             && waits.iter().any(|wait| wait.node_id.as_str() != node)
         {

@@ -89,7 +89,7 @@ async fn a_manifest_in_two_steps() {
     ];
     let output = ctl(&[&fake.url], &args).await;
     exits(&output, 0, &[]);
-    let job: JobSnapshot = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
+    let job: JobDetails = serde_json::from_slice(&output.stdout).expect("JSON and nothing else");
     let request = creates(&fake).remove(0);
     assert_eq!(
         request.job_id.as_deref(),
@@ -122,7 +122,7 @@ async fn a_whole_request_is_sent_as_it_is() {
     let file = at(&dir, "request.json");
     let whole = include_str!("../../../proto/tests/data/rfc_example.json");
     std::fs::write(&file, whole).unwrap();
-    let whole: CreateJobRequest = serde_json::from_str(whole).unwrap();
+    let whole: ManifestJob = serde_json::from_str(whole).unwrap();
     let run = async |args: &[&str]| {
         let args = [&["distribute", &file], args].concat();
         exits(&ctl(&[&fake.url], &args).await, 0, &[]);
@@ -194,7 +194,7 @@ async fn a_rerun_finds_a_job_whose_seed_the_cluster_replaced() {
 
 /// Who repeats a command with `--all` under the job's id repeats the same request, whatever nodes are up now.
 #[tokio::test]
-async fn all_nodes_of_a_job_that_exists_are_its_own() {
+async fn rerun_of_an_existing_job_keeps_its_nodes() {
     let fake = Fake::start(|r| match r.line().as_str() {
         "GET /api/v1/model-distribution/jobs/j-1" => {
             let mut job = snapshot("j-1", JobStatus::Planned, 0, 1);
@@ -319,6 +319,12 @@ async fn selectors_choose_nodes_in_service() {
             unsealed.sealed = false;
             return model_page(r, vec![unsealed]);
         }
+        if r.body["dry_run"] == true {
+            return ok(json!({
+                "model_ref": model(), "seed_node_id": r.body["seed_node_id"], "target_nodes": r.body["target_nodes"],
+                "total_size_bytes": 0, "files": {}, "warnings": [],
+            }));
+        }
         if r.path != "/api/v1/nodes" {
             return friendly(r);
         }
@@ -358,5 +364,5 @@ async fn selectors_choose_nodes_in_service() {
     ] {
         exits(&run(&fake, &format!("{command} {options}")).await, 2, &[says]);
     }
-    assert_eq!(creates(&fake), []);
+    assert!(fake.posted("/jobs").iter().all(|body| body["dry_run"] == true));
 }

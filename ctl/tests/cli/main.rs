@@ -6,7 +6,6 @@ mod doctor;
 mod fake;
 mod input;
 mod lifecycle;
-mod older_masters;
 mod pin_files;
 mod terminal;
 mod waiting;
@@ -14,8 +13,8 @@ mod waiting;
 use fake::{Fake, Request, nobody, ok, problem, refuse};
 use mooncake_proto::{
     api::{
-        ClusterStatus, CreateJobRequest, JobList, JobSnapshot, JobStatus, JobSummary, MemberView, ModelList,
-        ModelPlacementView, ModelView, NodeList, NodeStatus, NodeView, PlacementState, PlacementView,
+        ClusterStatus, JobDetails, JobEntry, JobList, JobStatus, ManifestJob, MemberView, ModelList,
+        ModelPlacementView, ModelView, NodeEntry, NodeList, NodeStatus, PlacementState, PlacementView,
         Problem, ProblemCode, Progress, Warning,
     },
     ids::{JobId, ModelRef, NodeId},
@@ -76,13 +75,13 @@ fn node(id: &str) -> NodeId {
     NodeId(id.into())
 }
 
-fn snapshot(id: &str, status: JobStatus, staged: u64, version: u64) -> JobSnapshot {
+fn snapshot(id: &str, status: JobStatus, staged: u64, version: u64) -> JobDetails {
     let state = match status {
         JobStatus::Completed => PlacementState::Staged,
         JobStatus::Failed => PlacementState::Failed,
         _ => PlacementState::Acquiring,
     };
-    JobSnapshot {
+    JobDetails {
         job_id: JobId(id.into()),
         status,
         placements: vec![PlacementView {
@@ -119,11 +118,14 @@ fn snapshot(id: &str, status: JobStatus, staged: u64, version: u64) -> JobSnapsh
         }],
         tasks: vec![],
         version,
+        transfer: None,
+        origin: Default::default(),
+        waiting: vec![],
     }
 }
 
-fn node_view(id: &str, status: NodeStatus) -> NodeView {
-    NodeView {
+fn node_view(id: &str, status: NodeStatus) -> NodeEntry {
+    NodeEntry {
         node_id: node(id),
         status,
         data_address: id.into(),
@@ -139,6 +141,9 @@ fn node_view(id: &str, status: NodeStatus) -> NodeView {
         max_transfers: None,
         since: "2026-01-01T00:00:00Z".into(),
         draining: false,
+        cordoned: false,
+        summary: status.summary(false, false),
+        queued_bytes: None,
     }
 }
 
@@ -199,7 +204,8 @@ fn friendly(request: &Request) -> axum::response::Response {
             ],
         }),
         "GET /api/v1/models" => model_page(request, vec![model_view(model())]),
-        "GET /api/v1/cluster" => ok(serde_json::json!({"cluster_version": 4})),
+        "GET /api/v1/models/refs" => ok(json!({"models": []})),
+        "GET /api/v1/fleet" => ok(json!({"nodes": [], "pins": []})),
         _ if request.body["job_id"].is_string() => {
             let id = request.body["job_id"].as_str().unwrap();
             ok(snapshot(id, JobStatus::Planned, 0, 1))
@@ -231,7 +237,7 @@ fn at(dir: &tempfile::TempDir, path: &str) -> String {
     dir.path().join(path).to_str().unwrap().to_owned()
 }
 
-fn creates(fake: &Fake) -> Vec<CreateJobRequest> {
+fn creates(fake: &Fake) -> Vec<ManifestJob> {
     let log = fake.log.lock().unwrap();
     let posts = log
         .iter()
@@ -242,7 +248,7 @@ fn creates(fake: &Fake) -> Vec<CreateJobRequest> {
 }
 
 #[tokio::test]
-async fn an_election_is_sat_out() {
+async fn request_is_retried_during_an_election() {
     let fake = Fake::start(|r| {
         if r.number < 2 {
             problem(ProblemCode::NoLeader, "electing")
@@ -258,7 +264,7 @@ async fn an_election_is_sat_out() {
 }
 
 #[tokio::test]
-async fn unreachable_is_three() {
+async fn unreachable_masters_exit_with_code_3() {
     let dead = format!("http://{}", nobody());
     let stranger = Fake::start(|_| ok("hello")).await;
     let output = ctl(&[&dead, &stranger.url], &["nodes"]).await;
@@ -321,7 +327,7 @@ async fn plain_http_needs_no_certificates() {
 }
 
 #[tokio::test]
-async fn refusals_and_bad_usage_are_two() {
+async fn refusals_and_usage_errors_exit_with_code_2() {
     let fake = Fake::start(|r| match r.line().as_str() {
         "POST /api/v1/model-distribution/jobs" => {
             let fault = Fault {
@@ -421,12 +427,12 @@ async fn watching_tells_how_the_job_ended() {
     let fake = Fake::start(|_| ok(snapshot("j", JobStatus::Failed, 0, 1))).await;
     let output = ctl(&[&fake.url], &["jobs", "watch", "j", "-o", "json"]).await;
     exits(&output, 1, &["disk full"]);
-    let job: JobSnapshot = serde_json::from_slice(&output.stdout).unwrap();
+    let job: JobDetails = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(job.status, JobStatus::Failed);
 }
 
 #[tokio::test]
-async fn a_lost_cancel_is_repeated() {
+async fn cancel_is_retried_after_a_lost_response() {
     let fake = Fake::start(|r| match (r.method.as_str(), r.number) {
         ("POST", 0) => problem(ProblemCode::OutcomeUnknown, "the leader died"),
         _ => ok(snapshot("j", JobStatus::Canceled, 10, 5)),
@@ -452,7 +458,7 @@ async fn lists_go_through_all_pages() {
         );
         let page: usize = r.query.get("page_token").map_or(0, |t| t.parse().unwrap());
         let jobs = (0..r.query["limit"].parse().unwrap())
-            .map(|i| JobSummary {
+            .map(|i| JobEntry {
                 job_id: JobId(format!("j-{page}-{i}")),
                 status: JobStatus::Failed,
                 model_ref: model(),
@@ -462,6 +468,8 @@ async fn lists_go_through_all_pages() {
                 created_at: "2026-01-01T00:00:00Z".into(),
                 finished_at: None,
                 last_error: Some("disk full".into()),
+                origin: Default::default(),
+                wait: None,
             })
             .collect();
         ok(JobList {
@@ -562,7 +570,7 @@ async fn help_teaches() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_a_manifest_that_cannot_be_made() {
+async fn failed_manifest_command_leaves_no_file() {
     let dir = folder();
     std::os::unix::fs::symlink("nowhere", Path::new(&at(&dir, "m/broken"))).unwrap();
     let file = at(&dir, "out.json");

@@ -20,7 +20,7 @@ use std::{
 };
 
 /// The pods that have a node and have not ended.
-pub const POD_FIELDS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
+pub(crate) const POD_FIELDS: &str = "spec.nodeName!=,status.phase!=Succeeded,status.phase!=Failed";
 
 const WRITES: Limits = Limits {
     concurrency: 8,
@@ -29,11 +29,11 @@ const WRITES: Limits = Limits {
     rest: Duration::from_secs(2),
 };
 
-pub type Pod = Object<PodSpec, PodStatus>;
+pub(crate) type Pod = Object<PodSpec, PodStatus>;
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-pub struct PodSpec {
+pub(crate) struct PodSpec {
     node_name: String,
     volumes: Vec<Volume>,
 }
@@ -52,7 +52,7 @@ struct CsiVolume {
 
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub struct PodStatus {
+pub(crate) struct PodStatus {
     phase: String,
 }
 
@@ -66,7 +66,7 @@ struct Claim<'a> {
 type InUse<'a> = BTreeMap<&'a ModelRef, BTreeSet<&'a NodeId>>;
 
 /// The Pin and the source that each of the pod's volumes names.
-pub fn volumes<'a>(pod: &'a Pod, driver: &'a str) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
+pub(crate) fn volumes<'a>(pod: &'a Pod, driver: &'a str) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
     pod.spec.volumes.iter().filter_map(move |volume| {
         let csi = volume.csi.as_ref().filter(|csi| csi.driver == driver)?;
         let attribute = |key: &str| csi.volume_attributes.get(key).map(String::as_str);
@@ -128,18 +128,18 @@ fn in_use<'a>(pin: &Pin, actual: &'a PinDetails, claims: &[Claim<'a>]) -> InUse<
     in_use
 }
 
-pub struct Work {
+pub(crate) struct Work {
     posts: Tasks,
 }
 
 impl Work {
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             posts: Tasks::new("tell the masters where pods use the pin", WRITES),
         }
     }
 
-    pub fn round(
+    pub(crate) fn round(
         &mut self,
         masters: &Arc<Masters>,
         fleet: &Fleet,
@@ -149,8 +149,7 @@ impl Work {
     ) {
         let claims = claims(pods, driver, fleet.nodes.iter().map(|node| &node.node_id));
         let by_owner = HashMap::<_, _>::from_iter(pins.iter().map(|pin| (owner(pin), pin)));
-        // Masters of an earlier release report no rollout, and lack the route.
-        for actual in fleet.pins.iter().filter(|actual| actual.rollout.version != 0) {
+        for actual in &fleet.pins {
             let Some(pin) = actual.owner.as_ref().and_then(|owner| by_owner.get(owner)) else {
                 continue;
             };
@@ -171,7 +170,10 @@ fn request(in_use: &InUse<'_>) -> PinUse {
     let mut request = PinUse::default();
     for (&model, nodes) in in_use {
         let nodes = nodes.iter().copied().cloned().collect();
-        request.versions.push(VersionUse::new(model.clone(), nodes));
+        request.versions.push(VersionUse {
+            model_ref: model.clone(),
+            nodes,
+        });
     }
     request
 }

@@ -25,7 +25,7 @@ use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use mooncake_proto::{
     api::{
         Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
-        PinOutcome, PinPage, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
+        PinList, PinOutcome, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
         RollbackPin, UpdateBegun, Warning, WarningCode, parse_pin_name,
     },
     catalog::MAIN,
@@ -34,7 +34,7 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{
-    POLICY_CLUSTER_VERSION, Pin, RefName, Reply, State as Replicated,
+    Pin, RefName, Reply, State as Replicated,
     log::{Entry, Mutation},
 };
 use std::sync::Arc;
@@ -58,12 +58,12 @@ pub(super) fn register(api: &mut Routes) {
 /// List the pins.
 #[utoipa::path(
     get, path = "/api/v1/pins", operation_id = "list_pins",
-    responses((status = 200, description = "All pins", body = PinPage))
+    responses((status = 200, description = "All pins", body = PinList))
 )]
 async fn list(State(ctx): Context, Extension(access): Extension<Access>) -> Result<Response, ApiError> {
     let state = ctx.consensus.state();
     at_most(ctx.slots.pin_lists.clone(), "pin list", move || {
-        let (mut page, mut engines) = (PinPage::default(), PinEngines::collect(&ctx, &state, |_| true));
+        let (mut page, mut engines) = (PinList::default(), PinEngines::collect(&ctx, &state, |_| true));
         for (name, pin) in state.pins().filter(|(name, _)| access.sees_pin(&state, name)) {
             let mut details =
                 with_engines(details(&state, &access, name, pin), &access, engines.remove(name));
@@ -103,7 +103,13 @@ async fn fleet(
         fleet.nodes.extend(state.nodes().map(|(id, node)| {
             let mut ready = ready_pins(&state, id, node);
             ready.retain(|name| access.sees_pin(&state, name));
-            let mut node = FleetNode::new(id.clone(), node.status, state.labels_version(id), ready);
+            let mut node = FleetNode {
+                node_id: id.clone(),
+                status: node.status,
+                labels_version: state.labels_version(id),
+                ready_pins: ready,
+                evictable_bytes: None,
+            };
             node.evictable_bytes = evictable.as_ref().map(|all| all.get(id).copied().unwrap_or(0));
             node
         }));
@@ -209,12 +215,6 @@ async fn apply(
     Extension(access): Extension<Access>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
-    // Checked before the source is listed and its manifest stored.
-    if ctx.consensus.state().cluster_version() < POLICY_CLUSTER_VERSION {
-        return Err(ApiError::refused(Reply::Gated {
-            required: POLICY_CLUSTER_VERSION,
-        }));
-    }
     let request = ResolvedPin::new(&ctx, &listings, &access, prepared.body.bytes.clone()).await?;
     let (outcome, pin) = put(&ctx, &access, &request).await?;
     let state = ctx.consensus.state();
@@ -271,13 +271,6 @@ async fn put(
         if let Some(pin) = state.pin(name).filter(|_| request.supersession(&state).is_some()) {
             return Ok((PinOutcome::Unchanged, pin.clone()));
         }
-        let entry = Mutation::PutPin { change }.at(ctx.now_ms());
-        let entry = entry
-            .for_version(state.cluster_version())
-            .map_err(ApiError::refused)?;
-        let Mutation::PutPin { change } = &entry.mutation else {
-            unreachable!("only fields are left out")
-        };
         let terms = request.terms(&state);
         let is_renamed = change
             .naming
@@ -287,7 +280,7 @@ async fn put(
                 state.pin_request(name, &content.model) != Some((&naming.name, &change.options))
             });
         let (outcome, generation) = match state.pin(name) {
-            Some(pin) if state.is_pin_unchanged_by(change) => {
+            Some(pin) if state.is_pin_unchanged_by(&change) => {
                 let has_new_step = content
                     .as_ref()
                     .zip(change.step)
@@ -315,7 +308,7 @@ async fn put(
             return Ok((outcome, preview));
         }
         request.store_blobs(ctx).await?;
-        if commit(ctx, access, name, entry).await? {
+        if commit(ctx, access, name, Mutation::PutPin { change }.at(ctx.now_ms())).await? {
             return Ok((
                 outcome,
                 find(&ctx.consensus.state(), access, name)
@@ -403,7 +396,7 @@ async fn set_use(
         .iter()
         .map(|version| (&version.model_ref, &version.nodes));
     let in_use = state.known_uses(find(&state, &access, &name)?, reported);
-    if in_use != state.rollout(&name).in_use || !state.has_rollouts() {
+    if in_use != state.rollout(&name).in_use {
         let change = Mutation::UsePin {
             name: name.clone(),
             in_use,
@@ -497,7 +490,7 @@ fn with_progress(ctx: &MasterContext, access: &Access, mut details: PinDetails) 
         )
     });
     let size_of = |copies: u64| wanted.total_size_bytes.saturating_mul(copies);
-    let running = || jobs.iter().map(|entry| &entry.job.progress);
+    let running = || jobs.iter().map(|entry| &entry.progress);
     let partial = running().map(|job| job.bytes_staged.saturating_sub(size_of(job.placements_staged)));
     details.progress = Some(Progress {
         bytes_total: size_of(nodes),

@@ -258,7 +258,7 @@ async fn a_long_poll_wakes_at_a_change_and_gives_up_after_its_wait() -> Result<(
 
 /// Whatever can be held back has the place of a long poll, not that of a request.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_poll_is_one_however_it_is_asked_for() -> Result<()> {
+async fn every_spelling_of_a_long_poll_counts_as_one() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _seed = FakeNode::start(&cluster.masters[0].rpc, SEED, Manner::Dawdles).await?;
     for (number, (method, query)) in [
@@ -352,12 +352,6 @@ async fn a_priority_is_part_of_the_request_and_of_every_answer() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _seed = FakeNode::start(&cluster.masters[0].rpc, SEED, Manner::Dawdles).await?;
     let _follower = FakeNode::start(&cluster.masters[0].rpc, FOLLOWER, Manner::Works).await?;
-    // All masters of this cluster know priorities, which it finds out by itself.
-    cluster
-        .until(0, "/api/v1/cluster", |a| {
-            a.body["cluster_version"].as_u64() >= Some(2)
-        })
-        .await?;
     let mut body = example("urgent", "m");
     body["priority"] = json!(7);
     let created = cluster.post(0, JOBS, &body).await?;
@@ -417,7 +411,7 @@ async fn a_priority_is_part_of_the_request_and_of_every_answer() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_says_that_it_waits_for_a_place_on_a_node() -> Result<()> {
+async fn job_reports_waiting_for_a_transfer_slot() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let rpc = &cluster.masters[0].rpc;
     let limited = pb::Register {

@@ -1,9 +1,7 @@
 //! The bodies that create jobs and pins. Clients send these types, and masters derive their parser and `/openapi.json`
-//! from them. A field that some released master refuses is serialized only if it is set.
+//! from them. A new field is serialized only if it is set, because masters of the previous release refuse it.
 
-use super::{
-    ChosenBy, CreateJobRequest, JobPolicy, ManifestSpec, MinReady, ModelSpec, PinSpec, ReplicaPolicy, at_most,
-};
+use super::{ChosenBy, JobPolicy, ManifestSpec, MinReady, ModelSpec, PinSpec, ReplicaPolicy, at_most};
 use crate::{digest::Digest, ids::ModelRef, manifest::MAX_TARGETS};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -73,7 +71,7 @@ impl SourceJob {
 
 /// A job whose request lists the files.
 // Required fields are optional here, so that one response can name all that are missing.
-#[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(expecting = "an object")]
 #[schema(as = ManifestJobRequest)]
 pub struct ManifestJob {
@@ -118,38 +116,6 @@ pub struct ManifestJob {
     /// The caller has found that a file is damaged or a shard is missing, so the version takes no name from a whole one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub incomplete: Option<bool>,
-}
-
-/// The fields that the released validator checks.
-impl From<ManifestJob> for CreateJobRequest {
-    fn from(job: ManifestJob) -> Self {
-        Self {
-            job_id: job.job_id,
-            model: job.model,
-            manifest: job.manifest,
-            seed_node_id: job.seed_node_id,
-            target_nodes: job.target_nodes,
-            replica_policy: job.replica_policy,
-            policy: job.policy,
-            priority: job.priority,
-        }
-    }
-}
-
-impl From<CreateJobRequest> for ManifestJob {
-    fn from(job: CreateJobRequest) -> Self {
-        Self {
-            job_id: job.job_id,
-            model: job.model,
-            manifest: job.manifest,
-            seed_node_id: job.seed_node_id,
-            target_nodes: job.target_nodes,
-            replica_policy: job.replica_policy,
-            policy: job.policy,
-            priority: job.priority,
-            ..Self::default()
-        }
-    }
 }
 
 /// Creates or updates a pin. With neither `source` nor `manifest`, only the settings of an existing pin change.
@@ -235,37 +201,4 @@ pub struct PinRequest {
     /// Change nothing, and warn with `superseded`, if a rollback or an update that began later has set another version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unless_superseded: bool,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::{ApplyPin, SourceJobRequest};
-
-    #[test]
-    fn every_released_field_is_still_read() {
-        fn check<Released: ToSchema, Current: ToSchema>() {
-            let [released, current] = [Released::schema(), Current::schema()].map(|s| serde_json::json!(s));
-            for (name, field) in released["properties"].as_object().unwrap() {
-                let now = current["properties"].get(name);
-                assert_eq!(now.map(|now| &now["type"]), Some(&field["type"]), "{name}");
-            }
-            assert_eq!(current["required"], released["required"]);
-        }
-        check::<SourceJobRequest, SourceJob>();
-        check::<CreateJobRequest, ManifestJob>();
-        check::<ApplyPin, PinRequest>();
-    }
-
-    #[test]
-    fn unset_fields_are_not_sent_to_masters_that_would_refuse_them() {
-        assert_eq!(
-            serde_json::json!(PinRequest::default()),
-            serde_json::json!(ApplyPin::default())
-        );
-        assert_eq!(
-            serde_json::json!(SourceJob::default()),
-            serde_json::json!(SourceJobRequest::default())
-        );
-    }
 }

@@ -1,11 +1,11 @@
-//! The masters themselves: who they are, and how that is changed.
+//! The status of the masters, and requests that change their membership.
 
 use crate::ids::NodeId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 use utoipa::ToSchema;
 
-/// A master that has not answered its leader for this long is not counted among the living.
+/// A master that has not responded to its leader for this long counts as down.
 pub const ALIVE_WITHIN: Duration = Duration::from_secs(3);
 /// A master that is further behind the leader's log is not ready, and counts as failed.
 pub const MAX_READY_LAG: u64 = 1000;
@@ -14,12 +14,12 @@ pub const TOLERANCE_SILENCE: Duration = Duration::from_secs(1);
 /// Two wall clocks agree if they differ by at most this much.
 pub const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
-/// `GET /api/v1/cluster` (what the master asked knows), `GET /api/v1/cluster/members` (what the leader knows).
+/// One master's view of the members and the log.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterStatus {
     /// The cluster's id.
     pub cluster_id: String,
-    /// Who answered.
+    /// The id of the responding master.
     pub served_by: u64,
     /// The Raft term.
     pub term: u64,
@@ -29,12 +29,11 @@ pub struct ClusterStatus {
     pub applied_index: u64,
     /// Last log index on the answering master.
     pub last_log_index: u64,
-    /// The term of its last log entry. Of two disks the one with the higher term holds more of what was acknowledged,
-    /// whatever the indexes; of equal terms the one with the higher index. 0: an empty log, or a master from before
-    /// this field.
+    /// The term of its last log entry, or 0 for an empty log. Of two logs, the one with the higher term has more
+    /// acknowledged entries. If the terms are equal, the one with the higher index has.
     #[serde(default)]
     pub last_log_term: u64,
-    /// The gate for commands and encodings.
+    /// Determines which log entries and encodings the masters may write.
     pub cluster_version: u32,
     /// Raised by restore and by recovery after quorum loss.
     pub recovery_epoch: u64,
@@ -44,24 +43,15 @@ pub struct ClusterStatus {
     pub state_digest: Option<String>,
 }
 
-/// The status of the cluster, and whether it has a quorum.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct ClusterHealth {
-    /// The members and the log position.
-    #[serde(flatten)]
-    pub status: ClusterStatus,
-    /// Whether the responding master knows that a majority acknowledged a leader in the last 3 s. Older masters
-    /// omit it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub has_quorum: Option<bool>,
-}
-
 /// The response of `GET /api/v1/cluster` and `GET /api/v1/cluster/members`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterReport {
-    /// The members and the quorum.
+    /// The members and the log position.
     #[serde(flatten)]
-    pub health: ClusterHealth,
+    pub status: ClusterStatus,
+    /// Whether the responding master knows that a majority acknowledged a leader in the last 3 s.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_quorum: Option<bool>,
     /// Losses of redundancy. The leader reports on every master, and a follower only on itself.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<MasterProblem>,
@@ -97,17 +87,6 @@ pub struct MemberDigest {
     pub state_digest: String,
 }
 
-impl MemberDigest {
-    /// From its fields.
-    pub fn new(id: u64, applied_index: u64, state_digest: String) -> Self {
-        Self {
-            id,
-            applied_index,
-            state_digest,
-        }
-    }
-}
-
 /// A node that reaches another master, but not the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CutOffNode {
@@ -115,16 +94,6 @@ pub struct CutOffNode {
     pub node_id: NodeId,
     /// A master that it reaches.
     pub reaches_master: u64,
-}
-
-impl CutOffNode {
-    /// From its fields.
-    pub fn new(node_id: NodeId, reaches_master: u64) -> Self {
-        Self {
-            node_id,
-            reaches_master,
-        }
-    }
 }
 
 /// A master that keeps the cluster version from rising.
@@ -136,49 +105,10 @@ pub struct VersionHold {
     pub max_cluster_version: u32,
 }
 
-impl VersionHold {
-    /// From its fields.
-    pub fn new(id: u64, max_cluster_version: u32) -> Self {
-        Self {
-            id,
-            max_cluster_version,
-        }
-    }
-}
-
 impl ClusterReport {
-    /// From its fields.
-    pub fn new(health: ClusterHealth, problems: Vec<MasterProblem>) -> Self {
-        Self {
-            health,
-            problems,
-            version_holds: Vec::new(),
-            failure_tolerance: None,
-            connected_nodes: None,
-            cut_off_nodes: Vec::new(),
-            outbound_only_nodes: Vec::new(),
-            member_digests: Vec::new(),
-        }
-    }
-
-    /// Derives [`Self::failure_tolerance`], which older masters omit, from the leader's view of the members.
-    /// The masters in `stopping` do not count.
-    pub fn count_tolerance(&self, stopping: &[u64]) -> Option<u32> {
-        let status = &self.health.status;
-        if status.leader_id != Some(status.served_by) || self.health.has_quorum == Some(false) {
-            return None;
-        }
-        let voters = status.members.iter().filter(|member| member.role != "learner");
-        Some(
-            self.healthy_voters(stopping)
-                .len()
-                .saturating_sub(voters.count() / 2 + 1) as u32,
-        )
-    }
-
-    /// The voters that count towards the failure tolerance.
+    /// The voters that count towards the failure tolerance. The masters in `stopping` do not.
     pub fn healthy_voters(&self, stopping: &[u64]) -> Vec<u64> {
-        let status = &self.health.status;
+        let status = &self.status;
         let voters = status.members.iter().filter(|member| member.role != "learner");
         let is_healthy = |member: &&MemberView| {
             let is_sick = |problem: &MasterProblem| problem.id == member.id && problem.code.is_sickness();
@@ -189,11 +119,6 @@ impl ClusterReport {
                 && !self.problems.iter().any(is_sick)
         };
         voters.filter(is_healthy).map(|member| member.id).collect()
-    }
-
-    /// The failure tolerance that the leader reports or, for an older leader, that its members show.
-    pub fn tolerance(&self) -> Option<u32> {
-        self.failure_tolerance.or_else(|| self.count_tolerance(&[]))
     }
 }
 
@@ -334,10 +259,10 @@ pub struct MemberView {
     pub disk_id: String,
     /// `leader`, `follower`, or `learner`.
     pub role: String,
-    /// Entries behind the leader's log, where the leader answers.
+    /// How many entries it is behind the leader's log. Only the leader reports it.
     pub lag: Option<u64>,
-    /// Since its last answer to the leader, where the leader answers; none of the leader itself, nor of a master that
-    /// never answered this leader.
+    /// The time since it last responded to the leader. Only the leader reports it, and not for itself or for a master
+    /// that has never responded to it.
     #[serde(default)]
     pub silent_ms: Option<u64>,
 }
@@ -348,7 +273,7 @@ pub struct MemberView {
 pub struct AddMember {
     /// `host:port` of the new master's RPC port, as the other masters and the nodes reach it.
     pub rpc_address: String,
-    /// The id that is expected there; left out: whichever it has.
+    /// The id that the new master must have. Default: any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
 }
@@ -369,27 +294,27 @@ pub struct SetAddress {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MemberId {
-    /// Which master.
+    /// The master's id.
     pub id: u64,
 }
 
-/// Body of `POST /api/v1/cluster/transfer`. At least one of the two, so that the request can be repeated: what it
-/// asks for is either still to be done or done.
+/// Body of `POST /api/v1/cluster/transfer`. At least one field is required, so that a retry cannot transfer leadership
+/// twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TransferLeadership {
-    /// Who shall lead.
+    /// The master that is to lead.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
-    /// Who shall lead no more; with `to` left out, the master closest behind the log takes over.
+    /// The master that must give up leadership. Without `to`, the most up-to-date follower takes over.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<u64>,
 }
 
-/// Answer to each of these requests.
+/// The response to a change of membership or leadership.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct MembershipAnswer {
-    /// False: it was so before; a repeated request is answered like this.
+    /// False if the cluster was already as requested, as after a retry.
     pub changed: bool,
     /// The master that the request was about.
     pub id: u64,
@@ -419,33 +344,25 @@ mod tests {
     }
 
     #[test]
-    fn tolerance_counts_the_healthy_voters_beyond_a_quorum() {
+    fn healthy_voters_keep_up_and_are_neither_sick_nor_stopping() {
         let healthy = ("follower", 0, Some(40));
-        for (followers, expected) in [
-            (&[][..], 0),
-            (&[healthy], 0),
-            (&[healthy; 2], 1),
-            (&[healthy; 3], 1),
-            (&[healthy; 4], 2),
-            (&[healthy, ("learner", 0, Some(40))], 0),
-            (&[healthy, ("follower", 0, Some(1000))], 0),
-            (&[healthy, ("follower", 0, None)], 0),
-            (&[healthy, ("follower", MAX_READY_LAG + 1, Some(40))], 0),
+        assert_eq!(report(&[]).healthy_voters(&[]), [1]);
+        for other in [
+            ("learner", 0, Some(40)),
+            ("follower", 0, Some(1000)),
+            ("follower", 0, None),
+            ("follower", MAX_READY_LAG + 1, Some(40)),
         ] {
-            assert_eq!(
-                report(followers).count_tolerance(&[]),
-                Some(expected),
-                "{followers:?}"
-            );
+            assert_eq!(report(&[healthy, other]).healthy_voters(&[]), [1, 2], "{other:?}");
         }
         let mut report = report(&[healthy; 2]);
+        assert_eq!(report.healthy_voters(&[]), [1, 2, 3]);
+        assert_eq!(report.healthy_voters(&[3]), [1, 2]);
         report.problems = vec![MasterProblem::new(
             2,
             MasterProblemCode::MasterDiskStalled,
             String::new(),
         )];
-        assert_eq!(report.count_tolerance(&[]), Some(0));
-        report.health.status.served_by = 2;
-        assert_eq!(report.count_tolerance(&[]), None, "a follower cannot tell");
+        assert_eq!(report.healthy_voters(&[]), [1, 3]);
     }
 }

@@ -44,7 +44,7 @@ pub struct RefView {
     pub passed_over_by: Vec<crate::ids::NodeId>,
 }
 
-/// A [`ListRequest`] with the options that later releases added. Older nodes ignore them.
+/// A [`ListRequest`] and the options of the listing.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ListSource {
     /// The source and its patterns.
@@ -71,7 +71,7 @@ pub struct ListSource {
     pub scope: Option<crate::scope::Scope>,
 }
 
-/// A node's response to [`ListSource`]. It extends [`super::Listing`].
+/// A node's response to [`ListSource`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SourceListing {
     /// The selected files.
@@ -138,14 +138,5 @@ impl TreeFile {
     /// Whether the hub has hidden its hash, as it does from those who have no access to a gated repository.
     pub fn is_masked(&self) -> bool {
         self.checksum.ends_with('*')
-    }
-
-    /// From its fields.
-    pub fn new(path: String, size_bytes: u64, checksum: String) -> Self {
-        Self {
-            path,
-            size_bytes,
-            checksum,
-        }
     }
 }

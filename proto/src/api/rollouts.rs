@@ -12,8 +12,6 @@ use utoipa::{
     openapi::{ObjectBuilder, OneOfBuilder, RefOr, Schema, Type},
 };
 
-/// The cluster version that introduces [`MinReady`], held updates and cordons.
-pub const ROLLOUT_CLUSTER_VERSION: u32 = 10;
 /// Starts a source that names a staged version: `model://ID@REVISION`, optionally with `?format=F&provider=P`.
 pub const MODEL_SCHEME: &str = "model://";
 /// Starts a source that names the current version of a pin: `pin://NAME`.
@@ -108,7 +106,7 @@ impl PartialSchema for MinReady {
 
 impl ToSchema for MinReady {}
 
-/// The state of a pin's rollout. Older masters omit it.
+/// The state of a pin's rollout.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct PinRollout {
@@ -165,13 +163,6 @@ pub struct VersionUse {
     pub model_ref: ModelRef,
     /// Their ids.
     pub nodes: Vec<NodeId>,
-}
-
-impl VersionUse {
-    /// From its fields.
-    pub fn new(model_ref: ModelRef, nodes: Vec<NodeId>) -> Self {
-        Self { model_ref, nodes }
-    }
 }
 
 #[cfg(test)]
