@@ -1,20 +1,20 @@
 //! The client's settings, validated before anything starts. [`mooncake_runtime::config`] loads them.
+//!
+//! A new flag is one field of [`Flags`], at its place in `--help`. The node reads it from `NodeConfig::flags`.
 
-mod auto;
 mod node;
 mod rdma;
 mod serving;
 
-pub(crate) use auto::LEAST_AUTO_UPLOADS;
 pub use mooncake_runtime::logging::LogFormat;
 pub use node::NodeConfig;
 pub use rdma::{RdmaArgs, TransportChoice};
 pub use serving::ServingArgs;
 
 use crate::{
-    budget::MemoryBudget,
+    budget::{Limits, MAX_UPLOADS, MemoryBudget},
     rate::Limit,
-    source::AllowList,
+    source::{AllowList, limits::DEFAULT_MAX_CONNECTIONS},
     store::{DirectIo, MinFree},
     swarm::Compression,
 };
@@ -29,7 +29,6 @@ use mooncake_proto::{
 };
 use mooncake_runtime::{config, input, units};
 use std::{
-    collections::BTreeMap,
     ffi::OsString,
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -37,6 +36,7 @@ use std::{
     time::Duration,
 };
 
+const AUTO: &str = "auto";
 const ENV_PREFIX: &str = "MOONCAKE_CLIENT_";
 const EXAMPLES: &str = "\
 Examples:
@@ -67,30 +67,30 @@ List them with: curl http://127.0.0.1:9300/api/v1/holdings";
 /// Mooncake distribution node: stages models on the local disk and serves them to other nodes.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "mooncake_client", version = mooncake_runtime::version(), after_help = EXAMPLES, max_term_width = 110, args_override_self = true)]
-pub struct Args {
+pub struct Flags {
     /// TOML or YAML configuration file; its keys are the flag names
     #[arg(long, value_name = "FILE", value_parser = input::path())]
-    pub config: Option<PathBuf>,
+    pub(crate) config: Option<PathBuf>,
 
     /// This node's id in jobs [default: the advertised address]
     #[arg(long, value_name = "HOST:PORT")]
-    pub node_id: Option<String>,
+    pub(crate) node_id: Option<String>,
 
     /// Listen address for peer transfers; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:50052")]
-    pub data_address: String,
+    pub(crate) data_address: String,
 
     /// Address that peers connect to, for use behind NAT or with 0.0.0.0 [default: --data-address]
     #[arg(long, value_name = "HOST:PORT")]
-    pub advertise_address: Option<String>,
+    pub(crate) advertise_address: Option<String>,
 
     /// Listen address for health checks, metrics, inventory and objects; port 0 picks a free port
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:9300")]
-    pub http_address: String,
+    pub(crate) http_address: String,
 
     /// Model store directory, created if missing. Only one client can use it at a time
     #[arg(long, value_name = "DIR", default_value = "./mooncake-models", value_parser = input::path())]
-    pub root: PathBuf,
+    pub(crate) root: PathBuf,
 
     /// RPC addresses of the masters. One reachable master is enough
     #[arg(
@@ -99,83 +99,114 @@ pub struct Args {
         value_delimiter = ',',
         default_value = "127.0.0.1:50051"
     )]
-    pub masters: Vec<String>,
+    pub(crate) masters: Vec<String>,
 
     /// Cluster name; must match the masters'
     #[arg(long, value_name = "ID", default_value = DEFAULT_CLUSTER_ID)]
-    pub cluster_id: String,
+    pub(crate) cluster_id: String,
 
     /// File with the shared cluster secret; required for non-loopback addresses without TLS
     #[arg(long, value_name = "FILE", value_parser = input::path())]
-    pub cluster_secret_file: Option<PathBuf>,
+    pub(crate) cluster_secret_file: Option<PathBuf>,
 
-    #[allow(missing_docs)]
     #[command(flatten)]
-    pub tls: mooncake_runtime::tls::TlsFlags,
+    pub(crate) tls: mooncake_runtime::tls::TlsFlags,
+
+    /// OCI registry to read without TLS; repeatable. Not needed on loopback
+    #[arg(long, value_name = "HOST[:PORT]")]
+    plain_http_registry: Vec<String>,
+
+    /// Where `mooncakectl push` reaches the HTTP port, if that is behind NAT or a proxy [default: its own address]
+    #[arg(long, value_name = "URL", value_parser = serving::push_url)]
+    push_url: Option<String>,
+
+    /// Credentials for the sources below a prefix, e.g. s3://team-a/=/etc/mooncake/team-a.env; repeatable. PATH is a file
+    /// of NAME=VALUE lines or a directory with a file for each variable, and is reread when it changes [default: the
+    /// environment]
+    #[arg(long, value_name = "PREFIX=PATH")]
+    source_credentials: Vec<String>,
+
+    /// Stage only models that this public key has signed (PEM, P-256 or P-384); repeatable. With a prefix such as
+    /// s3://team-a/, the key counts only for those sources
+    #[arg(long, value_name = "[PREFIX=]FILE")]
+    trusted_key: Vec<String>,
 
     /// Directory or URL prefix that models may be read from, e.g. /models, hf:// or s3://bucket/; repeatable. push://
     /// accepts `mooncakectl push` on the HTTP port [default: none]
     #[arg(long, value_name = "PREFIX")]
-    pub allow_source: Vec<String>,
+    pub(crate) allow_source: Vec<String>,
 
     /// Node label for selectors, e.g. pool=a; repeatable. Peers with the same zone and rack labels are preferred
     #[arg(long, value_name = "KEY=VALUE")]
-    pub label: Vec<Label>,
+    pub(crate) label: Vec<Label>,
 
     /// Maximum concurrent block uploads to peers, 1 to 256. auto is 16, or one per two cores if that is more, plus one
     /// for each additional connection that a peer opens
-    #[arg(long, value_name = "N", default_value = auto::AUTO, value_parser = auto::max_uploads)]
-    pub max_uploads: usize,
+    #[arg(long, value_name = "N", default_value = AUTO, value_parser = max_uploads)]
+    pub(crate) max_uploads: AutoOr<usize>,
 
     /// Upload bandwidth limit, e.g. 500MiB/s or 10Gbit; at least 2MiB/s [default: unlimited]
     #[arg(long, value_name = "RATE")]
-    pub upload_limit: Option<Limit>,
+    pub(crate) upload_limit: Option<Limit>,
 
     /// Download bandwidth limit for peers and sources combined [default: unlimited]
     #[arg(long, value_name = "RATE")]
-    pub download_limit: Option<Limit>,
+    pub(crate) download_limit: Option<Limit>,
 
     /// Maximum concurrent model transfers, 1 to 10000. Others queue by rank [default:
     /// unlimited, but at most 8 from sources]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(MOST_TRANSFERS)))]
-    pub max_transfers: Option<u32>,
+    pub(crate) max_transfers: Option<u32>,
+
+    /// Compress weights between nodes, and send deltas against a version that both have. Staged files are not affected
+    #[arg(long, value_name = "MODE", value_enum, ignore_case = true, default_value_t)]
+    pub(crate) compression: Compression,
+
+    /// Write models past the page cache. That takes less CPU, but an engine's first read then comes from the disk
+    #[arg(long, value_name = "MODE", value_enum, ignore_case = true, default_value_t)]
+    pub(crate) direct_io: DirectIo,
+
+    /// Space to keep free on the store's filesystem, e.g. 15% or 200GB. A new model that would take it frees space
+    /// first, or fails
+    #[arg(long, value_name = "SIZE|PERCENT", default_value = "0")]
+    pub(crate) min_free: MinFree,
 
     /// Maximum concurrent connections to sources, 1 to 1024. The node adapts below this limit [default: 128]
     #[arg(long, value_name = "N", value_parser = RangedU64ValueParser::<usize>::new().range(1..=1024))]
-    pub source_connections: Option<usize>,
+    pub(crate) source_connections: Option<usize>,
 
     /// Memory ceiling that sizes transfer buffers, windows and source connections; at least 128MiB. Excludes
     /// --rdma-memory [default: a quarter of the RAM or cgroup limit, at most 4GiB, or 128MiB per
     /// core above 32 cores]
     #[arg(long, value_name = "SIZE")]
-    pub memory_budget: Option<MemoryBudget>,
+    pub(crate) memory_budget: Option<MemoryBudget>,
 
     /// Maximum total size of staged, partial and quarantined models, e.g. 2TB [default: unlimited]
     #[arg(long, value_name = "SIZE", value_parser = units::positive_size)]
-    pub max_store_size: Option<u64>,
+    pub(crate) max_store_size: Option<u64>,
 
     /// When space is short, delete the least recently used models. Never deletes a model that is in use, is needed
     /// by a job or pin, or is the last copy, unless that is an old version of a pin
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = ArgAction::Set)]
     #[arg(default_value_t = false, default_missing_value = "true", value_parser = BoolishValueParser::new())]
-    pub evict: bool,
+    pub(crate) evict: bool,
 
     /// Disk read rate of the background scrub, which verifies staged models; 0 disables it. auto is 32MiB, or what
     /// reads the whole store in half of --scrub-interval if that is more
-    #[arg(long, value_name = "RATE", default_value = auto::AUTO, value_parser = auto::scrub_rate)]
-    pub scrub_rate: u64,
+    #[arg(long, value_name = "RATE", default_value = AUTO, value_parser = scrub_rate)]
+    pub(crate) scrub_rate: AutoOr<u64>,
 
     /// How often the scrub rereads each staged model
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = units::positive_duration)]
-    pub scrub_interval: Duration,
+    pub(crate) scrub_interval: Duration,
 
     /// Delete a partial download that no job needs this long after its last write
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = units::seconds)]
-    pub staging_expire_s: u64,
+    pub(crate) staging_expire_s: u64,
 
     /// Format of the log on standard error
     #[arg(long, value_name = "FORMAT", default_value = "text", ignore_case = true)]
-    pub log_format: LogFormat,
+    pub(crate) log_format: LogFormat,
 
     /// Log level (error, warn, info, debug, trace) or a filter such as info,mooncake_client::swarm=debug
     #[arg(
@@ -185,132 +216,27 @@ pub struct Args {
         env = "RUST_LOG",
         default_value = "info"
     )]
-    pub log_level: String,
+    pub(crate) log_level: String,
 
     /// Tokens and the hub endpoint
     #[command(flatten)]
-    pub serving: ServingArgs,
+    pub(crate) serving: ServingArgs,
+
+    /// Append a JSON line to this file for each download from the hub endpoint or the HTTP port [default: off]
+    #[arg(long, value_name = "FILE", value_parser = input::path())]
+    pub(crate) access_log: Option<PathBuf>,
+
+    /// Check the settings and the files that they name, and exit. Opens no port and leaves the store alone
+    #[arg(long)]
+    pub(crate) check_config: bool,
 
     /// Transport and RDMA devices
     #[command(flatten)]
-    pub rdma: RdmaArgs,
+    pub(crate) rdma: RdmaArgs,
 
-    /// Found by [`Args::read`], before there is a logger; logged by [`Args::check`].
+    /// Found by [`Flags::read`], before there is a logger, and logged by [`Flags::into_config`].
     #[arg(skip)]
-    pub warnings: Vec<String>,
-}
-
-// `Args` and `Settings` can be written as literals by other crates, so new flags go here.
-#[allow(missing_docs)]
-#[derive(Clone, Copy, Debug, Default, clap::Args)]
-pub struct Options {
-    /// Space to keep free on the store's filesystem, e.g. 15% or 200GB. A new model that would take it frees space
-    /// first, or fails
-    #[arg(long, value_name = "SIZE|PERCENT", default_value = "0", display_order = 22)]
-    pub min_free: MinFree,
-
-    /// Compress weights between nodes, and send deltas against a version that both have. Staged files are not affected
-    #[arg(
-        long,
-        value_name = "MODE",
-        value_enum,
-        ignore_case = true,
-        default_value_t,
-        display_order = 22
-    )]
-    pub compression: Compression,
-
-    /// Write models past the page cache. That takes less CPU, but an engine's first read then comes from the disk
-    #[arg(
-        long,
-        value_name = "MODE",
-        value_enum,
-        ignore_case = true,
-        default_value_t,
-        display_order = 22
-    )]
-    pub direct_io: DirectIo,
-
-    #[command(flatten)]
-    pub(crate) auto: auto::Auto,
-}
-
-#[allow(missing_docs)]
-#[derive(Clone, Debug, Parser)]
-#[command(name = "mooncake_client")]
-pub struct Flags {
-    #[command(flatten)]
-    pub options: Options,
-
-    #[command(flatten)]
-    pub args: Args,
-
-    /// Stage only models that this public key has signed (PEM, P-256 or P-384); repeatable. With a prefix such as
-    /// s3://team-a/, the key counts only for those sources
-    #[arg(long, value_name = "[PREFIX=]FILE", display_order = 13, help_heading = None::<&str>)]
-    trusted_key: Vec<String>,
-
-    /// Credentials for the sources below a prefix, e.g. s3://team-a/=/etc/mooncake/team-a.env; repeatable. PATH is a file
-    /// of NAME=VALUE lines or a directory with a file for each variable, and is reread when it changes [default: the
-    /// environment]
-    #[arg(long, value_name = "PREFIX=PATH", display_order = 13, help_heading = None::<&str>)]
-    source_credentials: Vec<String>,
-
-    /// OCI registry to read without TLS; repeatable. Not needed on loopback
-    #[arg(long, value_name = "HOST[:PORT]", display_order = 13, help_heading = None::<&str>)]
-    plain_http_registry: Vec<String>,
-
-    /// Where `mooncakectl push` reaches the HTTP port, if that is behind NAT or a proxy [default: its own address]
-    #[arg(long, value_name = "URL", value_parser = serving::push_url, display_order = 13, help_heading = None::<&str>)]
-    push_url: Option<String>,
-
-    /// Append a JSON line to this file for each download from the hub endpoint or the HTTP port [default: off]
-    #[arg(long, value_name = "FILE", value_parser = mooncake_runtime::input::path(), help_heading = None::<&str>)]
-    pub access_log: Option<PathBuf>,
-
-    /// Check the settings and the files that they name, and exit. Opens no port and leaves the store alone
-    #[arg(long, help_heading = None::<&str>)]
-    pub check_config: bool,
-}
-
-impl Flags {
-    /// Validates the flags and derives the node's limits. Raise the open-file limit first.
-    pub fn into_config(self) -> Result<NodeConfig, String> {
-        let (options, access_log) = (self.options, self.access_log.clone());
-        Ok(NodeConfig::new(self.check()?, options, access_log))
-    }
-
-    /// [`Args::check`] with all of the program's flags.
-    pub fn check(self) -> Result<Settings, String> {
-        let mut settings = self.args.check()?;
-        let push_url = self.push_url.as_deref().and_then(|url| url::Url::parse(url).ok());
-        settings
-            .own_addresses
-            .extend(push_url.map(|url| url.authority().to_owned()));
-        settings.allow = settings
-            .allow
-            .with_rules(
-                &self.plain_http_registry,
-                &self.trusted_key,
-                &self.source_credentials,
-            )?
-            .with_push_url(self.push_url)?;
-        // One team's broken file must not keep the node from starting.
-        for error in settings.allow.credentials().check() {
-            match self.check_config {
-                true => return Err(error),
-                false => tracing::warn!("{error}"),
-            }
-        }
-        Ok(settings)
-    }
-
-    /// [`Args::read`] with all of the program's flags.
-    pub fn read(command_line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
-        let mut loaded = config::load::<Self>(command_line.into_iter().map(Into::into), ENV_PREFIX)?;
-        loaded.flags.args.warnings = loaded.empty_keys;
-        Ok(loaded.flags)
-    }
+    pub(crate) warnings: Vec<String>,
 }
 
 /// `key=value`.
@@ -327,72 +253,14 @@ impl FromStr for Label {
     }
 }
 
-/// As many jobs as the masters keep that have not ended: beyond it the limit could never be reached.
+/// The masters' limit on unfinished jobs. A higher `--max-transfers` could never be reached.
 const MOST_TRANSFERS: u32 = 10_000;
-
-/// Checked settings.
-#[derive(Clone, Debug)]
-pub struct Settings {
-    /// As given; `None`: the advertised address.
-    pub node_id: Option<NodeId>,
-    /// Where to listen for peers.
-    pub data_listen: SocketAddr,
-    /// What peers dial; `None`: where the node listens.
-    pub advertise: Option<NodeId>,
-    /// Where to serve HTTP.
-    pub http_listen: SocketAddr,
-    /// Where to serve the hub endpoint.
-    pub hub_listen: Option<SocketAddr>,
-    /// The node's addresses as they were typed, with their host names.
-    pub own_addresses: Vec<String>,
-    /// The folder.
-    pub root: PathBuf,
-    /// At least one.
-    pub masters: Vec<String>,
-    /// As given.
-    pub cluster_id: String,
-    /// If configured.
-    pub secret: Option<Secret>,
-    /// What may be read.
-    pub allow: AllowList,
-    /// By key.
-    pub labels: BTreeMap<String, String>,
-    /// At least one.
-    pub max_uploads: usize,
-    /// To peers.
-    pub upload_limit: Option<Limit>,
-    /// From peers and sources.
-    pub download_limit: Option<Limit>,
-    /// The masters order no more than so many at once.
-    pub max_transfers: Option<u32>,
-    /// Its devices; `None`: blocks go over TCP only.
-    pub rdma: Option<mooncake_rdma::Config>,
-    /// `None` unless the operator has set it.
-    pub transport: Option<TransportChoice>,
-    /// See [`crate::store::STAGING_MAX_AGE`].
-    pub staging_expire: Duration,
-    /// Limit on staged, staging and quarantined bytes together.
-    pub max_store_size: Option<u64>,
-    /// Delete the least recently used models when space is short.
-    pub evict: bool,
-    /// Bytes per second that the background scrub reads; 0 disables it.
-    pub scrub_rate: u64,
-    /// How often the scrub rereads each staged model.
-    pub scrub_interval: Duration,
-    /// Tokens and the hub endpoint.
-    pub serving: ServingArgs,
-    /// Sizes buffers, windows and source connections.
-    pub memory_budget: MemoryBudget,
-    /// Upper bound on concurrent source connections; `None` means 128.
-    pub source_connections: Option<usize>,
-}
 
 /// Most masters that can be named.
 const MAX_MASTERS: usize = 64;
 
-impl Args {
-    /// Reads the command line (with the program's name first) and the file it names. An error prints itself
-    /// with `exit`, as `clap` does it.
+impl Flags {
+    /// Reads the command line (with the program's name first), the environment and the `--config` file.
     pub fn read(command_line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
         let loaded = config::load::<Self>(command_line.into_iter().map(Into::into), ENV_PREFIX)?;
         Ok(Self {
@@ -401,8 +269,8 @@ impl Args {
         })
     }
 
-    /// Checks everything that can be checked without starting. Looks up the names of listen addresses.
-    pub fn check(self) -> Result<Settings, String> {
+    /// Validates the flags, resolves the listen addresses and derives the node's limits. Raise the open-file limit first.
+    pub fn into_config(self) -> Result<NodeConfig, String> {
         for warning in &self.warnings {
             tracing::warn!("{warning}");
         }
@@ -414,10 +282,15 @@ impl Args {
             tracing::warn!("label {key:?} has the value {value:?}. Repeat --label to set several labels");
         }
         let parse = |flag: &str, text: &str| NodeId::parse(text).map_err(|e| format!("{flag}: {e}"));
-        let node_id = self.node_id.map(|id| parse("--node-id", &id)).transpose()?;
+        let node_id = self
+            .node_id
+            .as_ref()
+            .map(|id| parse("--node-id", id))
+            .transpose()?;
         let advertise = self
             .advertise_address
-            .map(|a| parse("--advertise-address", &a))
+            .as_ref()
+            .map(|a| parse("--advertise-address", a))
             .transpose()?;
         let data_listen = listen_address("--data-address", &self.data_address)?;
         let http_listen = listen_address("--http-address", &self.http_address)?;
@@ -454,37 +327,92 @@ impl Args {
         check_listen("--http-address", &http_listen, secret.as_ref())?;
         let allow = allow_list(&self.allow_source)?;
         let hub_listen = self.serving.check(secret.as_ref(), &allow)?;
-        let mut own_addresses = vec![self.data_address, self.http_address];
+        let mut own_addresses = vec![self.data_address.clone(), self.http_address.clone()];
         own_addresses.extend(self.serving.hub_address.clone());
         own_addresses.extend(node_id.iter().chain(&advertise).map(|address| address.0.clone()));
-        Ok(Settings {
-            hub_listen,
-            own_addresses,
-            serving: self.serving,
+        let push_url = self.push_url.as_deref().and_then(|url| url::Url::parse(url).ok());
+        own_addresses.extend(push_url.map(|url| url.authority().to_owned()));
+        let allow = self.add_source_rules(allow)?;
+        let memory_budget = self.memory_budget.unwrap_or_else(MemoryBudget::detect);
+        Ok(NodeConfig {
             node_id,
             data_listen,
             advertise,
             http_listen,
-            root: self.root,
+            hub_listen,
+            own_addresses,
             masters,
-            cluster_id: self.cluster_id,
             secret,
             allow,
-            labels: self.label.into_iter().map(|Label(k, v)| (k, v)).collect(),
-            max_uploads: self.max_uploads,
-            upload_limit: self.upload_limit,
-            download_limit: self.download_limit,
-            max_transfers: self.max_transfers,
-            rdma: self.rdma.config(),
-            transport: self.rdma.transport,
-            staging_expire: Duration::from_secs(self.staging_expire_s),
-            max_store_size: self.max_store_size,
-            evict: self.evict,
-            scrub_rate: self.scrub_rate,
-            scrub_interval: self.scrub_interval,
-            memory_budget: self.memory_budget.unwrap_or_else(MemoryBudget::detect),
-            source_connections: self.source_connections,
+            labels: self.label.iter().cloned().map(|Label(k, v)| (k, v)).collect(),
+            memory_budget,
+            limits: self.limits(memory_budget),
+            flags: self,
         })
+    }
+
+    fn add_source_rules(&self, allow: AllowList) -> Result<AllowList, String> {
+        let allow = allow
+            .with_rules(
+                &self.plain_http_registry,
+                &self.trusted_key,
+                &self.source_credentials,
+            )?
+            .with_push_url(self.push_url.clone())?;
+        // One team's broken file must not keep the node from starting.
+        for error in allow.credentials().check() {
+            match self.check_config {
+                true => return Err(error),
+                false => tracing::warn!("{error}"),
+            }
+        }
+        Ok(allow)
+    }
+
+    fn limits(&self, budget: MemoryBudget) -> Limits {
+        let detected = Limits::detect(budget);
+        let (wanted, fitting) = (self.source_connections, detected.source_connections);
+        if let Some(wanted) = wanted.filter(|&wanted| wanted > fitting) {
+            tracing::warn!(
+                "--source-connections {wanted} does not fit the memory budget; using {fitting}. Raise --memory-budget"
+            );
+        }
+        Limits {
+            source_connections: wanted.unwrap_or(DEFAULT_MAX_CONNECTIONS).clamp(1, fitting),
+            upload_slots: self.max_uploads.fixed().unwrap_or(detected.upload_slots),
+            ..detected
+        }
+    }
+}
+
+/// The value of a flag that also takes `auto`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum AutoOr<T> {
+    Auto,
+    Fixed(T),
+}
+
+impl<T> AutoOr<T> {
+    pub(crate) fn fixed(self) -> Option<T> {
+        match self {
+            Self::Auto => None,
+            Self::Fixed(value) => Some(value),
+        }
+    }
+}
+
+fn scrub_rate(text: &str) -> Result<AutoOr<u64>, String> {
+    match text.eq_ignore_ascii_case(AUTO) {
+        true => Ok(AutoOr::Auto),
+        false => units::rate(text).map(AutoOr::Fixed),
+    }
+}
+
+fn max_uploads(text: &str) -> Result<AutoOr<usize>, String> {
+    match text.parse() {
+        Ok(count @ 1..=MAX_UPLOADS) => Ok(AutoOr::Fixed(count)),
+        _ if text.eq_ignore_ascii_case(AUTO) => Ok(AutoOr::Auto),
+        _ => Err(format!("give 1 to {MAX_UPLOADS}, or auto")),
     }
 }
 

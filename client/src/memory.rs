@@ -3,8 +3,6 @@
 //! A new allocation costs a page fault per page, so buffers are reused. The pool does not limit how many are in use:
 //! its callers pay for each from their share of the [memory budget](crate::budget).
 
-pub use crate::compat::{Block, warm};
-
 use crate::pieces::PieceCrcs;
 use bytes::{Buf, BytesMut};
 use mooncake_proto::{

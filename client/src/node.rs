@@ -2,8 +2,6 @@
 
 mod mover;
 
-pub use crate::compat::blocking_calls;
-
 use crate::{
     access_log::AccessLog,
     budget::Limits,
@@ -96,19 +94,14 @@ pub(crate) fn blocking_threads(limits: &Limits, max_uploads: Option<usize>) -> u
 impl Node {
     /// The limit on blocking threads that the node's runtime needs. They start when needed, and end when idle.
     pub fn blocking_threads(config: &NodeConfig) -> usize {
-        blocking_threads(&config.limits, config.max_uploads())
+        blocking_threads(&config.limits, config.flags.max_uploads.fixed())
     }
 
     /// Starts everything. An error names the flag or directory that is at fault.
     pub async fn new(config: NodeConfig) -> anyhow::Result<Self> {
-        let (store_options, max_uploads) = (config.store(), config.max_uploads());
-        let NodeConfig {
-            settings,
-            options,
-            access_log,
-            limits,
-        } = config;
-        let access_log = AccessLog::open(access_log.as_deref()).map_err(anyhow::Error::msg)?;
+        let (store_options, max_uploads) = (config.store(), config.flags.max_uploads.fixed());
+        let (flags, limits, settings) = (config.flags.clone(), config.limits, config);
+        let access_log = AccessLog::open(flags.access_log.as_deref()).map_err(anyhow::Error::msg)?;
         // Bind the ports first, so that a second client on the same ports fails before it touches the store.
         let data = bind("--data-address", settings.data_listen).await?;
         let http_listener = bind("--http-address", settings.http_listen).await?;
@@ -149,7 +142,7 @@ impl Node {
         };
         let store = tokio::task::spawn_blocking(open)
             .await?
-            .with_context(|| format!("cannot use --root {}", settings.root.display()))?;
+            .with_context(|| format!("cannot use --root {}", flags.root.display()))?;
         tracing::info!(
             node = %node_id, store_id = %store.store_id(), root = %store.root().display(),
             data = %data_address, advertised = %advertise, http = %http_address, "node starts"
@@ -158,13 +151,14 @@ impl Node {
             tracing::info!("no --allow-source: this node reads no source, it only receives from other nodes");
         }
 
-        let (devices, transports) = start_rdma(settings.rdma, settings.transport, tls.is_some()).await?;
+        let (devices, transports) =
+            start_rdma(flags.rdma.config(), flags.rdma.transport, tls.is_some()).await?;
         // A missing library cannot appear before a restart, so do not advertise RDMA to other nodes.
         let rdma = devices
             .filter(|rdma| rdma.report().hindrance() != Some("library"))
             .map(Fabric::new);
         let hello = Arc::new(HelloConfig {
-            cluster_id: settings.cluster_id,
+            cluster_id: flags.cluster_id,
             secret: settings.secret,
             node_id: node_id.clone(),
             instance_id: store.store_id().to_owned(),
@@ -174,9 +168,9 @@ impl Node {
         let stop = CancellationToken::new();
         let mut vital = JoinSet::new();
 
-        let download = Arc::new(Rate::new(settings.download_limit));
+        let download = Arc::new(Rate::new(flags.download_limit));
         let swarm_config = SwarmConfig {
-            upload: settings.upload_limit,
+            upload: flags.upload_limit,
             download: download.clone(),
             rack: settings.labels.get("rack").cloned(),
             ..SwarmConfig::within(&limits, max_uploads)
@@ -186,7 +180,7 @@ impl Node {
             hello.clone(),
             swarm_config,
             rdma.clone(),
-            options.compression,
+            flags.compression,
             resources.clone(),
         );
         let (server, server_stop) = (swarm.clone(), stop.clone());
@@ -199,7 +193,7 @@ impl Node {
         let verifier = Verifier::new(trust.clone());
         let (mut leader, publisher) = start_catalog(
             &store,
-            &settings.serving,
+            &flags.serving,
             settings.own_addresses,
             verifier,
             &stop,
@@ -229,7 +223,7 @@ impl Node {
         if let Some(listener) = hub_listener {
             tracing::info!(address = %listener.local_addr()?, "serving the hub endpoint");
             let (store, publisher, leader) = (store.clone(), publisher.clone(), leader.clone());
-            let (pull_through, access_log) = (settings.serving.hub_pull_through, access_log.clone());
+            let (pull_through, access_log) = (flags.serving.hub_pull_through, access_log.clone());
             let open = move || Hub::new(store, publisher, leader, pull_through, access_log);
             let hub = tokio::task::spawn_blocking(open).await?;
             vital.spawn(until(stop.clone(), hub.serve(listener, tls.clone())));
@@ -264,14 +258,14 @@ impl Node {
             http_address: reachable(http_address, &advertise),
             data_address: advertise,
             labels: settings.labels.into_iter().collect(),
-            max_transfers: settings.max_transfers.unwrap_or(0),
+            max_transfers: flags.max_transfers.unwrap_or(0),
             process_id: uuid::Uuid::new_v4().to_string(),
             serves_requests: true,
             requires_signatures: trust.is_required(),
-            compresses: options.compression != crate::swarm::Compression::Off,
+            compresses: flags.compression != crate::swarm::Compression::Off,
             version: mooncake_runtime::version().to_owned(),
             obeys_scopes: true,
-            upload_limit: settings.upload_limit.map_or(0, |limit| limit.0),
+            upload_limit: flags.upload_limit.map_or(0, |limit| limit.0),
             ..Default::default()
         };
         let session = Session::spawn(
@@ -323,7 +317,7 @@ impl Node {
         tokio::spawn(stop.clone().run_until_cancelled_owned(expire(
             store.clone(),
             executor.clone(),
-            settings.staging_expire,
+            Duration::from_secs(flags.staging_expire_s),
             session.status(),
         )));
         tokio::spawn(
@@ -332,9 +326,8 @@ impl Node {
         );
         let scrubber = Scrubber {
             store: store.clone(),
-            bytes_per_second: settings.scrub_rate,
-            is_auto: options.auto.scrub_rate,
-            interval: settings.scrub_interval,
+            rate: flags.scrub_rate.fixed(),
+            interval: flags.scrub_interval,
             sampler: Arc::default(),
             stop: stop.clone(),
         };
@@ -620,9 +613,7 @@ mod tests {
         ] {
             // A device that is named counts as present.
             let flags = crate::config::Flags::read(["mooncake_client", "--rdma-device=card"]).unwrap();
-            let (rdma, mut told) = start_rdma(flags.args.rdma.config(), transport, has_tls)
-                .await
-                .unwrap();
+            let (rdma, mut told) = start_rdma(flags.rdma.config(), transport, has_tls).await.unwrap();
             assert_eq!(rdma.is_some(), uses_rdma);
             assert_eq!(told.now().problems == [RDMA_OFF_UNDER_TLS], !uses_rdma);
         }

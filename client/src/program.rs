@@ -20,21 +20,21 @@ pub fn main() -> ExitCode {
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();
     let flags = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
-    let (args, only_checks) = (&flags.args, flags.check_config);
-    if let Err(why) = logging::init(args.log_format, &args.log_level, "info") {
+    let only_checks = flags.check_config;
+    if let Err(why) = logging::init(flags.log_format, &flags.log_level, "info") {
         return usage(&why);
     }
     let is_root =
         |arg: &std::ffi::OsString| arg == "--root" || arg.as_encoded_bytes().starts_with(b"--root=");
     if std::env::args_os().filter(is_root).count() > 1 {
         tracing::warn!(
-            root = %args.root.display(),
+            root = %flags.root.display(),
             "--root is given more than once, and only the last one is used. To use several drives, join them into one volume"
         );
     }
     for (flag, address) in [
-        ("--data-address", &args.data_address),
-        ("--http-address", &args.http_address),
+        ("--data-address", &flags.data_address),
+        ("--http-address", &flags.http_address),
     ] {
         if !only_checks && let Err(why) = wait_for_host(flag, address) {
             return failed(&anyhow::anyhow!(why));
@@ -44,7 +44,7 @@ pub fn main() -> ExitCode {
     // A write past `ulimit -f` then fails its transfer, and does not kill the node.
     // SAFETY: ignoring a signal runs no code.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
-    let (tls, secret_file) = (args.tls.clone(), args.cluster_secret_file.clone());
+    let (tls, secret_file) = (flags.tls.clone(), flags.cluster_secret_file.clone());
     let config = match flags.into_config() {
         Ok(config) => config,
         // These files may yet arrive, and a supervisor does not restart the node after a usage error.

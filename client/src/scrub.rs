@@ -12,6 +12,8 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const BLOCKING_CALLS: usize = 3;
 /// How often file metadata and use are sampled, unless the scrub interval is shorter.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// The lowest automatic rate, in bytes per second.
+const MIN_AUTO_RATE: u64 = 32 << 20;
 /// Files per sweep, over all models.
 const SWEEP_FILES: usize = 4096;
 /// Longest sleep of a rate-limited read between two looks at the shutdown signal.
@@ -20,10 +22,8 @@ const SLEEP_STEP: Duration = Duration::from_millis(100);
 #[derive(Clone)]
 pub(crate) struct Scrubber {
     pub(crate) store: Store,
-    /// 0 disables the periodic checks.
-    pub(crate) bytes_per_second: u64,
-    /// Whether the rate rises with the store's size.
-    pub(crate) is_auto: bool,
+    /// Bytes per second; 0 disables the periodic checks. With `None`, the rate rises with the store's size.
+    pub(crate) rate: Option<u64>,
     /// Time between two full reads of a model.
     pub(crate) interval: Duration,
     pub(crate) sampler: Arc<Sampler>,
@@ -66,7 +66,7 @@ impl Scrubber {
     fn sweep(&self) {
         let samples = self.sampler.next(self.store.artifacts(), SWEEP_FILES);
         for (artifact, files) in self.until_stopped(samples) {
-            if self.bytes_per_second > 0
+            if self.rate != Some(0)
                 && let Err(error) = self
                     .store
                     .start_check(artifact.model(), files.clone(), Depth::Changed)
@@ -81,15 +81,12 @@ impl Scrubber {
 
     fn scrub(&self) {
         let mut artifacts = self.store.artifacts();
-        artifacts.retain(|artifact| artifact.is_published() && self.bytes_per_second > 0);
+        artifacts.retain(|artifact| artifact.is_published() && self.rate != Some(0));
         let store_bytes = artifacts
             .iter()
             .map(|artifact| artifact.manifest().total_size_bytes)
             .sum();
-        let rate = match self.is_auto {
-            true => auto_rate(self.bytes_per_second, store_bytes, self.interval),
-            false => self.bytes_per_second,
-        };
+        let rate = self.rate.unwrap_or_else(|| auto_rate(store_bytes, self.interval));
         artifacts.sort_by_cached_key(|artifact| artifact.last_reread());
         for artifact in self.until_stopped(artifacts) {
             if !artifact
@@ -125,8 +122,8 @@ impl Scrubber {
 }
 
 /// Reads the whole store in half of the interval, which leaves time for restarts and new models.
-fn auto_rate(least: u64, store_bytes: u64, interval: Duration) -> u64 {
-    least.max((2.0 * store_bytes as f64 / interval.as_secs_f64()) as u64)
+fn auto_rate(store_bytes: u64, interval: Duration) -> u64 {
+    MIN_AUTO_RATE.max((2.0 * store_bytes as f64 / interval.as_secs_f64()) as u64)
 }
 
 #[cfg(test)]
@@ -136,7 +133,7 @@ mod tests {
     #[test]
     fn the_automatic_rate_covers_a_large_store_within_the_interval() {
         let week = Duration::from_secs(7 * 86_400);
-        let rates = [0, 1 << 40, 100 << 40].map(|bytes| auto_rate(32 << 20, bytes, week) >> 20);
+        let rates = [0, 1 << 40, 100 << 40].map(|bytes| auto_rate(bytes, week) >> 20);
         assert_eq!(rates, [32, 32, 346]);
     }
 }

@@ -3,7 +3,7 @@
 mod common;
 
 use common::*;
-use mooncake_client::{config::Args, node::Node, session::Status};
+use mooncake_client::{config::Flags, node::Node, session::Status};
 use mooncake_proto::pb::session::{self as pb, node_frame::Body as NodeBody, order::Body as OrderBody};
 use std::path::Path;
 
@@ -18,8 +18,8 @@ async fn node_with(root: &Path, masters: &str, more: &[&str]) -> Node {
     ];
     line.extend(["--cluster-id", CLUSTER, "--masters", masters, "--root", &root]);
     line.extend(more);
-    let settings = Args::read(line).unwrap().check().unwrap();
-    Node::start(settings).await.unwrap()
+    let config = Flags::read(line).unwrap().into_config().unwrap();
+    Node::new(config).await.unwrap()
 }
 
 fn peer(register: &pb::Register, seed: bool) -> pb::Peer {

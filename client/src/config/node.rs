@@ -1,62 +1,51 @@
-//! The one configuration that a node is built from.
+//! The validated configuration that a node is built from.
 
-use super::{Options, Settings};
+use super::Flags;
 use crate::{
-    budget::Limits,
-    source::limits::DEFAULT_MAX_CONNECTIONS,
+    budget::{Limits, MemoryBudget},
+    source::AllowList,
     store::{SpacePolicy, StoreConfig, StoreOptions},
 };
+use mooncake_proto::{hello::Secret, ids::NodeId};
 use mooncake_runtime::input::{PathKind, check_writable};
 use mooncake_tls::{Identity, Tls};
-use std::path::PathBuf;
+use std::{collections::BTreeMap, net::SocketAddr};
 
-/// Everything that [`Node::new`](crate::node::Node::new) needs, validated. [`Flags::into_config`](super::Flags::into_config)
-/// makes one.
+/// The flags, and the values that [`Flags::into_config`] has parsed, loaded or derived from them.
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
-    pub(crate) settings: Settings,
-    pub(crate) options: Options,
-    pub(crate) access_log: Option<PathBuf>,
+    pub(crate) flags: Flags,
+    /// `None` means the advertised address.
+    pub(crate) node_id: Option<NodeId>,
+    pub(crate) data_listen: SocketAddr,
+    /// The address that peers dial. `None` means the one that the data port listens on.
+    pub(crate) advertise: Option<NodeId>,
+    pub(crate) http_listen: SocketAddr,
+    pub(crate) hub_listen: Option<SocketAddr>,
+    /// The node's addresses as they were typed, with their host names.
+    pub(crate) own_addresses: Vec<String>,
+    /// Not empty; each is `host:port`.
+    pub(crate) masters: Vec<String>,
+    pub(crate) secret: Option<Secret>,
+    pub(crate) allow: AllowList,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) memory_budget: MemoryBudget,
     pub(crate) limits: Limits,
 }
 
 impl NodeConfig {
-    pub(crate) fn new(settings: Settings, options: Options, access_log: Option<PathBuf>) -> Self {
-        let mut limits = Limits::detect(settings.memory_budget);
-        let (wanted, fitting) = (settings.source_connections, limits.source_connections);
-        if let Some(wanted) = wanted.filter(|&wanted| wanted > fitting) {
-            tracing::warn!(
-                "--source-connections {wanted} does not fit the memory budget; using {fitting}. Raise --memory-budget"
-            );
-        }
-        limits.source_connections = wanted.unwrap_or(DEFAULT_MAX_CONNECTIONS).clamp(1, fitting);
-        let mut config = Self {
-            settings,
-            options,
-            access_log,
-            limits,
-        };
-        config.limits.upload_slots = config.max_uploads().unwrap_or(limits.upload_slots);
-        config
-    }
-
     /// The node's certificate, if it has one.
     pub fn tls(&self) -> Option<&Tls> {
-        self.settings.secret.as_ref()?.tls()
+        self.secret.as_ref()?.tls()
     }
 
     /// `--check-config`: the checks of a start that need no port and change no file.
     pub fn check(&self) -> Result<(), String> {
-        let settings = &self.settings;
-        check_writable(&settings.root, PathKind::Directory).map_err(|why| format!("--root: {why}"))?;
-        if let Some(file) = self.access_log.as_deref() {
+        check_writable(&self.flags.root, PathKind::Directory).map_err(|why| format!("--root: {why}"))?;
+        if let Some(file) = self.flags.access_log.as_deref() {
             check_writable(file, PathKind::File).map_err(|why| format!("--access-log: {why}"))?;
         }
-        let ports = [
-            Some(settings.data_listen),
-            Some(settings.http_listen),
-            settings.hub_listen,
-        ];
+        let ports = [Some(self.data_listen), Some(self.http_listen), self.hub_listen];
         let mut seen = std::collections::HashSet::new();
         if let Some(twice) = ports
             .into_iter()
@@ -68,11 +57,11 @@ impl NodeConfig {
             ));
         }
         // A default id is known only once the data port is open.
-        let listen = Some(settings.data_listen).filter(|address| address.port() != 0);
-        let id = (settings
+        let listen = Some(self.data_listen).filter(|address| address.port() != 0);
+        let id = (self
             .node_id
             .as_ref()
-            .or(settings.advertise.as_ref())
+            .or(self.advertise.as_ref())
             .map(|id| id.0.clone()))
         .or(listen.map(|address| address.to_string()));
         self.tls()
@@ -80,23 +69,18 @@ impl NodeConfig {
             .map_or(Ok(()), |(tls, id)| tls.watch(Identity::Node(id)))
     }
 
-    /// The operator's limit, unless that is `auto`.
-    pub(crate) fn max_uploads(&self) -> Option<usize> {
-        (!self.options.auto.max_uploads).then_some(self.settings.max_uploads.max(1))
-    }
-
     pub(crate) fn store(&self) -> StoreOptions {
         let config = StoreConfig {
             unjournaled_limit_bytes: self.limits.unjournaled_bytes,
-            ..StoreConfig::new(&self.settings.root)
+            ..StoreConfig::new(&self.flags.root)
         };
         StoreOptions {
             policy: SpacePolicy {
-                max_bytes: self.settings.max_store_size,
-                evict: self.settings.evict,
+                max_bytes: self.flags.max_store_size,
+                evict: self.flags.evict,
             },
-            min_free: self.options.min_free,
-            direct_io: self.options.direct_io,
+            min_free: self.flags.min_free,
+            direct_io: self.flags.direct_io,
             ..config.into()
         }
     }

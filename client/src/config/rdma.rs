@@ -1,7 +1,7 @@
 //! How blocks go between nodes, and by which devices.
 
 use clap::ValueEnum;
-use mooncake_rdma::{Config, Mtu, Options, connection::MAX_DEPTH, memlock::Memlock, pool::MAX_SLAB_BYTES};
+use mooncake_rdma::{Config, Mtu, connection::MAX_DEPTH, memlock::Memlock, pool::MAX_SLAB_BYTES};
 use std::time::Duration;
 
 /// Longest that a task may look for completions instead of sleeping: it holds a thread of the runtime.
@@ -78,7 +78,7 @@ pub struct RdmaArgs {
 }
 
 impl RdmaArgs {
-    /// What the transport is told; `None`: TCP only.
+    /// The RDMA settings, or `None` if only TCP is to be used.
     pub fn config(&self) -> Option<Config> {
         (self.transport != Some(TransportChoice::Tcp)).then(|| Config {
             devices: self.rdma_device.clone(),
@@ -89,11 +89,9 @@ impl RdmaArgs {
             memory_bytes: self.rdma_memory,
             depth: self.rdma_depth,
             spin: Duration::from_micros(self.rdma_spin_us),
-            options: Options {
-                service_level: self.rdma_service_level,
-                pkey: self.rdma_pkey,
-                strict_ordering: self.rdma_strict_ordering,
-            },
+            service_level: self.rdma_service_level,
+            pkey: self.rdma_pkey,
+            strict_ordering: self.rdma_strict_ordering,
         })
     }
 }
@@ -146,15 +144,15 @@ mod tests {
 
     #[test]
     fn fabric_options_are_validated() {
-        assert_eq!(parse("").unwrap().options, Options::default());
-        let set = parse("--rdma-pkey 0x800A --rdma-service-level 15 --rdma-strict-ordering").unwrap();
+        let fabric = |flags| {
+            parse(flags)
+                .map(|c| (c.service_level, c.pkey, c.strict_ordering))
+                .unwrap()
+        };
+        assert_eq!(fabric(""), (0, None, false));
         assert_eq!(
-            set.options,
-            Options {
-                service_level: 15,
-                pkey: Some(0x800a),
-                strict_ordering: true
-            }
+            fabric("--rdma-pkey 0x800A --rdma-service-level 15 --rdma-strict-ordering"),
+            (15, Some(0x800a), true)
         );
         assert_eq!(pkey("32769"), Ok(0x8001));
         for wrong in [

@@ -2,8 +2,8 @@ use super::*;
 use clap::CommandFactory;
 use std::io::Write;
 
-fn read(args: &[&str]) -> Result<Args, clap::Error> {
-    Args::read(std::iter::once("mooncake_client").chain(args.iter().copied()))
+fn read(args: &[&str]) -> Result<Flags, clap::Error> {
+    Flags::read(std::iter::once("mooncake_client").chain(args.iter().copied()))
 }
 
 fn file(suffix: &str, text: &str) -> tempfile::NamedTempFile {
@@ -22,11 +22,11 @@ fn min_free_by_flag_and_file() {
     let file = file(".yaml", "min_free: 15 %\nroot:\n");
     let config = format!("--config={}", file.path().display());
     let read = |args: &[&str]| Flags::read(["mooncake_client"].iter().chain(args)).unwrap();
-    assert_eq!(read(&[]).options.min_free, MinFree::default());
-    assert_eq!(read(&[&config]).options.min_free, MinFree::Percent(15.0));
-    assert_eq!(read(&[&config]).args.warnings.len(), 1);
+    assert_eq!(read(&[]).min_free, MinFree::default());
+    assert_eq!(read(&[&config]).min_free, MinFree::Percent(15.0));
+    assert_eq!(read(&[&config]).warnings.len(), 1);
     let flags = read(&[&config, "--min-free=1%", "--min_free", "2GB"]);
-    assert_eq!(flags.options.min_free, MinFree::Bytes(2_000_000_000));
+    assert_eq!(flags.min_free, MinFree::Bytes(2_000_000_000));
 }
 
 #[test]
@@ -35,10 +35,10 @@ fn underscores_and_hyphens() {
         ["--node_id", "h:1", "--data_address=127.0.0.1:0", "--root=a_b"],
         ["--node-id", "h:1", "--data-address=127.0.0.1:0", "--root=a_b"],
     ] {
-        let settings = read(&args).unwrap().check().unwrap();
+        let settings = read(&args).unwrap().into_config().unwrap();
         assert_eq!(settings.node_id.unwrap().as_str(), "h:1");
         assert_eq!(
-            (settings.data_listen.port(), settings.root.to_str()),
+            (settings.data_listen.port(), settings.flags.root.to_str()),
             (0, Some("a_b"))
         );
     }
@@ -104,7 +104,7 @@ fn settings_are_checked() {
         (&["--cluster-secret-file", "/nowhere/secret"], "/nowhere/secret"),
         (&["--allow-source", "ftp://x/y"], "--allow-source"),
     ] {
-        let error = read(args).unwrap().check().unwrap_err();
+        let error = read(args).unwrap().into_config().unwrap_err();
         assert!(error.contains(says), "{args:?}: {error}");
     }
     for wrong in ["0", "10001", "-1", "many"] {
@@ -129,7 +129,7 @@ fn a_comma_separates_only_clear_prefixes() {
 #[test]
 fn store_settings() {
     let store = |args: &[&str]| {
-        let s = read(args).unwrap().check().unwrap();
+        let s = read(args).unwrap().into_config().unwrap().flags;
         (
             s.max_store_size,
             s.evict,
@@ -139,7 +139,7 @@ fn store_settings() {
     };
     assert_eq!(
         store(&["--cluster-id", &"c".repeat(256)]),
-        (None, false, 32 << 20, 604_800)
+        (None, false, AutoOr::Auto, 604_800)
     );
     let file = file(
         ".YML",
@@ -147,7 +147,7 @@ fn store_settings() {
     );
     assert_eq!(
         store(&["--config", file.path().to_str().unwrap()]),
-        (Some(500_000_000), true, 0, 5400)
+        (Some(500_000_000), true, AutoOr::Fixed(0), 5400)
     );
     assert!(store(&["--evict"]).1);
     assert!(read(&["--source-connections=1025"]).is_err());
@@ -155,27 +155,20 @@ fn store_settings() {
 
 #[test]
 fn rdma_by_flag_and_file() {
-    let none = read(&[]).unwrap().check().unwrap();
+    let none = read(&[]).unwrap().rdma;
     assert!(
-        none.rdma.is_some() && none.transport.is_none(),
+        none.config().is_some() && none.transport.is_none(),
         "where it is there, it is used"
     );
-    assert!(
-        read(&["--transport=TCP"])
-            .unwrap()
-            .check()
-            .unwrap()
-            .rdma
-            .is_none()
-    );
+    assert!(read(&["--transport=TCP"]).unwrap().rdma.config().is_none());
     let file = file(
         ".toml",
         "transport = \"rdma\"\nrdma_device = [\"a\", \"b\"]\nrdma-memory = \"32MiB\"\nrdma_gid_index = 3\n",
     );
     let args = ["--config", file.path().to_str().unwrap(), "--rdma_mtu", "1024"];
-    let settings = read(&args).unwrap().check().unwrap();
-    assert_eq!(settings.transport, Some(TransportChoice::Rdma));
-    let config = settings.rdma.unwrap();
+    let settings = read(&args).unwrap().into_config().unwrap();
+    assert_eq!(settings.flags.rdma.transport, Some(TransportChoice::Rdma));
+    let config = settings.flags.rdma.config().unwrap();
     assert_eq!(
         (config.devices, config.gid_index),
         (vec!["a".into(), "b".into()], Some(3))
@@ -207,10 +200,32 @@ fn beyond_loopback_with_a_secret() {
         "--cluster-secret-file",
         secret.path().to_str().unwrap(),
     ];
-    let settings = read(&args).unwrap().check().unwrap();
+    let settings = read(&args).unwrap().into_config().unwrap();
     assert_eq!(
         settings.advertise.unwrap().as_str(),
         "h:5",
         "peers dial the node id where nothing else is said"
     );
+}
+
+#[test]
+fn max_uploads_is_a_fixed_limit_only_if_given() {
+    for (flag, expected) in [
+        ("--evict", None),
+        ("--max-uploads=Auto", None),
+        ("--max-uploads=16", Some(16)),
+    ] {
+        assert_eq!(read(&[flag]).unwrap().max_uploads.fixed(), expected, "{flag}");
+    }
+}
+
+#[test]
+fn scrub_rate_is_fixed_only_if_given() {
+    for (flag, expected) in [
+        ("--evict", None),
+        ("--scrub-rate=Auto", None),
+        ("--scrub-rate=32MiB", Some(32 << 20)),
+    ] {
+        assert_eq!(read(&[flag]).unwrap().scrub_rate.fixed(), expected, "{flag}");
+    }
 }

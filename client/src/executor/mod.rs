@@ -2,7 +2,7 @@
 //!
 //! A task stages one artifact (a model version): it downloads it from the source or replicates it from peers, checks
 //! it against the seal (the committed root digest), and moves it to its final directory. Each assignment carries a
-//! fencing token, which rises with every attempt. The public API calls an assignment an [`Order`].
+//! fencing token, which rises with every attempt.
 //!
 //! Guarantees:
 //! - Each artifact has one task at a time. A later attempt starts after the earlier one has stopped.
@@ -26,7 +26,6 @@ mod tests;
 mod transfer;
 mod worker;
 
-pub use crate::compat::Order;
 pub use decide::{Action, Ask, Current, Head, Phase, Refusal, TaskKind, decide};
 pub(crate) use order::Assignment;
 pub use order::{AcquireOrder, Layout, OrderError, ReplicateOrder, Secretive, What};
@@ -86,7 +85,7 @@ pub struct Executor {
 }
 
 impl Executor {
-    /// Tasks will run on the current runtime. `download_limit` is the one that `transfer` fence_syncs.
+    /// Tasks will run on the current runtime. `download_limit` is the one that `transfer` obeys.
     ///
     /// With a `publisher`, deletions remove a model's links first, and eviction leaves linked models alone. If it has
     /// trusted keys, tasks stage only signed models.

@@ -212,20 +212,10 @@ pub(super) fn enqueue(queue: &mut VecDeque<Assignment>, new: Assignment) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::executor::{
-        Order,
-        tests::{fence, model},
-    };
+    use crate::executor::tests::{fence, model};
 
     fn assignment(attempt: u64, what: What) -> Assignment {
-        Order {
-            model: model("m"),
-            generation: 1,
-            fence: fence(attempt),
-            term: 1,
-            what,
-        }
-        .into()
+        Assignment::new(model("m"), 1, fence(attempt), 1, what)
     }
 
     fn replicate(peer: &str) -> What {
@@ -291,7 +281,7 @@ mod tests {
                 require_checksums: false,
             })))
         };
-        let read = Order::from_wire(acquire(b"known", 1), known).unwrap();
+        let read = Assignment::from_wire(acquire(b"known", 1), known).unwrap();
         assert_eq!(
             read.fence,
             Fence {
@@ -312,20 +302,20 @@ mod tests {
         );
 
         assert_eq!(
-            Order::from_wire(acquire(b"other", 1), known).unwrap_err(),
+            Assignment::from_wire(acquire(b"other", 1), known).unwrap_err(),
             OrderError::MissingBlob
         );
         assert!(matches!(
-            Order::from_wire(acquire(b"known", 0), known),
+            Assignment::from_wire(acquire(b"known", 0), known),
             Err(OrderError::Malformed(_))
         ));
         assert!(matches!(
-            Order::from_wire(wire(None), known),
+            Assignment::from_wire(wire(None), known),
             Err(OrderError::Malformed(_))
         ));
         let no_seal = wire(Some(Body::Sealed(pb::Sealed { seal: None })));
         assert!(matches!(
-            Order::from_wire(no_seal, known),
+            Assignment::from_wire(no_seal, known),
             Err(OrderError::Malformed(_))
         ));
         let no_fence = pb::Order {
@@ -333,7 +323,7 @@ mod tests {
             ..acquire(b"known", 1)
         };
         assert!(matches!(
-            Order::from_wire(no_fence, known),
+            Assignment::from_wire(no_fence, known),
             Err(OrderError::Malformed(_))
         ));
     }

@@ -593,33 +593,38 @@ mod tests {
     fn progress_is_sent_on_change_and_outcomes_to_every_session() {
         let reports = Reports::default();
         let (mut first, m) = (Cursor::default(), model("a"));
-        let live = reports.begin(&m, 1, fence(1), TaskKind::Replicate);
-        assert_eq!(reports.due(&mut first).0.len(), 1);
-        assert_eq!(reports.due(&mut first), (Vec::new(), true), "nothing changed");
+        let live = Arc::<Live>::default();
+        reports.start(&m, 1, fence(1), TaskKind::Replicate, live.clone());
+        assert_eq!(reports.take_due(&mut first).0.len(), 1);
+        assert_eq!(
+            reports.take_due(&mut first),
+            (Vec::new(), true),
+            "nothing changed"
+        );
         live.counters.add_fetched(5);
         live.bad_source("n1".into(), "corrupt block".into());
-        let (due, _) = reports.due(&mut first);
+        let (due, _) = reports.take_due(&mut first);
         assert_eq!((due[0].fetched_bytes, due[0].bad_sources.len()), (5, 1));
         live.counters.add_refetched(1);
         live.bad_source("n2".into(), "corrupt block".into());
-        let (due, _) = reports.due(&mut first);
+        let (due, _) = reports.take_due(&mut first);
         assert_eq!(due[0].bad_sources.len(), 1, "each is sent once");
         assert_eq!(
-            reports.due(&mut Cursor::default()).0[0].bad_sources.len(),
+            reports.take_due(&mut Cursor::default()).0[0].bad_sources.len(),
             2,
             "to each master"
         );
 
-        reports.set(&m, fence(1), Outcome::Staged(seal(), "/x".into()));
+        reports.record(&m, fence(1), Outcome::Staged(seal(), "/x".into()), "");
         for cursor in [&mut first, &mut Cursor::default()] {
-            let (due, live) = reports.due(cursor);
+            let (due, live) = reports.take_due(cursor);
             assert_eq!((due.len(), live), (1, false));
             assert_eq!(
                 (due[0].outcome(), due[0].local_path.as_str()),
                 (pb::TaskOutcome::Staged, "/x")
             );
             assert_eq!(due[0].fetched_bytes, 5, "the last numbers stay");
-            assert!(reports.due(cursor).0.is_empty());
+            assert!(reports.take_due(cursor).0.is_empty());
         }
         let totals = reports.totals();
         assert_eq!(
@@ -629,20 +634,20 @@ mod tests {
         );
         assert_eq!(totals.outcomes[&(TaskKind::Replicate, "staged")], 1);
         reports.repeat(&m);
-        assert_eq!(reports.due(&mut first).0.len(), 1);
+        assert_eq!(reports.take_due(&mut first).0.len(), 1);
         reports.forget(&m, None);
-        assert!(reports.due(&mut Cursor::default()).0.is_empty());
+        assert!(reports.take_due(&mut Cursor::default()).0.is_empty());
     }
 
     #[test]
     fn later_attempt_supersedes_outcome_and_ignores_late_one() {
         let reports = Reports::default();
         let m = model("a");
-        reports.begin(&m, 1, fence(1), TaskKind::Acquire);
-        reports.set(&m, fence(1), failed());
-        reports.begin(&m, 1, fence(2), TaskKind::Acquire);
-        reports.set(&m, fence(1), failed());
-        let (due, live) = reports.due(&mut Cursor::default());
+        reports.start(&m, 1, fence(1), TaskKind::Acquire, Arc::default());
+        reports.record(&m, fence(1), failed(), "");
+        reports.start(&m, 1, fence(2), TaskKind::Acquire, Arc::default());
+        reports.record(&m, fence(1), failed(), "");
+        let (due, live) = reports.take_due(&mut Cursor::default());
         assert_eq!(
             (due.len(), due[0].outcome(), live),
             (1, pb::TaskOutcome::Running, true)
@@ -654,10 +659,10 @@ mod tests {
         let reports = Reports::default();
         for n in 0..MAX_OUTCOMES + 10 {
             let m = model(&n.to_string());
-            reports.begin(&m, 1, fence(1), TaskKind::Acquire);
-            reports.set(&m, fence(1), failed());
+            reports.start(&m, 1, fence(1), TaskKind::Acquire, Arc::default());
+            reports.record(&m, fence(1), failed(), "");
         }
-        assert_eq!(reports.due(&mut Cursor::default()).0.len(), MAX_OUTCOMES);
+        assert_eq!(reports.take_due(&mut Cursor::default()).0.len(), MAX_OUTCOMES);
         assert_eq!(reports.outcome(&model("0")), None, "the oldest is dropped");
     }
 
@@ -665,15 +670,15 @@ mod tests {
     fn refusals_do_not_touch_the_running_task() {
         let reports = Reports::default();
         let m = model("a");
-        reports.begin(&m, 1, fence(2), TaskKind::Acquire);
+        reports.start(&m, 1, fence(2), TaskKind::Acquire, Arc::default());
         let stale = TaskFailure::retryable("stale_fence", "x");
         reports.refuse(&m, 1, fence(1), TaskKind::Acquire, &stale);
-        let (due, _) = reports.due(&mut Cursor::default());
+        let (due, _) = reports.take_due(&mut Cursor::default());
         assert_eq!(due.len(), 2);
         assert_eq!(due[0].outcome(), pb::TaskOutcome::Failed);
         assert_eq!(due[1].outcome(), pb::TaskOutcome::Running);
         assert_eq!(
-            reports.due(&mut Cursor::default()).0.len(),
+            reports.take_due(&mut Cursor::default()).0.len(),
             1,
             "a refusal is sent once"
         );

@@ -174,7 +174,13 @@ impl Fixture {
     fn new(folder: &tempfile::TempDir) -> Self {
         let store = Store::open(StoreConfig::new(folder.path().join("models"))).unwrap();
         let transfer = Arc::new(FakeTransfer::default());
-        let executor = Executor::new(store.clone(), Arc::new(transfer.clone()), Arc::default());
+        let executor = Executor::start(
+            store.clone(),
+            Arc::new(transfer.clone()),
+            Arc::default(),
+            None,
+            Arc::default(),
+        );
         Self {
             transfer,
             executor,
@@ -184,13 +190,8 @@ impl Fixture {
 
     fn submit(&self, manifest: &Manifest, attempt: u64, what: What) {
         let model = manifest.model.clone();
-        self.executor.submit(Order {
-            model,
-            generation: 1,
-            fence: fence(attempt),
-            term: 1,
-            what,
-        });
+        self.executor
+            .assign(Assignment::new(model, 1, fence(attempt), 1, what));
     }
 
     /// Waits for a report that satisfies `is`.
@@ -200,7 +201,14 @@ impl Fixture {
         let search = async {
             loop {
                 changed.borrow_and_update();
-                if let Some(found) = self.executor.reports().due(&mut cursor).0.into_iter().find(&is) {
+                if let Some(found) = self
+                    .executor
+                    .reports()
+                    .take_due(&mut cursor)
+                    .0
+                    .into_iter()
+                    .find(&is)
+                {
                     return found;
                 }
                 changed.changed().await.unwrap();
@@ -620,7 +628,7 @@ async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
         while !fixture
             .executor
             .reports()
-            .due(&mut Cursor::default())
+            .take_due(&mut Cursor::default())
             .0
             .iter()
             .any(is_tenth)

@@ -434,7 +434,8 @@ mod tests {
         let list = AllowList::parse(&["/srv/models"]).unwrap();
         let location = Location::parse("https://h/m/x.bin?X-Signature=s3cret#frag").unwrap();
         assert!(!list.deny("x.bin", &location).message.contains("/srv/models"));
-        let failure = list.refusal("x.bin", &location);
+        let mut failure = list.deny("x.bin", &location);
+        failure.message += &list.summary();
         assert_eq!(failure.code, "source_not_allowed");
         for part in ["--allow-source", "https://h/m/x.bin?…", "/srv/models", "'x.bin'"] {
             assert!(
@@ -446,7 +447,7 @@ mod tests {
         assert!(!failure.message.contains("s3cret") && !failure.message.contains("frag"));
         assert!(
             AllowList::default()
-                .refusal("x", &location)
+                .deny("x", &location)
                 .message
                 .contains("nothing is allowed now")
         );

@@ -53,7 +53,7 @@ const _: () = assert!(
     CONNECTIONS < MAX_BUFFERS,
     "there is room even if every connection stalls with a block half filled"
 );
-/// Default for [`set_max_connections`](super::set_max_connections).
+/// The default of `--source-connections`.
 pub const DEFAULT_MAX_CONNECTIONS: usize = 128;
 /// Maximum pages in one listing. A page usually has 1,000 entries.
 pub(super) const MAX_PAGES: usize = 10_000;
@@ -63,9 +63,6 @@ pub(super) const MAX_PAGE_BYTES: usize = 32 << 20;
 pub(super) const LOCAL_LISTINGS: usize = 4;
 /// Smallest request into which a file is split.
 pub(super) const MIN_PART_BYTES: u64 = 2 << 20;
-/// The former fixed limit per file.
-#[deprecated(note = "concurrency is adaptive; see `set_max_connections`")]
-pub const CONNECTIONS_PER_FILE: usize = 4;
 /// Files of one model that are read concurrently at first: many small files cost one round trip each.
 pub const FILES_AT_ONCE: usize = 8;
 /// The default of [`SourceConfig::floor_bytes`].

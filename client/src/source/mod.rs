@@ -17,7 +17,7 @@
 //!   canceled. None of its blocks is offered again.
 //! - Bytes beyond a file's declared size, and the bodies of error responses, are never written.
 //! - Block buffers are bounded for the whole node: [`limits::MAX_BUFFERS`], and one for each additional connection (see
-//!   [`set_max_connections`]).
+//!   `--source-connections`).
 //! - A cancellation waits for at most one disk operation, and keeps verified blocks. It does not wait for a source. If the
 //!   disk hangs, the artifact's handle is closed, so that a late write does not count.
 //! - A local source that hangs stops only its own downloads. Source calls, their buffers and work on staged files have
@@ -55,7 +55,6 @@ mod tests;
 mod times;
 mod trust;
 
-pub use crate::compat::{acquire, list, set_max_connections};
 pub use allow::{AllowList, Location, redact};
 pub use limits::SourceConfig;
 pub(crate) use {

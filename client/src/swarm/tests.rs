@@ -152,7 +152,20 @@ impl Node {
             software: "test".into(),
             features: if options.rdma.is_some() { FEATURE_RDMA } else { 0 },
         };
-        let swarm = Swarm::new(store.clone(), Arc::new(hello), options.config, options.rdma);
+        let resources = Resources::new(Limits {
+            window_bytes: (options.config.buffer_bytes as u64).max(crate::budget::MIN_WINDOW_BYTES),
+            coding_bytes: crate::budget::MIN_CODING_BYTES,
+            upload_slots: options.config.max_uploads.max(1),
+            ..store.resources().limits
+        });
+        let swarm = Swarm::start(
+            store.clone(),
+            Arc::new(hello),
+            options.config,
+            options.rdma,
+            Compression::Auto,
+            resources,
+        );
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
@@ -221,7 +234,13 @@ impl Node {
         let (swarm, artifact, counters) = (self.swarm.clone(), self.artifact.clone(), self.counters.clone());
         let (peers, seal, token) = (peers.clone(), seal.clone(), cancel.clone());
         (
-            tokio::spawn(async move { swarm.fetch(artifact, peers, seal, counters, sink, token).await }),
+            tokio::spawn(async move {
+                let result = swarm
+                    .replicate(artifact, peers, seal, (counters, Arc::default()), sink, token)
+                    .await;
+                swarm.resources().buffers.release();
+                result
+            }),
             cancel,
         )
     }

@@ -112,7 +112,9 @@ fn main() -> anyhow::Result<()> {
         memory_bytes: cli.rdma.memory_mib << 20,
         depth: cli.rdma.depth,
         spin: Duration::from_micros(cli.rdma.spin_us),
-        options: Default::default(),
+        service_level: 0,
+        pkey: None,
+        strict_ordering: false,
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {

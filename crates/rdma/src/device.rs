@@ -4,7 +4,7 @@ use crate::{
     choice::{Gid, GidKind, Layer, Mtu},
     host::{self, DeviceName, Host, List},
     memlock,
-    node::Options,
+    node::Config,
     rail::link_mbps,
     sys::{self, DeviceAttr, IbvContext, IbvCq, IbvPd, LoadError, PortAttr, Verbs},
 };
@@ -114,7 +114,7 @@ pub struct Device {
     name: DeviceName,
     limits: Limits,
     gone: CancellationToken,
-    pub(crate) options: Options,
+    pub(crate) config: Config,
     /// By port number, as of the last [`Device::port`].
     links: Mutex<BTreeMap<u8, Link>>,
 }
@@ -163,7 +163,7 @@ impl Device {
     pub(crate) fn open(
         host: &'static Host,
         name: &DeviceName,
-        options: Options,
+        config: &Config,
     ) -> Result<Arc<Self>, DeviceError> {
         let list = List::get(host)?;
         let failed = |what| {
@@ -230,7 +230,7 @@ impl Device {
                 ports: attr.phys_port_cnt,
             },
             gone: CancellationToken::new(),
-            options,
+            config: config.clone(),
             links: Mutex::default(),
         };
         std::mem::forget(context);
@@ -318,7 +318,7 @@ impl Device {
         let link = Link {
             mbps: link_mbps(attr.active_width, attr.active_speed),
             grh_required: attr.flags & sys::QPF_GRH_REQUIRED != 0,
-            pkey_index: match (layer, self.options.pkey) {
+            pkey_index: match (layer, self.config.pkey) {
                 (Layer::Infiniband, Some(pkey)) => self.pkey_index(number, attr.pkey_tbl_len, pkey),
                 _ => Some(0),
             },

@@ -124,7 +124,9 @@ pub fn config(device: &str) -> Config {
         memory_bytes: 0,
         depth: 4,
         spin: Duration::ZERO,
-        options: Default::default(),
+        service_level: 0,
+        pkey: None,
+        strict_ordering: false,
     }
 }
 

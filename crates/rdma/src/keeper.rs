@@ -10,7 +10,7 @@ use crate::{
     device::{Device, DeviceError, Port, is_cut_off},
     events,
     host::{self, DeviceName, Host},
-    node::{OpenWay, Options, Rdma},
+    node::{Config, OpenWay, Rdma},
     pool::MAX_SLAB_BYTES,
     preflight::{self, Facts, Finding, Report},
     rail::PortInfo,
@@ -150,9 +150,9 @@ struct Open {
 }
 
 impl Open {
-    fn new(host: &'static Host, name: &DeviceName, options: Options) -> Self {
+    fn new(host: &'static Host, name: &DeviceName, config: &Config) -> Self {
         let mut open = Self {
-            device: Device::open(host, name, options),
+            device: Device::open(host, name, config),
             ports: Vec::new(),
             looks: 0,
             cut_off: false,
@@ -272,7 +272,7 @@ impl Scanner {
                 continue;
             };
             let link = device.link(port);
-            if let (None, Some(pkey)) = (link.pkey_index, device.options.pkey) {
+            if let (None, Some(pkey)) = (link.pkey_index, device.config.pkey) {
                 report.ways.remove(at);
                 report.findings.push(Finding {
                     what: "link",
@@ -313,7 +313,7 @@ impl Scanner {
         for name in listed.iter().filter(|n| wanted(n)) {
             if !self.open.contains_key(name) {
                 self.open
-                    .insert(name.clone(), Open::new(self.host, name, rdma.config().options));
+                    .insert(name.clone(), Open::new(self.host, name, rdma.config()));
             }
         }
     }

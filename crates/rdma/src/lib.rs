@@ -18,7 +18,6 @@
 //! - Secrecy.
 
 pub mod choice;
-mod compat;
 pub mod connection;
 pub mod device;
 mod events;
@@ -42,7 +41,7 @@ mod tests;
 
 pub use choice::{Endpoint, Gid, GidKind, Mtu};
 pub use host::DeviceName;
-pub use node::{Config, Options, Pairing, Rdma, SetUpError};
+pub use node::{Config, Pairing, Rdma, SetUpError};
 pub use pool::{Lease, Pool, Room};
 pub use reader::{Offer, Reader, ReaderError, Remote};
 pub use server::Server;

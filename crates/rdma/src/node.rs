@@ -24,7 +24,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// What a person may set.
+/// The operator's RDMA settings.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// Names of the devices to use; empty: all.
@@ -43,13 +43,6 @@ pub struct Config {
     pub depth: u32,
     /// How long to look for completions before sleeping until one comes.
     pub spin: Duration,
-    /// Settings for particular fabrics and hosts.
-    pub options: Options,
-}
-
-/// Settings whose defaults suit most fabrics.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Options {
     /// Service level of outgoing packets, 0 to 15.
     pub service_level: u8,
     /// InfiniBand partition key; the membership bit is ignored. `None`: the first entry of each port's table.
@@ -260,10 +253,11 @@ impl Rdma {
 
     /// The other end of what a peer offered, and what it must know. Blocks.
     pub fn answer(&self, offer: &Endpoint) -> Result<(Server, Endpoint), SetUpError> {
-        let pairings = self.pair(&[RailEnd {
+        let end = RailEnd {
             endpoint: *offer,
             port: PortInfo::default(),
-        }])?;
+        };
+        let pairings = self.choose_rails(&[end], |_| PairState::Untried)?;
         let (server, own) = self.answer_rail(&pairings[0])?;
         Ok((server, own.endpoint))
     }

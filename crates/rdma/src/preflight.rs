@@ -323,7 +323,9 @@ mod tests {
             memory_bytes: 64 << 20,
             depth: 8,
             spin: Duration::ZERO,
-            options: Default::default(),
+            service_level: 0,
+            pkey: None,
+            strict_ordering: false,
         }
     }
 

@@ -420,7 +420,7 @@ impl QueuePair {
                 &self.way,
                 peer,
                 self.grh_required,
-                self.device.options.service_level,
+                self.device.config.service_level,
             ),
             ..QpAttr::default()
         };

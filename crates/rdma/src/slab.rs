@@ -113,7 +113,7 @@ impl Slab {
         let relaxed = device
             .verbs
             .reg_mr_iova2
-            .filter(|_| !device.options.strict_ordering);
+            .filter(|_| !device.config.strict_ordering);
         let flags = (access | ACCESS_RELAXED_ORDERING) as u32;
         // SAFETY: the domain is open, and the pages stay mapped until the registration has ended (`drop`).
         let handle = unsafe {

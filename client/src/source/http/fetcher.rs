@@ -479,7 +479,7 @@ mod tests {
         let fetcher = Fetcher::new(
             AllowList::default(),
             &SourceConfig::default(),
-            &crate::compat::source_limits(),
+            &crate::source::tests::source_limits(),
         )
         .unwrap();
         let public = Url::parse("https://1.1.1.1/x").unwrap();

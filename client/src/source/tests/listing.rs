@@ -13,7 +13,7 @@ use std::cell::Cell;
 /// Makes 300 concurrent requests to a store that refuses all of them while it has more than `capacity`. Returns the most
 /// that it saw concurrently.
 async fn most_concurrent_requests(capacity: usize) -> Result<usize, TaskFailure> {
-    let (allow, shared) = (AllowList::default(), crate::compat::source_limits());
+    let (allow, shared) = (AllowList::default(), source_limits());
     let subject = SourceFile::named("", Location::parse("s3://bucket/").unwrap());
     let lister = Lister::new(subject, &allow, &quick(), &shared).unwrap();
     let (running, most) = (Cell::new(0), Cell::new(0));

@@ -1,7 +1,6 @@
 //! From folders.
 
 use super::*;
-use crate::compat::source_limits;
 use crate::store::held::{HeldJournal, writers_wait};
 use std::{fs, os::unix::fs::symlink, path::Path};
 

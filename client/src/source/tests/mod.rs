@@ -10,16 +10,42 @@ mod web_faults;
 
 use super::*;
 use crate::store::{NewArtifact, Store, StoreConfig, StoreError};
+use crate::{
+    budget::{Limits, MemoryBudget},
+    resources::Resources,
+};
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::ModelRef,
     manifest::{Checksum, Manifest, ManifestFile, ObjectIds},
 };
-use std::time::Duration;
+use std::{sync::LazyLock, time::Duration};
 use tempfile::TempDir;
 
 /// The smallest block: files of a few MiB have many.
 const BLOCK: usize = 256 << 10;
+
+/// The limits that all tests share, as the downloads of one node do.
+pub(super) fn source_limits() -> Arc<Shared> {
+    static SHARED: LazyLock<Arc<Shared>> = LazyLock::new(|| {
+        Shared::new(&Resources::new(Limits {
+            source_scale: 1,
+            source_connections: limits::DEFAULT_MAX_CONNECTIONS,
+            ..Limits::detect(MemoryBudget::detect())
+        }))
+    });
+    SHARED.clone()
+}
+
+async fn acquire(
+    task: AcquireTask,
+    config: SourceConfig,
+    cancel: CancellationToken,
+) -> Result<Seal, TaskFailure> {
+    let result = download(task, config, source_limits(), cancel).await;
+    source_limits().pool.release();
+    result
+}
 
 /// Bytes that differ from block to block and from seed to seed.
 fn noise(len: usize, seed: u64) -> Vec<u8> {

@@ -295,6 +295,14 @@ async fn a_directory_without_a_trailing_slash_is_refused() {
         ..Default::default()
     };
     let allow = AllowList::parse(&[&server.url("")]).unwrap();
-    let failure = list(request, &allow, &quick()).await.unwrap_err();
+    let source = mooncake_proto::api::ListSource {
+        request,
+        ..Default::default()
+    };
+    let failure = TaskFailure::from(
+        list_source(source, &allow, &quick(), &source_limits())
+            .await
+            .unwrap_err(),
+    );
     assert!(failure.message.contains("Name one file"), "{failure}");
 }

@@ -246,11 +246,11 @@ async fn stalled_disk_stops_requests_but_not_another_models_messages() {
     let [from, to] = [&a, &b].map(|node| node.store.begin(new_artifact(&Arc::new(other.clone()))).unwrap());
     from.write_own_block(0, &small_bytes[0]).unwrap();
     let (counters, cancel) = (Arc::<TransferCounters>::default(), CancellationToken::new());
-    let fetch = b.swarm.fetch(
+    let fetch = b.swarm.replicate(
         to,
         peers.clone(),
         sealed(Some(small_seal)).1,
-        counters.clone(),
+        (counters.clone(), Arc::default()),
         Arc::new(drop),
         cancel.clone(),
     );

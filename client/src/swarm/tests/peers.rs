@@ -340,7 +340,14 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
     let (peers_tx, peers) = watch::channel(vec![address]);
     let (_seal_tx, seal) = sealed(None);
     let (artifact, counters, cancel) = (b.artifact.clone(), b.counters.clone(), CancellationToken::new());
-    let fetch = (b.swarm).fetch(artifact, peers, seal, counters, Arc::new(drop), cancel);
+    let fetch = b.swarm.replicate(
+        artifact,
+        peers,
+        seal,
+        (counters, Arc::default()),
+        Arc::new(drop),
+        cancel,
+    );
     let mut fetch = std::pin::pin!(fetch);
     let blocks = Vec::from_iter(bytes[0].chunks(BLOCK as usize));
     let control = |body| {

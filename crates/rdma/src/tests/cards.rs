@@ -60,7 +60,7 @@ async fn relaxed_ordering_is_used_unless_disabled_or_rejected() {
             rejects_relaxed_ordering,
             ..Card::default()
         })];
-        let node = fake::start(&device, |c| c.options.strict_ordering = strict);
+        let node = fake::start(&device, |c| c.strict_ordering = strict);
         grant(&node, &connect(&node, &node).1, 1, 1).await;
         let usage = device[0].usage();
         assert_eq!((usage.registrations, usage.relaxed_registrations), (1, relaxed));
@@ -75,9 +75,7 @@ async fn a_port_is_used_once_it_joins_the_partition() {
         pkeys: vec![0xffff],
         ..Card::default()
     })];
-    let node = fake::start(&device, |c| {
-        (c.options.pkey, c.options.service_level) = (Some(0x12), 5)
-    });
+    let node = fake::start(&device, |c| (c.pkey, c.service_level) = (Some(0x12), 5));
     assert_eq!(node.report().hindrance(), Some("link"));
     assert!(node.report().problems()[0].contains("not in partition 0x0012"));
     device[0].raise(EVENT_PKEY_CHANGE, |card| {

@@ -197,7 +197,14 @@ async fn a_port_beyond_the_limit_is_offered_after_a_failure() {
     );
     let offers = a.fabric.rdma().offer_rails(1).unwrap();
     let ends: Vec<_> = offers.iter().map(|offer| offer.rail_end()).collect();
-    assert_eq!(b.fabric.rdma().pair(&ends).unwrap().len(), 1);
+    assert_eq!(
+        b.fabric
+            .rdma()
+            .choose_rails(&ends, |_| mooncake_rdma::rail::PairState::Untried)
+            .unwrap()
+            .len(),
+        1
+    );
 }
 
 #[tokio::test]
