@@ -232,11 +232,6 @@ fn identify(policy: &pb::Policy, headers: &HeaderMap) -> Result<Caller, String> 
 
 /// Masters that share no disk with the earlier ones may never have known a pin, so its absence is no deletion.
 fn inherit(policy: &mut pb::Policy, earlier: &pb::Policy) {
-    // From an older leader.
-    if policy.masters.is_empty() {
-        policy.masters.clone_from(&earlier.masters);
-        policy.configured_masters.clone_from(&earlier.configured_masters);
-    }
     let remains = |old: &pb::Master| policy.masters.iter().any(|new| new.disk_id == old.disk_id);
     let is_rebuilt = !earlier.masters.is_empty() && !earlier.masters.iter().any(remains);
     let orphans = earlier.pins.iter().filter(|_| is_rebuilt).map(|pin| &pin.name);
@@ -276,7 +271,6 @@ mod tests {
             ("", "pqrs", ""),
             ("ab", "pqr", ""),
             ("bc", "pq", ""),
-            ("", "pq", ""),
             ("x", "", "pq"),
             ("xy", "p", "q"),
             ("xy", "", "q"),

@@ -57,8 +57,7 @@ pub(super) const MAX_REMOVALS: usize = 2;
 const MAX_REPAIRS: u32 = 3;
 /// Concurrent steps of copying from other local models.
 pub(super) const MAX_LOCAL_COPIES: usize = crate::store::MAX_WORKERS;
-/// Rounds of freeing space for one task, and those among them that report no progress. An older leader never reports
-/// any, and needs a round each for pending deletions, the store's limit and the filesystem.
+/// Rounds of freeing space for one task, and those among them that report no progress.
 const MAX_RECLAIMS: u32 = 64;
 const MAX_IDLE_RECLAIMS: u32 = 3;
 

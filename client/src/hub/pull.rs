@@ -28,7 +28,7 @@ const MAX_FAILURES: usize = 1024;
 
 /// The repository, the revision, the kind, the set of files, and the token if it is scoped.
 type Key = (String, String, PullKind, String, Option<Digest>);
-/// Set when the pull ends. An older leader stages the whole repository instead of sending a listing.
+/// Set when the pull ends. It has a tree if the leader responded with a listing.
 type Outcome = watch::Receiver<Option<Result<Option<Arc<CommitTree>>, TaskFailure>>>;
 
 #[derive(Default)]

@@ -219,17 +219,9 @@ impl Directory {
         }
     }
 
-    /// `found` is `None` for a master that is too old to identify itself.
-    pub(super) fn relation(&self, address: &str, found: Option<&MasterIdentity>) -> Relation {
+    pub(super) fn relation(&self, address: &str, found: &MasterIdentity) -> Relation {
         let is_open = self.member_at(address).is_some() || self.added.contains(address);
         let is_vacated = self.vacated.contains(address);
-        let Some(found) = found else {
-            return match (is_open || self.is_new(), is_vacated) {
-                (true, _) => Relation::Own,
-                (false, false) => Relation::Successor,
-                (false, true) => Relation::Foreign,
-            };
-        };
         let (disks, is_later) = (disk_ids(found), found.recovery_epoch > self.epoch);
         // Without an identity, or from a backup without one, the own cluster may show no disk id that this node knows.
         let may_be_own = match found.identity.is_empty() && !is_vacated && !self.is_new() {
@@ -262,10 +254,7 @@ impl Directory {
 
     /// Takes the cluster from the policy of a leader in this epoch, and adds what [`Self::new`] needs to the policy.
     pub(super) fn adopt(&mut self, policy: &mut Policy, epoch: u64) {
-        // An older leader sends no members.
-        if !policy.masters.is_empty() {
-            self.set_cluster(policy);
-        }
+        self.set_cluster(policy);
         // A restore, recovery or rebuild has replaced the clusters of earlier epochs.
         if epoch > self.epoch {
             self.former_disks.clear();

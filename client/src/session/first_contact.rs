@@ -27,7 +27,7 @@ pub(super) async fn ask_all(directory: &watch::Sender<Directory>, hello: &Arc<He
     let mut calls = FuturesUnordered::from_iter(configured.into_iter().map(|address| async move {
         let channel = hello::channel(&address, hello.clone(), Purpose::Session);
         let found = identify(directory, &address, channel, 0).await.ok()?;
-        Some((address, found.unwrap_or_default()))
+        Some((address, found))
     }))
     .filter_map(std::future::ready);
     let mut all = Vec::from_iter(calls.next().await);

@@ -206,8 +206,7 @@ pub(super) async fn run(
     fixed.round_trips.restart();
     let (free_bytes, round_trips) = (fixed.free_bytes.clone(), fixed.round_trips.clone());
     let _heart = AbortOnDrop(tokio::spawn(heart(beats, interval, free_bytes, round_trips)));
-    let (mut requests, responses) =
-        Requests::new(fixed.executor.clone(), fixed.main.clone(), welcome.serves_reclaim);
+    let (mut requests, responses) = Requests::new(fixed.executor.clone(), fixed.main.clone());
     let mut pump = AbortOnDrop(
         fixed
             .main
@@ -229,7 +228,7 @@ pub(super) async fn run(
         data.downgrade(),
     );
     let downlink = &fixed.facts.store.resources().downlink;
-    // An older leader sends no ranks, and would take a transfer that yields for stalled.
+    // The ranks of the previous session may be out of date.
     downlink.set_levels(Vec::new());
     let _lists = AbortOnDrop(
         fixed

@@ -14,7 +14,7 @@ use mooncake_proto::{
 use rand::seq::IndexedRandom;
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
-use tonic::{Code, Status, transport::Channel};
+use tonic::{Status, transport::Channel};
 
 /// For connecting, the handshake and the first call. A frozen master's kernel still accepts connections, so each attempt at
 /// one takes this long.
@@ -87,33 +87,30 @@ impl Masters {
         }
         let channel = hello::channel(address, self.hello.clone(), Purpose::Session);
         let found = identify(&self.directory, address, channel.clone(), 0).await?;
-        let relation = self.directory.borrow().relation(address, found.as_ref());
-        match (relation, found) {
-            (Relation::Own, _) => self.dialer.met_member(),
-            // An older master can only be recognized by the one that named it.
-            (_, None) if self.is_redirected => {}
+        let relation = self.directory.borrow().relation(address, &found);
+        match relation {
+            Relation::Own => self.dialer.met_member(),
             // It accepts no node, and its response says why.
-            (_, Some(found)) if is_new && found.member_disk_ids.is_empty() => {}
+            _ if is_new && found.member_disk_ids.is_empty() => {}
             _ if expects_members => {
                 return Err(Status::unavailable(
                     "it is no member of this node's cluster, whose masters are tried first",
                 ));
             }
-            (Relation::Foreign, _) if is_new => {
+            Relation::Foreign if is_new => {
                 return Err(Status::unavailable(
                     "this new node has not chosen that master's cluster",
                 ));
             }
-            (Relation::Foreign, _) => {
+            Relation::Foreign => {
                 return Err(Status::failed_precondition(
                     "that master belongs to another cluster. To move this node there, add another name or address of it \
                      to --masters, and restart the node",
                 ));
             }
-            (Relation::Successor, Some(found)) => self
+            Relation::Successor => self
                 .directory
                 .send_modify(|directory| directory.join(address, &found)),
-            (Relation::Successor, None) => {}
         }
         Ok(channel)
     }
@@ -147,13 +144,13 @@ impl Masters {
     }
 }
 
-/// Asks who is at an address, and records the result. `None` is a master that is too old to say.
+/// Asks who is at an address, and records the result.
 pub(super) async fn identify(
     directory: &watch::Sender<Directory>,
     address: &str,
     channel: Channel,
     successor_epoch: u64,
-) -> Result<Option<MasterIdentity>, Status> {
+) -> Result<MasterIdentity, Status> {
     if let Err(error) = dns::prepare(address).await {
         directory.send_modify(|directory| directory.record(address, None));
         return Err(Status::unavailable(error.to_string()));
@@ -161,18 +158,14 @@ pub(super) async fn identify(
     let request = IdentifyRequest { successor_epoch };
     let found = match tokio::time::timeout(OPEN_TIMEOUT, IdentityClient::new(channel).identify(request)).await
     {
-        Ok(Ok(response)) => Ok(Some(response.into_inner())),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(None),
+        Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => Err(status),
         Err(_) => Err(Status::deadline_exceeded(format!(
             "no response within {} s",
             OPEN_TIMEOUT.as_secs()
         ))),
     };
-    let disk_id = found
-        .as_ref()
-        .ok()
-        .map(|found| found.as_ref().map_or("", |found| &found.disk_id));
+    let disk_id = found.as_ref().ok().map(|found| found.disk_id.as_str());
     directory.send_modify(|directory| directory.record(address, disk_id));
     found
 }

@@ -1,8 +1,7 @@
 //! How long heartbeats take from this node to its master and back.
 //!
 //! A master echoes each heartbeat immediately, on the stream of its own heartbeats, so the time includes both processes'
-//! queues and the network. A heartbeat that gets no response (the session broke, the master is of an older version)
-//! is not in the numbers.
+//! queues and the network. A heartbeat that gets no response is not counted.
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;

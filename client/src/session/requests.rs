@@ -26,14 +26,9 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    pub(super) fn new(
-        executor: Executor,
-        runtime: Handle,
-        serves_reclaim: bool,
-    ) -> (Self, mpsc::Receiver<Body>) {
+    pub(super) fn new(executor: Executor, runtime: Handle) -> (Self, mpsc::Receiver<Body>) {
         let (out, frames) = mpsc::channel(MAX_NODE_REQUESTS);
-        let _relay =
-            AbortOnDropHandle::new(runtime.spawn(relay(executor.clone(), out.clone(), serves_reclaim)));
+        let _relay = AbortOnDropHandle::new(runtime.spawn(relay(executor.clone(), out.clone())));
         (
             Self {
                 executor,
@@ -121,9 +116,8 @@ fn failed(executor: &Executor, id: u64, failure: &crate::task::SourceFailure) ->
     })
 }
 
-async fn relay(executor: Executor, out: mpsc::Sender<Body>, serves_reclaim: bool) {
-    let reclaimer = executor.reclaimer();
-    let mut requests = reclaimer.request.subscribe();
+async fn relay(executor: Executor, out: mpsc::Sender<Body>) {
+    let mut requests = executor.reclaimer().request.subscribe();
     requests.mark_changed();
     let mut is_open = false;
     while requests.changed().await.is_ok() {
@@ -133,13 +127,6 @@ async fn relay(executor: Executor, out: mpsc::Sender<Body>, serves_reclaim: bool
         let Some(request) = request.or(was_open.then(pb::Reclaim::default)) else {
             continue;
         };
-        if serves_reclaim {
-            let _ = out.send(Body::Reclaim(request)).await;
-        } else {
-            reclaimer.response.send_replace(pb::Reclaimed {
-                id: request.id,
-                ..Default::default()
-            });
-        }
+        let _ = out.send(Body::Reclaim(request)).await;
     }
 }

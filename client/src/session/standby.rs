@@ -27,8 +27,6 @@ const START_DELAY: Duration = Duration::from_millis(300);
 const RETRY_DELAY: Duration = Duration::from_millis(1500);
 /// Each delay is at least this long per node, so that a master gets about 500 handshakes per second from a fleet of any size.
 const DELAY_PER_NODE: Duration = Duration::from_millis(2);
-/// The mean delay after a call to an older master, which needs an upgrade first.
-const UPGRADE_DELAY: Duration = Duration::from_secs(30);
 /// Twice as long as a master holds a call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// More addresses than a cluster has masters are ignored.
@@ -82,7 +80,7 @@ impl Standby {
             };
             let mut client =
                 StandbyClient::new(hello::channel(&address, self.hello.clone(), Purpose::Session));
-            delay = loop {
+            loop {
                 match timeout(CALL_TIMEOUT, client.await_takeover(request.clone())).await {
                     Ok(Ok(response)) => {
                         record(Some(&master.disk_id));
@@ -90,7 +88,6 @@ impl Standby {
                             return address;
                         }
                     }
-                    Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => break UPGRADE_DELAY,
                     result => {
                         // Another master is at the member's address.
                         if matches!(result, Ok(Err(status)) if status.code() == tonic::Code::FailedPrecondition)
@@ -100,10 +97,11 @@ impl Standby {
                             return leader;
                         }
                         record(None);
-                        break RETRY_DELAY;
+                        break;
                     }
                 }
-            };
+            }
+            delay = RETRY_DELAY;
         }
     }
 
@@ -116,7 +114,7 @@ impl Standby {
                 if let Some(leader) = self.preferred_leader(address, &found).await {
                     return leader;
                 }
-                if self.directory.borrow().relation(address, Some(&found)) == Relation::Foreign {
+                if self.directory.borrow().relation(address, &found) == Relation::Foreign {
                     delay *= 10;
                 }
             }
@@ -149,6 +147,6 @@ impl Standby {
             .contains(&address.into());
         let epoch = if is_former { self.welcome.recovery_epoch } else { 0 };
         let channel = hello::channel(address, self.hello.clone(), Purpose::Session);
-        identify(&self.directory, address, channel, epoch).await.ok()?
+        identify(&self.directory, address, channel, epoch).await.ok()
     }
 }

@@ -13,8 +13,7 @@ use crate::{
     memory::BATCHED_BLOCK_BYTES,
     store::Artifact,
     transport::{
-        BlockGate, Connection, FEATURE_MANY_LANES, Frame, FrameReceiver, FrameSender, PING_INTERVAL, RDMA,
-        TCP,
+        BlockGate, Connection, Frame, FrameReceiver, FrameSender, PING_INTERVAL, RDMA, TCP,
         buffer::BlockBuffer,
         frame::{Batch, Kind},
     },
@@ -165,7 +164,6 @@ struct Shared {
     role: Role,
     node_id: String,
     transport: &'static str,
-    takes_many_lanes: bool,
     received: Arc<Received>,
     /// Held briefly, never across an await.
     state: Mutex<State>,
@@ -233,7 +231,6 @@ impl Link {
             role,
             node_id: connection.peer.node_id.clone(),
             transport: connection.transport,
-            takes_many_lanes: connection.peer.features & FEATURE_MANY_LANES != 0,
             received,
             state: Mutex::default(),
         });
@@ -275,10 +272,6 @@ impl Link {
     pub(super) fn is_ready_lane(&self) -> bool {
         let state = self.shared.state.lock();
         state.ready && state.dead.is_none()
-    }
-
-    pub(super) fn takes_many_lanes(&self) -> bool {
-        self.shared.takes_many_lanes
     }
 
     /// Records the time that a block took. Returns the shortest so far, if other fetches share the link.

@@ -190,7 +190,7 @@ struct Inner {
 #[derive(Debug, PartialEq)]
 struct Position {
     location: Location,
-    /// An older leader names the zones of some peers, but not this node's.
+    /// False before the first policy, and with one that an earlier release stored: this node's zone is then unknown.
     has_zones: bool,
 }
 

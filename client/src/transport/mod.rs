@@ -44,10 +44,10 @@ pub fn block_time(len: u32) -> Duration {
 }
 
 /// Handshake feature bit: the dialling node wants no `Have` messages on this connection, because it gets them on
-/// another. Older nodes ignore the bit and send them anyway.
+/// another.
 pub(crate) const FEATURE_BLOCKS_ONLY: u64 = 1 << 8;
-/// Handshake feature bit: the accepting node takes as many such connections as its own limits allow. Older nodes refuse
-/// more than a few per peer.
+/// Handshake feature bit: the accepting node takes as many such connections as its own limits allow. Always set, because
+/// a 0.6.0 peer opens only a few without it.
 pub(crate) const FEATURE_MANY_LANES: u64 = 1 << 9;
 
 pub use mooncake_proto::transport::{RDMA, TCP};

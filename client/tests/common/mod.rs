@@ -58,6 +58,7 @@ pub enum Answer {
 /// The disk ids of a master's cluster. Without any, it responds like a release that cannot identify itself.
 #[derive(Clone, Default)]
 pub struct Members {
+    /// This master's first. If empty, it is the only member of its cluster.
     pub disk_ids: Arc<Mutex<Vec<String>>>,
     /// How often a node has asked for them.
     pub asked: watch::Sender<usize>,
@@ -67,9 +68,12 @@ pub struct Members {
 impl Identity for Members {
     async fn identify(&self, _: Request<IdentifyRequest>) -> Result<Response<MasterIdentity>, Status> {
         self.asked.send_modify(|count| *count += 1);
-        let members = self.disk_ids.lock().unwrap().clone();
+        let mut members = self.disk_ids.lock().unwrap().clone();
+        if members.is_empty() {
+            members.push("master-disk".into());
+        }
         Ok(Response::new(MasterIdentity {
-            disk_id: members.first().ok_or(Status::unimplemented(""))?.clone(),
+            disk_id: members[0].clone(),
             member_disk_ids: members,
             ..Default::default()
         }))
@@ -123,7 +127,7 @@ impl NodeSession for Service {
         let first = match answer {
             Answer::Welcome => MasterBody::Welcome(pb::Welcome {
                 node_count: 0,
-                serves_reclaim: false,
+                serves_reclaim: true,
                 term: 1,
                 recovery_epoch: 0,
                 incarnation: 1,

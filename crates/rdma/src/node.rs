@@ -215,10 +215,7 @@ impl Rdma {
     pub fn offer_rails(&self, failures: u32) -> Result<Vec<Offer>, SetUpError> {
         let mut ways = self.ways()?;
         ways.sort_by_key(|w| (Reverse(w.info.mbps), w.way.gid.rank()));
-        let mut ways = rail::ports_to_offer(ways, failures);
-        // A peer without multi-rail support sees only the first offer.
-        let first = self.next_way(&ways, failures).info.position;
-        ways.sort_by_key(|w| w.info.position != first);
+        let ways = rail::ports_to_offer(ways, failures);
         let (mut offers, mut failure) = (Vec::new(), None);
         for way in &ways {
             match self.offer_on(way) {

@@ -119,15 +119,10 @@ pub(crate) fn pair(
     state: impl Fn(PortPair) -> PairState,
 ) -> Vec<(usize, usize, Gid)> {
     let single = offered.len() == 1;
-    // An older peer offers one port without a speed. It sends no position, or expects a random pairing.
-    let anonymous = single && offered[0].1.mbps == 0;
     let mut candidates = Vec::new();
     for (offer, (their_gid, theirs)) in offered.iter().enumerate() {
         for (port, (gids, ours)) in local.iter().enumerate() {
-            let state = match anonymous {
-                true => PairState::Untried,
-                false => state(PortPair::new(theirs.position, ours.position)),
-            };
+            let state = state(PortPair::new(theirs.position, ours.position));
             if state == PairState::Failed {
                 continue;
             }
@@ -147,7 +142,7 @@ pub(crate) fn pair(
                     } else {
                         common.min(subnet)
                     },
-                    same_position: !anonymous && ours.position == theirs.position,
+                    same_position: ours.position == theirs.position,
                 };
                 candidates.push((score, (offer, port, *gid)));
             }
@@ -250,13 +245,6 @@ mod tests {
         assert_eq!(with(&[(0, 0, Failed), (1, 1, Failed)]), [(0, 1), (1, 0), (2, 2)]);
         assert_eq!(with(&[(0, 0, Failed), (2, 2, Working)]), [(1, 1), (2, 2)]);
         assert_eq!(with(&[(0, 2, Working)]), [(0, 0), (1, 1), (2, 2)]);
-    }
-
-    #[test]
-    fn history_is_ignored_for_a_single_port_without_a_speed() {
-        let (offered, local) = ([("fe80::1", 0, 0)], [("fe80::2", 400, 0)]);
-        let known = [(0, 0, PairState::Failed)];
-        assert_eq!(paired(GidKind::Infiniband, &offered, &local, &known), [(0, 0)]);
     }
 
     #[test]

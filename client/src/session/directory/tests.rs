@@ -68,7 +68,7 @@ fn own_cluster_is_accepted_anywhere_and_another_only_at_the_address_of_a_member(
                     cluster("1 2 3", "9", 5),
                     cluster("0 3", "9", 5),
                 ];
-                let relations = clusters.map(|found| directory.relation(&address, Some(&found)));
+                let relations = clusters.map(|found| directory.relation(&address, &found));
                 assert_eq!(relations, [if_unrelated, if_unrelated, Own, Own], "{address}");
             }
         }
@@ -90,7 +90,7 @@ fn cluster_without_an_identity_needs_more_evidence_at_the_address_of_a_removed_m
             ..cluster("", members, epoch)
         };
         assert_eq!(
-            ["s", "c"].map(|address| directory.relation(address, Some(&found))),
+            ["s", "c"].map(|address| directory.relation(address, &found)),
             expected,
             "{found:?}"
         );
@@ -108,13 +108,13 @@ fn operator_moves_a_node_by_changing_its_masters() {
     ] {
         let directory = restart(restart(after_replacement("a c s"), configured), configured);
         assert_eq!(
-            directory.relation(address, Some(&unrelated())),
+            directory.relation(address, &unrelated()),
             expected,
             "{configured}"
         );
     }
     let unchanged = restart(after_replacement("c"), "c");
-    assert_eq!(unchanged.relation("c", Some(&unrelated())), Foreign);
+    assert_eq!(unchanged.relation("c", &unrelated()), Foreign);
 }
 
 #[test]
@@ -130,8 +130,8 @@ fn moved_node_forgets_its_former_cluster() {
 fn leader_of_an_accepted_cluster_may_be_at_a_removed_address() {
     let mut directory = after_replacement("a c");
     directory.join("a", &unrelated());
-    assert_eq!(directory.relation("c", Some(&unrelated())), Successor);
-    assert_eq!(directory.relation("c", Some(&cluster("6", "6", 0))), Foreign);
+    assert_eq!(directory.relation("c", &unrelated()), Successor);
+    assert_eq!(directory.relation("c", &cluster("6", "6", 0)), Foreign);
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Lanes: additional TCP connections to a peer that carry only blocks.
 //!
-//! To the peer a lane is an ordinary data connection, so older nodes serve it too. Losing a lane does not end the
-//! session: its requests are made again.
+//! To the peer a lane is an ordinary data connection. Losing a lane does not end the session: its
+//! requests are made again.
 
 use super::{
     Done, Fetch, Request, Session,
@@ -17,8 +17,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Lanes to a peer that does not take many: fewer than its upload slots.
-const MAX_LANES_TO_OLD_PEER: usize = 15;
 /// How long no lane is opened to a peer after one was refused or lost.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// Lanes being dialed to one peer, which handles a limited number of handshakes at a time.
@@ -203,11 +201,7 @@ impl Fetch {
             };
             let lanes = &mut session.lanes;
             let width = self.widening.tuner.observe(&mut lanes.meter, seen).min(max);
-            lanes.allowed = match width {
-                1 => 0,
-                _ if session.link.takes_many_lanes() => width,
-                _ => width.min(MAX_LANES_TO_OLD_PEER),
-            };
+            lanes.allowed = if width == 1 { 0 } else { width };
             // A lane that was closed as idle opens again only when the others are in use.
             let wanted = match session.requests.len() > lanes.open.len() {
                 true => lanes.allowed.min(MAX_LANES_PER_REQUEST * session.requests.len()),
@@ -218,7 +212,7 @@ impl Fetch {
                 && lanes.dialing < MAX_DIALS
                 && lanes.failed_at.is_none_or(|at| now - at >= RETRY_AFTER)
                 && let Some(listed) = self.listed.get(&session.node_id)
-                && let Some(permit) = self.swarm.links.lane_permit(&session.link)
+                && let Some(permit) = self.swarm.links.lane_permit()
             {
                 lanes.dialing += 1;
                 let (links, address) = (self.swarm.links.clone(), listed.address.clone());
@@ -301,7 +295,7 @@ mod tests {
         (lanes.allowed, lanes.dialing) = (2, 2);
         let first = link.clone();
         for _ in 0..2 {
-            let permit = swarm.links.lane_permit(&first).unwrap();
+            let permit = swarm.links.lane_permit().unwrap();
             fetch.lane_dialed(0, Some(swarm.links.lane(&address, permit).await.unwrap()));
         }
         while fetch.sessions[&0].lanes.is_opening() {

@@ -14,8 +14,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum outgoing primary links. All fetches from a peer share one.
 const MAX_LINKS: usize = 1024;
-/// A peer without `FEATURE_MANY_LANES` refuses all connections from a node that has a few more open than this.
-const MAX_LANES_TO_OLD_PEERS: usize = 28;
 /// How often to check whether RDMA is usable again, and the initial back-off after a failed upgrade dial.
 const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum back-off between upgrade dials. It doubles with each failure.
@@ -30,7 +28,6 @@ pub(in crate::swarm) struct Links {
     transport: Arc<dyn Transport>,
     lane_transport: Arc<dyn Transport>,
     lanes: Arc<Semaphore>,
-    lanes_to_old_peers: Arc<Semaphore>,
     rdma: Option<Arc<Fabric>>,
     buffers: Arc<BufferPool>,
     /// By node id and address. The outer lock covers only the lookup. A slot's lock is held across a dial, so that
@@ -51,7 +48,6 @@ impl Links {
         Arc::new(Self {
             lane_transport,
             lanes: Arc::new(Semaphore::new(max_lanes)),
-            lanes_to_old_peers: Arc::new(Semaphore::new(MAX_LANES_TO_OLD_PEERS)),
             transport,
             rdma,
             buffers,
@@ -118,14 +114,9 @@ impl Links {
         Ok(link)
     }
 
-    /// The right to open a lane beside `link`, unless the node has too many.
-    pub(in crate::swarm) fn lane_permit(&self, link: &Link) -> Option<OwnedSemaphorePermit> {
-        let lanes = if link.takes_many_lanes() {
-            &self.lanes
-        } else {
-            &self.lanes_to_old_peers
-        };
-        lanes.clone().try_acquire_owned().ok()
+    /// The right to open a lane, unless the node has too many.
+    pub(in crate::swarm) fn lane_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.lanes.clone().try_acquire_owned().ok()
     }
 
     /// Dials an additional TCP connection that only the caller uses.

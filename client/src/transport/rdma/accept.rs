@@ -22,7 +22,7 @@ use std::{
 };
 
 /// A rail, its endpoint and its trial.
-type Answered = (Rail, pb::RdmaEndpoint, Option<pb::RdmaGrant>);
+type Answered = (Rail, pb::RdmaEndpoint, pb::RdmaGrant);
 
 enum Refusal {
     /// Unrelated to the choice of ports.
@@ -83,10 +83,10 @@ impl Fabric {
                 said.pairing_failed = some_failed;
                 for (rail, endpoint, trial) in answered {
                     if rails.is_empty() {
-                        (said.endpoint, said.trial) = (Some(endpoint), trial);
+                        (said.endpoint, said.trial) = (Some(endpoint), Some(trial));
                     } else {
                         said.more_endpoints.push(endpoint);
-                        said.more_trials.extend(trial);
+                        said.more_trials.push(trial);
                     }
                     rails.push(rail);
                 }
@@ -141,7 +141,7 @@ impl Fabric {
         let rooms = working(node_id, rooms).map_err(Refusal::Unavailable)?;
         let rails = pairings.into_iter().zip(rooms).map(|(pairing, room)| async move {
             let ports = pairing.ports();
-            let answered = self.answer_rail(pairing, offered.tries.then_some(room)).await;
+            let answered = self.answer_rail(pairing, room).await;
             answered.inspect_err(|_| self.record_accepted(node_id, ports, false))
         });
         let rails = join_all(rails).await;
@@ -149,22 +149,19 @@ impl Fabric {
         Ok((working(node_id, rails).map_err(Refusal::Failed)?, some_failed))
     }
 
-    async fn answer_rail(&self, pairing: Pairing, trial_room: Option<Room>) -> Result<Answered, String> {
+    async fn answer_rail(&self, pairing: Pairing, trial_room: Room) -> Result<Answered, String> {
         let (rdma, offer, mbps) = (self.rdma.clone(), pairing.offer as u32, pairing.mbps);
         let ports = pairing.ports();
         let answered = self.blocking(move || rdma.answer_rail(&pairing)).await;
         let (server, own) = answered.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-        let mut trial = None;
-        if let Some(room) = trial_room {
-            let slab = self.take(room, server.device()).await?;
-            let at = server.grant(TRIAL_ID, slab, block_time(TRIAL_BYTES), Box::new(()));
-            trial = Some(pb::RdmaGrant {
-                address: at.address,
-                key: at.key,
-                length: TRIAL_BYTES,
-                ..Default::default()
-            });
-        }
+        let slab = self.take(trial_room, server.device()).await?;
+        let at = server.grant(TRIAL_ID, slab, block_time(TRIAL_BYTES), Box::new(()));
+        let trial = pb::RdmaGrant {
+            address: at.address,
+            key: at.key,
+            length: TRIAL_BYTES,
+            ..Default::default()
+        };
         let endpoint = pb::RdmaEndpoint {
             offer,
             ..to_wire(&own)

@@ -102,9 +102,7 @@ impl Fabric {
             io::Error::other(format!("cannot set up RDMA: {why}"))
         })?;
         reported?;
-        if answer.trial.is_some() {
-            writer.write(Kind::Done, TRIAL_ID, &[]).await?;
-        }
+        writer.write(Kind::Done, TRIAL_ID, &[]).await?;
         let (rails, ways): (Vec<_>, Vec<_>) = rails.into_iter().unzip();
         tracing::info!(node = %node_id, rails = rails.len(), by = %ways.join("; "), "fetching by RDMA");
         let unused_ports = rails.len() < endpoints(&said).count();
@@ -165,14 +163,7 @@ impl Fabric {
         // Check before queueing a driver call, because a hung driver blocks the queue.
         self.rdma.check().map_err(|e| soon(e.to_string()))?;
         let rdma = self.rdma.clone();
-        // A peer from before that feature has no history, and repeats a wrong pairing. It pairs a single port without a
-        // speed at random.
-        let is_random =
-            peer.features & crate::transport::FEATURE_MANY_LANES == 0 && failures >= 2 && failures % 2 == 0;
-        let offers = self.blocking(move || match is_random {
-            true => rdma.offer(failures / 2).map(|offer| vec![offer]),
-            false => rdma.offer_rails(failures),
-        });
+        let offers = self.blocking(move || rdma.offer_rails(failures));
         let offers = match offers.await.map_err(|e| failed(e.to_string()))? {
             Ok(offers) => offers,
             // The cause is local and may be brief, so it does not extend the back-off for this peer.
@@ -186,13 +177,11 @@ impl Fabric {
             .iter()
             .map(|(offer, _)| to_wire(&offer.rail_end()))
             .collect();
-        if is_random {
-            endpoints[0].mbps = 0;
-        }
         let said = pb::RdmaSetUp {
             endpoint: Some(endpoints.remove(0)),
             more_endpoints: endpoints,
             depth: offers.iter().map(|(offer, _)| offer.depth()).min().unwrap_or(1),
+            // A 0.6.0 peer grants the trial read only if this is set.
             tries: true,
             ..Default::default()
         };
@@ -217,14 +206,12 @@ impl Fabric {
                     format!("the peer chose offer {}, which is unknown or taken", end.offer)
                 })?;
                 let end = from_wire(end).map_err(|why| format!("the peer offers {why}"))?;
+                let trial = trial.ok_or("the peer granted no trial read")?;
                 let way = offer.describe();
                 let connected = self.blocking(move || offer.connect_rail(&end)).await;
                 let mut reader = connected.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-                // An earlier version offers no trial.
-                if let Some(trial) = trial {
-                    let tried = self.trial_read(&mut reader, room, trial, one_works).await;
-                    tried.map_err(|why| format!("a read to try it out, by {way}: {why}"))?;
-                }
+                let tried = self.trial_read(&mut reader, room, trial, one_works).await;
+                tried.map_err(|why| format!("a read to try it out, by {way}: {why}"))?;
                 one_works.cancel();
                 Ok((Rail { number, reader }, way))
             });

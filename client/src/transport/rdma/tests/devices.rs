@@ -78,25 +78,6 @@ async fn a_connection_by_which_nothing_can_be_read_is_never_used() {
     works(dialled, accepted).await;
 }
 
-/// A client of the version before does not try, and is not waited for.
-#[tokio::test]
-async fn whoever_does_not_try_is_given_nothing_to_read() {
-    let nodes = Pair::new();
-    let offer = nodes.dialling.1.rdma().offer(0).unwrap();
-    for tries in [true, false] {
-        let offered = pb::RdmaSetUp {
-            endpoint: Some(to_wire(&offer.rail_end())),
-            tries,
-            ..Default::default()
-        };
-        let (rails, said) = nodes.accepting.1.answer("a:1", &offered).await;
-        assert_eq!(
-            (said.trial.is_some(), rails[0].server.granted()),
-            (tries, usize::from(tries))
-        );
-    }
-}
-
 #[tokio::test]
 async fn a_node_that_cannot_register_memory_says_so_before_anybody_relies_on_it() {
     let nodes = Pair::new();
@@ -185,38 +166,6 @@ async fn a_receiver_that_gets_no_memory_for_long_goes_to_tcp() {
     let error = fetches.receiver.receive(&Due(9, 5000)).await.unwrap_err();
     assert!(error.to_string().contains("--rdma-memory"), "{error}");
     assert_eq!(nodes.dialling.1.fallbacks(), 1);
-}
-
-/// A server of the version before gives nothing to read, and would end the connection over a `Done` that it does not expect.
-#[tokio::test]
-async fn a_server_that_gives_nothing_to_try_is_used_untried() {
-    let nodes = Pair::new();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let earlier = async {
-        let (mut stream, _) = listener.accept().await.unwrap();
-        let hello = hello("b:1", FEATURE_RDMA);
-        mooncake_proto::hello::accept(&mut stream, &hello, &[Purpose::Data])
-            .await
-            .unwrap();
-        let (read, write) = tcp::split(stream.into());
-        let (mut frames, writer) = (Frames::new(read), Writer::new(write));
-        let mut offered = set_up(&mut frames).await.unwrap();
-        offered.tries = false;
-        let (_rails, said) = nodes.accepting.1.answer("a:1", &offered).await;
-        writer.write(Kind::SetUp, 0, &said.encode_to_vec()).await.unwrap();
-        frames.next().await.unwrap().0.kind
-    };
-    let dial = async {
-        let tcp = Tcp::with_rdma(hello("a:1", FEATURE_RDMA), Some(nodes.dialling.1.clone()));
-        let mut dialled = tcp.connect(&peer(&listener), Arc::default()).await.unwrap();
-        dialled
-            .sender
-            .send_control(Bytes::from_static(b"x"))
-            .await
-            .unwrap();
-        dialled.transport
-    };
-    assert_eq!(tokio::join!(earlier, dial), (Kind::Control, RDMA));
 }
 
 #[tokio::test]

@@ -251,7 +251,7 @@ async fn the_search_starts_over_when_every_pair_has_failed() {
     assert_eq!(a.fetch(&b, 1).await.unwrap(), [1]);
 }
 
-/// A released server keeps no history, and chooses the same pairs every time.
+/// A server that restarts has no history, and chooses the same pairs every time.
 #[tokio::test]
 async fn the_search_settles_with_a_server_that_repeats_failed_pairs() {
     let a = Host::on(&[0, 1]);
@@ -274,16 +274,10 @@ async fn either_end_can_require_a_global_route_header() {
 }
 
 #[tokio::test]
-async fn a_peer_without_rails_gets_one_and_too_many_are_refused() {
+async fn one_offered_port_gets_one_rail_and_too_many_are_refused() {
     let host = Host::new([Card::default(), Card::default()]);
-    let old = pb::RdmaEndpoint {
-        mbps: 0,
-        position: 0,
-        grh_required: false,
-        ..offer()
-    };
     let mut offered = pb::RdmaSetUp {
-        endpoint: Some(old),
+        endpoint: Some(offer()),
         tries: true,
         ..Default::default()
     };
