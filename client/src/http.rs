@@ -74,19 +74,13 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the handlers read.
 #[derive(Clone)]
-pub struct Http {
-    /// This node.
-    pub node_id: String,
-    /// Holdings and objects.
-    pub store: Store,
-    /// Numbers.
-    pub metrics: metrics::Sources,
-    /// The session.
-    pub status: watch::Receiver<Status>,
+pub(crate) struct Http {
+    pub(crate) node_id: String,
+    pub(crate) store: Store,
+    pub(crate) metrics: metrics::Sources,
     /// Set when the process begins to stop.
-    pub draining: Arc<AtomicBool>,
-    limits: Arc<Limits>,
-    tls: Option<Tls>,
+    pub(crate) draining: Arc<AtomicBool>,
+    pub(crate) limits: Arc<Limits>,
     pub(crate) policy: Policy,
     pub(crate) catalog: watch::Receiver<Arc<NodeCatalog>>,
     pub(crate) allow: Arc<AllowList>,
@@ -97,50 +91,29 @@ pub struct Http {
     pub(crate) inboxes: crate::source::push::Inboxes,
 }
 
-struct Limits {
+/// The limits on concurrent requests of each kind.
+pub(crate) struct Limits {
     objects: Arc<Semaphore>,
     looks: Arc<Semaphore>,
     uploads: Semaphore,
 }
 
-impl Http {
-    /// Ready to be served.
-    pub fn new(node_id: String, store: Store, metrics: metrics::Sources) -> Self {
-        let limits = Limits {
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
             objects: Arc::new(Semaphore::new(MAX_OBJECT_READS)),
             looks: Arc::new(Semaphore::new(MAX_LOOKS)),
             uploads: Semaphore::new(MAX_UPLOADS),
-        };
-        let status = metrics.status.clone();
-        Self {
-            node_id,
-            store,
-            metrics,
-            status,
-            draining: Arc::default(),
-            limits: Arc::new(limits),
-            tls: None,
-            policy: Policy::default(),
-            catalog: watch::channel(Arc::default()).1,
-            allow: Arc::default(),
-            awaited: Default::default(),
-            access_log: AccessLog::default(),
-            engines: Engines::default(),
-            push_secret: Bytes::new(),
-            inboxes: Default::default(),
         }
     }
+}
 
-    /// Serves HTTPS if `tls` is set.
-    pub fn with_tls(self, tls: Option<Tls>) -> Self {
-        Self { tls, ..self }
-    }
-
-    /// Until `stop`; answers under way get a moment to end.
-    pub async fn serve(self, listener: TcpListener, stop: CancellationToken) {
+impl Http {
+    /// Serves until `stop`, with HTTPS if `tls` is set. Responses in progress then get [`DRAIN_TIMEOUT`] to finish.
+    pub(crate) async fn serve(self, listener: TcpListener, tls: Option<Tls>, stop: CancellationToken) {
         let server = mooncake_proto::http::serve_with(
             listener,
-            self.tls.clone(),
+            tls,
             self.router(),
             LIMITS,
             stop.clone().cancelled_owned(),
@@ -155,8 +128,7 @@ impl Http {
         }
     }
 
-    /// The routes.
-    pub fn router(self) -> Router {
+    fn router(self) -> Router {
         // Each of these applies the caller's scope.
         let guarded: [(_, MethodRouter<Self>); _] = [
             ("/api/v1/catalog", get(catalog)),
@@ -372,7 +344,7 @@ async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller
 }
 
 async fn readyz(State(http): State<Http>) -> Response {
-    let session = http.status.borrow().clone();
+    let session = http.metrics.status.borrow().clone();
     let draining = http.draining.load(Ordering::Relaxed);
     let ready = matches!(session, Status::Registered { .. }) && !draining;
     let status = if ready {
@@ -491,7 +463,7 @@ async fn holdings(State(http): State<Http>, Extension(caller): Extension<Caller>
         Ok((holdings, free_bytes, capacity_bytes)) => Json(json!({
             "node_id": http.node_id,
             "store_id": http.store.store_id(),
-            "session": *http.status.borrow(),
+            "session": *http.metrics.status.borrow(),
             "free_bytes": free_bytes,
             "capacity_bytes": capacity_bytes,
             "holdings": holdings,

@@ -468,8 +468,6 @@ impl Fixed {
         let fence = ask(&self.fence_slot, FACTS_TIMEOUT, move || store.highest_fence());
         let (_, highest_fence) = tokio::join!(space, fence);
         Some(pb::Register {
-            reports_progress: true,
-            dials_peers: true,
             master_disk_ids: self.leader.policy.master_disk_ids(),
             push_url: self.leader.push_url.clone(),
             push_secret: self.leader.push_secret.clone(),

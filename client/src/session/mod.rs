@@ -62,7 +62,7 @@ pub struct SessionConfig {
 }
 
 /// What the HTTP ports need from the leader, or tell it.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Leader {
     pub(crate) policy: Policy,
     pub(crate) pulls: pulls::Pulls,
@@ -145,10 +145,6 @@ impl Session {
         std::thread::Builder::new()
             .name("session".into())
             .spawn(move || {
-                runtime.spawn(prefetch_masters(
-                    fixed.masters.clone(),
-                    fixed.leader.policy.clone(),
-                ));
                 runtime.block_on(run(&fixed, &status_tx));
                 // A disk that hangs must not delay the exit.
                 runtime.shutdown_background();
@@ -204,14 +200,25 @@ async fn store_addresses(mut directory: watch::Receiver<directory::Directory>, p
     }
 }
 
+/// Runs the session and its helpers in one task, so that a panic in any of them ends the thread and fails the node.
 async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
     let policy = &fixed.leader.policy;
-    let mut masters = Masters::new(
+    let masters = Masters::new(
         fixed.masters.clone(),
         fixed.hello.clone(),
         &policy.current().unwrap_or_default(),
     );
-    tokio::spawn(store_addresses(masters.directory.subscribe(), policy.clone()));
+    let directory = masters.directory.subscribe();
+    tokio::select! {
+        () = prefetch_masters(fixed.masters.clone(), policy.clone()) => {}
+        () = store_addresses(directory, policy.clone()) => {}
+        () = stay_registered(fixed, masters, status) => {}
+    }
+}
+
+/// Opens one session after another, until the node stops.
+async fn stay_registered(fixed: &Fixed, mut masters: Masters, status: &watch::Sender<Status>) {
+    let policy = &fixed.leader.policy;
     let mut blobs = Blobs::default();
     let mut log = Log::new(fixed.register.node_id.clone());
     loop {
