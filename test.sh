@@ -115,14 +115,15 @@ tools=(--bin=mooncake_kubernetes --example=rdma_probe)
 ! is_selected ui || tools+=(--example=simulated_nodes)
 
 # These take too long for the default tier.
-simulations=(placement::tests:: swarm::simulation:: tests::properties:: tests::history:: store::tests::model::
+simulations=(placement::tests:: simulation::tests:: tests::properties:: tests::history:: store::tests::model::
     slots_follow_ranks_and_every_job_ends)
 # These end-to-end tests move gigabytes or run hundreds of jobs.
 load_tests=(two_hundred_jobs_at_once an_edit_to_a_model_of_1_gib weights_and_deltas_of_ten_times_the_memory_budget)
 # What each step passes to its test runner. Unit tests share the plain build, and the others the optimized one.
 declare -A targets=(
     [core]="--exclude=mooncake-testbed --exclude=mooncake-chaos --exclude=mooncake-fuzz --tests -- ${simulations[*]/#/--skip }"
-    [simulation]="--profile=slow --lib -- ${simulations[*]}" [testbed]="--tests -E package(/^mooncake-(testbed|chaos)$/)"
+    [simulation]="--profile=slow --lib --example=simulate_broadcast -- ${simulations[*]}"
+    [testbed]="--tests -E package(/^mooncake-(testbed|chaos)$/)"
     [e2e]="$optimized --test e2e -- ${load_tests[*]/#/--skip }" [load]="--profile=slow $optimized --test e2e -- ${load_tests[*]}"
     [chaos]="$optimized --test chaos --test tools" [crash]="$optimized --test store_crash" [sabotage]="$optimized --test sabotage")
 
@@ -169,7 +170,7 @@ step core core
 step clippy clippy
 step testbed testbed
 # The run reports a failed build.
-! is_selected simulation || cargo test --quiet --workspace --lib --no-run || true
+! is_selected simulation || cargo test --quiet --workspace --lib --example=simulate_broadcast --no-run || true
 start simulation when_idle nextest simulation "$cores"
 start crash nextest crash 1
 step shellcheck shellcheck -x scripts/test-{deploy,docker,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \

@@ -5,11 +5,12 @@
 //! must: it says what.
 
 mod scenarios;
+mod simulation;
 
 use clap::Parser;
-use mooncake_client::swarm::simulation::{self, Report, Scenario};
 use mooncake_testing::benchmark::exit_code;
 use scenarios::{Limits, Named, named};
+use simulation::{Report, Scenario};
 use std::{
     process::ExitCode,
     time::{Duration, Instant},

@@ -1,6 +1,6 @@
 //! The scenarios and their targets.
 
-use mooncake_client::swarm::simulation::{NodeSpec, Report, Scenario};
+use crate::simulation::{NodeSpec, Report, Scenario};
 
 /// A scenario with a name.
 pub struct Named {

@@ -4,9 +4,9 @@
 //! - [`Swarm::fetch`] downloads one artifact from any peers that have it.
 //!
 //! [`chooser`] (block and peer selection), [`words`] (expected digests), [`sent`] (duplicate upload suppression),
-//! [`slots`] (upload scheduling) and [`bits`] are pure, and [`simulation`] drives them with thousands of nodes. `link`
-//! is the client end of a connection, `serve` the server end, and `fetch` the event loop of one download. `coding`
-//! compresses blocks on the wire. A *lane* is an additional TCP connection to a peer that carries only blocks.
+//! [`slots`] (upload scheduling) and [`bits`] are pure, and the example `simulate_broadcast` drives them with thousands
+//! of nodes. `link` is the client end of a connection, `serve` the server end, and `fetch` the event loop of one download.
+//! `coding` compresses blocks on the wire. A *lane* is an additional TCP connection to a peer that carries only blocks.
 //!
 //! # Guaranteed
 //! - A block is recorded only if it matches the digest that its sender announced. A peer that sends a corrupt block is
@@ -39,7 +39,6 @@ mod link;
 mod repair;
 pub mod sent;
 mod serve;
-pub mod simulation;
 pub mod slots;
 #[cfg(test)]
 mod tests;
@@ -49,7 +48,7 @@ pub use crate::transport::PeerAddress;
 pub use coding::Compression;
 pub use fetch::{BadSource, BadSources};
 pub use link::Received;
-pub use serve::ServeStats;
+pub use serve::{ANNOUNCE_INTERVAL, BUSY_AFTER, ServeStats};
 
 use crate::{
     budget::Limits,

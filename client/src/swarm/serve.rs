@@ -14,7 +14,7 @@ mod queue;
 mod slot_queue;
 mod waits;
 
-pub(super) use answers::ANNOUNCE_INTERVAL;
+pub use answers::ANNOUNCE_INTERVAL;
 pub(super) use encoded::MAX_EARLY_ENCODINGS;
 
 use super::{
@@ -76,7 +76,7 @@ const CONTROL_QUEUE: usize = 64;
 /// Queued blocks of one connection that are read from the disk in advance.
 const READ_AHEAD_BLOCKS: usize = 3;
 /// How long a request waits for an upload slot before it is declined as busy.
-pub(super) const BUSY_AFTER: Duration = Duration::from_secs(2);
+pub const BUSY_AFTER: Duration = Duration::from_secs(2);
 
 /// Maximum roots of complete artifacts computed concurrently, over all subscriptions. Each hashes up to 32 MiB.
 pub(super) const MAX_SEALS: usize = 2;

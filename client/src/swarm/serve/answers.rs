@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 
 /// Minimum interval between announcements of one artifact on one connection. It bounds the message rate however fast
 /// blocks arrive, and is short compared with a block's propagation through the swarm.
-pub(in crate::swarm) const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(10);
+pub const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(10);
 
 impl Peer {
     pub(super) async fn send(&self, body: Body) -> io::Result<()> {

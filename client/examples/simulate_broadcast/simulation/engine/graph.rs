@@ -1,10 +1,8 @@
 //! Who is connected to whom.
 
 use super::{Conn, ConnId, Event, Life, Node, NodeId, REDIAL_NS, World};
-use crate::swarm::{
-    chooser::{PeerTraits, hash_id},
-    simulation::{network::CREDIT_SEGMENTS, node_hash},
-};
+use crate::simulation::{network::CREDIT_SEGMENTS, node_hash};
+use mooncake_client::swarm::chooser::{PeerTraits, hash_id};
 use std::collections::VecDeque;
 
 impl World<'_> {

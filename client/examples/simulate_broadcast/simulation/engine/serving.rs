@@ -1,7 +1,7 @@
 //! What a node does for those who ask it.
 
 use super::{Batch, ConnId, DIGEST_BYTES, Event, HAVE_BYTES, NodeId, REQUEST_BYTES, World};
-use crate::swarm::{chooser::Decline, serve::BUSY_AFTER};
+use mooncake_client::swarm::{BUSY_AFTER, chooser::Decline};
 
 impl World<'_> {
     pub(super) fn request(&mut self, conn: ConnId, block: u32, unless_sent: bool) {

@@ -1,5 +1,5 @@
 //! A discrete-event simulator of the swarm: thousands of nodes in one process, in virtual time. It drives the modules
-//! that decide in a real node ([`super::chooser`], [`super::sent`], [`super::slots`]) on the graph that the masters
+//! that decide in a real node (`swarm::chooser`, `swarm::sent`, `swarm::slots`) on the graph that the masters
 //! hand out ([`mooncake_proto::mesh`]); the unit tests and `cargo run --release -p mooncake-client --example
 //! simulate_broadcast` run it. Deterministic: one scenario, one result.
 //!
@@ -11,7 +11,7 @@
 //!   queues without loss; what passes through begins to leave as it begins to come.
 //! - **What is said.** Requests, declines and announcements arrive after the latency of their path. What a server says
 //!   goes out between two blocks of its connection and comes after the segments that are on their way on it.
-//!   Announcements are gathered for [`ANNOUNCE_INTERVAL`](super::serve::ANNOUNCE_INTERVAL) as the server does.
+//!   Announcements are gathered for [`ANNOUNCE_INTERVAL`](mooncake_client::swarm::ANNOUNCE_INTERVAL) as the server does.
 //! - **A node** has a budget of outstanding and unwritten blocks, takes [`Scenario::verify_bytes_per_s`] to verify and
 //!   write, looks for stalls every 50 ms, sends [`Scenario::max_uploads`] blocks at a time and declines who waited for
 //!   a slot for too long.
@@ -132,7 +132,7 @@ impl Scenario {
             max_uploads: super::SwarmConfig::default().max_uploads,
             buffer_bytes: super::SwarmConfig::default().buffer_bytes as u64,
             verify_bytes_per_s: 1e9,
-            silence_us: crate::transport::NO_PROGRESS_TIMEOUT.as_micros() as u64,
+            silence_us: mooncake_client::transport::NO_PROGRESS_TIMEOUT.as_micros() as u64,
             // Suspected at once, down after the grace of 30 s.
             repair_us: 32_000_000,
             limit_us: (20.0 * size / link_bytes_per_s * 1e6) as u64 + 300_000_000,

@@ -1,7 +1,7 @@
 //! What a node does to get what it has not.
 
 use super::{ConnId, Event, Life, NodeId, PENALTY_NS, REDIAL_NS, REQUEST_BYTES, TICK_NS, World};
-use crate::swarm::{chooser::Decline, serve::ANNOUNCE_INTERVAL};
+use mooncake_client::swarm::{ANNOUNCE_INTERVAL, chooser::Decline};
 
 impl World<'_> {
     pub(super) fn have(&mut self, batch: u32) {

@@ -10,7 +10,7 @@ use super::{
     network::{CREDIT_SEGMENTS, Network},
     node_hash,
 };
-use crate::swarm::{
+use mooncake_client::swarm::{
     bits::Bits,
     chooser::{Chooser, Decline},
     sent::SentLog,

@@ -161,7 +161,7 @@ fn who_sends_wrong_bytes_is_left_after_one_block() {
     let r = run(&s);
     assert!(r.corrupt > 0 && r.corrupt == r.corrupt_pairs, "{r:?}");
     // What they got as first copies leaves the seed once more when they had their time to pass it on.
-    let held_s = crate::swarm::sent::HOLD_MS as f64 / 1e3;
+    let held_s = mooncake_client::swarm::sent::HOLD_MS as f64 / 1e3;
     assert!(r.makespan_s.unwrap() <= r.bound_s * 1.15 + held_s, "{r:?}");
     // Nor is it asked again when its penalty is over, for nobody needs it.
     let mut s = Scenario::uniform(8, 1024, BLOCK, LINK / 4.0);
