@@ -19,7 +19,7 @@ const LEASE_TIME: Duration = Duration::from_secs(600);
 const MISSED_REPORTS: u32 = 3;
 
 /// A report, and the directory of its version relative to the root.
-pub(crate) struct Heard {
+pub(crate) struct ReceivedReport {
     pub(crate) report: EngineReport,
     pub(crate) version: Option<PathBuf>,
     /// The node links the pin, and the caller may see it.
@@ -30,7 +30,7 @@ struct Record {
     /// `None` if it is not shown.
     report: Option<EngineReport>,
     leased: Option<PathBuf>,
-    heard: Instant,
+    received_at: Instant,
 }
 
 #[derive(Clone, Default)]
@@ -61,8 +61,12 @@ impl Engines {
     }
 
     /// Blocking. The error is for the caller.
-    pub(crate) fn report(&self, root: &Path, heard: Heard, now: Instant) -> Result<(), String> {
-        let id = lease_id(&heard.report.caller, &heard.report.pin, &heard.report.name);
+    pub(crate) fn report(&self, root: &Path, received: ReceivedReport, now: Instant) -> Result<(), String> {
+        let id = lease_id(
+            &received.report.caller,
+            &received.report.pin,
+            &received.report.name,
+        );
         let mut records = self.records.lock();
         if records.len() >= MAX_NODE_ENGINES && !records.contains_key(&id) {
             return Err(format!(
@@ -74,21 +78,21 @@ impl Engines {
             Leases::of(root),
             records.remove(&id).and_then(|record| record.leased),
         );
-        let result = match &heard.version {
+        let result = match &received.version {
             version if *version == leased => Ok(()),
             Some(version) => leases.acquire(&id, version).map(drop),
             None => leases.release(&id),
         };
         if result.is_ok() {
-            leased = heard.version;
+            leased = received.version;
         }
-        let report = heard.is_shown.then_some(heard.report);
+        let report = received.is_shown.then_some(received.report);
         records.insert(
             id,
             Record {
                 report,
                 leased,
-                heard: now,
+                received_at: now,
             },
         );
         self.show(&records, now);
@@ -98,7 +102,9 @@ impl Engines {
     /// Hides silent engines, and ends their leases in time. Blocking.
     fn expire(&self, root: &Path, now: Instant) {
         let mut records = self.records.lock();
-        records.retain(|id, record| now - record.heard < LEASE_TIME || Leases::of(root).release(id).is_err());
+        records.retain(|id, record| {
+            now - record.received_at < LEASE_TIME || Leases::of(root).release(id).is_err()
+        });
         self.show(&records, now);
     }
 
@@ -110,7 +116,7 @@ impl Engines {
             records.entry(id).or_insert(Record {
                 report: None,
                 leased: Some(version),
-                heard: now,
+                received_at: now,
             });
         }
     }
@@ -119,7 +125,7 @@ impl Engines {
         // A leader that misses a clean stop would take the engine for lost.
         let has_stopped = |record: &Record| record.report.as_ref().is_some_and(|report| report.has_stopped);
         let recent = records.values().filter(|record| {
-            has_stopped(record) || now - record.heard < MISSED_REPORTS * ENGINE_REPORT_INTERVAL
+            has_stopped(record) || now - record.received_at < MISSED_REPORTS * ENGINE_REPORT_INTERVAL
         });
         let reports = Vec::from_iter(recent.filter_map(|record| record.report.clone()));
         self.shown
@@ -150,12 +156,12 @@ mod tests {
         }
         let leased = || Vec::from_iter(Leases::of(root).list().unwrap().into_values());
         for version in ["m/v1", "m/v2"] {
-            let heard = Heard {
+            let received = ReceivedReport {
                 report: EngineReport::new("chat".into(), "e".into()),
                 version: Some(version.into()),
                 is_shown: true,
             };
-            engines.report(root, heard, start).unwrap();
+            engines.report(root, received, start).unwrap();
             assert_eq!(
                 (leased(), engines.shown.borrow().len()),
                 (vec![version.into()], 1)

@@ -9,7 +9,7 @@ mod uploads;
 
 use crate::{
     access_log::{AccessLog, Download},
-    engines::{Engines, Heard},
+    engines::{Engines, ReceivedReport},
     metrics::{self, state_name},
     policy::{Caller, Denial, Policy},
     session::Status,
@@ -313,7 +313,7 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
         report.detail.chars().take(MAX_DETAIL_CHARS).collect(),
     );
     report.caller = caller.token.clone().map_or(String::new(), |(name, _)| name);
-    let heard = Heard {
+    let received = ReceivedReport {
         version: version.map(|version| version.path.clone()),
         is_shown: catalog
             .pin(&report.pin)
@@ -322,7 +322,7 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
     };
     let (engines, root) = (http.engines.clone(), http.store.root().to_owned());
     match look(&http.limits.looks, move || {
-        engines.report(&root, heard, std::time::Instant::now())
+        engines.report(&root, received, std::time::Instant::now())
     })
     .await
     {

@@ -151,7 +151,7 @@ pub async fn serve_with<S, B>(
                 .header_read_timeout(limits.head)
                 .max_buf_size(MAX_HEAD_BYTES)
                 .serve_connection(
-                    TokioIo::new(Guest::new(stream, limits.write)),
+                    TokioIo::new(TimedStream::new(stream, limits.write)),
                     TowerToHyperService::new(service),
                 );
             let mut connection = pin!(connection);
@@ -194,44 +194,44 @@ pub async fn secure(socket: TcpStream, tls: Option<Tls>) -> io::Result<Stream> {
 }
 
 /// How long a client is still waited for. It gets the time that what it takes needs at the least pace, and never has
-/// more than `most` left: what it took quickly once does not allow it to drip for hours.
+/// more than `max` left: what it took quickly once does not allow it to drip for hours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Patience {
-    most: Duration,
+struct WriteBudget {
+    max: Duration,
     left: Duration,
 }
 
-impl Patience {
-    fn new(most: Duration) -> Self {
-        Self { most, left: most }
+impl WriteBudget {
+    fn new(max: Duration) -> Self {
+        Self { max, left: max }
     }
 
     fn waited(&mut self, time: Duration) {
         self.left = self.left.saturating_sub(time);
     }
 
-    fn took(&mut self, bytes: usize) {
+    fn wrote(&mut self, bytes: usize) {
         let earned = Duration::from_secs_f64(bytes as f64 / LEAST_BYTES_PER_S as f64);
-        self.left = (self.left + earned).min(self.most);
+        self.left = (self.left + earned).min(self.max);
     }
 }
 
 /// One connection, which must take what is due to it.
-struct Guest {
+struct TimedStream {
     stream: Stream,
-    patience: Patience,
+    budget: WriteBudget,
     /// Since when something is due; `timer` runs.
     waiting: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
 
-impl Guest {
-    fn new(stream: Stream, most: Duration) -> Self {
+impl TimedStream {
+    fn new(stream: Stream, max: Duration) -> Self {
         Self {
             stream,
-            patience: Patience::new(most),
+            budget: WriteBudget::new(max),
             waiting: None,
-            timer: Box::pin(tokio::time::sleep(most)),
+            timer: Box::pin(tokio::time::sleep(max)),
         }
     }
 
@@ -246,22 +246,22 @@ impl Guest {
     fn written(&mut self, cx: &mut Context<'_>, step: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(taken) = &step {
             if let Some(since) = self.waiting.take() {
-                self.patience.waited(since.elapsed());
+                self.budget.waited(since.elapsed());
             }
-            self.patience.took(*taken.as_ref().unwrap_or(&0));
+            self.budget.wrote(*taken.as_ref().unwrap_or(&0));
             return step;
         }
         if self.waiting.is_none() {
             let now = Instant::now();
             self.waiting = Some(now);
-            self.timer.as_mut().reset(now + self.patience.left);
+            self.timer.as_mut().reset(now + self.budget.left);
         }
         ready!(self.timer.as_mut().poll(cx));
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl AsyncRead for Guest {
+impl AsyncRead for TimedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -271,7 +271,7 @@ impl AsyncRead for Guest {
     }
 }
 
-impl AsyncWrite for Guest {
+impl AsyncWrite for TimedStream {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let step = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.written(cx, step)
@@ -317,12 +317,12 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     /// "ok", or bytes without end; tells when it is let go.
-    struct Answer {
+    struct TestBody {
         rest: u64,
         gone: mpsc::UnboundedSender<()>,
     }
 
-    impl Body for Answer {
+    impl Body for TestBody {
         type Data = Bytes;
         type Error = Infallible;
         fn poll_frame(
@@ -338,7 +338,7 @@ mod tests {
         }
     }
 
-    impl Drop for Answer {
+    impl Drop for TestBody {
         fn drop(&mut self) {
             let _ = self.gone.send(());
         }
@@ -362,7 +362,7 @@ mod tests {
                 2
             };
             let gone = gone_tx.clone();
-            async move { Ok::<_, Infallible>(Response::new(Answer { rest, gone })) }
+            async move { Ok::<_, Infallible>(Response::new(TestBody { rest, gone })) }
         });
         let limits = Limits {
             connections,
@@ -411,15 +411,15 @@ mod tests {
 
     #[test]
     fn who_takes_too_little_is_waited_for_less_and_less() {
-        let most = Duration::from_secs(30);
+        let max = Duration::from_secs(30);
         let second = Duration::from_secs(1);
         // Seconds until `bytes_per_s`, taken once a second, is given up; `None`: never.
         let lasts = |bytes_per_s: u64| {
-            let mut patience = Patience::new(most);
+            let mut budget = WriteBudget::new(max);
             (1..100_000).find(|_| {
-                patience.waited(second);
-                let over = patience.left.is_zero();
-                patience.took(bytes_per_s as usize);
+                budget.waited(second);
+                let over = budget.left.is_zero();
+                budget.wrote(bytes_per_s as usize);
                 over
             })
         };
@@ -428,9 +428,9 @@ mod tests {
         assert_eq!(lasts(1), Some(31));
         assert!(matches!(lasts(LEAST_BYTES_PER_S / 2), Some(58..=60)));
         assert_eq!(lasts(LEAST_BYTES_PER_S), None);
-        let mut patience = Patience::new(most);
-        patience.took(1 << 40);
-        assert_eq!(patience.left, most, "no credit for later");
+        let mut budget = WriteBudget::new(max);
+        budget.wrote(1 << 40);
+        assert_eq!(budget.left, max, "no credit for later");
     }
 
     #[tokio::test]

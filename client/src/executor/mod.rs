@@ -28,7 +28,7 @@ mod worker;
 
 pub use decide::{Action, Ask, Current, Head, Phase, Refusal, TaskKind, decide};
 pub(crate) use order::Assignment;
-pub use order::{AcquireOrder, Layout, OrderError, ReplicateOrder, Secretive, What};
+pub use order::{AcquireOrder, Layout, OrderError, Payload, Redacted, ReplicateOrder};
 pub(crate) use reports::wire_failure;
 pub use reports::{Cursor, Live, MAX_BAD_SOURCES, MAX_OUTCOMES, Moved, Outcome, Reports, Totals};
 pub use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, publish_failure, store_failure};

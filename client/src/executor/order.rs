@@ -22,7 +22,7 @@ pub(crate) struct Assignment {
     pub(crate) generation: u64,
     pub(crate) fence: Fence,
     pub(crate) term: u64,
-    pub(crate) what: What,
+    pub(crate) payload: Payload,
     /// Set if this node is one of several seeds.
     pub(super) share: Option<Share>,
     /// The versions to accept deltas against, the best first.
@@ -37,7 +37,7 @@ pub(crate) struct Assignment {
 
 /// The payload of an assignment.
 #[derive(Clone, Debug)]
-pub enum What {
+pub enum Payload {
     /// Download from the source, and publish once the seal is committed.
     Acquire(AcquireOrder),
     /// Replicate from peers, and publish once the seal is committed.
@@ -63,20 +63,20 @@ pub struct Layout {
     pub algorithm: Algorithm,
 }
 
-/// See [`What::Acquire`].
+/// See [`Payload::Acquire`].
 #[derive(Clone, Debug)]
 pub struct AcquireOrder {
     /// The artifact's files and blocks.
     pub layout: Layout,
     /// [`mooncake_proto::manifest::Sources::encode`]: may hold signed URLs, never shown.
-    pub sources: Secretive,
+    pub sources: Redacted,
     /// The seal that the download must reproduce.
     pub expected_seal: Option<Seal>,
     /// Refuse a file that declares no checksum.
     pub require_checksums: bool,
 }
 
-/// See [`What::Replicate`].
+/// See [`Payload::Replicate`].
 #[derive(Clone, Debug)]
 pub struct ReplicateOrder {
     /// The artifact's files and blocks.
@@ -89,9 +89,9 @@ pub struct ReplicateOrder {
 
 /// Bytes that `Debug` does not show.
 #[derive(Clone)]
-pub struct Secretive(pub Bytes);
+pub struct Redacted(pub Bytes);
 
-impl std::fmt::Debug for Secretive {
+impl std::fmt::Debug for Redacted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "({} bytes)", self.0.len())
     }
@@ -109,13 +109,13 @@ pub enum OrderError {
 }
 
 impl Assignment {
-    pub(crate) fn new(model: ModelRef, generation: u64, fence: Fence, term: u64, what: What) -> Self {
+    pub(crate) fn new(model: ModelRef, generation: u64, fence: Fence, term: u64, payload: Payload) -> Self {
         Self {
             model,
             generation,
             fence,
             term,
-            what,
+            payload,
             share: None,
             bases: Vec::new(),
             origin: String::new(),
@@ -145,43 +145,43 @@ impl Assignment {
             })
         };
         let seal = |s: Option<pb::Seal>| s.map(Seal::try_from).transpose().map_err(malformed);
-        let what = match order
+        let payload = match order
             .body
             .ok_or_else(|| malformed("it asks for something this version does not know"))?
         {
-            Body::Acquire(a) => What::Acquire(AcquireOrder {
+            Body::Acquire(a) => Payload::Acquire(AcquireOrder {
                 layout: layout(&a.manifest_digest, a.block_size_bytes, a.algorithm())?,
-                sources: Secretive(blob(&a.sources_digest)?),
+                sources: Redacted(blob(&a.sources_digest)?),
                 expected_seal: seal(a.expected_seal)?,
                 require_checksums: a.require_checksums,
             }),
-            Body::Replicate(r) => What::Replicate(ReplicateOrder {
+            Body::Replicate(r) => Payload::Replicate(ReplicateOrder {
                 layout: layout(&r.manifest_digest, r.block_size_bytes, r.algorithm())?,
                 peers: r.peers,
                 seal: seal(r.seal)?,
             }),
-            Body::PeersChanged(p) => What::PeersChanged(p.peers),
-            Body::Sealed(s) => What::Sealed(seal(s.seal)?.ok_or_else(|| malformed("it has no seal"))?),
-            Body::Revoke(r) => What::Revoke(r.reason),
-            Body::Delete(d) => What::Delete(d.reason),
+            Body::PeersChanged(p) => Payload::PeersChanged(p.peers),
+            Body::Sealed(s) => Payload::Sealed(seal(s.seal)?.ok_or_else(|| malformed("it has no seal"))?),
+            Body::Revoke(r) => Payload::Revoke(r.reason),
+            Body::Delete(d) => Payload::Delete(d.reason),
         };
         Ok(Self {
             share,
             bases: order.bases.into_iter().map(Into::into).collect(),
             origin: order.origin,
             scope: order.scope.map(Into::into),
-            ..Self::new(model, order.generation, fence, order.term, what)
+            ..Self::new(model, order.generation, fence, order.term, payload)
         })
     }
 
     pub(crate) fn head(&self) -> Head {
-        let ask = match &self.what {
-            What::Acquire(_) => Ask::Task(TaskKind::Acquire),
-            What::Replicate(_) => Ask::Task(TaskKind::Replicate),
-            What::PeersChanged(_) => Ask::PeersChanged,
-            What::Sealed(_) => Ask::Sealed,
-            What::Revoke(_) => Ask::Revoke,
-            What::Delete(_) => Ask::Delete,
+        let ask = match &self.payload {
+            Payload::Acquire(_) => Ask::Task(TaskKind::Acquire),
+            Payload::Replicate(_) => Ask::Task(TaskKind::Replicate),
+            Payload::PeersChanged(_) => Ask::PeersChanged,
+            Payload::Sealed(_) => Ask::Sealed,
+            Payload::Revoke(_) => Ask::Revoke,
+            Payload::Delete(_) => Ask::Delete,
         };
         Head {
             generation: self.generation,
@@ -214,12 +214,12 @@ mod tests {
     use super::*;
     use crate::executor::tests::{fence, model};
 
-    fn assignment(attempt: u64, what: What) -> Assignment {
-        Assignment::new(model("m"), 1, fence(attempt), 1, what)
+    fn assignment(attempt: u64, payload: Payload) -> Assignment {
+        Assignment::new(model("m"), 1, fence(attempt), 1, payload)
     }
 
-    fn replicate(peer: &str) -> What {
-        What::Replicate(ReplicateOrder {
+    fn replicate(peer: &str) -> Payload {
+        Payload::Replicate(ReplicateOrder {
             layout: Layout {
                 manifest: Bytes::new(),
                 block_size: 1 << 18,
@@ -238,17 +238,17 @@ mod tests {
         let mut queue = VecDeque::new();
         for n in 0..1000 {
             assert!(enqueue(&mut queue, assignment(1, replicate(&n.to_string()))).is_none());
-            assert!(enqueue(&mut queue, assignment(1, What::PeersChanged(Vec::new()))).is_none());
+            assert!(enqueue(&mut queue, assignment(1, Payload::PeersChanged(Vec::new()))).is_none());
         }
         assert_eq!(queue.len(), 2);
-        assert!(matches!(&queue[0].what, What::Replicate(r) if r.peers[0].node_id == "999"));
-        assert!(enqueue(&mut queue, assignment(2, What::Revoke("gone".into()))).is_none());
+        assert!(matches!(&queue[0].payload, Payload::Replicate(r) if r.peers[0].node_id == "999"));
+        assert!(enqueue(&mut queue, assignment(2, Payload::Revoke("gone".into()))).is_none());
         assert_eq!(queue.len(), 1, "a higher token drops the earlier ones");
         assert!(
             enqueue(&mut queue, assignment(1, replicate("late"))).is_some(),
             "and refuses them"
         );
-        assert!(enqueue(&mut queue, assignment(2, What::Delete("gone".into()))).is_none());
+        assert!(enqueue(&mut queue, assignment(2, Payload::Delete("gone".into()))).is_none());
         assert_eq!(queue.len(), 2);
     }
 
@@ -289,7 +289,7 @@ mod tests {
                 attempt: 2
             }
         );
-        let What::Acquire(a) = read.what else {
+        let Payload::Acquire(a) = read.payload else {
             panic!("an acquire order")
         };
         assert_eq!(

@@ -1,6 +1,6 @@
 //! Handles the leader's requests: check, describe or delete a copy, list a source, connect to a peer.
 
-use super::{Assignment, Executor, What, run::undecodable, store_failure};
+use super::{Assignment, Executor, Payload, run::undecodable, store_failure};
 use crate::{
     signatures::Unchecked,
     store::{Artifact, Depth, Fence, StoreError},
@@ -183,8 +183,8 @@ impl Executor {
     async fn purge(&self, purge: pb::Purge) -> Result<(), TaskFailure> {
         let model = ModelRef::from(purge.model.unwrap_or_default());
         let fence = Fence::from(purge.fence.unwrap_or_default());
-        let what = What::Revoke("the model is being deleted".into());
-        self.assign(Assignment::new(model.clone(), 0, fence, 0, what));
+        let payload = Payload::Revoke("the model is being deleted".into());
+        self.assign(Assignment::new(model.clone(), 0, fence, 0, payload));
         // A task that is still running after this fails when the store closes its files.
         let stopped = async {
             while self.wants(&model) {

@@ -9,7 +9,7 @@
 
 use super::{
     decide::TaskKind,
-    order::{AcquireOrder, Layout, ReplicateOrder, Secretive},
+    order::{AcquireOrder, Layout, Redacted, ReplicateOrder},
     reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
     share::Share,
@@ -451,7 +451,7 @@ impl Task {
         layout: Layout,
         require_checksums: bool,
         sources: &[String],
-        to_read: Option<Secretive>,
+        to_read: Option<Redacted>,
     ) -> Result<Arc<Artifact>, Failure> {
         let slot = self.slot(&self.shared.begins).await?;
         let (model, generation) = (self.model.clone(), self.generation);
@@ -507,7 +507,7 @@ impl Task {
     async fn reusable(
         &self,
         manifest: Arc<Manifest>,
-        to_read: Option<Secretive>,
+        to_read: Option<Redacted>,
     ) -> Result<Reusable, TaskFailure> {
         let reads_source = to_read.is_some();
         if let Some(sources) = to_read {

@@ -27,14 +27,14 @@ const STALL: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Share {
     plan: pb::Share,
-    pub(super) sources: super::Secretive,
+    pub(super) sources: super::Redacted,
 }
 
 impl Share {
     pub(super) fn new(plan: pb::Share, sources: Bytes) -> Option<Self> {
         (plan.index < plan.count).then_some(Self {
             plan,
-            sources: super::Secretive(sources),
+            sources: super::Redacted(sources),
         })
     }
 }

@@ -188,10 +188,10 @@ impl Fixture {
         }
     }
 
-    fn submit(&self, manifest: &Manifest, attempt: u64, what: What) {
+    fn submit(&self, manifest: &Manifest, attempt: u64, payload: Payload) {
         let model = manifest.model.clone();
         self.executor
-            .assign(Assignment::new(model, 1, fence(attempt), 1, what));
+            .assign(Assignment::new(model, 1, fence(attempt), 1, payload));
     }
 
     /// Waits for a report that satisfies `is`.
@@ -253,21 +253,21 @@ fn layout(manifest: &Manifest) -> Layout {
     }
 }
 
-fn download(manifest: &Manifest) -> What {
-    What::Acquire(AcquireOrder {
+fn download(manifest: &Manifest) -> Payload {
+    Payload::Acquire(AcquireOrder {
         layout: layout(manifest),
-        sources: Secretive(Sources(vec!["/nowhere".into()]).encode().into()),
+        sources: Redacted(Sources(vec!["/nowhere".into()]).encode().into()),
         expected_seal: None,
         require_checksums: false,
     })
 }
 
-fn replicate(manifest: &Manifest, seal: Option<Seal>) -> What {
+fn replicate(manifest: &Manifest, seal: Option<Seal>) -> Payload {
     let peers = vec![pb::Peer {
         node_id: "n:1".into(),
         ..Default::default()
     }];
-    What::Replicate(ReplicateOrder {
+    Payload::Replicate(ReplicateOrder {
         layout: layout(manifest),
         peers,
         seal,
@@ -298,7 +298,7 @@ async fn download_is_staged_only_after_the_seal() {
         "nothing is published before the seal"
     );
 
-    fixture.submit(&m, 1, What::Sealed(seal_of(&m)));
+    fixture.submit(&m, 1, Payload::Sealed(seal_of(&m)));
     let staged = fixture.outcome(pb::TaskOutcome::Staged).await;
     assert_eq!(staged.seal, Some(seal_of(&m).into()));
     assert_eq!(
@@ -323,7 +323,7 @@ async fn repeated_assignment_updates_peers_and_seal_without_a_restart() {
     fixture.submit(&m, 1, replicate(&m, None));
     fixture.started(1, &m).await;
     assert_eq!(*fixture.transfer.peers.borrow(), 1);
-    fixture.submit(&m, 1, What::PeersChanged(vec![pb::Peer::default(); 3]));
+    fixture.submit(&m, 1, Payload::PeersChanged(vec![pb::Peer::default(); 3]));
     fixture
         .transfer
         .peers
@@ -409,7 +409,7 @@ async fn revoke_keeps_blocks_and_delete_removes_them() {
     let m = plain("a");
     fixture.submit(&m, 1, download(&m));
     fixture.started(1, &m).await;
-    fixture.submit(&m, 1, What::Revoke("canceled".into()));
+    fixture.submit(&m, 1, Payload::Revoke("canceled".into()));
     fixture.submit(&m, 1, download(&m)); // late: refused
     fixture.submit(&m, 2, download(&m));
     fixture.started(2, &m).await;
@@ -417,7 +417,7 @@ async fn revoke_keeps_blocks_and_delete_removes_them() {
     assert_eq!(fixture.transfer.started.load(Ordering::SeqCst), 2);
 
     let mut changed = fixture.store.changed();
-    fixture.submit(&m, 2, What::Delete("gone".into()));
+    fixture.submit(&m, 2, Payload::Delete("gone".into()));
     while fixture.store.find(&m.model).is_some() {
         changed.changed().await.unwrap();
     }
@@ -464,7 +464,7 @@ async fn download_fails_if_the_committed_seal_differs() {
         root: Algorithm::Blake3.digest(b"other"),
         ..seal_of(&m)
     };
-    fixture.submit(&m, 1, What::Sealed(other));
+    fixture.submit(&m, 1, Payload::Sealed(other));
     let failure = fixture.outcome(pb::TaskOutcome::Failed).await.failure.unwrap();
     assert_eq!(
         (failure.code.as_str(), failure.retryable),
@@ -477,7 +477,7 @@ async fn invalid_assignments_fail_with_their_error_code() {
     let folder = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(&folder);
     let (m, strict, odd) = (plain("a"), plain("strict"), plain("odd"));
-    let unreadable = What::Replicate(ReplicateOrder {
+    let unreadable = Payload::Replicate(ReplicateOrder {
         layout: Layout {
             manifest: Bytes::from_static(b"\x09nonsense"),
             ..layout(&m)
@@ -486,18 +486,18 @@ async fn invalid_assignments_fail_with_their_error_code() {
         seal: None,
     });
     fixture.submit(&m, 1, unreadable);
-    let What::Acquire(order) = download(&strict) else {
+    let Payload::Acquire(order) = download(&strict) else {
         unreachable!()
     };
     fixture.submit(
         &strict,
         1,
-        What::Acquire(AcquireOrder {
+        Payload::Acquire(AcquireOrder {
             require_checksums: true,
             ..order
         }),
     );
-    let What::Acquire(order) = download(&odd) else {
+    let Payload::Acquire(order) = download(&odd) else {
         unreachable!()
     };
     let odd_layout = Layout {
@@ -507,7 +507,7 @@ async fn invalid_assignments_fail_with_their_error_code() {
     fixture.submit(
         &odd,
         1,
-        What::Acquire(AcquireOrder {
+        Payload::Acquire(AcquireOrder {
             layout: odd_layout,
             ..order
         }),
@@ -556,12 +556,12 @@ async fn repeated_assignment_restarts_nothing_after_its_worker_was_dropped() {
     let (ended, revoked) = (plain("ended"), plain("revoked"));
     fixture.submit(&revoked, 1, replicate(&revoked, None));
     fixture.started(1, &revoked).await;
-    fixture.submit(&revoked, 1, What::Revoke("canceled".into()));
+    fixture.submit(&revoked, 1, Payload::Revoke("canceled".into()));
     fixture.transfer.gate.send_replace(true);
     fixture.submit(&ended, 1, replicate(&ended, Some(seal_of(&ended))));
     fixture.outcome(pb::TaskOutcome::Staged).await;
     for n in 0..2 * MAX_WORKERS {
-        fixture.submit(&plain(&n.to_string()), 1, What::PeersChanged(Vec::new()));
+        fixture.submit(&plain(&n.to_string()), 1, Payload::PeersChanged(Vec::new()));
         // Only an idle worker can be dropped.
         fixture.idle().await;
     }
@@ -620,7 +620,7 @@ async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
         Some(small.model.clone().into()),
         "it has nothing to hash"
     );
-    fixture.submit(&m, 9, What::Revoke("canceled".into()));
+    fixture.submit(&m, 9, Payload::Revoke("canceled".into()));
     let mut changed = fixture.executor.reports().changed();
     fixture.submit(&m, 10, replicate(&m, Some(seal_of(&m))));
     let is_tenth = |r: &pb::TaskReport| r.fence == Some(fence(10).into());

@@ -2,7 +2,7 @@
 
 use super::{
     decide::{Action, Ask, Current, Head, Phase, Refusal, decide},
-    order::{Assignment, What, enqueue},
+    order::{Assignment, Payload, enqueue},
     reports::{Live, Outcome},
     run::{Failure, Shared, Task, Work},
 };
@@ -152,17 +152,17 @@ impl Worker {
         if matches!(action, Action::Start | Action::Replace) {
             return self.start(assignment).await;
         }
-        match (action, assignment.what) {
-            (Action::Update, What::Acquire(a)) => self.update_seal(a.expected_seal),
-            (Action::Update, What::Replicate(r)) => {
+        match (action, assignment.payload) {
+            (Action::Update, Payload::Acquire(a)) => self.update_seal(a.expected_seal),
+            (Action::Update, Payload::Replicate(r)) => {
                 self.update_peers(r.peers);
                 self.update_seal(r.seal);
                 self.shared.reports.repeat(&self.model);
             }
             (Action::Repeat, _) => self.shared.reports.repeat(&self.model),
-            (Action::TakePeers, What::PeersChanged(peers)) => self.update_peers(peers),
-            (Action::TakeSeal, What::Sealed(seal)) => self.update_seal(Some(seal)),
-            (Action::Stop, What::Revoke(reason)) => {
+            (Action::TakePeers, Payload::PeersChanged(peers)) => self.update_peers(peers),
+            (Action::TakeSeal, Payload::Sealed(seal)) => self.update_seal(Some(seal)),
+            (Action::Stop, Payload::Revoke(reason)) => {
                 let was_running = self.stop_running().await;
                 self.revoked(assignment.fence);
                 if was_running {
@@ -172,7 +172,7 @@ impl Worker {
                     tracing::debug!(model = %self.model, fence = %assignment.fence, "revoked: {reason}");
                 }
             }
-            (Action::Remove, What::Delete(reason)) => {
+            (Action::Remove, Payload::Delete(reason)) => {
                 self.stop_running().await;
                 self.revoked(assignment.fence);
                 let (store, model) = (self.shared.store.clone(), self.model.clone());
@@ -258,9 +258,9 @@ impl Worker {
 
     async fn start(&mut self, assignment: Assignment) {
         let (generation, fence) = (assignment.generation, assignment.fence);
-        let work = match assignment.what {
-            What::Acquire(download) => Work::Download(download),
-            What::Replicate(replication) => Work::Replicate(replication),
+        let work = match assignment.payload {
+            Payload::Acquire(download) => Work::Download(download),
+            Payload::Replicate(replication) => Work::Replicate(replication),
             // `decide` starts nothing for these.
             _ => return,
         };

@@ -21,7 +21,7 @@ use crate::{
     transfers,
     transport::{
         rdma::Fabric,
-        told::{RDMA_OFF_UNDER_TLS, Told},
+        status::{RDMA_OFF_UNDER_TLS, TransportStatus},
     },
 };
 use anyhow::Context;
@@ -116,7 +116,7 @@ struct Peers {
     hello: Arc<HelloConfig>,
     swarm: Swarm,
     rdma: Option<Arc<Fabric>>,
-    transports: Told,
+    transports: TransportStatus,
 }
 
 impl Startup {
@@ -411,9 +411,9 @@ async fn start_rdma(
     config: Option<mooncake_rdma::Config>,
     transport: Option<TransportChoice>,
     has_tls: bool,
-) -> anyhow::Result<(Option<Arc<Rdma>>, Told)> {
+) -> anyhow::Result<(Option<Arc<Rdma>>, TransportStatus)> {
     let Some(config) = config else {
-        return Ok((None, Told::default()));
+        return Ok((None, TransportStatus::default()));
     };
     let started = tokio::task::spawn_blocking(move || Rdma::start(config));
     let rdma = started
@@ -425,7 +425,7 @@ async fn start_rdma(
         if report.is_expected {
             tracing::warn!("{RDMA_OFF_UNDER_TLS}");
         }
-        return Ok((None, Told::under_tls(report.is_expected)));
+        return Ok((None, TransportStatus::under_tls(report.is_expected)));
     }
     match report.hindrance() {
         None if has_tls => {
@@ -439,8 +439,8 @@ async fn start_rdma(
         }
         Some(what) => tracing::info!(what, rdma = %report, "RDMA cannot be used here; blocks go over TCP"),
     }
-    let told = Told::new(&rdma);
-    Ok((Some(rdma), told))
+    let status = TransportStatus::new(&rdma);
+    Ok((Some(rdma), status))
 }
 
 /// The address at which others reach a listener. A wildcard IP is replaced by the advertised host.
@@ -489,9 +489,9 @@ mod tests {
         ] {
             // A device that is named counts as present.
             let flags = crate::config::Flags::read(["mooncake_client", "--rdma-device=card"]).unwrap();
-            let (rdma, mut told) = start_rdma(flags.rdma.config(), transport, has_tls).await.unwrap();
+            let (rdma, mut status) = start_rdma(flags.rdma.config(), transport, has_tls).await.unwrap();
             assert_eq!(rdma.is_some(), uses_rdma);
-            assert_eq!(told.now().problems == [RDMA_OFF_UNDER_TLS], !uses_rdma);
+            assert_eq!(status.now().problems == [RDMA_OFF_UNDER_TLS], !uses_rdma);
         }
     }
 

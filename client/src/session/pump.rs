@@ -7,7 +7,7 @@ use crate::{
     executor::{Cursor, Reports, wire_failure},
     store::{ArtifactState, Holding, Store},
     task::TaskFailure,
-    transport::told::Told,
+    transport::status::TransportStatus,
 };
 use bytes::Bytes;
 use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, pb::session::node_frame::Body};
@@ -36,7 +36,7 @@ pub struct Facts {
     /// Reports.
     pub reports: Arc<Reports>,
     /// How blocks can go to and from this node.
-    pub transports: Told,
+    pub transports: TransportStatus,
 }
 
 /// Sends until the session ends (`out` closes). A frame from `responses` follows the inventory changes before it.
@@ -48,18 +48,18 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
     let mut complete = false;
     let mut holdings_due = Some(Instant::now());
     let mut transports = facts.transports.clone();
-    let mut told = None;
+    let mut reported = None;
     let mut response = None;
     loop {
         let now = transports.now();
-        if told.as_ref() != Some(&now) {
+        if reported.as_ref() != Some(&now) {
             let frame = pb::NodeFrame {
                 body: Some(Body::Transports(now.clone())),
             };
             if out.send(frame).await.is_err() {
                 return;
             }
-            told = Some(now);
+            reported = Some(now);
         }
         if holdings_due.is_some_and(|at| at <= Instant::now()) {
             holdings_due = None;

@@ -4,7 +4,7 @@
 //! and with it the peers. So the limit is raised on trial, and kept only if throughput rises with it.
 
 use super::{
-    http::Trouble,
+    http::RequestError,
     limits::{MIN_PART_BYTES, OWN_CONNECTIONS, SHARED_CONNECTIONS},
 };
 use parking_lot::Mutex;
@@ -185,13 +185,13 @@ pub(super) struct Connections {
 }
 
 /// The right to have one request in progress.
-pub(super) struct Slot {
+pub(super) struct ConnectionSlot {
     permit: Arc<OwnedSemaphorePermit>,
     is_extra: bool,
     active: watch::Sender<usize>,
 }
 
-impl Slot {
+impl ConnectionSlot {
     /// Runs a request, and also returns whether another one was in progress at any moment of it.
     pub(super) async fn detect_overlap<T>(&self, request: impl Future<Output = T>) -> (T, bool) {
         let mut active = self.active.subscribe();
@@ -207,7 +207,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.active.send_modify(|active| *active -= 1);
     }
@@ -243,7 +243,7 @@ impl Connections {
         sorted.get(sorted.len() / 2).copied().unwrap_or_default()
     }
 
-    pub(super) async fn take(&self) -> Slot {
+    pub(super) async fn take(&self) -> ConnectionSlot {
         let _first = self.queue.lock().await;
         drop(
             self.active
@@ -259,7 +259,7 @@ impl Connections {
         };
         self.active.send_modify(|active| *active += 1);
         let permit = permit.expect("never closed");
-        Slot {
+        ConnectionSlot {
             is_extra: Arc::ptr_eq(permit.semaphore(), &self.node.extra),
             permit: Arc::new(permit),
             active: self.active.clone(),
@@ -313,9 +313,9 @@ impl Connections {
     }
 
     /// Halves the limit after a failed request: down to one if the source is throttling, else to the initial limit.
-    pub(super) fn failed(&self, trouble: &Trouble) {
-        if let Trouble::Transient { .. } = trouble {
-            let floor = if trouble.is_throttling() { 1 } else { INITIAL };
+    pub(super) fn failed(&self, error: &RequestError) {
+        if let RequestError::Transient { .. } = error {
+            let floor = if error.is_throttling() { 1 } else { INITIAL };
             self.controller.lock().reduce(floor, Instant::now());
         }
     }

@@ -187,7 +187,7 @@ pub(super) struct Context {
     /// Created on first use.
     fetcher: OnceLock<Result<Fetcher, TaskFailure>>,
     /// Files whose blocks proved wrong and may not have been forgotten yet. A leaf lock.
-    condemned: Mutex<Vec<Range<u32>>>,
+    corrupt: Mutex<Vec<Range<u32>>>,
     /// Tracks all work that may touch the artifact, which excludes calls to sources.
     tracker: TaskTracker,
 }
@@ -216,7 +216,7 @@ impl Context {
             provenance_writer: Mutex::default(),
             validator_changes: Mutex::default(),
             fetcher: OnceLock::new(),
-            condemned: Mutex::default(),
+            corrupt: Mutex::default(),
             tracker: TaskTracker::new(),
         }
     }
@@ -351,22 +351,22 @@ impl Context {
 
     /// Marks blocks as wrong. This takes effect immediately, so that the mark survives cancellation of the task that
     /// detected the problem.
-    pub(super) fn condemn(&self, blocks: &Range<u32>) {
-        self.condemned.lock().push(blocks.clone());
+    pub(super) fn mark_corrupt(&self, blocks: &Range<u32>) {
+        self.corrupt.lock().push(blocks.clone());
     }
 
     /// Forgets the blocks of a condemned file. Its writes must have finished, because a later one would mark a block as
     /// held again.
-    pub(super) async fn forget_condemned(&self, blocks: &Range<u32>) -> Result<(), TaskFailure> {
+    pub(super) async fn forget_corrupt(&self, blocks: &Range<u32>) -> Result<(), TaskFailure> {
         self.forget(blocks.clone()).await?;
-        self.condemned.lock().retain(|b| b != blocks);
+        self.corrupt.lock().retain(|b| b != blocks);
         Ok(())
     }
 
     /// Forgets the condemned blocks of files whose tasks were stopped before they could. Call it at the end, after all
     /// writes have finished.
-    pub(super) async fn forget_all_condemned(&self) -> Result<(), TaskFailure> {
-        let left = std::mem::take(&mut *self.condemned.lock());
+    pub(super) async fn forget_all_corrupt(&self) -> Result<(), TaskFailure> {
+        let left = std::mem::take(&mut *self.corrupt.lock());
         for blocks in left {
             self.forget(blocks).await?;
         }

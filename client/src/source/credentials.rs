@@ -5,7 +5,7 @@
 
 use super::{
     AllowList,
-    http::{Trouble, basic, bearer},
+    http::{RequestError, basic, bearer},
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use mooncake_proto::{
@@ -316,8 +316,8 @@ impl CredentialFile {
     }
 
     /// Names this prefix in a refusal, whose advice is about the environment.
-    pub(super) fn explain(&self, mut trouble: Trouble) -> Trouble {
-        if let Trouble::Final(SourceFailure { failure, .. }) = &mut trouble
+    pub(super) fn explain(&self, mut error: RequestError) -> RequestError {
+        if let RequestError::Final(SourceFailure { failure, .. }) = &mut error
             && failure.is_any(&[
                 Code::SourceForbidden,
                 Code::SourceNotFound,
@@ -327,7 +327,7 @@ impl CredentialFile {
         {
             failure.message += &format!(". For this source, the node uses its {FLAG} for {}", self.name);
         }
-        trouble
+        error
     }
 
     /// Called after a failed reading.

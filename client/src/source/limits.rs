@@ -312,7 +312,7 @@ impl Buffers {
         Ok(buffer)
     }
 
-    /// The buffer of a connection that has its own; see `Slot::buffer_permit`.
+    /// The buffer of a connection that has its own; see `ConnectionSlot::buffer_permit`.
     pub(super) fn dedicated(&self, connection: Arc<OwnedSemaphorePermit>) -> Buffer {
         self.buffer(Charge::Connection(connection))
     }

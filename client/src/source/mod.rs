@@ -151,7 +151,7 @@ pub(crate) async fn download(
 async fn finish(context: &Context, files: &mut JoinSet<Result<(), TaskFailure>>) -> Result<(), TaskFailure> {
     files.shutdown().await;
     context.drain().await;
-    context.forget_all_condemned().await
+    context.forget_all_corrupt().await
 }
 
 /// The seal of a copy that needs no source: one that was published, or that reproduces the expected seal.
@@ -334,13 +334,13 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
     };
     let result = tokio::try_join!(fetch, verify).map(drop);
     if let Err(failure) = &result
-        && failure.is_any(&CONDEMNS_FILE)
+        && failure.is_any(&CORRUPT_FILE_CODES)
         && context.share.is_none()
     {
         // If this task is stopped while it waits, the end of the download discards them.
-        context.condemn(&file.blocks);
+        context.mark_corrupt(&file.blocks);
         quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
-        context.forget_condemned(&file.blocks).await?;
+        context.forget_corrupt(&file.blocks).await?;
     }
     if result.is_ok() && is_checked {
         checked::mark(context, file).await?;
@@ -349,7 +349,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
 }
 
 /// Failures after which what was read of the file cannot be trusted to be one version of it.
-const CONDEMNS_FILE: [Code; 3] = [Code::ChecksumMismatch, Code::SourceChanged, Code::SizeMismatch];
+const CORRUPT_FILE_CODES: [Code; 3] = [Code::ChecksumMismatch, Code::SourceChanged, Code::SizeMismatch];
 
 /// Makes everything durable, then computes the seal.
 async fn seal(
@@ -378,8 +378,8 @@ async fn seal(
         failure.retryable = carried_over;
         // Which block differs is not known; a copy that cannot be published must not be resumed.
         let all = 0..context.artifact.blocks().len();
-        context.condemn(&all);
-        context.forget_condemned(&all).await?;
+        context.mark_corrupt(&all);
+        context.forget_corrupt(&all).await?;
     }
     result
 }

@@ -39,8 +39,8 @@ mod small_map;
 mod stalls;
 mod types;
 
+pub use super::announced::PeerIndex;
 use super::bits::Bits;
-pub use super::words::PeerIndex;
 use intake::Intake;
 use mooncake_proto::labels::Distance;
 pub use mooncake_proto::mesh::hash_id;

@@ -11,12 +11,12 @@ pub(super) use decoding::MAX_SUSPECTED_BLOCKS;
 
 use super::{
     Inner,
+    announced::{AnnouncedDigests, Change, PeerIndex},
     bits::Bits,
     chooser::{Chooser, Decline, hash_id},
     coding::{Base, Savings},
     link::{Event, Link},
     repair::ListState,
-    words::{Change, PeerIndex, Words},
 };
 use crate::{
     downlink::Flow,
@@ -132,7 +132,7 @@ pub(super) struct Fetch {
     counters: Arc<TransferCounters>,
     bad_sources: BadSources,
     pub(super) chooser: Chooser,
-    pub(super) announced: Words,
+    pub(super) announced: AnnouncedDigests,
     pub(super) sessions: BTreeMap<PeerIndex, Session>,
     listed: BTreeMap<String, Listed>,
     next_peer: PeerIndex,
@@ -198,7 +198,7 @@ impl Fetch {
             counters,
             bad_sources,
             chooser,
-            announced: Words::new(blocks),
+            announced: AnnouncedDigests::new(blocks),
             sessions: BTreeMap::new(),
             listed: BTreeMap::new(),
             next_peer: 0,

@@ -8,7 +8,7 @@ mod links;
 
 pub(super) use links::Links;
 
-use super::{chooser::Decline, words::PeerIndex};
+use super::{announced::PeerIndex, chooser::Decline};
 use crate::{
     memory::BATCHED_BLOCK_BYTES,
     store::Artifact,

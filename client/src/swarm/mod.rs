@@ -3,7 +3,7 @@
 //! - [`Swarm::serve`] listens on the data port and serves every verified block of staging and published artifacts.
 //! - [`Swarm::fetch`] downloads one artifact from any peers that have it.
 //!
-//! [`chooser`] (block and peer selection), [`words`] (expected digests), [`sent`] (duplicate upload suppression),
+//! [`chooser`] (block and peer selection), [`announced`] (expected digests), [`sent`] (duplicate upload suppression),
 //! [`slots`] (upload scheduling) and [`bits`] are pure, and the example `simulate_broadcast` drives them with thousands
 //! of nodes. `link` is the client end of a connection, `serve` the server end, and `fetch` the event loop of one download.
 //! `coding` compresses blocks on the wire. A *lane* is an additional TCP connection to a peer that carries only blocks.
@@ -32,6 +32,7 @@
 pub mod bits {
     pub use crate::bits::{Bits, ones};
 }
+pub mod announced;
 pub mod chooser;
 pub(crate) mod coding;
 pub mod fetch;
@@ -42,7 +43,6 @@ mod serve;
 pub mod slots;
 #[cfg(test)]
 mod tests;
-pub mod words;
 
 pub use crate::transport::PeerAddress;
 pub use coding::Compression;

@@ -6,9 +6,9 @@
 //! was asked for its list and stays silent is passed over for the next one that has it, and in the end left.
 
 use super::{
+    announced::PeerIndex,
     fetch::{Done, Fetch, Session},
     link::{Closed, DIGESTS_PER_FRAME, Link},
-    words::PeerIndex,
 };
 use crate::task::TaskFailure;
 use mooncake_proto::{

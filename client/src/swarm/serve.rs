@@ -44,7 +44,7 @@ use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
 use queue::{Active, Queued, Reservation, Upload, unreadable};
-use slot_queue::{Slot, SlotQueue};
+use slot_queue::{SlotQueue, UploadSlot};
 use std::{
     collections::{HashMap, VecDeque},
     io,

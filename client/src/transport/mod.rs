@@ -15,8 +15,8 @@
 pub mod buffer;
 pub mod frame;
 pub mod rdma;
+pub mod status;
 pub mod tcp;
-pub mod told;
 
 use buffer::{BlockBuffer, BufferPool};
 use futures_util::future::BoxFuture;

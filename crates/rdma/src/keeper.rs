@@ -15,7 +15,7 @@ use crate::{
     preflight::{self, Facts, Finding, Report},
     rail::PortInfo,
     reader::Asking,
-    server::Answering,
+    server::ServingPair,
     slab::Slab,
 };
 use std::{
@@ -42,7 +42,7 @@ const MAX_SEEN_DEVICES: usize = 1024;
 /// What is used no more: an end of a connection, or memory of a device that is gone.
 pub(crate) enum Remains {
     Asking(Asking, Arc<Device>),
-    Answering(Answering),
+    ServingPair(ServingPair),
     /// With its part of the pool's bound, which is not free while it is registered.
     Slab(Slab, OwnedSemaphorePermit),
 }
@@ -54,7 +54,7 @@ impl Remains {
                 asking.bury(device.gone().is_cancelled());
                 drop(device);
             }
-            Self::Answering(answering) => answering.bury(),
+            Self::ServingPair(pair) => pair.bury(),
             Self::Slab(slab, permit) => drop((slab, permit)),
         }
     }

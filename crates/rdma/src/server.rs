@@ -17,16 +17,16 @@ use std::{
 };
 
 /// What keeps a grant's place: dropped when the peer is done.
-type Place = Box<dyn std::any::Any + Send>;
+type GrantGuard = Box<dyn std::any::Any + Send>;
 
 /// A queue pair that answers and what its peer may read at present.
 #[derive(Debug)]
-pub(crate) struct Answering {
+pub(crate) struct ServingPair {
     pair: QueuePair,
-    grants: Vec<(Lease, Place)>,
+    grants: Vec<(Lease, GrantGuard)>,
 }
 
-impl Answering {
+impl ServingPair {
     /// Ends it; the memory goes after the pair. Blocks.
     pub(crate) fn bury(mut self) {
         self.pair.fail();
@@ -46,7 +46,7 @@ pub struct Server {
     device: Arc<Device>,
     way: Way,
     /// Short sections, never across an await or a call into the kernel.
-    grants: Mutex<Grants<(Lease, Place)>>,
+    grants: Mutex<Grants<(Lease, GrantGuard)>>,
     graveyard: Graveyard,
 }
 
@@ -83,16 +83,16 @@ impl Server {
         crate::describe(&self.device, &self.way)
     }
 
-    /// The peer may read `lease` as the answer to request `id`, and has to be done `within` a time. `place` is kept as
+    /// The peer may read `lease` as the answer to request `id`, and has to be done `within` a time. `guard` is kept as
     /// long.
-    pub fn grant(&self, id: u64, lease: Lease, within: Duration, place: Place) -> Remote {
+    pub fn grant(&self, id: u64, lease: Lease, within: Duration, guard: GrantGuard) -> Remote {
         let remote = Remote {
             address: lease.address(),
             key: lease.remote_key(),
         };
         self.grants
             .lock()
-            .grant(id, Instant::now(), within, (lease, place));
+            .grant(id, Instant::now(), within, (lease, guard));
         remote
     }
 
@@ -124,7 +124,7 @@ impl Drop for Server {
         let grants = self.grants.lock().take_all();
         if let Some(pair) = self.pair.take() {
             self.graveyard
-                .bury(Remains::Answering(Answering { pair, grants }));
+                .bury(Remains::ServingPair(ServingPair { pair, grants }));
         }
     }
 }

@@ -4,7 +4,7 @@ use super::Object;
 use crate::{
     source::{
         context::SourceFile,
-        http::{self, Refused, Trouble},
+        http::{self, Refused, RequestError},
     },
     task::TaskFailure,
 };
@@ -115,15 +115,15 @@ fn skew(headers: &HeaderMap, code: &str, now: SystemTime) -> Option<String> {
     }
 }
 
-pub(super) fn trouble(file: &SourceFile, object: &Object, error: &object_store::Error) -> Trouble {
+pub(super) fn request_error(file: &SourceFile, object: &Object, error: &object_store::Error) -> RequestError {
     let (variables, ignored) = (object.variables, || ignored_settings(object));
     let message = |what: &str| format!("cannot read {}: {what}", file.location);
     let fatal = |code, what: &str| TaskFailure::fatal(code, message(what)).into();
     let (refused, is_login) = match root(error).downcast_ref() {
         Some(Failure::Refused(refused)) => (refused, false),
         Some(Failure::LoginRefused(refused)) => (refused, true),
-        Some(Failure::Network(why)) => return Trouble::transient(why),
-        Some(Failure::Connection(error)) => return error.trouble(file),
+        Some(Failure::Network(why)) => return RequestError::transient(why),
+        Some(Failure::Connection(error)) => return error.request_error(file),
         Some(failure @ Failure::Directory) => return fatal(Code::SourceNotFound, &failure.to_string()),
         Some(failure @ Failure::Compressed(_)) => return fatal(Code::SourceInvalid, &failure.to_string()),
         Some(failure @ Failure::NoCredentials) => {
@@ -181,5 +181,5 @@ pub(super) fn trouble(file: &SourceFile, object: &Object, error: &object_store::
             format!("check this node's {variables} environment variables"),
         ),
     };
-    refused.trouble(file, code, &advice)
+    refused.request_error(file, code, &advice)
 }

@@ -10,7 +10,7 @@ use super::{
     AllowList,
     backend::{Backend, Lister, Tree, too_many_pages},
     context::{Context, SourceFile},
-    http::{self, Endpoint, Fetcher, Modified, Trouble, retrying},
+    http::{self, Endpoint, Fetcher, Modified, RequestError, retrying},
     limits, listing,
     times::is_settled,
 };
@@ -143,7 +143,7 @@ impl Object {
         fetcher: &Fetcher,
         file: &SourceFile,
         range: Option<Range<u64>>,
-    ) -> Result<Response, Trouble> {
+    ) -> Result<Response, RequestError> {
         let status = if range.is_some() {
             StatusCode::PARTIAL_CONTENT
         } else {

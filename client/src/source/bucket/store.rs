@@ -6,7 +6,7 @@ use crate::{
         backend::misconfigured,
         context::SourceFile,
         credentials::{CA_BUNDLE, Variables, check_value, environment, is_on},
-        http::{Fetcher, Trouble},
+        http::{Fetcher, RequestError},
     },
     task::TaskFailure,
 };
@@ -53,7 +53,7 @@ impl Object {
         fetcher: &Fetcher,
         file: &SourceFile,
         request: impl Fn(Client) -> F,
-    ) -> Result<T, Trouble> {
+    ) -> Result<T, RequestError> {
         let credentials = fetcher.allow.credentials().find(&self.url);
         let variables = match credentials {
             Some(credentials) => Some(credentials.variables().await?),
@@ -74,15 +74,15 @@ impl Object {
                 && let Some(wait) = failure::renewal_wait(&error)
                 && credentials.is_renewed(used, wait).await?
             {
-                return Err(Trouble::transient(
+                return Err(RequestError::transient(
                     "it refused keys that have since been replaced",
                 ));
             }
-            Err(failure::trouble(file, self, &error))
+            Err(failure::request_error(file, self, &error))
         };
-        call.await.map_err(|trouble| match credentials {
-            Some(credentials) => credentials.explain(trouble),
-            None => trouble,
+        call.await.map_err(|error| match credentials {
+            Some(credentials) => credentials.explain(error),
+            None => error,
         })
     }
 

@@ -1,6 +1,6 @@
 //! The body of an answer, read in pieces of known length, never further than wanted.
 
-use super::{fetcher::Trouble, lag::Lag, marks_its_end};
+use super::{fetcher::RequestError, lag::Lag, marks_its_end};
 use crate::{
     memory::Buffer,
     source::{
@@ -96,11 +96,13 @@ impl Body {
     }
 
     /// The next bytes; none at the end. `rest` is empty before.
-    async fn next(&mut self) -> Result<bool, Trouble> {
+    async fn next(&mut self) -> Result<bool, RequestError> {
         let (context, limit) = (&*self.context, self.context.config.no_progress_timeout);
         loop {
             if self.is_abandoned() {
-                return Err(Trouble::transient("it is far slower than the other connections"));
+                return Err(RequestError::transient(
+                    "it is far slower than the other connections",
+                ));
             }
             // What this node does between two pieces is not the source's time.
             let left = limit.saturating_sub(self.waited);
@@ -119,7 +121,7 @@ impl Body {
                 Ok(Err(e)) => {
                     self.is_cut = true;
                     let why = chain(&e.without_url());
-                    return Err(Trouble::transient(format!(
+                    return Err(RequestError::transient(format!(
                         "cut off after {} bytes: {why}",
                         self.received
                     )));
@@ -132,7 +134,7 @@ impl Body {
                             "only {n} bytes arrived in {limit:?}, after {received} bytes: the source is too slow"
                         ),
                     };
-                    return Err(Trouble::transient(why));
+                    return Err(RequestError::transient(why));
                 }
             };
             if !chunk.is_empty() {
@@ -157,18 +159,18 @@ impl Body {
         }
     }
 
-    async fn more(&mut self) -> Result<(), Trouble> {
+    async fn more(&mut self) -> Result<(), RequestError> {
         if !self.rest.is_empty() || self.next().await? {
             return Ok(());
         }
-        Err(Trouble::transient(format!(
+        Err(RequestError::transient(format!(
             "the answer ended early, after {} bytes",
             self.received
         )))
     }
 
     /// Appends bytes until `buffer` holds `len`.
-    pub(super) async fn fill(&mut self, buffer: &mut Buffer, len: usize) -> Result<(), Trouble> {
+    pub(super) async fn fill(&mut self, buffer: &mut Buffer, len: usize) -> Result<(), RequestError> {
         while buffer.len() < len {
             self.more().await?;
             let take = self.rest.len().min(len - buffer.len());
@@ -179,7 +181,7 @@ impl Body {
     }
 
     /// Passes over bytes that are held already.
-    pub(super) async fn skip(&mut self, mut len: u64) -> Result<(), Trouble> {
+    pub(super) async fn skip(&mut self, mut len: u64) -> Result<(), RequestError> {
         while len > 0 {
             self.more().await?;
             let take = (self.rest.len() as u64).min(len);
@@ -191,7 +193,7 @@ impl Body {
     }
 
     /// Everything wanted was taken: there must be nothing more.
-    pub(super) async fn end(&mut self, file: &SourceFile) -> Result<(), Trouble> {
+    pub(super) async fn end(&mut self, file: &SourceFile) -> Result<(), RequestError> {
         self.is_replaceable = false;
         if self.rest.is_empty() && !self.next().await? {
             return Ok(());

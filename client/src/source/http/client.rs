@@ -1,7 +1,7 @@
 //! The HTTP client under every remote source, and what a failed connection means.
 
 use super::{
-    Trouble,
+    RequestError,
     head::correct_range_status,
     proxies::Proxies,
     refusal::{Exchange, secrets},
@@ -214,7 +214,7 @@ impl ConnectionError {
         self.kind == Kind::NotTls
     }
 
-    pub(in crate::source) fn trouble(&self, file: &SourceFile) -> Trouble {
+    pub(in crate::source) fn request_error(&self, file: &SourceFile) -> RequestError {
         match self.kind {
             Kind::Untrusted(remedy) => {
                 let message =
@@ -226,13 +226,13 @@ impl ConnectionError {
                 format!("a redirect of {file} is refused: {self}"),
             )
             .into(),
-            Kind::ProxyLogin => Trouble::transient(format!(
+            Kind::ProxyLogin => RequestError::transient(format!(
                 "{self}. Put the proxy's login in the node's HTTPS_PROXY, as in http://USER:PASSWORD@HOST:PORT"
             )),
-            Kind::TunnelRefused => Trouble::transient(format!(
+            Kind::TunnelRefused => RequestError::transient(format!(
                 "{self}. Check that the proxy allows and reaches this host, or add the host to NO_PROXY"
             )),
-            Kind::NotTls | Kind::Transient => Trouble::transient(&self.why),
+            Kind::NotTls | Kind::Transient => RequestError::transient(&self.why),
         }
     }
 }

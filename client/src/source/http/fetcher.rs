@@ -11,7 +11,7 @@ use crate::{
     source::{
         AllowList, Shared, SourceConfig,
         bucket::Stores,
-        connections::{Connections, Slot},
+        connections::{ConnectionSlot, Connections},
         context::SourceFile,
         hub, limits, oci, redact,
     },
@@ -36,7 +36,7 @@ const MIN_REPEAT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why a request failed.
 #[derive(Debug)]
-pub(in crate::source) enum Trouble {
+pub(in crate::source) enum RequestError {
     /// A retry cannot help.
     Final(SourceFailure),
     /// A retry may help, after any pause that the server has asked for.
@@ -47,7 +47,7 @@ pub(in crate::source) enum Trouble {
     },
 }
 
-impl Trouble {
+impl RequestError {
     /// Whether the server asks for fewer requests.
     pub(in crate::source) fn is_throttling(&self) -> bool {
         matches!(self, Self::Transient { refusal: Some(refusal), .. } if matches!(refusal.status, 429 | 503))
@@ -61,7 +61,7 @@ impl Trouble {
     }
 }
 
-impl From<TaskFailure> for Trouble {
+impl From<TaskFailure> for RequestError {
     fn from(failure: TaskFailure) -> Self {
         Self::Final(failure.into())
     }
@@ -117,7 +117,7 @@ impl Fetcher {
     }
 
     /// Waits for a connection, without occupying one while a server has asked for a pause.
-    pub(in crate::source) async fn slot(&self, connections: &Connections) -> Slot {
+    pub(in crate::source) async fn slot(&self, connections: &Connections) -> ConnectionSlot {
         loop {
             self.turn().await;
             let slot = connections.take().await;
@@ -154,13 +154,13 @@ impl Fetcher {
     }
 
     /// GETs the file. Responses with status 200, 206, 412 and 416 are returned, and so are a registry's own refusals.
-    /// Everything else is [`Trouble`].
+    /// Everything else is [`RequestError`].
     pub(in crate::source) async fn get(
         &self,
         file: &SourceFile,
         target: &Target,
         headers: &HeaderMap,
-    ) -> Result<Response, Trouble> {
+    ) -> Result<Response, RequestError> {
         let whole = format!("bytes=0-{}", file.size_bytes.wrapping_sub(1));
         // The hub's link may be valid only for the Range that it was requested with.
         let needs_link =
@@ -177,12 +177,13 @@ impl Fetcher {
                     target.remember(response.url());
                     return Ok(response);
                 }
-                Err(trouble) => {
+                Err(error) => {
                     target.forget(&link);
                     // A signed link may have expired, and the origin can issue another.
-                    let is_refusal = matches!(&trouble, Trouble::Final(failure) if failure.is_any(&REFUSALS));
+                    let is_refusal =
+                        matches!(&error, RequestError::Final(failure) if failure.is_any(&REFUSALS));
                     if !is_refusal {
-                        return Err(trouble);
+                        return Err(error);
                     }
                 }
             }
@@ -199,7 +200,7 @@ impl Fetcher {
         &self,
         file: &SourceFile,
         target: &Target,
-    ) -> Result<Url, Trouble> {
+    ) -> Result<Url, RequestError> {
         let _alone = target.resolving.lock().await;
         if let Some(link) = target.link() {
             return Ok(link);
@@ -226,7 +227,7 @@ impl Fetcher {
         target: &Target,
         mut url: Url,
         headers: &HeaderMap,
-    ) -> Result<Response, Trouble> {
+    ) -> Result<Response, RequestError> {
         for _ in 0..=limits::MAX_REDIRECTS {
             let response = self.send(file, target, Method::GET, &url, headers).await?;
             match self.redirect(file, target, &response).await? {
@@ -244,7 +245,7 @@ impl Fetcher {
         method: Method,
         url: &Url,
         headers: &HeaderMap,
-    ) -> Result<Response, Trouble> {
+    ) -> Result<Response, RequestError> {
         let (started, is_hub) = (
             Instant::now(),
             target.service == Service::Hub && target.is_origin(url),
@@ -268,7 +269,7 @@ impl Fetcher {
             let response = response.map_err(|error| broken(file, target, &error))?;
             // The file may be in the middle of a rewrite.
             if is_token_empty && response.status() == StatusCode::UNAUTHORIZED {
-                return Err(Trouble::transient(
+                return Err(RequestError::transient(
                     "it needs a token, and the file in HF_TOKEN_PATH is empty",
                 ));
             }
@@ -412,7 +413,7 @@ pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Displa
 }
 
 /// Turns an error status into a failure.
-async fn judge(file: &SourceFile, target: &Target, response: Response) -> Result<Response, Trouble> {
+async fn judge(file: &SourceFile, target: &Target, response: Response) -> Result<Response, RequestError> {
     let status = response.status();
     let service = Some(target.service).filter(|_| target.is_origin(response.url()));
     let role = match service {
@@ -434,10 +435,10 @@ async fn judge(file: &SourceFile, target: &Target, response: Response) -> Result
         ..=399 | 501 => (Code::SourceProtocol, "it cannot be read from this server or through this proxy"),
         _ => (Code::SourceRefused, ""),
     });
-    let trouble = refused.trouble(file, code, advice);
+    let error = refused.request_error(file, code, advice);
     Err(match &target.credentials {
-        Some(file) => file.explain(trouble),
-        None => trouble,
+        Some(file) => file.explain(error),
+        None => error,
     })
 }
 
@@ -449,9 +450,9 @@ fn repeat_after(response: &Response) -> Option<Duration> {
     retry_after(response.headers(), SystemTime::now()).filter(|_| is_same)
 }
 
-fn broken(file: &SourceFile, target: &Target, error: &ConnectionError) -> Trouble {
+fn broken(file: &SourceFile, target: &Target, error: &ConnectionError) -> RequestError {
     if !(error.is_not_tls() && target.service == Service::Registry) {
-        return error.trouble(file);
+        return error.request_error(file);
     }
     let message = format!(
         "cannot read {}: the server does not use TLS ({error}). If that is intended, start the client with \
@@ -514,7 +515,7 @@ mod tests {
         );
         let refused = fetcher.get(&file, &Target::new(url), &HeaderMap::new()).await;
         match refused {
-            Err(Trouble::Final(failure)) => {
+            Err(RequestError::Final(failure)) => {
                 assert_eq!(failure.code, "redirect_refused");
                 assert!(failure.message.contains("localhost"), "{failure}");
             }

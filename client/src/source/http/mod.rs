@@ -28,7 +28,7 @@ mod web;
 
 use super::{
     bucket::Object,
-    connections::Slot,
+    connections::ConnectionSlot,
     context::{Context, SourceFile, Writing},
     limits, oci, provenance,
 };
@@ -58,7 +58,7 @@ use tokio::sync::watch;
 pub(super) use {
     body::read_all,
     client::{Client, ConnectionError},
-    fetcher::{Fetcher, Trouble, is_content, protocol},
+    fetcher::{Fetcher, RequestError, is_content, protocol},
     head::Modified,
     refusal::{PROXY_LOGIN, Refused},
     retry::{Retry, first_byte, read_body, read_range, retrying},
@@ -88,7 +88,7 @@ impl Endpoint<'_> {
         file: &SourceFile,
         range: Option<Range<u64>>,
         mut headers: HeaderMap,
-    ) -> Result<Response, Trouble> {
+    ) -> Result<Response, RequestError> {
         if let Some(range) = &range {
             let bytes = format!("bytes={}-{}", range.start, range.end - 1);
             headers.insert(RANGE, bytes.parse().expect("digits"));
@@ -220,12 +220,12 @@ async fn finish_write(writing: &mut Option<Writing>, next: &mut u32, end: u32) -
 }
 
 impl Transfer<'_> {
-    async fn slot(&self) -> Slot {
+    async fn slot(&self) -> ConnectionSlot {
         self.fetcher.slot(&self.context.connections).await
     }
 
     /// Requests a range, or the whole file.
-    async fn get(&self, range: Option<Range<u64>>) -> Result<Response, Trouble> {
+    async fn get(&self, range: Option<Range<u64>>) -> Result<Response, RequestError> {
         let file = &**self.file;
         let get = |headers| self.endpoint.get(self.fetcher, file, range.clone(), headers);
         let is_conditional =
@@ -247,9 +247,9 @@ impl Transfer<'_> {
         Ok(response)
     }
 
-    async fn back_off(&self, retry: &mut Retry<'_>, trouble: Trouble) -> Result<(), TaskFailure> {
-        self.context.connections.failed(&trouble);
-        Ok(retry.after(trouble, self.fetcher).await?)
+    async fn back_off(&self, retry: &mut Retry<'_>, error: RequestError) -> Result<(), TaskFailure> {
+        self.context.connections.failed(&error);
+        Ok(retry.after(error, self.fetcher).await?)
     }
 
     /// Requests one byte. Discards the held blocks, or fails, unless the source still has the version that they came from.
@@ -262,7 +262,7 @@ impl Transfer<'_> {
             match opened {
                 Ok(Opened::Refused(Some(answer))) => return self.same_version(&answer).await,
                 Ok(_) => return Ok(()),
-                Err(trouble) => self.back_off(&mut retry, trouble).await?,
+                Err(error) => self.back_off(&mut retry, error).await?,
             }
         }
     }
@@ -321,7 +321,7 @@ impl Transfer<'_> {
                 Ok(Some(Ranged::Done)) if next < part.end => {}
                 Ok(Some(ranged)) => return Ok(ranged),
                 Ok(None) => replacements += 1,
-                Err(trouble) => self.back_off(&mut retry, trouble).await?,
+                Err(error) => self.back_off(&mut retry, error).await?,
             }
         }
     }
@@ -330,7 +330,7 @@ impl Transfer<'_> {
     ///
     /// Ranges yield to a higher rank only here, between requests and without a slot. Closing a response would discard
     /// what is in its socket, and pausing it would hide those bytes from the measurement of the link.
-    async fn admit(&self, mut kept: Option<Slot>, blocks: Range<u32>) -> (Slot, u32) {
+    async fn admit(&self, mut kept: Option<ConnectionSlot>, blocks: Range<u32>) -> (ConnectionSlot, u32) {
         let Context {
             flow,
             connections,
@@ -367,10 +367,10 @@ impl Transfer<'_> {
         &self,
         next: &mut u32,
         end: u32,
-        slot: &Slot,
+        slot: &ConnectionSlot,
         known: Option<&watch::Sender<bool>>,
         is_replaceable: bool,
-    ) -> Result<Option<Ranged>, Trouble> {
+    ) -> Result<Option<Ranged>, RequestError> {
         let sent = Instant::now();
         let (first, last) = self.bytes(*next..end);
         let honoured = known.is_none_or(|k| *k.borrow());
@@ -384,13 +384,13 @@ impl Transfer<'_> {
         body.is_replaceable = is_replaceable;
         self.context.connections.responded(sent.elapsed());
         match self.read(&mut body, *next..end, next, slot).await {
-            Err(Trouble::Transient { .. }) if body.is_abandoned() => Ok(None),
+            Err(RequestError::Transient { .. }) if body.is_abandoned() => Ok(None),
             read => read.map(|()| Some(Ranged::Done)),
         }
     }
 
     /// Requests bytes `first..=last`. `honoured`: the server has served a range before, so a refusal is an error.
-    async fn open(&self, first: u64, last: u64, honoured: bool) -> Result<Opened, Trouble> {
+    async fn open(&self, first: u64, last: u64, honoured: bool) -> Result<Opened, RequestError> {
         let range = format!("bytes={first}-{last}");
         let answer = self.get(Some(first..last + 1)).await?;
         match answer.status() {
@@ -406,7 +406,7 @@ impl Transfer<'_> {
             }
             _ if honoured => {
                 self.same_version(&answer).await?;
-                return Err(Trouble::transient(
+                return Err(RequestError::transient(
                     "it answered a request for a range with the whole file",
                 ));
             }
@@ -433,7 +433,7 @@ impl Transfer<'_> {
             let got = &answer.headers()[reqwest::header::CONTENT_RANGE];
             let what = format!("answers a request for {range} with another range ({got:?})");
             return Err(match honoured {
-                true => Trouble::transient(format!("it {what}")),
+                true => RequestError::transient(format!("it {what}")),
                 false => protocol(self.file, what).into(),
             });
         };
@@ -443,7 +443,12 @@ impl Transfer<'_> {
     }
 
     /// Reads the first of `blocks` into `buffer`. Where a short range ends, requests the rest of `blocks`.
-    async fn fill(&self, body: &mut Body, buffer: &mut Buffer, blocks: Range<u32>) -> Result<(), Trouble> {
+    async fn fill(
+        &self,
+        body: &mut Body,
+        buffer: &mut Buffer,
+        blocks: Range<u32>,
+    ) -> Result<(), RequestError> {
         let (first, last) = self.bytes(blocks.start..blocks.start + 1);
         let (is_replaceable, mut cut_tails) = (body.is_replaceable, Vec::<(usize, Vec<u8>)>::new());
         for _ in 0..MAX_REQUESTS_PER_BLOCK {
@@ -456,25 +461,25 @@ impl Transfer<'_> {
                 Ok(()) if end > last => {
                     return match cut_tails.iter().all(|(at, tail)| buffer[*at..].starts_with(tail)) {
                         true => Ok(()),
-                        false => Err(Trouble::transient(
+                        false => Err(RequestError::transient(
                             "a response was cut off, and ended with wrong bytes",
                         )),
                     };
                 }
                 Ok(()) => body.end(self.file).await?,
                 // The response was cut within its first block, so a retry of that block might get no further.
-                Err(trouble)
+                Err(error)
                     if body.is_cut
                         && body.received() >= limits::FLOOR_BYTES
                         && body.range.as_ref().is_some_and(|range| range.start >= first) =>
                 {
-                    self.context.connections.failed(&trouble);
+                    self.context.connections.failed(&error);
                     let kept = buffer.len() - CUT_TAIL_BYTES;
                     cut_tails.push((kept, buffer[kept..].to_vec()));
                     buffer.truncate(kept);
                     self.context.counters.add_refetched(CUT_TAIL_BYTES as u64);
                 }
-                Err(trouble) => return Err(trouble),
+                Err(error) => return Err(error),
             }
             let next = first + buffer.len() as u64;
             *body = match self.open(next, self.bytes(blocks.clone()).1, true).await? {
@@ -496,7 +501,7 @@ impl Transfer<'_> {
         loop {
             let (result, began) = match self.whole_answer(answer.take()).await {
                 Ok((mut body, slot)) => (self.whole_body(&mut body, &slot).await, true),
-                Err(trouble) => (Err(trouble), false),
+                Err(error) => (Err(error), false),
             };
             if self.held() > furthest {
                 furthest = self.held();
@@ -505,8 +510,8 @@ impl Transfer<'_> {
             } else if began {
                 in_vain += 1;
             }
-            let Err(trouble) = result else { return Ok(()) };
-            if let Trouble::Transient { why, .. } = &trouble
+            let Err(error) = result else { return Ok(()) };
+            if let RequestError::Transient { why, .. } = &error
                 && in_vain >= limits::RESTARTS_WITHOUT_PROGRESS
             {
                 return Err(TaskFailure::fatal(
@@ -519,11 +524,11 @@ impl Transfer<'_> {
                     ),
                 ));
             }
-            self.back_off(&mut retry, trouble).await?;
+            self.back_off(&mut retry, error).await?;
         }
     }
 
-    async fn whole_answer(&self, answer: Option<Response>) -> Result<(Body, Slot), Trouble> {
+    async fn whole_answer(&self, answer: Option<Response>) -> Result<(Body, ConnectionSlot), RequestError> {
         let permit = self.slot().await;
         let answer = match answer {
             Some(answer) => answer,
@@ -541,7 +546,7 @@ impl Transfer<'_> {
         Ok((Body::new(answer, self.context), permit))
     }
 
-    async fn whole_body(&self, body: &mut Body, slot: &Slot) -> Result<(), Trouble> {
+    async fn whole_body(&self, body: &mut Body, slot: &ConnectionSlot) -> Result<(), RequestError> {
         let held = |b: &u32| self.context.artifact.has(*b);
         let mut next = self.file.blocks.start;
         while let Some(missing) = (next..self.file.blocks.end).find(|b| !held(b)) {
@@ -569,8 +574,8 @@ impl Transfer<'_> {
         body: &mut Body,
         blocks: Range<u32>,
         next: &mut u32,
-        slot: &Slot,
-    ) -> Result<(), Trouble> {
+        slot: &ConnectionSlot,
+    ) -> Result<(), RequestError> {
         let (mut writing, whole) = (None, body.range.is_none());
         for block in blocks.clone() {
             if whole {
@@ -588,7 +593,7 @@ impl Transfer<'_> {
             let Ok(mut buffer) = buffer else {
                 finish_write(&mut writing, next, block).await?;
                 let why = format!("no buffer of this node became free for {limit:?}: is its disk stuck?");
-                return Err(Trouble::transient(why));
+                return Err(RequestError::transient(why));
             };
             let mut read = self.fill(body, &mut buffer.bytes, block..blocks.end).await;
             let end = if whole { self.file.blocks.end } else { blocks.end };
@@ -596,14 +601,10 @@ impl Transfer<'_> {
                 read = body.end(self.file).await;
             }
             finish_write(&mut writing, next, block).await?;
-            if let Err(trouble) = read {
+            if let Err(error) = read {
                 // These bytes will have to come again.
                 self.context.counters.add_refetched(buffer.bytes.len() as u64);
-                return Err(if whole {
-                    self.too_short(body, trouble)
-                } else {
-                    trouble
-                });
+                return Err(if whole { self.too_short(body, error) } else { error });
             }
             writing = Some(self.context.write(self.file, block, buffer));
         }
@@ -611,9 +612,9 @@ impl Transfer<'_> {
     }
 
     /// A body in chunked encoding that ended properly, but early, was not cut: the file is shorter.
-    fn too_short(&self, body: &Body, trouble: Trouble) -> Trouble {
-        match trouble {
-            Trouble::Transient { .. } if body.ended_properly() => self
+    fn too_short(&self, body: &Body, error: RequestError) -> RequestError {
+        match error {
+            RequestError::Transient { .. } if body.ended_properly() => self
                 .file
                 .size_mismatch(format!("only {} bytes", body.received()))
                 .into(),

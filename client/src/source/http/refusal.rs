@@ -4,7 +4,7 @@
 //! none that the request sent as a credential.
 
 use super::{
-    Trouble,
+    RequestError,
     head::{rate_limit_reset, retry_after},
     read_all,
 };
@@ -134,14 +134,19 @@ impl Refused {
     }
 
     /// A retry if the refusal will pass, and otherwise a failure with this code. `advice` may be empty.
-    pub(in crate::source) fn trouble(&self, file: &SourceFile, code: Code, advice: &str) -> Trouble {
+    pub(in crate::source) fn request_error(
+        &self,
+        file: &SourceFile,
+        code: Code,
+        advice: &str,
+    ) -> RequestError {
         let (why, refusal) = (self.refusal.to_string(), Some(Box::new(self.refusal.clone())));
         if self.refusal.will_pass {
-            return Trouble::Transient { why, refusal };
+            return RequestError::Transient { why, refusal };
         }
         let separator = if advice.is_empty() { "" } else { "; " };
         let failure = TaskFailure::fatal(code, format!("cannot read {file}: {why}{separator}{advice}"));
-        Trouble::Final(SourceFailure { failure, refusal })
+        RequestError::Final(SourceFailure { failure, refusal })
     }
 }
 

@@ -1,7 +1,7 @@
 //! When to try again, and when to give up.
 
 use super::{
-    Endpoint, Fetcher, Trouble,
+    Endpoint, Fetcher, RequestError,
     fetcher::rate_limited,
     head::{ContentRange, check_listed},
     protocol, read_all, size_of,
@@ -49,12 +49,12 @@ impl<'a> Retry<'a> {
     /// Waits until the request may be retried, or fails if it must not be.
     pub(in crate::source) async fn after(
         &mut self,
-        trouble: Trouble,
+        error: RequestError,
         fetcher: &Fetcher,
     ) -> Result<(), SourceFailure> {
-        let (why, refusal) = match trouble {
-            Trouble::Final(failure) => return Err(failure),
-            Trouble::Transient { why, refusal } => (why, refusal),
+        let (why, refusal) = match error {
+            RequestError::Final(failure) => return Err(failure),
+            RequestError::Transient { why, refusal } => (why, refusal),
         };
         let pause = refusal
             .as_ref()
@@ -102,7 +102,7 @@ impl<'a> Retry<'a> {
 /// Makes one request of a listing, within the node's connection limit. `request` must not call this again.
 ///
 /// A failure does not count while other requests succeed, or while the limit is still falling to what the server takes.
-pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>>>(
+pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, RequestError>>>(
     lister: &Lister<'_>,
     request: impl Fn() -> F,
 ) -> Result<T, SourceFailure> {
@@ -111,35 +111,35 @@ pub(in crate::source) async fn retrying<T, F: Future<Output = Result<T, Trouble>
     loop {
         let slot = lister.fetcher.slot(&lister.connections).await;
         let (result, overlapped) = slot.detect_overlap(request()).await;
-        let trouble = match result {
+        let error = match result {
             Ok(value) => {
                 lister.successes.fetch_add(1, Relaxed);
                 lister.refusals.store(0, Relaxed);
                 lister.connections.widen();
                 return Ok(value);
             }
-            Err(trouble) => trouble,
+            Err(error) => error,
         };
-        lister.connections.failed(&trouble);
-        let is_overload = trouble.is_throttling() && overlapped;
+        lister.connections.failed(&error);
+        let is_overload = error.is_throttling() && overlapped;
         drop(slot);
         let successes = lister.successes.load(Relaxed);
         if std::mem::replace(&mut seen_successes, successes) != successes || is_overload {
             retry.progress();
         }
         // Requests that are refused even one at a time share their retries, or each would wait out its own.
-        if trouble.is_throttling()
+        if error.is_throttling()
             && !is_overload
             && lister.refusals.fetch_add(1, Relaxed) >= lister.config.retries
         {
             retry.exhaust();
         }
-        retry.after(trouble, &lister.fetcher).await?;
+        retry.after(error, &lister.fetcher).await?;
     }
 }
 
 /// Makes one request of a listing and reads its body, with retries.
-pub(in crate::source) async fn read_body<F: Future<Output = Result<Response, Trouble>>>(
+pub(in crate::source) async fn read_body<F: Future<Output = Result<Response, RequestError>>>(
     lister: &Lister<'_>,
     max_bytes: u64,
     request: impl Fn() -> F,
@@ -151,7 +151,7 @@ pub(in crate::source) async fn read_body<F: Future<Output = Result<Response, Tro
             return Err(protocol(&lister.subject, what).into());
         }
         let body = read_all(response, max_bytes as usize, lister.config.no_progress_timeout);
-        body.await.map_err(Trouble::transient)
+        body.await.map_err(RequestError::transient)
     })
     .await
 }
@@ -187,10 +187,10 @@ pub(in crate::source) async fn read_range(
         let mut bytes = Vec::new();
         while start == Some(range.start) && bytes.len() < len {
             let chunk = tokio::time::timeout(lister.config.no_progress_timeout, response.chunk()).await;
-            match chunk.map_err(|_| Trouble::transient("the response has stalled"))? {
+            match chunk.map_err(|_| RequestError::transient("the response has stalled"))? {
                 Ok(Some(chunk)) => bytes.extend_from_slice(&chunk[..chunk.len().min(len - bytes.len())]),
                 Ok(None) => break,
-                Err(error) => return Err(Trouble::transient(chain(&error.without_url()))),
+                Err(error) => return Err(RequestError::transient(chain(&error.without_url()))),
             }
         }
         Ok(bytes.into())

@@ -5,7 +5,7 @@ use super::{
     backend::{self, Backend, Lister, Tree, too_many_pages},
     context::{Context, SourceFile},
     credentials::{environment, is_on},
-    http::{self, Endpoint, Login, Refused, Target, Trouble, protocol, retrying},
+    http::{self, Endpoint, Login, Refused, RequestError, Target, protocol, retrying},
     limits::{MAX_PAGE_BYTES, MAX_PAGES},
     listing, signed,
 };
@@ -334,7 +334,7 @@ async fn get_json<T: DeserializeOwned + Send>(
         let response = lister.fetcher.get(&lister.subject, &target, &no_headers).await?;
         let next = next_link(&response);
         let body = http::read_all(response, MAX_PAGE_BYTES, lister.config.no_progress_timeout);
-        Ok((body.await.map_err(Trouble::transient)?, next))
+        Ok((body.await.map_err(RequestError::transient)?, next))
     })
     .await?;
     let what = "does not respond like a Hugging Face hub (check HF_ENDPOINT)";

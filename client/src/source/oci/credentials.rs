@@ -1,6 +1,6 @@
 //! A registry's credentials, from Docker's `config.json`. They are read each time, so that they can be rotated.
 
-use crate::source::{backend, http::Trouble};
+use crate::source::{backend, http::RequestError};
 use docker_credential::{CredentialRetrievalError as Error, DockerCredential};
 use mooncake_proto::source::registry::{self, DOCKER_HUB};
 use mooncake_proto::text::cut;
@@ -30,8 +30,8 @@ struct HelperOutput {
     secret: String,
 }
 
-fn misconfigured(cause: String) -> Trouble {
-    Trouble::Final(backend::misconfigured("oci", "DOCKER_CONFIG and PATH", cause))
+fn misconfigured(cause: String) -> RequestError {
+    RequestError::Final(backend::misconfigured("oci", "DOCKER_CONFIG and PATH", cause))
 }
 
 fn config_path() -> Option<PathBuf> {
@@ -58,7 +58,7 @@ fn best_key<'a>(keys: impl Iterator<Item = &'a str>, registry: &str, repository:
     keys.filter_map(rank).max().map(|(.., key)| key)
 }
 
-pub(super) async fn find(registry: &str, repository: &str) -> Result<Option<DockerCredential>, Trouble> {
+pub(super) async fn find(registry: &str, repository: &str) -> Result<Option<DockerCredential>, RequestError> {
     let Some(path) = config_path() else {
         return Ok(None);
     };
@@ -110,7 +110,7 @@ pub(super) async fn find(registry: &str, repository: &str) -> Result<Option<Dock
     }
 }
 
-async fn ask_helper(program: &str, server: &str) -> Result<Option<DockerCredential>, Trouble> {
+async fn ask_helper(program: &str, server: &str) -> Result<Option<DockerCredential>, RequestError> {
     let name = format!("the credential helper {:?}", cut(program));
     let mut command = Command::new(program);
     command
@@ -137,7 +137,7 @@ async fn ask_helper(program: &str, server: &str) -> Result<Option<DockerCredenti
         std::io::Result::Ok((child.wait().await?, output))
     };
     // Helpers call cloud services, so their failures may pass. Their output is never shown.
-    let failed = |how: String| Trouble::transient(format!("{name} {how} (run it by hand to see why)"));
+    let failed = |how: String| RequestError::transient(format!("{name} {how} (run it by hand to see why)"));
     let finished = tokio::time::timeout(HELPER_TIMEOUT, run).await;
     let finished = finished.map_err(|_| failed(format!("took longer than {HELPER_TIMEOUT:?}")))?;
     let (status, output) = finished.map_err(|e| failed(format!("failed: {e}")))?;

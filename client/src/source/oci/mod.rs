@@ -11,7 +11,7 @@ pub(super) use session::Sessions;
 use super::{
     backend::{Backend, Lister, Tree, invalid},
     context::{Context, SourceFile},
-    http::{self, Endpoint, Fetcher, Target, Trouble, protocol},
+    http::{self, Endpoint, Fetcher, RequestError, Target, protocol},
     inline::Inline,
     listing,
 };
@@ -62,7 +62,7 @@ impl Blob {
         fetcher: &Fetcher,
         file: &SourceFile,
         headers: HeaderMap,
-    ) -> Result<Response, Trouble> {
+    ) -> Result<Response, RequestError> {
         let session = Session::of(fetcher, &self.reference);
         let mut url = session.base(fetcher, file).await?.clone();
         url.set_path(&self.reference.api_path());

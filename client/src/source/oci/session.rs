@@ -3,7 +3,7 @@
 use super::{archive, credentials};
 use crate::source::{
     context::SourceFile,
-    http::{Fetcher, Refused, Target, Trouble, basic, bearer, is_content, protocol, read_all},
+    http::{Fetcher, Refused, RequestError, Target, basic, bearer, is_content, protocol, read_all},
 };
 use docker_credential::DockerCredential;
 use mooncake_proto::{
@@ -122,7 +122,7 @@ impl Session {
     }
 
     /// The registry's URL. On loopback it is whichever of HTTP and HTTPS the server speaks.
-    pub(super) async fn base(&self, fetcher: &Fetcher, file: &SourceFile) -> Result<&Url, Trouble> {
+    pub(super) async fn base(&self, fetcher: &Fetcher, file: &SourceFile) -> Result<&Url, RequestError> {
         let host = if self.registry == DOCKER_HUB {
             "registry-1.docker.io"
         } else {
@@ -148,7 +148,7 @@ impl Session {
             match probe("http").await {
                 // A TLS server responds to plain HTTP with 400, or closes the connection.
                 Ok(response) if response.status() != StatusCode::BAD_REQUEST => Ok(url("http")),
-                Err(busy @ Trouble::Transient { refusal: Some(_), .. }) => Err(busy),
+                Err(busy @ RequestError::Transient { refusal: Some(_), .. }) => Err(busy),
                 _ => probe("https").await.map(|_| url("https")),
             }
         };
@@ -162,7 +162,7 @@ impl Session {
         file: &SourceFile,
         target: &Target,
         headers: HeaderMap,
-    ) -> Result<Response, Trouble> {
+    ) -> Result<Response, RequestError> {
         let mut refused: Option<(Challenge, Option<Instant>)> = None;
         for _ in 0..MAX_SENDS {
             let mut current = self.grant.lock().await;
@@ -204,7 +204,7 @@ impl Session {
                 }
             }
         }
-        Err(Trouble::transient(
+        Err(RequestError::transient(
             "each token had expired when the registry received it",
         ))
     }
@@ -214,7 +214,7 @@ impl Session {
         fetcher: &Fetcher,
         file: &SourceFile,
         challenge: Challenge,
-    ) -> Result<Grant, Trouble> {
+    ) -> Result<Grant, RequestError> {
         let credential = credentials::find(&self.registry, &self.repository).await?;
         let (began, is_anonymous) = (Instant::now(), credential.is_none());
         let (header, lifetime_s) = match &challenge {
@@ -249,7 +249,7 @@ impl Session {
         realm: &str,
         parameters: &[(&str, &str)],
         credential: Option<DockerCredential>,
-    ) -> Result<(Option<HeaderValue>, u64), Trouble> {
+    ) -> Result<(Option<HeaderValue>, u64), RequestError> {
         let base = self.base(fetcher, file).await?;
         let mut url = base
             .join(realm)
@@ -285,7 +285,7 @@ impl Session {
         }
         let body = read_all(response, MAX_BODY_BYTES, fetcher.head_timeout)
             .await
-            .map_err(Trouble::transient)?;
+            .map_err(RequestError::transient)?;
         let parsed = serde_json::from_slice(&body).ok().and_then(|token: Token| {
             let text = [token.token, token.access_token]
                 .into_iter()
@@ -297,7 +297,7 @@ impl Session {
         Ok(parsed.ok_or_else(|| protocol(file, "has a token service that sends no token"))?)
     }
 
-    fn explain(&self, file: &SourceFile, refused: &Refused, is_anonymous: bool) -> Trouble {
+    fn explain(&self, file: &SourceFile, refused: &Refused, is_anonymous: bool) -> RequestError {
         let registry = &self.registry;
         let (code, advice) = match refused.refusal.status {
             401 | 403 if is_anonymous => (
@@ -323,7 +323,7 @@ impl Session {
             ),
             _ => (Code::SourceRefused, String::new()),
         };
-        refused.trouble(file, code, &advice)
+        refused.request_error(file, code, &advice)
     }
 }
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::source::{
     backend::Lister,
     context::SourceFile,
-    http::{Trouble, retrying},
+    http::{RequestError, retrying},
 };
 use futures_util::future::try_join_all;
 use mooncake_proto::api::Refusal;
@@ -25,7 +25,7 @@ async fn most_concurrent_requests(capacity: usize) -> Result<usize, TaskFailure>
         tokio::time::sleep(Duration::from_millis(2)).await;
         running.set(running.get() - 1);
         match is_overloaded {
-            true => Err(Trouble::Transient {
+            true => Err(RequestError::Transient {
                 why: String::new(),
                 refusal: Some(Refusal::new(String::new(), 503, String::new()).into()),
             }),

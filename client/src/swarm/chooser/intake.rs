@@ -25,7 +25,7 @@ pub(super) struct Intake {
     bytes: u64,
     relayed_bytes: u64,
     /// Bytes per microsecond: the most of any span, and what relays brought in the last one.
-    most: f64,
+    peak: f64,
     relayed: f64,
     /// A seed's rate by its first blocks, until relays were compared with it; and how many blocks were not relays'.
     probed: Option<f64>,
@@ -43,7 +43,7 @@ impl Default for Intake {
             from_us: 0,
             bytes: 0,
             relayed_bytes: 0,
-            most: 0.0,
+            peak: 0.0,
             relayed: 0.0,
             probed: None,
             unrelayed: 0,
@@ -60,7 +60,7 @@ impl Intake {
         let span_us = now_us.saturating_sub(self.from_us);
         if span_us >= SPAN_US {
             let rate = |bytes: u64| bytes as f64 / span_us as f64;
-            self.most = self.most.max(rate(self.bytes));
+            self.peak = self.peak.max(rate(self.bytes));
             self.relayed = rate(self.relayed_bytes);
             self.judge(self.bytes == self.relayed_bytes, span_us);
             (self.from_us, self.bytes, self.relayed_bytes) = (now_us, 0, 0);
@@ -84,7 +84,7 @@ impl Intake {
             && self.probed.take().is_some_and(|rate| self.relayed < SHORT * rate)
         {
             self.relief_us = RELIEF_US;
-        } else if self.relayed >= SHORT * self.most {
+        } else if self.relayed >= SHORT * self.peak {
             (self.short_us, self.relief_us, self.next_relief_us) = (0, 0, RELIEF_US);
         } else if self.relief_us == 0 {
             self.short_us += span_us.min(SHORT_US / 2);
@@ -102,7 +102,7 @@ impl Intake {
 
     /// Whether relays alone bring about as much as this node was ever seen to take in.
     pub(super) fn relays_suffice(&self) -> bool {
-        self.most > 0.0 && self.relayed >= ENOUGH * self.most
+        self.peak > 0.0 && self.relayed >= ENOUGH * self.peak
     }
 
     /// Whether relays alone were seen to bring clearly less than this node can take in, so that a seed may help out.

@@ -1,6 +1,6 @@
 //! What goes into the chooser and comes out of it.
 
-use crate::swarm::words::PeerIndex;
+use crate::swarm::announced::PeerIndex;
 
 /// What the chooser needs to know of a peer.
 #[derive(Clone, Copy, Debug)]

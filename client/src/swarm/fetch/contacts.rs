@@ -4,9 +4,9 @@ use super::{BadSource, Done, Fetch, Session};
 use crate::{
     activity,
     swarm::{
+        announced::PeerIndex,
         chooser::{PeerTraits, hash_id},
         link::Link,
-        words::PeerIndex,
     },
     transport::{ConnectError, PeerAddress},
 };

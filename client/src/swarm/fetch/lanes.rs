@@ -8,7 +8,7 @@ use super::{
     tuner::{Meter, Observed, Tuner},
 };
 use crate::{
-    swarm::{link::Link, words::PeerIndex},
+    swarm::{announced::PeerIndex, link::Link},
     transport::TCP,
 };
 use std::{

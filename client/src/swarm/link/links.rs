@@ -21,7 +21,7 @@ const UPGRADE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// How long a new link stays open after the old one closes, for fetches that have not redialled yet.
 const UPGRADE_LINGER: Duration = Duration::from_secs(10);
 
-type Slot = Arc<tokio::sync::Mutex<Weak<Link>>>;
+type SharedLink = Arc<tokio::sync::Mutex<Weak<Link>>>;
 
 /// The pool of outgoing links.
 pub(in crate::swarm) struct Links {
@@ -30,9 +30,9 @@ pub(in crate::swarm) struct Links {
     lanes: Arc<Semaphore>,
     rdma: Option<Arc<Fabric>>,
     buffers: Arc<BufferPool>,
-    /// By node id and address. The outer lock covers only the lookup. A slot's lock is held across a dial, so that
+    /// By node id and address. The outer lock covers only the lookup. An entry's lock is held across a dial, so that
     /// concurrent fetches from one peer share the connection.
-    slots: Mutex<HashMap<(String, String), Slot>>,
+    entries: Mutex<HashMap<(String, String), SharedLink>>,
     open: Arc<Semaphore>,
     received: Arc<Received>,
 }
@@ -51,7 +51,7 @@ impl Links {
             transport,
             rdma,
             buffers,
-            slots: Mutex::default(),
+            entries: Mutex::default(),
             open: Arc::new(Semaphore::new(MAX_LINKS)),
             received: Arc::default(),
         })
@@ -77,16 +77,17 @@ impl Links {
         self: &Arc<Self>,
         peer: &PeerAddress,
     ) -> Result<Arc<Link>, ConnectError> {
-        let slot = {
-            let mut slots = self.slots.lock();
-            // Forget slots that nobody uses, so that the map does not grow with every peer ever seen.
-            slots.retain(|_, s| Arc::strong_count(s) > 1 || s.try_lock().is_ok_and(|l| l.strong_count() > 0));
-            slots
+        let entry = {
+            let mut entries = self.entries.lock();
+            // Forget entries that nobody uses, so that the map does not grow with every peer ever seen.
+            entries
+                .retain(|_, s| Arc::strong_count(s) > 1 || s.try_lock().is_ok_and(|l| l.strong_count() > 0));
+            entries
                 .entry((peer.node_id.clone(), peer.data_address.clone()))
                 .or_default()
                 .clone()
         };
-        let mut open = slot.lock().await;
+        let mut open = entry.lock().await;
         if let Some(link) = open.upgrade().filter(|link| link.alive()) {
             return Ok(link);
         }
@@ -106,7 +107,7 @@ impl Links {
                 links: self.clone(),
                 rdma: rdma.clone(),
                 peer: peer.clone(),
-                slot: slot.clone(),
+                entry: entry.clone(),
                 old: Arc::downgrade(&link),
             };
             tokio::spawn(search.run(from));
@@ -145,7 +146,7 @@ struct Search {
     links: Arc<Links>,
     rdma: Arc<Fabric>,
     peer: PeerAddress,
-    slot: Slot,
+    entry: SharedLink,
     old: Weak<Link>,
 }
 
@@ -179,7 +180,7 @@ impl Search {
 
     /// Makes `better` the peer's link. Returns `false` if the old link has been lost or replaced in the meantime.
     async fn replace(&mut self, better: &Arc<Link>) -> bool {
-        let mut open = self.slot.lock().await;
+        let mut open = self.entry.lock().await;
         let Some(old) = self.old.upgrade().filter(|_| open.ptr_eq(&self.old)) else {
             return false;
         };

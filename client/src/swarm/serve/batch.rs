@@ -1,7 +1,7 @@
 //! Sends queued short blocks with one upload slot, one blocking call and one write.
 
 use super::{
-    Peer, Server, Slot, decline,
+    Peer, Server, UploadSlot, decline,
     queue::{Active, Queued, holds, unreadable},
 };
 use crate::{
@@ -30,7 +30,7 @@ impl Server {
         peer: &Peer,
         sender: &mut Box<dyn FrameSender>,
         first: Queued,
-        slot: Slot,
+        slot: UploadSlot,
     ) -> io::Result<()> {
         let (mut requests, active) = (gather(peer, first), Active::new(self, slot));
         let read = tokio::task::spawn_blocking(move || {

@@ -1,6 +1,6 @@
 //! A peer's block requests, from admission until they are sent.
 
-use super::{Peer, Server, encoded::Encoding, slot_queue::Slot};
+use super::{Peer, Server, encoded::Encoding, slot_queue::UploadSlot};
 use crate::{
     store::{Artifact, Reader},
     swarm::{
@@ -154,11 +154,11 @@ pub(super) struct Upload {
 /// Holds an upload slot and counts as an active upload.
 pub(super) struct Active {
     server: Arc<Server>,
-    _slot: Slot,
+    _slot: UploadSlot,
 }
 
 impl Active {
-    pub(super) fn new(server: &Arc<Server>, slot: Slot) -> Self {
+    pub(super) fn new(server: &Arc<Server>, slot: UploadSlot) -> Self {
         let active = server.stats.uploads_active.fetch_add(1, Ordering::Relaxed) + 1;
         server.stats.uploads_peak.fetch_max(active, Ordering::Relaxed);
         Self {

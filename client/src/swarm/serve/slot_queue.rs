@@ -17,7 +17,7 @@ pub(super) type Ticket = u64;
 struct State {
     slots: UploadSlots,
     lanes: usize,
-    waiters: HashMap<Ticket, oneshot::Sender<Slot>>,
+    waiters: HashMap<Ticket, oneshot::Sender<UploadSlot>>,
 }
 
 /// The upload slots of one node.
@@ -25,18 +25,18 @@ pub(super) struct SlotQueue {
     /// Without lanes.
     base: usize,
     max: usize,
-    /// A [`Slot`] is never dropped under this lock.
+    /// A [`UploadSlot`] is never dropped under this lock.
     state: Mutex<State>,
 }
 
 /// An upload slot, until it is dropped.
-pub(super) struct Slot {
+pub(super) struct UploadSlot {
     queue: Arc<SlotQueue>,
     ticket: Ticket,
 }
 
 /// Adds a slot until it is dropped.
-pub(super) struct LaneSlot(Arc<SlotQueue>);
+pub(super) struct ExtraUploadSlot(Arc<SlotQueue>);
 
 impl SlotQueue {
     pub(super) fn new(base: usize, max: usize) -> Self {
@@ -51,12 +51,12 @@ impl SlotQueue {
         }
     }
 
-    pub(super) async fn take(self: Arc<Self>, ticket: Ticket, rank: Rank) -> Slot {
+    pub(super) async fn take(self: Arc<Self>, ticket: Ticket, rank: Rank) -> UploadSlot {
         let granted = {
             let mut state = self.state.lock();
             if state.slots.ask(ticket, rank) {
                 drop(state);
-                return Slot { queue: self, ticket };
+                return UploadSlot { queue: self, ticket };
             }
             let (waiter, granted) = oneshot::channel();
             state.waiters.insert(ticket, waiter);
@@ -73,9 +73,9 @@ impl SlotQueue {
         self.state.lock().slots.improve(ticket, rank);
     }
 
-    pub(super) fn add_lane(self: &Arc<Self>) -> LaneSlot {
+    pub(super) fn add_lane(self: &Arc<Self>) -> ExtraUploadSlot {
         self.change_lanes(1);
-        LaneSlot(self.clone())
+        ExtraUploadSlot(self.clone())
     }
 
     /// Waits for an upload that holds a slot, and adds another slot while it is slow.
@@ -104,7 +104,7 @@ impl SlotQueue {
         drop(state);
         // If the waiter has just given up, dropping the slot passes it on.
         let queue = self.clone();
-        let _ = waiter.send(Slot { queue, ticket });
+        let _ = waiter.send(UploadSlot { queue, ticket });
     }
 }
 
@@ -122,13 +122,13 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl Drop for Slot {
+impl Drop for UploadSlot {
     fn drop(&mut self) {
         self.queue.grant(|state| state.slots.give_back(self.ticket));
     }
 }
 
-impl Drop for LaneSlot {
+impl Drop for ExtraUploadSlot {
     fn drop(&mut self) {
         self.0.change_lanes(-1);
     }

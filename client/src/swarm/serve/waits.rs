@@ -1,6 +1,6 @@
 //! Waits before an upload: for transport capacity, a slot and the rate limit. Control messages flow during each.
 
-use super::{BUSY_AFTER, Peer, Server, Slot, decline};
+use super::{BUSY_AFTER, Peer, Server, UploadSlot, decline};
 use crate::{
     swarm::slots::Rank,
     transport::{FrameSender, Room},
@@ -50,7 +50,7 @@ impl Server {
         rank: Rank,
         sender: &mut Box<dyn FrameSender>,
         control: &mut mpsc::Receiver<Bytes>,
-    ) -> io::Result<Option<Slot>> {
+    ) -> io::Result<Option<UploadSlot>> {
         let ticket = self.next_ticket.fetch_add(1, Ordering::Relaxed);
         peer.ticket.store(ticket, Ordering::Relaxed);
         let slot = self.uploads.clone().take(ticket, rank);

@@ -12,7 +12,7 @@ pub(crate) const RDMA_OFF_UNDER_TLS: &str = "RDMA is off, because TLS would not 
 
 /// The node's transports, and why it does not use a device that it has.
 #[derive(Clone, Debug, Default)]
-pub enum Told {
+pub enum TransportStatus {
     /// It uses only TCP, and nobody expects otherwise.
     #[default]
     Tcp,
@@ -22,7 +22,7 @@ pub enum Told {
     Rdma(watch::Receiver<Arc<Report>>),
 }
 
-impl Told {
+impl TransportStatus {
     /// For a node that may use RDMA.
     pub fn new(rdma: &Rdma) -> Self {
         Self::Rdma(rdma.reports())
@@ -56,7 +56,7 @@ impl Told {
         pb::Transports { names, problems }
     }
 
-    /// Waits until [`Told::now`] may have changed.
+    /// Waits until [`TransportStatus::now`] may have changed.
     pub async fn changed(&mut self) {
         if let Self::Rdma(reports) = self
             && reports.changed().await.is_ok()
@@ -75,10 +75,10 @@ mod tests {
 
     #[tokio::test]
     async fn what_is_told_is_how_things_are_now() {
-        assert_eq!(Told::default().now().names, [TCP]);
+        assert_eq!(TransportStatus::default().now().names, [TCP]);
         let device = FakeDevice::new();
         let node = device.start();
-        let mut transports = Told::new(&node);
+        let mut transports = TransportStatus::new(&node);
         assert_eq!(transports.now().names, [TCP, RDMA]);
         let mut next = async || {
             let changed = tokio::time::timeout(Duration::from_secs(30), transports.changed());
@@ -86,14 +86,14 @@ mod tests {
             transports.now()
         };
         device.fail(true);
-        let told = next().await;
-        assert_eq!(told.names, [TCP, "rdma-off:device"]);
+        let status = next().await;
+        assert_eq!(status.names, [TCP, "rdma-off:device"]);
         assert!(
-            told.problems[0].contains("; look at the kernel's log"),
-            "{told:?}"
+            status.problems[0].contains("; look at the kernel's log"),
+            "{status:?}"
         );
         device.fail(false);
-        let told = next().await;
-        assert_eq!((told.names.len(), told.problems.len()), (2, 0), "{told:?}");
+        let status = next().await;
+        assert_eq!((status.names.len(), status.problems.len()), (2, 0), "{status:?}");
     }
 }

@@ -15,7 +15,7 @@ pub type PeerIndex = u32;
 const MAX_DIFFERENT: usize = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Word {
+enum Authority {
     None,
     Peer(PeerIndex),
     Seed(PeerIndex),
@@ -35,9 +35,9 @@ pub struct Change {
 
 /// The digests expected by one fetch.
 #[derive(Debug)]
-pub struct Words {
+pub struct AnnouncedDigests {
     digests: Vec<Digest>,
-    words: Vec<Word>,
+    authorities: Vec<Authority>,
     /// Who announced the expected digest of a block.
     agree: HashMap<PeerIndex, super::bits::Bits>,
     /// Who announced another one.
@@ -45,12 +45,12 @@ pub struct Words {
     proven: bool,
 }
 
-impl Words {
+impl AnnouncedDigests {
     /// Nothing is known of `blocks` blocks.
     pub fn new(blocks: u32) -> Self {
         Self {
             digests: vec![Digest::new([0; 32]); blocks as usize],
-            words: vec![Word::None; blocks as usize],
+            authorities: vec![Authority::None; blocks as usize],
             agree: HashMap::new(),
             differ: HashMap::new(),
             proven: false,
@@ -64,25 +64,27 @@ impl Words {
 
     /// The digest to check block `block` against.
     pub fn expected(&self, block: u32) -> Option<Digest> {
-        (self.words[block as usize] != Word::None).then(|| self.digests[block as usize])
+        (self.authorities[block as usize] != Authority::None).then(|| self.digests[block as usize])
     }
 
     /// Peer `peer` says that it has `block` with `digest`.
     pub fn announce(&mut self, peer: PeerIndex, seed: bool, block: u32, digest: Digest) -> Change {
         let at = block as usize;
-        let blocks = self.words.len() as u32;
+        let blocks = self.authorities.len() as u32;
         let agree = self
             .agree
             .entry(peer)
             .or_insert_with(|| super::bits::Bits::new(blocks));
         let differ = self.differ.entry(peer).or_default();
-        let known = self.words[at];
-        if known != Word::None && self.digests[at] == digest {
+        let known = self.authorities[at];
+        if known != Authority::None && self.digests[at] == digest {
             differ.remove(&block);
             agree.set(block);
             match known {
-                Word::Peer(_) | Word::Orphan if seed => self.words[at] = Word::Seed(peer),
-                Word::Orphan => self.words[at] = Word::Peer(peer),
+                Authority::Peer(_) | Authority::Orphan if seed => {
+                    self.authorities[at] = Authority::Seed(peer)
+                }
+                Authority::Orphan => self.authorities[at] = Authority::Peer(peer),
                 _ => {}
             }
             return Change {
@@ -91,10 +93,10 @@ impl Words {
             };
         }
         let overrides = match known {
-            Word::None | Word::Orphan => true,
-            Word::Peer(_) => seed || known == Word::Peer(peer),
-            Word::Seed(by) => by == peer,
-            Word::Proven => false,
+            Authority::None | Authority::Orphan => true,
+            Authority::Peer(_) => seed || known == Authority::Peer(peer),
+            Authority::Seed(by) => by == peer,
+            Authority::Proven => false,
         };
         if !overrides {
             agree.clear(block);
@@ -112,7 +114,11 @@ impl Words {
         self.expect(
             block,
             digest,
-            if seed { Word::Seed(peer) } else { Word::Peer(peer) },
+            if seed {
+                Authority::Seed(peer)
+            } else {
+                Authority::Peer(peer)
+            },
         )
     }
 
@@ -120,10 +126,10 @@ impl Words {
     /// that one stays until `peer` says its own again, or the seal decides.
     pub fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
         let (before, after) = match seed {
-            true => (Word::Peer(peer), Word::Seed(peer)),
-            false => (Word::Seed(peer), Word::Peer(peer)),
+            true => (Authority::Peer(peer), Authority::Seed(peer)),
+            false => (Authority::Seed(peer), Authority::Peer(peer)),
         };
-        self.words
+        self.authorities
             .iter_mut()
             .filter(|w| **w == before)
             .for_each(|w| *w = after);
@@ -137,25 +143,29 @@ impl Words {
         if let Some(differ) = self.differ.get_mut(&peer) {
             differ.remove(&block);
         }
-        self.relearn(peer, block, Word::Orphan).unwrap_or_default()
+        self.relearn(peer, block, Authority::Orphan).unwrap_or_default()
     }
 
-    /// Everything `peer` announced is void: it is gone, or it broke its word (`broken`: then what only it
+    /// Everything `peer` announced is void: it is gone, or it broke its word (`is_corrupt`: then what only it
     /// said is forgotten). Gives the changes of usability at other peers.
-    pub fn leave(&mut self, peer: PeerIndex, broken: bool) -> Vec<(u32, Change)> {
+    pub fn leave(&mut self, peer: PeerIndex, is_corrupt: bool) -> Vec<(u32, Change)> {
         self.agree.remove(&peer);
         self.differ.remove(&peer);
-        let otherwise = if broken { Word::None } else { Word::Orphan };
-        (0..self.words.len() as u32)
+        let otherwise = if is_corrupt {
+            Authority::None
+        } else {
+            Authority::Orphan
+        };
+        (0..self.authorities.len() as u32)
             .filter_map(|b| Some((b, self.relearn(peer, b, otherwise)?)))
             .collect()
     }
 
     /// Hands the word that `peer` gave on to a peer that agrees, else takes another peer's, else keeps it as
     /// `otherwise`. `Some` if the expected digest changed.
-    fn relearn(&mut self, peer: PeerIndex, block: u32, otherwise: Word) -> Option<Change> {
+    fn relearn(&mut self, peer: PeerIndex, block: u32, otherwise: Authority) -> Option<Change> {
         let at = block as usize;
-        if !matches!(self.words[at], Word::Peer(by) | Word::Seed(by) if by == peer) {
+        if !matches!(self.authorities[at], Authority::Peer(by) | Authority::Seed(by) if by == peer) {
             return None;
         }
         // Lowest index first, so that the outcome does not depend on the order of a map.
@@ -166,7 +176,7 @@ impl Words {
             .map(|(p, _)| *p)
             .min();
         if let Some(backer) = backer {
-            self.words[at] = Word::Peer(backer);
+            self.authorities[at] = Authority::Peer(backer);
             return None;
         }
         let said = self
@@ -174,9 +184,9 @@ impl Words {
             .iter()
             .filter_map(|(p, d)| d.get(&block).map(|digest| (*p, *digest)));
         match said.min_by_key(|(p, _)| *p) {
-            Some((by, digest)) => Some(self.expect(block, digest, Word::Peer(by))),
+            Some((by, digest)) => Some(self.expect(block, digest, Authority::Peer(by))),
             None => {
-                self.words[at] = otherwise;
+                self.authorities[at] = otherwise;
                 None
             }
         }
@@ -184,23 +194,30 @@ impl Words {
 
     /// The list that reproduces the root. Gives the changes at blocks that were expected otherwise.
     pub fn prove(&mut self, list: &[Digest]) -> Vec<(u32, Change)> {
-        assert_eq!(list.len(), self.words.len(), "a list has one digest per block");
+        assert_eq!(
+            list.len(),
+            self.authorities.len(),
+            "a list has one digest per block"
+        );
         self.proven = true;
         let mut changes = Vec::new();
         for (block, digest) in list.iter().enumerate() {
-            if self.words[block] != Word::None && self.digests[block] == *digest {
-                self.words[block] = Word::Proven;
+            if self.authorities[block] != Authority::None && self.digests[block] == *digest {
+                self.authorities[block] = Authority::Proven;
             } else {
-                changes.push((block as u32, self.expect(block as u32, *digest, Word::Proven)));
+                changes.push((
+                    block as u32,
+                    self.expect(block as u32, *digest, Authority::Proven),
+                ));
             }
         }
         changes
     }
 
-    fn expect(&mut self, block: u32, digest: Digest, word: Word) -> Change {
+    fn expect(&mut self, block: u32, digest: Digest, authority: Authority) -> Change {
         let at = block as usize;
         let mut change = Change::default();
-        if self.words[at] != Word::None && self.digests[at] != digest {
+        if self.authorities[at] != Authority::None && self.digests[at] != digest {
             let old = self.digests[at];
             for (peer, bits) in &mut self.agree {
                 if bits.clear(block) {
@@ -209,7 +226,7 @@ impl Words {
                 }
             }
         }
-        let blocks = self.words.len() as u32;
+        let blocks = self.authorities.len() as u32;
         for (peer, differ) in &mut self.differ {
             if differ.get(&block) == Some(&digest) {
                 differ.remove(&block);
@@ -223,7 +240,7 @@ impl Words {
         change.usable.sort_unstable();
         change.unusable.sort_unstable();
         self.digests[at] = digest;
-        self.words[at] = word;
+        self.authorities[at] = authority;
         change
     }
 }
@@ -238,7 +255,7 @@ mod tests {
 
     #[test]
     fn the_seeds_word_goes_before_others() {
-        let mut w = Words::new(2);
+        let mut w = AnnouncedDigests::new(2);
         assert_eq!(w.announce(1, false, 0, d(1)).usable, [1], "the first word stands");
         assert_eq!(
             w.announce(2, false, 0, d(2)),
@@ -264,7 +281,7 @@ mod tests {
 
     #[test]
     fn who_is_the_seed_now_goes_before_who_was() {
-        let mut w = Words::new(1);
+        let mut w = AnnouncedDigests::new(1);
         w.announce(0, true, 0, d(1));
         w.set_seed(0, false);
         assert_eq!(w.announce(1, false, 0, d(2)).unusable, [1], "one of many");
@@ -282,7 +299,7 @@ mod tests {
 
     #[test]
     fn a_broken_word_is_replaced() {
-        let mut w = Words::new(3);
+        let mut w = AnnouncedDigests::new(3);
         for block in 0..3 {
             w.announce(1, false, block, d(1));
         }
@@ -306,7 +323,7 @@ mod tests {
 
     #[test]
     fn a_proven_list_ends_all_doubt() {
-        let mut w = Words::new(2);
+        let mut w = AnnouncedDigests::new(2);
         w.announce(1, true, 0, d(1));
         w.announce(2, false, 0, d(9));
         w.announce(1, true, 1, d(5));
@@ -332,7 +349,7 @@ mod tests {
 
     #[test]
     fn a_peer_that_changes_its_mind_is_taken_at_its_last_word() {
-        let mut w = Words::new(1);
+        let mut w = AnnouncedDigests::new(1);
         w.announce(1, false, 0, d(1));
         assert_eq!(
             w.announce(1, false, 0, d(2)),
@@ -352,7 +369,7 @@ mod tests {
 
     #[test]
     fn a_word_survives_its_giver_while_others_agree() {
-        let mut w = Words::new(1);
+        let mut w = AnnouncedDigests::new(1);
         w.announce(0, true, 0, d(1));
         w.announce(1, false, 0, d(1));
         assert_eq!(w.leave(0, false), []);
