@@ -1,7 +1,7 @@
 //! The node's own HTTP port: health, metrics, holdings, objects by their id, uploads, and the reports of engines.
 //!
 //! An object is served only when every byte of it was verified here; each block is looked up again when it is
-//! read, so that one which was condemned meanwhile ends the answer early (shorter than `Content-Length`)
+//! read, so that one found corrupt meanwhile ends the response early (shorter than `Content-Length`)
 //! instead of being sent. Connections are bounded, and one that stops reading or sending is closed, and with it
 //! goes what it held here ([`mooncake_proto::http`]).
 

@@ -1,11 +1,14 @@
-//! The accept loop of an HTTP port: HTTP/1.1, bounded connections, and none that only holds its place.
+//! The accept loop of an HTTP/1.1 port. It limits the number of connections, and closes idle and slow ones.
 //!
-//! Guaranteed: at most [`Limits::connections`] are open (more wait in the kernel's queue); a connection that has
-//! not sent a whole request's head within [`Limits::head`], from its start or since its last answer, is closed, and
-//! so is one that does not take what is due to it at [`LEAST_BYTES_PER_S`], pauses of [`Limits::write`] in all set aside:
-//! with it goes what its request held.
-//! Not guaranteed: an end of a request's body, or of an answer that its handler does not finish; handlers bound
-//! these.
+//! # Guaranteed
+//! - At most [`Limits::connections`] are open. More wait in the kernel's queue.
+//! - A connection is closed unless it sends a complete request head within [`Limits::head`] of its start or its last
+//!   response.
+//! - A connection is closed, and its request dropped, once it falls [`Limits::write`] behind reading its responses at
+//!   [`LEAST_BYTES_PER_S`].
+//!
+//! # Not guaranteed
+//! - A time limit for a request's body, or for producing a response. Handlers must set these.
 
 use hyper::{
     Request, Response,
@@ -34,12 +37,12 @@ use tokio::{
     time::{Instant, Sleep},
 };
 
-/// Longest head that is read.
+/// The maximum size of a request's head.
 const MAX_HEAD_BYTES: usize = 64 << 10;
-/// Slowest caller that is waited for, whether it sends a body or takes an answer: a megabit per second, a poor link between
-/// sites. Who is slower keeps a place that others need.
+/// The minimum rate at which a caller must send a body or read a response: about 1 Mbit/s, a poor link between sites. A
+/// slower caller would occupy a connection that others need.
 pub const LEAST_BYTES_PER_S: u64 = 128 << 10;
-/// After a failed accept (out of file descriptors).
+/// The pause after a failed accept, which usually means that no file descriptor is left.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// A request extension that describes the request's connection.
@@ -64,20 +67,20 @@ impl Connection {
     }
 }
 
-/// What a port bears.
+/// The limits of one HTTP port.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Most connections.
+    /// The maximum number of open connections.
     pub connections: usize,
-    /// Longest time for a request's head; also how long an idle connection is kept.
+    /// The timeout for a request's head, and so for an idle connection.
     pub head: Duration,
-    /// How long a client may take nothing of what is due to it, at once or in several pauses: what it takes at more
-    /// than the least pace makes up for them.
+    /// How long writes to a client may be blocked in total. Reading faster than [`LEAST_BYTES_PER_S`] earns that time
+    /// back.
     pub write: Duration,
 }
 
-/// Serves on `listener` until `stop` ends; then finishes the requests under way and returns. The caller bounds how
-/// long it waits for that: when this future is dropped, so are the connections.
+/// Serves on `listener` until `stop` completes, and then finishes the requests in progress. Dropping this future closes
+/// their connections, so the caller can limit that wait.
 pub async fn serve<S, B>(listener: TcpListener, service: S, limits: Limits, stop: impl Future<Output = ()>)
 where
     S: tower::Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
@@ -105,7 +108,7 @@ pub async fn serve_with<S, B>(
 {
     let open = Arc::new(Semaphore::new(limits.connections));
     let mut tasks = tokio::task::JoinSet::new();
-    // Dropped to say that it is time to end.
+    // Dropping `running` tells the connections to shut down.
     let (running, ending) = watch::channel(());
     let mut stop = pin!(stop);
     loop {
@@ -126,7 +129,7 @@ pub async fn serve_with<S, B>(
                 continue;
             }
         };
-        // Answers are small; a socket that cannot be set so is served all the same.
+        // Responses are small, so send them immediately. A failure here only adds latency.
         let _ = stream.set_nodelay(true);
         let (service, tls, mut ending) = (service.clone(), tls.clone(), ending.clone());
         tasks.spawn(async move {
@@ -163,7 +166,7 @@ pub async fn serve_with<S, B>(
                 }
             };
             if let Err(error) = served {
-                // Callers that go away are no event.
+                // Callers often disconnect, so this is no warning.
                 tracing::debug!(%error, "an HTTP connection ended");
             }
         });
@@ -193,8 +196,8 @@ pub async fn secure(socket: TcpStream, tls: Option<Tls>) -> io::Result<Stream> {
     Err(io::Error::other(DETAIL))
 }
 
-/// How long a client is still waited for. It gets the time that what it takes needs at the least pace, and never has
-/// more than `max` left: what it took quickly once does not allow it to drip for hours.
+/// How much longer writes to a client may be blocked. Each byte written earns the time that it takes at the minimum
+/// rate. The budget never exceeds `max`, so a fast start does not allow hours of slow reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct WriteBudget {
     max: Duration,
@@ -216,11 +219,11 @@ impl WriteBudget {
     }
 }
 
-/// One connection, which must take what is due to it.
+/// A stream whose writes time out when its [`WriteBudget`] is spent.
 struct TimedStream {
     stream: Stream,
     budget: WriteBudget,
-    /// Since when something is due; `timer` runs.
+    /// When the current write became blocked. `timer` runs while this is set.
     waiting: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
@@ -313,10 +316,10 @@ mod tests {
     };
 
     const SHORT: Duration = Duration::from_millis(50);
-    /// Only ever reached by a test that fails.
+    /// Only a failing test waits this long.
     const LONG: Duration = Duration::from_secs(60);
 
-    /// "ok", or bytes without end; tells when it is let go.
+    /// A response body of `rest` bytes, which reports when it is dropped.
     struct TestBody {
         rest: u64,
         gone: mpsc::UnboundedSender<()>,
@@ -390,7 +393,7 @@ mod tests {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
         let mut answer = Vec::new();
-        // Closed in order, or by force.
+        // The port may close or reset the connection.
         let _ = stream.read_to_end(&mut answer).await;
         String::from_utf8(answer).unwrap()
     }
@@ -398,7 +401,7 @@ mod tests {
     const LAST: &str = "GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
 
     #[tokio::test]
-    async fn a_client_that_stops_reading_loses_what_it_held() {
+    async fn response_is_dropped_when_client_stops_reading() {
         let mut port = start(4, LONG, SHORT).await;
         let mut client = TcpStream::connect(port.address).await.unwrap();
         client
@@ -410,10 +413,10 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_too_little_is_waited_for_less_and_less() {
+    fn write_budget_runs_out_below_the_minimum_rate() {
         let max = Duration::from_secs(30);
         let second = Duration::from_secs(1);
-        // Seconds until `bytes_per_s`, taken once a second, is given up; `None`: never.
+        // Seconds until a client that reads `bytes_per_s` once a second times out, if it ever does.
         let lasts = |bytes_per_s: u64| {
             let mut budget = WriteBudget::new(max);
             (1..100_000).find(|_| {
@@ -424,7 +427,7 @@ mod tests {
             })
         };
         assert_eq!(lasts(0), Some(30));
-        // Never silent for longer than a second.
+        // Reading a byte every second gains almost nothing.
         assert_eq!(lasts(1), Some(31));
         assert!(matches!(lasts(LEAST_BYTES_PER_S / 2), Some(58..=60)));
         assert_eq!(lasts(LEAST_BYTES_PER_S), None);
@@ -434,11 +437,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn heads_that_come_byte_by_byte_make_way() {
+    async fn slow_request_head_times_out_and_frees_its_connection() {
         let port = start(1, SHORT, LONG).await;
         let mut slow = TcpStream::connect(port.address).await.unwrap();
         slow.write_all(b"GET / HTTP/1.1\r\nX: ").await.unwrap();
-        // It never rests for long, and it never ends.
+        // This client sends continuously, but never completes the head.
         let trickle = async {
             while slow.write_all(b"y").await.is_ok() {
                 tokio::time::sleep(SHORT / 10).await;
@@ -450,7 +453,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn connections_that_are_silent_from_the_start_or_after_an_answer_make_way() {
+    async fn idle_connections_are_closed_before_and_after_a_request() {
         let port = start(1, SHORT, LONG).await;
         let silent = TcpStream::connect(port.address).await.unwrap();
         let kept = within(exchange(port.address, "GET / HTTP/1.1\r\nHost: x\r\n\r\n")).await;
@@ -461,7 +464,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_stops_once_nothing_is_under_way() {
+    async fn shutdown_waits_for_responses_in_progress() {
         let mut port = start(4, LONG, LONG).await;
         let _idle = TcpStream::connect(port.address).await.unwrap();
         let mut busy = TcpStream::connect(port.address).await.unwrap();
@@ -471,7 +474,7 @@ mod tests {
         let mut first = [0; 8];
         busy.read_exact(&mut first).await.unwrap();
         port.stop.send(()).unwrap();
-        // New ones are not taken any more, and the answer goes on.
+        // The response in progress continues.
         let mut more = vec![0; 64 << 20];
         within(busy.read_exact(&mut more)).await.unwrap();
         assert!(!port.ended.is_finished());

@@ -7,7 +7,7 @@
 //! - [`dns`] (feature `net`): the resolver.
 //! - [`hello`] (feature `net`): the handshake that opens every connection between processes.
 //! - [`http`] (feature `net`): the accept loop of the HTTP ports.
-//! - [`text`]: what a message repeats of a caller, and how an error is told.
+//! - [`text`]: shortening and escaping a caller's input, and formatting errors.
 //! - [`mesh`]: who copies from whom.
 //! - [`pb`]: the protobuf messages and, with feature `net`, the gRPC services.
 //!

@@ -1,14 +1,14 @@
-//! Texts for people: what an answer or the log repeats of a caller's words, and the causes behind an error.
+//! Formats text for messages and logs: shortens and escapes a caller's input, and lists an error's causes.
 
 use std::{borrow::Cow, error::Error};
 
-/// Longest piece of a caller's text that an answer, a warning or the log repeats, in characters.
+/// The most characters of a caller's input that a response, a warning or the log quotes.
 pub const MAX_ECHO_CHARS: usize = 200;
 
-/// What libraries say where they say nothing: a cause behind it does.
-const EMPTY_WORDS: [&str; 2] = ["", "transport error"];
+/// Uninformative messages, omitted from error chains.
+const UNINFORMATIVE: [&str; 2] = ["", "transport error"];
 
-/// A caller's text for a message: what is over the limit is left out, and an ellipsis says so.
+/// Shortens a caller's input to [`MAX_ECHO_CHARS`], and marks the cut with an ellipsis.
 pub fn cut(text: &str) -> Cow<'_, str> {
     match text.char_indices().nth(MAX_ECHO_CHARS) {
         None => Cow::Borrowed(text),
@@ -36,7 +36,7 @@ fn replace(text: &str, matches: fn(char) -> bool, with: fn(char) -> String) -> C
     Cow::Owned(out)
 }
 
-/// Outside text as one line that is safe for a terminal or log. Escaping twice changes nothing.
+/// Turns untrusted text into one line that is safe for a terminal or log. Escaping twice changes nothing.
 pub fn escape(text: &str) -> Cow<'_, str> {
     replace(text, is_unsafe, |c| c.escape_default().collect())
 }
@@ -59,18 +59,18 @@ pub fn escape_json(json: &str) -> Cow<'_, str> {
     )
 }
 
-/// An error in one line, with the causes behind it that say something new.
+/// Formats an error and its causes as one line, omitting repeated and uninformative messages.
 pub fn chain(error: &dyn Error) -> String {
     let text = error.to_string();
     let chained = chain_after(&text, error.source());
     if chained.is_empty() { text } else { chained }
 }
 
-/// `text` with the causes from `cause` on that say something new. Empty if nobody says anything.
+/// Like [`chain`], for `text` followed by `cause`. The result is empty if no message is informative.
 pub fn chain_after(text: &str, cause: Option<&(dyn Error + 'static)>) -> String {
     let mut out = String::new();
     let mut add = |part: &str| {
-        if EMPTY_WORDS.contains(&part) || out.contains(part) {
+        if UNINFORMATIVE.contains(&part) || out.contains(part) {
             return;
         }
         if !out.is_empty() {
@@ -87,7 +87,7 @@ pub fn chain_after(text: &str, cause: Option<&(dyn Error + 'static)>) -> String 
     out
 }
 
-/// A size for people, such as `1.5 GiB`.
+/// Formats a size in binary units, such as `1.5 GiB`.
 pub fn bytes(count: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let (mut value, mut unit) = (count as f64, 0);
@@ -118,7 +118,7 @@ mod tests {
     struct Layer(&'static str, #[source] Option<Box<Layer>>);
 
     #[test]
-    fn causes_that_say_something_new_are_named() {
+    fn chain_omits_repeated_and_uninformative_causes() {
         let chained = |texts: &[&'static str]| {
             let inner_first = texts.iter().rev();
             chain(

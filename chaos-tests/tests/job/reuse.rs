@@ -55,7 +55,7 @@ async fn two_jobs_at_once_with_different_seeds_download_once() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_wrong_checksum_does_not_burn_the_key() -> Result<()> {
+async fn revision_is_reusable_after_checksum_failure() -> Result<()> {
     let mirror = tempfile::tempdir()?;
     let elsewhere = HttpSource::start(mirror.path()).await?;
     let options = ClusterOptions {
@@ -69,7 +69,7 @@ async fn a_wrong_checksum_does_not_burn_the_key() -> Result<()> {
     let failed = bed.cluster.wait_ended("wrong", JOB).await?;
     assert_eq!(failed["status"], "failed", "{failed:#}");
 
-    // Corrected, and from another URL.
+    // The corrected job succeeds, even from another URL.
     for (path, _) in FILES {
         let to = mirror.path().join(path);
         std::fs::create_dir_all(to.parent().context("below the mirror")?)?;
@@ -82,12 +82,12 @@ async fn a_wrong_checksum_does_not_burn_the_key() -> Result<()> {
     bed.assert_staged(&done, 1)?;
     assert_eq!(elsewhere.bytes_served(), bed.model.total_bytes()?);
 
-    // And from the first URL: the same content, already there.
+    // A job with the first URL finds the same content already staged.
     let mut again = good.clone();
     again["job_id"] = json!("again");
     bed.cluster.complete(&again, JOB).await?;
 
-    // Sealed now: other content under the same key is refused.
+    // The revision is sealed now, so other content is refused.
     wrong["job_id"] = json!("late");
     let (status, problem) = bed.cluster.post_job(&wrong).await?;
     assert_eq!(

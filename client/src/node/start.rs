@@ -406,7 +406,7 @@ fn log_limits(config: &NodeConfig) {
 }
 
 /// Starts the RDMA device monitor, even if there are no devices: one may be added later. Returns it if blocks may go by
-/// RDMA, and what the masters are told.
+/// RDMA, and the status to report to the masters.
 async fn start_rdma(
     config: Option<mooncake_rdma::Config>,
     transport: Option<TransportChoice>,

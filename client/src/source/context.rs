@@ -355,7 +355,7 @@ impl Context {
         self.corrupt.lock().push(blocks.clone());
     }
 
-    /// Forgets the blocks of a condemned file. Its writes must have finished, because a later one would mark a block as
+    /// Forgets the blocks of a corrupt file. Its writes must have finished, because a later one would mark a block as
     /// held again.
     pub(super) async fn forget_corrupt(&self, blocks: &Range<u32>) -> Result<(), TaskFailure> {
         self.forget(blocks.clone()).await?;
@@ -363,7 +363,7 @@ impl Context {
         Ok(())
     }
 
-    /// Forgets the condemned blocks of files whose tasks were stopped before they could. Call it at the end, after all
+    /// Forgets the corrupt blocks of files whose tasks were stopped before they could. Call it at the end, after all
     /// writes have finished.
     pub(super) async fn forget_all_corrupt(&self) -> Result<(), TaskFailure> {
         let left = std::mem::take(&mut *self.corrupt.lock());

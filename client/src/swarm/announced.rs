@@ -1,25 +1,25 @@
-//! Which digest to expect of each block, and whose word that is. Pure.
+//! The expected digest of each block, and the peer that announced it. Pure.
 //!
-//! Until a list that reproduces the seal's root is known, digests are taken as peers announce them, the seed's
-//! word before any other's; the first word stands otherwise. A block is only fetched from a peer whose own
-//! announcement equals what is expected: so whoever delivers other bytes has broken its own word, whether or
-//! not that word was right. A proven list ends all doubt.
+//! Until a digest list reproduces the seal's root, the first announcement of a block counts, unless a seed announces
+//! another digest. A block is fetched only from peers that announced the expected digest. So a peer that sends other
+//! bytes contradicts its own announcement, whether or not that was correct. A proven list overrides all announcements.
 
 use mooncake_proto::digest::Digest;
 use std::collections::HashMap;
 
-/// A peer, as the fetch numbers them.
+/// A peer's number within one fetch.
 pub type PeerIndex = u32;
 
-/// Most differing announcements kept of one peer. One that differs more is of no use to this node now.
+/// The most conflicting announcements kept per peer. A peer with more is of no use to this fetch.
 const MAX_DIFFERENT: usize = 1 << 16;
 
+/// Where an expected digest came from, which decides what may replace it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Authority {
     None,
     Peer(PeerIndex),
     Seed(PeerIndex),
-    /// Its giver is gone and nobody there agrees: whoever speaks next is believed.
+    /// The announcing peer has left and no other agrees, so the next announcement replaces the digest.
     Orphan,
     Proven,
 }
@@ -29,7 +29,7 @@ enum Authority {
 pub struct Change {
     /// These peers can now be asked for the block.
     pub usable: Vec<PeerIndex>,
-    /// These cannot any more.
+    /// These peers can no longer be asked for it.
     pub unusable: Vec<PeerIndex>,
 }
 
@@ -38,15 +38,15 @@ pub struct Change {
 pub struct AnnouncedDigests {
     digests: Vec<Digest>,
     authorities: Vec<Authority>,
-    /// Who announced the expected digest of a block.
+    /// For each peer, the blocks for which it announced the expected digest.
     agree: HashMap<PeerIndex, super::bits::Bits>,
-    /// Who announced another one.
+    /// For each peer, its announcements that conflict with the expected digests.
     differ: HashMap<PeerIndex, HashMap<u32, Digest>>,
     proven: bool,
 }
 
 impl AnnouncedDigests {
-    /// Nothing is known of `blocks` blocks.
+    /// Starts without a digest for any of the `blocks`.
     pub fn new(blocks: u32) -> Self {
         Self {
             digests: vec![Digest::new([0; 32]); blocks as usize],
@@ -67,7 +67,7 @@ impl AnnouncedDigests {
         (self.authorities[block as usize] != Authority::None).then(|| self.digests[block as usize])
     }
 
-    /// Peer `peer` says that it has `block` with `digest`.
+    /// Records that `peer` has `block` with `digest`.
     pub fn announce(&mut self, peer: PeerIndex, seed: bool, block: u32, digest: Digest) -> Change {
         let at = block as usize;
         let blocks = self.authorities.len() as u32;
@@ -108,7 +108,7 @@ impl AnnouncedDigests {
                 unusable: vec![peer],
             };
         }
-        // This announcement is what the peer says now, whatever it said before.
+        // This replaces the peer's earlier announcement of the block.
         agree.clear(block);
         differ.insert(block, digest);
         self.expect(
@@ -122,8 +122,8 @@ impl AnnouncedDigests {
         )
     }
 
-    /// From now on `peer` is a seed, or none any more, and so is its word where it stands. Where another's stands instead,
-    /// that one stays until `peer` says its own again, or the seal decides.
+    /// Changes whether `peer` is a seed, and so the authority of the expected digests that it announced. Its
+    /// conflicting announcements take effect only if it repeats them.
     pub fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
         let (before, after) = match seed {
             true => (Authority::Peer(peer), Authority::Seed(peer)),
@@ -135,7 +135,7 @@ impl AnnouncedDigests {
             .for_each(|w| *w = after);
     }
 
-    /// Peer `peer` does not have `block` any more.
+    /// Records that `peer` no longer has `block`.
     pub fn retract(&mut self, peer: PeerIndex, block: u32) -> Change {
         if let Some(bits) = self.agree.get_mut(&peer) {
             bits.clear(block);
@@ -146,8 +146,8 @@ impl AnnouncedDigests {
         self.relearn(peer, block, Authority::Orphan).unwrap_or_default()
     }
 
-    /// Everything `peer` announced is void: it is gone, or it broke its word (`is_corrupt`: then what only it
-    /// said is forgotten). Gives the changes of usability at other peers.
+    /// Withdraws all announcements of `peer`. If it `is_corrupt`, digests that only it announced are forgotten. Returns
+    /// the changes for other peers.
     pub fn leave(&mut self, peer: PeerIndex, is_corrupt: bool) -> Vec<(u32, Change)> {
         self.agree.remove(&peer);
         self.differ.remove(&peer);
@@ -161,8 +161,8 @@ impl AnnouncedDigests {
             .collect()
     }
 
-    /// Hands the word that `peer` gave on to a peer that agrees, else takes another peer's, else keeps it as
-    /// `otherwise`. `Some` if the expected digest changed.
+    /// If the expected digest came from `peer`, attributes it to a peer that agrees, or else adopts a conflicting
+    /// announcement. With neither, its authority becomes `otherwise`. Returns `Some` if the expected digest changed.
     fn relearn(&mut self, peer: PeerIndex, block: u32, otherwise: Authority) -> Option<Change> {
         let at = block as usize;
         if !matches!(self.authorities[at], Authority::Peer(by) | Authority::Seed(by) if by == peer) {
@@ -192,7 +192,8 @@ impl AnnouncedDigests {
         }
     }
 
-    /// The list that reproduces the root. Gives the changes at blocks that were expected otherwise.
+    /// Adopts the list that reproduces the seal's root. Returns the changes for blocks whose digest was unknown or
+    /// different.
     pub fn prove(&mut self, list: &[Digest]) -> Vec<(u32, Change)> {
         assert_eq!(
             list.len(),
@@ -254,9 +255,13 @@ mod tests {
     }
 
     #[test]
-    fn the_seeds_word_goes_before_others() {
+    fn seeds_digest_overrides_other_peers() {
         let mut w = AnnouncedDigests::new(2);
-        assert_eq!(w.announce(1, false, 0, d(1)).usable, [1], "the first word stands");
+        assert_eq!(
+            w.announce(1, false, 0, d(1)).usable,
+            [1],
+            "the first announcement counts"
+        );
         assert_eq!(
             w.announce(2, false, 0, d(2)),
             Change {
@@ -273,32 +278,36 @@ mod tests {
             }
         );
         assert_eq!(w.expected(0), Some(d(2)));
-        assert_eq!(w.announce(1, false, 0, d(2)).usable, [1], "it came round");
+        assert_eq!(w.announce(1, false, 0, d(2)).usable, [1], "it now agrees");
         assert_eq!(w.announce(1, false, 0, d(3)).unusable, [1]);
         assert_eq!(w.expected(0), Some(d(2)), "nobody overrides the seed");
         assert_eq!(w.expected(1), None);
     }
 
     #[test]
-    fn who_is_the_seed_now_goes_before_who_was() {
+    fn current_seeds_digest_overrides_former_seeds() {
         let mut w = AnnouncedDigests::new(1);
         w.announce(0, true, 0, d(1));
         w.set_seed(0, false);
-        assert_eq!(w.announce(1, false, 0, d(2)).unusable, [1], "one of many");
+        assert_eq!(
+            w.announce(1, false, 0, d(2)).unusable,
+            [1],
+            "the first announcement still counts"
+        );
         w.set_seed(1, true);
-        assert_eq!(w.expected(0), Some(d(1)), "nobody spoke anew");
+        assert_eq!(w.expected(0), Some(d(1)), "nothing was announced again");
         assert_eq!(w.announce(1, true, 0, d(2)).unusable, [0]);
         assert_eq!(w.expected(0), Some(d(2)));
         w.set_seed(0, true);
         assert_eq!(
             w.announce(0, true, 0, d(1)).unusable,
             [0],
-            "what the first of two says stands"
+            "the earlier of two seeds wins"
         );
     }
 
     #[test]
-    fn a_broken_word_is_replaced() {
+    fn corrupt_peers_digests_are_replaced_or_forgotten() {
         let mut w = AnnouncedDigests::new(3);
         for block in 0..3 {
             w.announce(1, false, block, d(1));
@@ -322,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_proven_list_ends_all_doubt() {
+    fn proven_list_overrides_all_announcements() {
         let mut w = AnnouncedDigests::new(2);
         w.announce(1, true, 0, d(1));
         w.announce(2, false, 0, d(9));
@@ -341,14 +350,14 @@ mod tests {
         assert_eq!(
             w.announce(1, true, 0, d(1)).unusable,
             [1],
-            "not even the seed's word counts now"
+            "not even a seed overrides the list"
         );
         w.leave(2, true);
         assert_eq!((w.expected(0), w.expected(1)), (Some(d(9)), Some(d(5))));
     }
 
     #[test]
-    fn a_peer_that_changes_its_mind_is_taken_at_its_last_word() {
+    fn peers_latest_announcement_replaces_its_earlier_one() {
         let mut w = AnnouncedDigests::new(1);
         w.announce(1, false, 0, d(1));
         assert_eq!(
@@ -363,12 +372,12 @@ mod tests {
         assert_eq!(
             w.announce(2, false, 0, d(1)).usable,
             [2],
-            "its giver is gone: the next is believed"
+            "the digest was retracted, so the next one replaces it"
         );
     }
 
     #[test]
-    fn a_word_survives_its_giver_while_others_agree() {
+    fn digest_outlasts_its_announcer_while_another_peer_agrees() {
         let mut w = AnnouncedDigests::new(1);
         w.announce(0, true, 0, d(1));
         w.announce(1, false, 0, d(1));

@@ -74,7 +74,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn what_is_told_is_how_things_are_now() {
+    async fn status_follows_a_device_that_fails_and_recovers() {
         assert_eq!(TransportStatus::default().now().names, [TCP]);
         let device = FakeDevice::new();
         let node = device.start();
@@ -82,7 +82,7 @@ mod tests {
         assert_eq!(transports.now().names, [TCP, RDMA]);
         let mut next = async || {
             let changed = tokio::time::timeout(Duration::from_secs(30), transports.changed());
-            changed.await.expect("a change is told");
+            changed.await.expect("a change is reported");
             transports.now()
         };
         device.fail(true);

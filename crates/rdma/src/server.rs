@@ -1,4 +1,4 @@
-//! The end that serves: grants a peer the reading of a slab until it is done with it.
+//! The serving end of a connection. It lets the peer read a slab until the peer acknowledges the read.
 
 use crate::{
     choice::Endpoint,
@@ -16,10 +16,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What keeps a grant's place: dropped when the peer is done.
+/// A value, such as a permit, that is held until its grant ends.
 type GrantGuard = Box<dyn std::any::Any + Send>;
 
-/// A queue pair that answers and what its peer may read at present.
+/// A serving queue pair and its readable buffers.
 #[derive(Debug)]
 pub(crate) struct ServingPair {
     pair: QueuePair,
@@ -27,7 +27,7 @@ pub(crate) struct ServingPair {
 }
 
 impl ServingPair {
-    /// Ends it; the memory goes after the pair. Blocks.
+    /// Destroys the queue pair, and only then frees the buffers. Blocking.
     pub(crate) fn bury(mut self) {
         self.pair.fail();
         if let Err(error) = self.pair.destroy() {
@@ -39,19 +39,19 @@ impl ServingPair {
     }
 }
 
-/// The end that serves. Shared by the two halves of a connection.
+/// The serving end, which a connection's sender and receiver share.
 #[derive(Debug)]
 pub struct Server {
     pair: Option<QueuePair>,
     device: Arc<Device>,
     way: Way,
-    /// Short sections, never across an await or a call into the kernel.
+    /// Held briefly, never across an await or a system call.
     grants: Mutex<Grants<(Lease, GrantGuard)>>,
     graveyard: Graveyard,
 }
 
 impl Server {
-    /// Connects to the peer that offered; gives what it must know. Blocks.
+    /// Connects a new queue pair to `peer`, and returns the endpoint that the peer must connect to. Blocking.
     pub(crate) fn new(
         device: &Arc<Device>,
         way: Way,
@@ -73,18 +73,18 @@ impl Server {
         Ok((server, endpoint))
     }
 
-    /// The device that answers.
+    /// The device that serves the reads.
     pub fn device(&self) -> &Arc<Device> {
         &self.device
     }
 
-    /// For messages.
+    /// Names the device, port, GID and MTU for log messages.
     pub fn describe(&self) -> String {
         crate::describe(&self.device, &self.way)
     }
 
-    /// The peer may read `lease` as the answer to request `id`, and has to be done `within` a time. `guard` is kept as
-    /// long.
+    /// Lets the peer read `lease` in response to request `id`. The peer must acknowledge the read `within` that time.
+    /// `guard` is held until the grant ends.
     pub fn grant(&self, id: u64, lease: Lease, within: Duration, guard: GrantGuard) -> Remote {
         let remote = Remote {
             address: lease.address(),
@@ -96,7 +96,7 @@ impl Server {
         remote
     }
 
-    /// The peer is done with request `id`.
+    /// Ends the grant for request `id`, which the peer has acknowledged.
     pub fn done(&self, id: u64) -> Result<(), NotGranted> {
         let memory = self.grants.lock().done(id)?;
         drop(memory);
@@ -108,12 +108,12 @@ impl Server {
         self.grants.lock().contains(id)
     }
 
-    /// When the peer has to be done with something.
+    /// The time by which the peer must acknowledge its next grant.
     pub fn deadline(&self) -> Option<Instant> {
         self.grants.lock().deadline()
     }
 
-    /// Blocks that the peer may read at present.
+    /// The number of open grants.
     pub fn granted(&self) -> usize {
         self.grants.lock().len()
     }

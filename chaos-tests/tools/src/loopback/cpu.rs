@@ -1,22 +1,22 @@
-//! CPU time of one process, and what the machine spent in softirqs.
+//! Reads a process's CPU time, and the machine's time in softirqs.
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::Sub;
 
-/// In seconds.
+/// CPU times in seconds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Cpu {
-    /// Of the process.
+    /// The process's time in user mode.
     pub user_s: f64,
-    /// Of the process.
+    /// The process's time in the kernel.
     pub system_s: f64,
-    /// Of the machine.
+    /// The whole machine's time in softirqs.
     pub softirq_s: f64,
 }
 
 impl Cpu {
-    /// So far.
+    /// The times that process `pid` and the machine have used since they started.
     pub fn of(pid: u32) -> Result<Self> {
         Self::read(pid, of_process)
     }
@@ -40,7 +40,7 @@ impl Cpu {
         })
     }
 
-    /// All of it.
+    /// The sum of the three times.
     pub fn total_s(self) -> f64 {
         self.user_s + self.system_s + self.softirq_s
     }
@@ -48,7 +48,7 @@ impl Cpu {
 
 impl Sub for Cpu {
     type Output = Self;
-    /// Between two looks, the later one first.
+    /// The time used since the `earlier` sample.
     fn sub(self, earlier: Self) -> Self {
         Self {
             user_s: self.user_s - earlier.user_s,
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_right_fields() {
+    fn parses_cpu_times_from_proc_stat() {
         let stat = "7 (a ) b) S 1 7 7 0 -1 4194560 100 200 3 4 11 22 5 6 20 0 9 0 1234 0 0";
         assert_eq!(of_process(stat), Some((11, 22)));
         let machine = "cpu  1 2 3 4 5 6 77 8 0 0\ncpu0 1 2 3 4 5 6 7 8 0 0\n";
@@ -90,11 +90,11 @@ mod tests {
     }
 
     #[test]
-    fn this_process_uses_some() {
+    fn a_busy_loop_adds_user_time() {
         let before = Cpu::of(std::process::id()).unwrap();
         let mut x = 1u64;
         let mut used = Cpu::default();
-        // As much as it takes: a tick is 10 ms.
+        // Spin until the kernel has counted a tick, which is 10 ms.
         while used.user_s == 0.0 {
             x = std::hint::black_box(x.wrapping_mul(3));
             used = Cpu::of(std::process::id()).unwrap() - before;

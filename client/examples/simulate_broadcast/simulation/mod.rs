@@ -129,8 +129,8 @@ impl Scenario {
             spine: None,
             near_us: 100,
             far_us: 200,
-            max_uploads: super::SwarmConfig::default().max_uploads,
-            buffer_bytes: super::SwarmConfig::default().buffer_bytes as u64,
+            max_uploads: mooncake_client::swarm::SwarmConfig::default().max_uploads,
+            buffer_bytes: mooncake_client::swarm::SwarmConfig::default().buffer_bytes as u64,
             verify_bytes_per_s: 1e9,
             silence_us: mooncake_client::transport::NO_PROGRESS_TIMEOUT.as_micros() as u64,
             // Suspected at once, down after the grace of 30 s.

@@ -308,9 +308,9 @@ async fn an_empty_file_has_the_checksum_of_an_empty_file() {
     );
 }
 
-/// Another file fails, or the task is canceled, while a condemned file waits for its writes.
+/// Another file fails, or the task is canceled, while a corrupt file waits for its writes.
 #[tokio::test]
-async fn what_was_condemned_is_forgotten_whatever_comes_first() {
+async fn corrupt_blocks_are_forgotten_despite_another_failure_or_a_cancellation() {
     let data = noise(4 * BLOCK, 1);
     let node = Node::with_file(&data);
     for block in 0..3 {

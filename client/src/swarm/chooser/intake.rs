@@ -1,38 +1,40 @@
-//! How much comes in altogether, how much of it from relays, and whether a seed should help them out. Pure; the caller
-//! brings the clock.
+//! Measures a fetch's receive rate, in total and from relays, and decides when a seed should assist slow relays. Pure:
+//! the caller supplies the clock.
 
-/// Over which rates are measured: many blocks on any link that is worth sharing out, short beside a transfer.
+/// The length of one sample. It covers many blocks on a fast link, and is short compared with a transfer.
 const SPAN_US: u64 = 250_000;
-/// What relays must bring of the most that ever came in, so that the seed can be left to others.
+/// Relays suffice, and the seed is left to other nodes, if they deliver this fraction of the peak rate.
 const ENOUGH: f64 = 0.8;
-/// What they bring at most, alone, where a seed helps out. Well below, for relays of which all is well bring less than
-/// they could now and then, and what the seed sends instead is what it is there to send only once.
+/// A seed assists if relays alone deliver less than this fraction of the peak rate. It is far below [`ENOUGH`], because
+/// healthy relays also have slow moments, and assisting makes the seed send blocks twice.
 const SHORT: f64 = 0.4;
-/// For so long, before it does; one span, however long, counts as half of it at most: then nobody may have had anything to
-/// give, or this process stood still.
+/// How long relays must be slow before a seed assists. One sample counts for at most half of this, because a long one
+/// may only mean that no peer had a block, or that this process stalled.
 const SHORT_US: u64 = 1_000_000;
-/// For how long a seed helps out, the first time; each time twice as long as before, up to the most. In between relays are
-/// alone again, for nothing else tells whether they still fall short.
+/// How long a seed assists the first time. The period doubles up to [`RELIEF_MAX_US`]. Between periods, relays deliver
+/// alone, because only that shows whether they are still slow.
 const RELIEF_US: u64 = 1_000_000;
 const RELIEF_MAX_US: u64 = 16_000_000;
-/// Blocks of a seed that may all come within a small part of a span, so that no span shows its rate.
+/// This many blocks from a seed can arrive within a small part of one sample, which then understates the seed's rate.
 const FEW_BLOCKS: u32 = 32;
 
-/// See the module.
+/// The receive rates of one fetch.
 #[derive(Debug)]
 pub(super) struct Intake {
     from_us: u64,
     bytes: u64,
     relayed_bytes: u64,
-    /// Bytes per microsecond: the most of any span, and what relays brought in the last one.
+    /// The peak receive rate of any sample, in bytes/µs.
     peak: f64,
+    /// The rate from relays in the last sample, in bytes/µs.
     relayed: f64,
-    /// A seed's rate by its first blocks, until relays were compared with it; and how many blocks were not relays'.
+    /// The rate of a seed's first blocks, in bytes/µs, until the relays' rate has been compared with it.
     probed: Option<f64>,
+    /// The number of blocks that did not come from relays.
     unrelayed: u32,
-    /// For how long relays were alone and did not suffice.
+    /// How long relays have delivered alone and too slowly.
     short_us: u64,
-    /// For how long a seed helps out yet, and for how long it will the next time.
+    /// The time left in the current period of assistance.
     relief_us: u64,
     next_relief_us: u64,
 }
@@ -55,7 +57,7 @@ impl Default for Intake {
 }
 
 impl Intake {
-    /// A block came, from a relay, or from a seed or whoever else helps out.
+    /// Records a received block. `relay` is false for a seed, and for any other peer that assists.
     pub(super) fn delivered(&mut self, bytes: u64, relay: bool, now_us: u64) {
         let span_us = now_us.saturating_sub(self.from_us);
         if span_us >= SPAN_US {
@@ -70,13 +72,14 @@ impl Intake {
         self.relayed_bytes += if relay { bytes } else { 0 };
     }
 
-    /// The first blocks of a seed came at `rate` bytes per microsecond. If no more than a few follow, and relays bring far less,
-    /// it helps out once, which shows what this node can take in.
+    /// Records the rate of a seed's first blocks, in bytes/µs. If few more follow and relays are far slower, the seed
+    /// assists once, which measures this node's capacity.
     pub(super) fn probed(&mut self, rate: f64) {
         self.probed = Some(rate);
     }
 
-    /// After a span. One in which seeds sent says nothing about relays: what seeds send takes its part of the link.
+    /// Evaluates a finished sample. One with blocks from a seed says nothing about the relays, because they shared the
+    /// link.
     fn judge(&mut self, relays_alone: bool, span_us: u64) {
         if !relays_alone {
             self.relief_us = self.relief_us.saturating_sub(span_us);
@@ -95,17 +98,17 @@ impl Intake {
         }
     }
 
-    /// In bytes per microsecond, during the last span.
+    /// The rate from relays in the last sample, in bytes/µs.
     pub(super) fn relayed_rate(&self) -> f64 {
         self.relayed
     }
 
-    /// Whether relays alone bring about as much as this node was ever seen to take in.
+    /// Whether relays alone deliver nearly the peak rate.
     pub(super) fn relays_suffice(&self) -> bool {
         self.peak > 0.0 && self.relayed >= ENOUGH * self.peak
     }
 
-    /// Whether relays alone were seen to bring clearly less than this node can take in, so that a seed may help out.
+    /// Whether a seed should assist now.
     pub(super) fn needs_relief(&self) -> bool {
         self.relief_us > 0
     }

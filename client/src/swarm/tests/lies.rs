@@ -157,7 +157,7 @@ async fn a_list_that_does_not_reproduce_the_seal_is_refused_until_a_right_one_co
     b.assert_equals(&bytes);
 }
 
-/// A block that was condemned and read again while a request for the old one was on its way.
+/// A block that was found corrupt and read again while a request for the old one was on its way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_another_block_by_now_is_declined() {
     let (m, bytes, _) = model_of(2);
