@@ -61,7 +61,7 @@ const ENDING_BLOCKS_PER_CONNECTION: usize = 3;
 /// usually announces it much sooner.
 const DEFER_US: u64 = 300_000;
 /// How long a busy peer gets no requests.
-const BUSY_US: u64 = 200_000;
+pub(super) const BUSY_US: u64 = 200_000;
 /// Time without any delivery before a peer that sent corrupt blocks is retried. Longer than it takes to detect that
 /// another peer has stalled.
 const DRY_US: u64 = 5_000_000;

@@ -9,7 +9,10 @@ use mooncake_testbed::{
     testbed::{Rule, client_host, master_host},
 };
 use mooncake_testing::eventually;
-use std::{path::PathBuf, time::Duration};
+use std::{
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 /// Returns the testbed and the folder that it serves.
 async fn start() -> Result<(Testbed, PathBuf)> {
@@ -117,11 +120,24 @@ async fn a_resignation_excludes_the_best_reached_master_only_if_it_took_over_as_
     bed.complete_new_job(&models, "after-the-transfer", 0).await?;
 
     let term = resign(&mut bed).await?;
-    // Longer than the node's search and the leader's patience.
-    tokio::time::sleep(Duration::from_secs(20)).await;
-    assert_eq!(bed.cluster.term().await?, term, "leadership goes in circles");
+    assert_leader_stays_despite_cut_off_node(&mut bed, term).await?;
     bed.finish();
     Ok(())
+}
+
+/// Waits until the leader knows of a node that reaches only another master. It then decides on every tick whether to
+/// transfer leadership, and does so after 10 s. Staying causes no event, so this watches the term for twice as long.
+async fn assert_leader_stays_despite_cut_off_node(bed: &mut Testbed, term: u64) -> Result<()> {
+    let leader = bed.cluster.leader().await?;
+    let mut known_since = None;
+    eventually("the leader counts a cut-off node for 20 s", async || {
+        assert_eq!(bed.cluster.term().await?, term, "leadership moved");
+        if bed.cluster.master_metric(leader, "master_cut_off_nodes").await? == 0 {
+            return Ok(false);
+        }
+        Ok(known_since.get_or_insert_with(Instant::now).elapsed() > Duration::from_secs(20))
+    })
+    .await
 }
 
 /// Hangs the leader's disk until it has a successor. Returns the new term.
@@ -145,9 +161,8 @@ async fn leadership_moves_once_to_the_master_that_clearly_more_nodes_reach() -> 
     .await?;
     let (term, leader) = (whole(&mut bed).await?, bed.cluster.leader().await?);
     bed.network.cut(&client_host(0), &master_host(leader))?;
-    // Longer than the node's search and the leader's patience.
-    tokio::time::sleep(Duration::from_secs(20)).await;
-    assert_eq!(bed.cluster.term().await?, term, "one node in six is no reason");
+    // One node in six is no reason to transfer leadership.
+    assert_leader_stays_despite_cut_off_node(&mut bed, term).await?;
     for command in [&["cluster", "status"][..], &["nodes"], &["doctor"]] {
         let (_, out, err) = bed.cluster.ctl(&[(leader + 1) % 3], command).await?;
         let names_it = |line: &str| line.contains(&bed.cluster.nodes[0]) && line.contains("reach");

@@ -326,7 +326,9 @@ async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
 }
 
 /// The fetch finds the connection closed, by making a request, before it has read the last block from its inbox.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+///
+/// The runtime has one thread, so a response is in the fetch's inbox once the link no longer counts its request.
+#[tokio::test]
 async fn the_last_block_of_a_closed_connection_is_kept() {
     use crate::transport::{
         Frame, NoBlocks,
@@ -337,7 +339,7 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
     let (m, bytes, _) = model_of(3);
     let b = Node::start("b", &m).await;
     let (listener, address, hello) = b.impostor("a", true).await;
-    let (peers_tx, peers) = watch::channel(vec![address]);
+    let (peers_tx, peers) = watch::channel(vec![address.clone()]);
     let (_seal_tx, seal) = sealed(None);
     let (artifact, counters, cancel) = (b.artifact.clone(), b.counters.clone(), CancellationToken::new());
     let fetch = b.swarm.replicate(
@@ -362,7 +364,7 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
         batch
     };
 
-    // Serves the first request, keeps the second open, and declines the third, which is then made again later.
+    // Serves the first request, and keeps the next two open.
     let serve = async {
         let (stream, _) = listener.accept().await.unwrap();
         let accepted = crate::transport::tcp::accept(stream, &hello, Arc::default(), None).await;
@@ -381,33 +383,49 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
                 }
                 Some(Body::Request(request)) => {
                     requests.push(request.clone());
-                    match requests.len() {
-                        1 => block(&request),
-                        2 => continue,
-                        _ => control(Body::Declined(pb::Declined {
-                            request: request.request,
-                            reason: pb::DeclineReason::Busy.into(),
-                        })),
+                    if requests.len() > 1 {
+                        continue;
                     }
+                    block(&request)
                 }
                 _ => continue,
             };
             sender.send_batch(answer).await.unwrap();
         }
         b.wait_for("the first block", |x| x.have_count() == 1).await;
-        // The fetch takes the decline, which has no visible effect.
-        tokio::time::sleep(Duration::from_millis(30)).await;
-        (sender, receiver, requests.swap_remove(1))
+        (sender, receiver, requests)
     };
-    let (mut sender, receiver, open) = tokio::select! {
+    let (mut sender, receiver, requests) = tokio::select! {
         result = &mut fetch => panic!("the fetch ended: {result:?}"),
         served = serve => served,
     };
+    let link = b.swarm.inner.links.get(&address).await.unwrap();
+    let outstanding = async |count| {
+        mooncake_testing::eventually("the link reads the response", async || {
+            Ok(link.outstanding() == count)
+        })
+        .await
+        .unwrap()
+    };
 
-    // The fetch is not polled while the decline's backoff passes. A change of its peers then comes before its inbox.
-    sender.send_batch(block(&open)).await.unwrap();
+    // The fetch handles a decline of the third request, which it will retry after a backoff.
+    let decline = control(Body::Declined(pb::Declined {
+        request: requests[2].request,
+        reason: pb::DeclineReason::Busy.into(),
+    }));
+    sender.send_batch(decline).await.unwrap();
+    outstanding(1).await;
+    assert!(futures_util::FutureExt::now_or_never(&mut fetch).is_none());
+
+    // The fetch is not polled while the last block arrives, the connection closes and the backoff passes.
+    sender.send_batch(block(&requests[1])).await.unwrap();
+    outstanding(0).await;
     drop((sender, receiver));
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    mooncake_testing::eventually("the link closes", async || Ok(!link.alive()))
+        .await
+        .unwrap();
+    tokio::time::sleep(Duration::from_micros(chooser::BUSY_US)).await;
+    // The fetch handles a change of its peers before its inbox, and then retries the request.
     peers_tx.send_modify(|_| {});
     tokio::select! {
         result = &mut fetch => panic!("the fetch ended: {result:?}"),

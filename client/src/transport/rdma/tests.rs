@@ -219,8 +219,3 @@ fn a_failure_rests_one_peer_in_one_direction_and_is_counted() {
     assert!(fabric.own_rests.lock().resting("b:1", Instant::now()).is_none());
     assert!(!fabric.is_usable());
 }
-
-#[test]
-fn room_of_another_transport_is_none() {
-    assert!(format!("{:?}", Room::default()).contains("false"));
-}

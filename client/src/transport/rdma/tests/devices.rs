@@ -57,6 +57,16 @@ async fn blocks_go_by_rdma_where_both_can() {
     assert_eq!(nodes.dialling.1.fallbacks() + nodes.accepting.1.fallbacks(), 0);
 }
 
+#[tokio::test]
+async fn a_block_without_reserved_memory_is_declined_and_the_connection_stays_usable() {
+    let nodes = Pair::new();
+    let (mut accepted, dialled) = nodes.serving().await;
+    let block = Box::new(Part(Arc::new(tempfile::tempfile().unwrap()), 5000));
+    let sent = accepted.sender.send_block(8, block, Room::default()).await;
+    assert!(matches!(sent.unwrap(), Sent::NoRoom));
+    works(dialled, accepted).await;
+}
+
 /// The set-up does not need the network that blocks take.
 #[tokio::test]
 async fn a_connection_by_which_nothing_can_be_read_is_never_used() {
