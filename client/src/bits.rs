@@ -61,7 +61,7 @@ impl Bits {
     }
 
     /// Sets or clears bit `i`.
-    pub fn assign(&mut self, i: u32, value: bool) {
+    pub(crate) fn assign(&mut self, i: u32, value: bool) {
         if value {
             self.set(i);
         } else {
@@ -70,7 +70,7 @@ impl Bits {
     }
 
     /// The bits that are set, from `start` upwards and then from 0 up to `start`.
-    pub fn iter_from(&self, start: u32) -> impl Iterator<Item = u32> + '_ {
+    pub(crate) fn iter_from(&self, start: u32) -> impl Iterator<Item = u32> + '_ {
         let (first, upper) = (start as usize / 64, u64::MAX << (start % 64));
         let others = (first + 1..self.words.len())
             .chain(0..first)
@@ -88,7 +88,7 @@ impl Bits {
     }
 
     /// How many words there are.
-    pub fn words(&self) -> usize {
+    pub(crate) fn words(&self) -> usize {
         self.words.len()
     }
 

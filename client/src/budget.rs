@@ -26,7 +26,7 @@ pub(crate) const MIN_WINDOW_BYTES: u64 = 2 * BLOCK_BYTES;
 pub(crate) const MAX_UPLOADS: usize = 256;
 
 /// The cores that this process may use.
-pub fn cores() -> usize {
+pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(2, |n| n.get())
 }
 

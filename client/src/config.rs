@@ -6,10 +6,10 @@ mod node;
 mod rdma;
 mod serving;
 
-pub use mooncake_runtime::logging::LogFormat;
+pub(crate) use mooncake_runtime::logging::LogFormat;
 pub use node::NodeConfig;
-pub use rdma::{RdmaArgs, TransportChoice};
-pub use serving::ServingArgs;
+pub(crate) use rdma::{RdmaArgs, TransportChoice};
+pub(crate) use serving::ServingArgs;
 
 use crate::{
     budget::{Limits, MAX_UPLOADS, MemoryBudget},

@@ -57,7 +57,7 @@ const MAX_LOOKS: usize = 4;
 /// Pushes whose body is being read. Each holds one block.
 const MAX_UPLOADS: usize = 16;
 /// Most blocking calls under way at once.
-pub const BLOCKING_CALLS: usize = MAX_OBJECT_READS + MAX_LOOKS;
+pub(crate) const BLOCKING_CALLS: usize = MAX_OBJECT_READS + MAX_LOOKS;
 /// Of an engine's report, and of the reason in it. All reports of a node must fit into one session frame.
 const MAX_REPORT_BYTES: usize = 16 << 10;
 const MAX_DETAIL_CHARS: usize = 600;
@@ -81,6 +81,8 @@ pub(crate) struct Http {
     /// Set when the process begins to stop.
     pub(crate) draining: Arc<AtomicBool>,
     pub(crate) limits: Arc<Limits>,
+    /// If this is set, the port serves HTTPS.
+    pub(crate) tls: Option<Tls>,
     pub(crate) policy: Policy,
     pub(crate) catalog: watch::Receiver<Arc<NodeCatalog>>,
     pub(crate) allow: Arc<AllowList>,
@@ -109,11 +111,11 @@ impl Default for Limits {
 }
 
 impl Http {
-    /// Serves until `stop`, with HTTPS if `tls` is set. Responses in progress then get [`DRAIN_TIMEOUT`] to finish.
-    pub(crate) async fn serve(self, listener: TcpListener, tls: Option<Tls>, stop: CancellationToken) {
+    /// Serves until `stop`. Responses in progress then get [`DRAIN_TIMEOUT`] to finish.
+    pub(crate) async fn serve(self, listener: TcpListener, stop: CancellationToken) {
         let server = mooncake_proto::http::serve_with(
             listener,
-            tls,
+            self.tls.clone(),
             self.router(),
             LIMITS,
             stop.clone().cancelled_owned(),
@@ -407,7 +409,7 @@ async fn show_metrics(State(http): State<Http>) -> Response {
             "Links of pins that the current masters do not maintain on this node",
             inherited.count() as _,
         ));
-        metrics::render_with(&sources, &gauges, names_models)
+        metrics::render(&sources, &gauges, names_models)
     })
     .await
     {

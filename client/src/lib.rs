@@ -1,5 +1,7 @@
 //! The node process of Mooncake distribution: sources, chunk store, swarm, transports, task executor.
 
+#![warn(unreachable_pub)]
+
 mod access_log;
 mod activity;
 mod awaited;
@@ -11,18 +13,18 @@ mod compat;
 pub mod config;
 mod downlink;
 mod engines;
-pub mod executor;
+mod executor;
 pub mod fuzzing;
-pub mod http;
+mod http;
 mod hub;
-pub mod memory;
-pub mod metrics;
+mod memory;
+mod metrics;
 pub mod node;
 mod pieces;
 mod policy;
 pub mod program;
 mod progress;
-pub mod rate;
+mod rate;
 mod resources;
 mod scrub;
 pub mod session;
@@ -30,6 +32,6 @@ mod signatures;
 pub mod source;
 pub mod store;
 pub mod swarm;
-pub mod task;
+mod task;
 mod transfers;
 pub mod transport;

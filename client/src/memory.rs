@@ -122,12 +122,6 @@ impl Pool {
         first
     }
 
-    /// Frees all idle buffers.
-    pub(crate) fn release(&self) {
-        let evicted = self.0.lock().evict(usize::MAX);
-        drop(evicted);
-    }
-
     /// Frees the buffers that nobody has used since the last call.
     pub(crate) fn trim(&self) {
         let mut idle = self.0.lock();

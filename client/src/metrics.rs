@@ -28,7 +28,7 @@ use tokio::sync::watch;
 
 /// Where the numbers come from.
 #[derive(Clone)]
-pub struct Sources {
+pub(crate) struct Sources {
     /// Holdings and space.
     pub store: Store,
     /// Tasks.
@@ -70,13 +70,9 @@ struct StateLabel {
     state: &'static str,
 }
 
-/// The OpenMetrics text. Blocking: it asks the disk for its free space.
-pub fn render(sources: &Sources) -> Result<String, fmt::Error> {
-    render_with(sources, &[], true)
-}
-
-/// [`render`] with further gauges, each as name, help and value. `names_models`: labels may have models' names.
-pub(crate) fn render_with(
+/// The OpenMetrics text, with further `gauges` as name, help and value. Labels name models only if `names_models` is set.
+/// Blocking: it asks the disk for its free space.
+pub(crate) fn render(
     sources: &Sources,
     gauges: &[(&str, &str, u64)],
     names_models: bool,
@@ -359,7 +355,7 @@ fn rdma(registry: &mut Registry, fabric: &Fabric) {
 }
 
 /// The name in JSON and labels.
-pub fn state_name(state: &ArtifactState) -> &'static str {
+pub(crate) fn state_name(state: &ArtifactState) -> &'static str {
     match state {
         ArtifactState::Partial => "partial",
         ArtifactState::Whole => "whole",

@@ -26,7 +26,7 @@ const UNIT_BYTES: u64 = 1024;
 const TURN_UNITS: u32 = 64;
 /// The least that may be given. Below it the largest block takes so long that whoever waits for it takes this node for
 /// stalled (`STALL_US` of the chooser).
-pub const LEAST: Limit = Limit(2 << 20);
+pub(crate) const LEAST: Limit = Limit(2 << 20);
 /// The most: faster than any node's network, and within the counters.
 const MOST: Limit = Limit(100 << 30);
 
@@ -36,7 +36,7 @@ pub struct Limit(pub u64);
 
 impl Limit {
     /// What may pass at once after a pause: the largest block, or a tenth of a second.
-    pub fn burst_bytes(self) -> u64 {
+    pub(crate) fn burst_bytes(self) -> u64 {
         u64::from(*BLOCK_SIZE_RANGE.end()).max(self.0 / 10)
     }
 }
@@ -129,7 +129,7 @@ impl Rate {
     }
 
     /// Whether there is a limit at all.
-    pub fn is_limited(&self) -> bool {
+    pub(crate) fn is_limited(&self) -> bool {
         self.bucket.is_some()
     }
 
@@ -145,7 +145,7 @@ impl Rate {
     }
 
     /// `bytes` pass before they are waited for.
-    pub fn debt(self: &Arc<Self>, bytes: u64) -> Debt {
+    pub(crate) fn debt(self: &Arc<Self>, bytes: u64) -> Debt {
         Debt {
             rate: self.clone(),
             units: bytes.div_ceil(UNIT_BYTES),
@@ -153,7 +153,7 @@ impl Rate {
     }
 
     /// Whether somebody left a debt, so that whoever waits next, if only for nothing, waits for that first.
-    pub fn is_owed(&self) -> bool {
+    pub(crate) fn is_owed(&self) -> bool {
         let owed = self.bucket.as_ref().map(|b| b.owed_units.load(Ordering::Relaxed));
         owed.is_some_and(|units| units > 0)
     }
@@ -178,14 +178,14 @@ impl Rate {
 /// What passes before it is waited for. Whatever has not been waited for when this is dropped is left to whoever waits next.
 #[derive(Debug)]
 #[must_use = "dropped, it is left to others"]
-pub struct Debt {
+pub(crate) struct Debt {
     rate: Arc<Rate>,
     units: u64,
 }
 
 impl Debt {
     /// Waits until it all may have passed.
-    pub async fn settle(mut self) {
+    pub(crate) async fn settle(mut self) {
         let rate = self.rate.clone();
         rate.wait_units(&mut self.units).await;
     }

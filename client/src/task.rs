@@ -9,12 +9,12 @@ use std::{
 use tokio_util::task::TaskTracker;
 
 /// How long the end of a transfer waits for disk operations that were already under way.
-pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Waits until nothing that `tracker` follows is under way, so that a transfer which has returned touches `artifact` no
 /// more. If that is not so `within` the time, the artifact's handle ends instead: whatever lands later is not taken for
 /// anything, and the next transfer begins with another handle, once it has landed.
-pub async fn quiet(tracker: &TaskTracker, artifact: &Artifact, within: Duration) {
+pub(crate) async fn quiet(tracker: &TaskTracker, artifact: &Artifact, within: Duration) {
     tracker.close();
     if tokio::time::timeout(within, tracker.wait()).await.is_err() {
         tracing::warn!(model = %artifact.model(), "disk operations of an ended transfer still go on: is the disk stuck?");
@@ -38,7 +38,7 @@ pub struct TaskFailure {
 
 impl TaskFailure {
     /// A failure that another attempt may cure.
-    pub fn retryable(code: &str, message: impl Into<String>) -> Self {
+    pub(crate) fn retryable(code: &str, message: impl Into<String>) -> Self {
         Self {
             code: code.to_owned(),
             message: message.into(),
@@ -47,7 +47,7 @@ impl TaskFailure {
     }
 
     /// A failure that stays until somebody changes something.
-    pub fn permanent(code: &str, message: impl Into<String>) -> Self {
+    pub(crate) fn permanent(code: &str, message: impl Into<String>) -> Self {
         Self {
             code: code.to_owned(),
             message: message.into(),
@@ -82,7 +82,7 @@ impl TaskFailure {
     }
 
     /// Whether this is [`TaskFailure::canceled`].
-    pub fn is_canceled(&self) -> bool {
+    pub(crate) fn is_canceled(&self) -> bool {
         self.code == CODE_CANCELED
     }
 }
@@ -119,7 +119,7 @@ impl From<SourceFailure> for TaskFailure {
 }
 
 /// [`TaskFailure::code`] of a canceled task.
-pub const CODE_CANCELED: &str = Code::Canceled.name();
+pub(crate) const CODE_CANCELED: &str = Code::Canceled.name();
 
 /// Runs what blocks away from the runtime's workers. A panic in it becomes a failure of the task.
 pub(crate) async fn blocking<T: Send + 'static>(
@@ -141,7 +141,7 @@ pub(crate) fn internal(what: &str) -> TaskFailure {
 
 /// What a task moved, for reports and metrics. Only counts up.
 #[derive(Debug, Default)]
-pub struct TransferCounters {
+pub(crate) struct TransferCounters {
     /// Payload bytes read from outside (source or peers), discarded ones included.
     pub fetched_bytes: AtomicU64,
     /// Of these, bytes read once more although they had been read before in this process and were taken: they were
@@ -159,47 +159,47 @@ pub struct TransferCounters {
 
 impl TransferCounters {
     /// Counts bytes that arrived.
-    pub fn add_fetched(&self, bytes: u64) {
+    pub(crate) fn add_fetched(&self, bytes: u64) {
         self.fetched_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts bytes that arrived once more.
-    pub fn add_refetched(&self, bytes: u64) {
+    pub(crate) fn add_refetched(&self, bytes: u64) {
         self.refetched_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts bytes that arrived and were not taken.
-    pub fn add_duplicate(&self, bytes: u64) {
+    pub(crate) fn add_duplicate(&self, bytes: u64) {
         self.duplicate_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts bytes that were hashed for a declared checksum.
-    pub fn add_checked(&self, bytes: u64) {
+    pub(crate) fn add_checked(&self, bytes: u64) {
         self.checked_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts bytes that arrived by RDMA; they are counted as fetched beside it.
-    pub fn add_rdma(&self, bytes: u64) {
+    pub(crate) fn add_rdma(&self, bytes: u64) {
         self.rdma_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Bytes that arrived by RDMA.
-    pub fn rdma(&self) -> u64 {
+    pub(crate) fn rdma(&self) -> u64 {
         self.rdma_bytes.load(Ordering::Relaxed)
     }
 
     /// Bytes that were hashed for declared checksums.
-    pub fn checked(&self) -> u64 {
+    pub(crate) fn checked(&self) -> u64 {
         self.checked_bytes.load(Ordering::Relaxed)
     }
 
     /// Bytes that arrived and were not taken.
-    pub fn duplicate(&self) -> u64 {
+    pub(crate) fn duplicate(&self) -> u64 {
         self.duplicate_bytes.load(Ordering::Relaxed)
     }
 
     /// (fetched, refetched).
-    pub fn load(&self) -> (u64, u64) {
+    pub(crate) fn load(&self) -> (u64, u64) {
         (
             self.fetched_bytes.load(Ordering::Relaxed),
             self.refetched_bytes.load(Ordering::Relaxed),

@@ -22,7 +22,7 @@ const DIGEST_BYTES: usize = 32;
 /// Both are a few hundred bytes per master.
 const MAX_INFO_BYTES: u32 = 1 << 20;
 /// The largest state that is read: the limit of the masters' own snapshots.
-pub const MAX_STATE_BYTES: u64 = 8 << 30;
+pub(crate) const MAX_STATE_BYTES: u64 = 8 << 30;
 /// What is read at once.
 const READ_BYTES: usize = 256 << 10;
 

@@ -14,7 +14,7 @@ use std::{
 use tokio::{net::TcpStream, sync::watch};
 
 /// Maximum concurrent look-ups. Each occupies a thread for as long as the name server hangs.
-pub const MAX_LOOKUPS: usize = 32;
+const MAX_LOOKUPS: usize = 32;
 /// Beyond this many names, the least recently used one is forgotten.
 const MAX_NAMES: usize = 8192;
 /// How long a caller waits for a look-up if there is an earlier result to use instead.

@@ -7,7 +7,7 @@ use utoipa::ToSchema;
 /// Longest node id, in bytes.
 pub const MAX_NODE_ID_BYTES: usize = 261;
 /// Longest job id, in bytes.
-pub const MAX_JOB_ID_BYTES: usize = 128;
+pub(crate) const MAX_JOB_ID_BYTES: usize = 128;
 /// Longest component of a [`ModelRef`], in bytes.
 pub const MAX_MODEL_COMPONENT_BYTES: usize = 256;
 

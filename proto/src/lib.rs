@@ -72,7 +72,5 @@ pub const MAX_PULLS: usize = 32;
 pub const LISTING_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1800);
 /// Failure code: a copy that was staged is damaged or absent.
 pub const COPY_LOST: &str = failure::Code::CopyLost.name();
-/// Failure code: the node has trusted keys, and none of them has signed the model as it is.
-pub const SIGNATURE_REFUSED: &str = failure::Code::SignatureRefused.name();
 /// The versions that a node offers its peers as the base of deltas.
 pub const MAX_BASES: usize = 4;

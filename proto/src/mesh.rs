@@ -26,15 +26,15 @@ use std::collections::{BTreeMap, BTreeSet};
 /// have far fewer neighbors than others, and so a smaller share of the uplinks.
 pub const EVERYBODY: usize = 64;
 /// Rings within a rack, for up to 24 neighbors. The simulator gains no speed beyond 16; the rest replace failed ones.
-pub const NEAR_RINGS: usize = 12;
+pub(crate) const NEAR_RINGS: usize = 12;
 /// Rings that join the racks of a zone.
-pub const FAR_RINGS: usize = 6;
+pub(crate) const FAR_RINGS: usize = 6;
 /// Rings that join the zones.
 const ZONE_RINGS: usize = 5;
 /// Gateways of each rack and zone. The imports need one link's rate, which leaves a margin for slow gateways.
 pub const GATEWAYS: usize = 8;
 /// The most receivers in a rack or zone whose seeds are gateways.
-pub const SEED_ALONE: usize = 3;
+pub(crate) const SEED_ALONE: usize = 3;
 /// The most neighbors of a member.
 pub const MAX_NEIGHBOURS: usize = 2 * (NEAR_RINGS + FAR_RINGS + ZONE_RINGS) + 2 * (GATEWAYS - 1 + SEEDS);
 /// Seeds of one rack or zone that its gateways know. There are two while one takes over from another.

@@ -9,7 +9,7 @@ use url::Url;
 use utoipa::ToSchema;
 
 /// Most bytes of all patterns and prefixes of one token.
-pub const MAX_SCOPE_BYTES: usize = 4096;
+pub(crate) const MAX_SCOPE_BYTES: usize = 4096;
 /// In a node's error, precedes the names of the models that fill its disk.
 pub const LAST_COPIES: &str = ". Delete or move last copies, such as ";
 /// In a node's error, precedes its `--allow-source` prefixes.

@@ -3,7 +3,7 @@
 use std::{borrow::Cow, error::Error};
 
 /// The most characters of a caller's input that a response, a warning or the log quotes.
-pub const MAX_ECHO_CHARS: usize = 200;
+pub(crate) const MAX_ECHO_CHARS: usize = 200;
 
 /// Uninformative messages, omitted from error chains.
 const UNINFORMATIVE: [&str; 2] = ["", "transport error"];

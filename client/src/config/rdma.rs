@@ -13,7 +13,7 @@ const MAX_MEMORY_BYTES: usize = 16 << 30;
 
 /// How blocks go between this node and others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub enum TransportChoice {
+pub(crate) enum TransportChoice {
     /// Use RDMA with peers that support it, otherwise TCP.
     Auto,
     /// Like auto, but fail to start if RDMA is unavailable.
@@ -25,7 +25,7 @@ pub enum TransportChoice {
 /// The flags of RDMA.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "RDMA")]
-pub struct RdmaArgs {
+pub(crate) struct RdmaArgs {
     /// Transport for blocks between nodes. If an RDMA device fails, transfers continue over TCP. TLS does not encrypt
     /// blocks sent by RDMA [default: tcp with TLS, otherwise auto]
     #[arg(long, value_name = "TRANSPORT", ignore_case = true)]
@@ -79,7 +79,7 @@ pub struct RdmaArgs {
 
 impl RdmaArgs {
     /// The RDMA settings, or `None` if only TCP is to be used.
-    pub fn config(&self) -> Option<Config> {
+    pub(crate) fn config(&self) -> Option<Config> {
         (self.transport != Some(TransportChoice::Tcp)).then(|| Config {
             devices: self.rdma_device.clone(),
             port: self.rdma_port,

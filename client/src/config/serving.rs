@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 
 /// How engines get at the staged models.
 #[derive(Clone, Debug, Default, clap::Args)]
-pub struct ServingArgs {
+pub(crate) struct ServingArgs {
     /// Never serve models or inventory without a token, even before the masters have sent the tokens
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = ArgAction::Set)]
     #[arg(default_value_t = false, default_missing_value = "true", value_parser = BoolishValueParser::new())]

@@ -8,7 +8,7 @@ use crate::store::Fence;
 
 /// The two kinds of task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TaskKind {
+pub(crate) enum TaskKind {
     /// Downloads from the source (the job's `MODEL_DOWNLOAD` task).
     Acquire,
     /// Replicates from peers (all of the job's copy tasks for one artifact).
@@ -17,7 +17,7 @@ pub enum TaskKind {
 
 impl TaskKind {
     /// For logs and metric labels.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Acquire => "acquire",
             Self::Replicate => "replicate",
@@ -27,7 +27,7 @@ impl TaskKind {
 
 /// The kind of an assignment, without its payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask {
+pub(crate) enum Ask {
     /// Run a task.
     Task(TaskKind),
     /// The task has a new list of peers.
@@ -42,7 +42,7 @@ pub enum Ask {
 
 /// The fields of an assignment that [`decide`] needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Head {
+pub(crate) struct Head {
     /// The artifact's generation.
     pub generation: u64,
     /// The attempt's fencing token.
@@ -53,7 +53,7 @@ pub struct Head {
 
 /// The state of an artifact's latest task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Phase {
+pub(crate) enum Phase {
     /// Transferring, or waiting for the seal.
     Running,
     /// Staged or failed: the outcome is kept for reports.
@@ -64,7 +64,7 @@ pub enum Phase {
 
 /// The artifact's latest task since the process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Current {
+pub(crate) struct Current {
     /// The artifact's generation.
     pub generation: u64,
     /// The attempt's fencing token.
@@ -77,7 +77,7 @@ pub struct Current {
 
 /// Why an assignment is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// A higher fencing token was accepted.
     StaleFence,
     /// The same fencing token, but an older generation of the artifact.
@@ -88,7 +88,7 @@ pub enum Refusal {
 
 /// The result of [`decide`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Action {
+pub(crate) enum Action {
     /// Nothing runs: start the task.
     Start,
     /// Stop the running task, wait for it, and start the new one, which reuses the verified blocks.
@@ -113,13 +113,13 @@ pub enum Action {
 
 impl Action {
     /// Whether the assignment's fencing token must be persisted before this action.
-    pub fn obeys(self) -> bool {
+    pub(crate) fn obeys(self) -> bool {
         matches!(self, Self::Start | Self::Replace | Self::Stop | Self::Remove)
     }
 }
 
 /// `accepted` is the highest fencing token that the caller knows this node to have accepted for the artifact.
-pub fn decide(current: Option<&Current>, accepted: Fence, head: &Head) -> Action {
+pub(crate) fn decide(current: Option<&Current>, accepted: Fence, head: &Head) -> Action {
     let floor = current.map_or(accepted, |c| accepted.max(c.fence));
     if head.fence < floor {
         return Action::Refuse(Refusal::StaleFence);

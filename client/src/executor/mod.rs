@@ -26,13 +26,11 @@ mod tests;
 mod transfer;
 mod worker;
 
-pub use decide::{Action, Ask, Current, Head, Phase, Refusal, TaskKind, decide};
-pub(crate) use order::Assignment;
-pub use order::{AcquireOrder, Layout, OrderError, Payload, Redacted, ReplicateOrder};
-pub(crate) use reports::wire_failure;
-pub use reports::{Cursor, Live, MAX_BAD_SOURCES, MAX_OUTCOMES, Moved, Outcome, Reports, Totals};
-pub use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, publish_failure, store_failure};
-pub use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
+pub(crate) use decide::TaskKind;
+pub(crate) use order::{Assignment, OrderError, Payload, Redacted};
+pub(crate) use reports::{Cursor, Outcome, Reports, Totals, wire_failure};
+pub(crate) use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, store_failure};
+pub(crate) use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 
 use crate::{catalog::Publisher, rate::Rate, signatures, store::Store};
 use mooncake_proto::ids::ModelRef;
@@ -45,7 +43,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use worker::{Inbox, Worker};
 
 /// The executor's maximum number of concurrent blocking calls.
-pub const BLOCKING_CALLS: usize = MAX_BEGINS
+pub(crate) const BLOCKING_CALLS: usize = MAX_BEGINS
     + MAX_REHASHES
     + MAX_PUBLISHES
     + MAX_FENCE_SYNCS
@@ -74,7 +72,7 @@ struct Workers {
 
 /// A handle to the executor, cheap to clone.
 #[derive(Clone)]
-pub struct Executor {
+pub(crate) struct Executor {
     shared: Arc<Shared>,
     /// Locked across lookup and push, so that no assignment goes to a worker that is being dropped.
     workers: Arc<Mutex<Workers>>,
@@ -174,12 +172,12 @@ impl Executor {
     }
 
     /// The progress and outcomes of tasks.
-    pub fn reports(&self) -> &Arc<Reports> {
+    pub(crate) fn reports(&self) -> &Arc<Reports> {
         &self.shared.reports
     }
 
     /// Whether a task for the model is running or waiting, so that its staging must not expire.
-    pub fn wants(&self, model: &ModelRef) -> bool {
+    pub(crate) fn wants(&self, model: &ModelRef) -> bool {
         matches!(
             self.shared.reports.outcome(model),
             Some(Outcome::Running | Outcome::Acquired(_))
@@ -192,7 +190,7 @@ impl Executor {
     }
 
     /// Stops every task and waits until none touches the store. Verified blocks are kept.
-    pub async fn shutdown(&self) {
+    pub(crate) async fn shutdown(&self) {
         self.stop.cancel();
         self.tasks.close();
         self.tasks.wait().await;

@@ -37,7 +37,7 @@ pub(crate) struct Assignment {
 
 /// The payload of an assignment.
 #[derive(Clone, Debug)]
-pub enum Payload {
+pub(crate) enum Payload {
     /// Download from the source, and publish once the seal is committed.
     Acquire(AcquireOrder),
     /// Replicate from peers, and publish once the seal is committed.
@@ -54,7 +54,7 @@ pub enum Payload {
 
 /// An artifact's files and their division into blocks. The task decodes the manifest, since that can take long.
 #[derive(Clone, Debug)]
-pub struct Layout {
+pub(crate) struct Layout {
     /// [`mooncake_proto::manifest::Manifest::encode`].
     pub manifest: Bytes,
     /// The block size in bytes.
@@ -65,7 +65,7 @@ pub struct Layout {
 
 /// See [`Payload::Acquire`].
 #[derive(Clone, Debug)]
-pub struct AcquireOrder {
+pub(crate) struct AcquireOrder {
     /// The artifact's files and blocks.
     pub layout: Layout,
     /// [`mooncake_proto::manifest::Sources::encode`]: may hold signed URLs, never shown.
@@ -78,7 +78,7 @@ pub struct AcquireOrder {
 
 /// See [`Payload::Replicate`].
 #[derive(Clone, Debug)]
-pub struct ReplicateOrder {
+pub(crate) struct ReplicateOrder {
     /// The artifact's files and blocks.
     pub layout: Layout,
     /// The nodes that have, or will have, blocks.
@@ -89,7 +89,7 @@ pub struct ReplicateOrder {
 
 /// Bytes that `Debug` does not show.
 #[derive(Clone)]
-pub struct Redacted(pub Bytes);
+pub(crate) struct Redacted(pub Bytes);
 
 impl std::fmt::Debug for Redacted {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -99,7 +99,7 @@ impl std::fmt::Debug for Redacted {
 
 /// Why an assignment cannot be decoded.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum OrderError {
+pub(crate) enum OrderError {
     /// The master did not send a blob before the assignment, or the blob is no longer cached.
     #[error("it names a blob that was not sent before it")]
     MissingBlob,

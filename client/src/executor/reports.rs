@@ -32,16 +32,16 @@ use tokio::sync::watch;
 
 /// The limit on kept outcomes, and on revoked attempts, of about 1 KiB each. A node is not expected to finish more
 /// tasks during one outage of the masters.
-pub const MAX_OUTCOMES: usize = 4096;
+pub(crate) const MAX_OUTCOMES: usize = 4096;
 /// The limit on unsent refusals. Each responds to one assignment, so only a faulty master causes more. The newest are
 /// kept.
 const MAX_REFUSALS: usize = 256;
 /// The limit on failed peers in one report, so that peers sending corrupt blocks cannot fill the frame.
-pub const MAX_BAD_SOURCES: usize = 64;
+pub(crate) const MAX_BAD_SOURCES: usize = 64;
 
 /// The state that a running task shares with its transfer and its reports.
 #[derive(Debug, Default)]
-pub struct Live {
+pub(crate) struct Live {
     /// Set once the store has created or resumed the artifact.
     pub artifact: OnceLock<Arc<Artifact>>,
     /// The byte counts of this attempt.
@@ -89,7 +89,7 @@ impl Live {
     }
 
     /// Records a peer that the transfer gave up on.
-    pub fn bad_source(&self, source: String, reason: String) {
+    pub(crate) fn bad_source(&self, source: String, reason: String) {
         let mut bad = self.bad_sources.lock();
         bad.retain(|b| b.source != source);
         if bad.len() == MAX_BAD_SOURCES {
@@ -101,7 +101,7 @@ impl Live {
 
 /// The state of a task.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// In progress.
     Running,
     /// Downloaded and verified, and waiting for the seal to be committed.
@@ -114,7 +114,7 @@ pub enum Outcome {
 
 impl Outcome {
     /// For logs and metric labels.
-    pub fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Running => "running",
             Self::Acquired(_) => "acquired",
@@ -296,7 +296,7 @@ impl Inner {
 
 /// Transferred payload bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Moved {
+pub(crate) struct Moved {
     /// From sources and peers.
     pub fetched_bytes: u64,
     /// The part of `fetched_bytes` that was fetched again.
@@ -316,7 +316,7 @@ impl Moved {
 
 /// Counts since the start of the process, for metrics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Totals {
+pub(crate) struct Totals {
     /// The bytes of all tasks.
     pub moved: Moved,
     /// Changes of outcome by kind and name.
@@ -327,7 +327,7 @@ pub struct Totals {
 
 /// All reports of this node. Shared by the executor, which writes, and the session, which sends.
 #[derive(Debug)]
-pub struct Reports {
+pub(crate) struct Reports {
     /// Held briefly. An artifact's locks may be taken while holding it, never the other way round.
     inner: Mutex<Inner>,
     /// Incremented when an outcome changes, so that the session sends it immediately.
@@ -345,7 +345,7 @@ impl Default for Reports {
 
 /// What one session has sent. For a new cursor, every report is due.
 #[derive(Debug, Default)]
-pub struct Cursor {
+pub(crate) struct Cursor {
     version: u64,
     sent: HashMap<ModelRef, pb::TaskReport>,
 }
@@ -418,7 +418,7 @@ impl Reports {
     }
 
     /// Makes the artifact's report due again.
-    pub fn repeat(&self, model: &ModelRef) {
+    pub(crate) fn repeat(&self, model: &ModelRef) {
         let mut inner = self.inner.lock();
         inner.version += 1;
         let version = inner.version;
@@ -429,7 +429,7 @@ impl Reports {
     }
 
     /// Drops the artifact's report, and remembers the revoked attempt if there was one.
-    pub fn forget(&self, model: &ModelRef, revoked: Option<Current>) {
+    pub(crate) fn forget(&self, model: &ModelRef, revoked: Option<Current>) {
         let mut inner = self.inner.lock();
         if let Some(old) = inner.entries.remove(model) {
             inner.ended -= usize::from(old.outcome.is_final());
@@ -448,7 +448,7 @@ impl Reports {
     }
 
     /// The artifact's latest task, if it has ended or was revoked.
-    pub fn settled(&self, model: &ModelRef) -> Option<Current> {
+    pub(crate) fn settled(&self, model: &ModelRef) -> Option<Current> {
         let inner = self.inner.lock();
         let ended = inner.entries.get(model).filter(|e| e.outcome.is_final());
         let ended = ended.map(|e| Current {
@@ -461,7 +461,7 @@ impl Reports {
     }
 
     /// Reports a refused assignment. It is sent once, to the current master.
-    pub fn refuse(
+    pub(crate) fn refuse(
         &self,
         model: &ModelRef,
         generation: u64,
@@ -492,12 +492,12 @@ impl Reports {
     }
 
     /// Fires when an outcome changed.
-    pub fn changed(&self) -> watch::Receiver<u64> {
+    pub(crate) fn changed(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
     /// The outcome of an artifact's task.
-    pub fn outcome(&self, model: &ModelRef) -> Option<Outcome> {
+    pub(crate) fn outcome(&self, model: &ModelRef) -> Option<Outcome> {
         self.inner.lock().entries.get(model).map(|e| e.outcome.clone())
     }
 
@@ -519,7 +519,7 @@ impl Reports {
     }
 
     /// For metrics.
-    pub fn totals(&self) -> Totals {
+    pub(crate) fn totals(&self) -> Totals {
         let inner = self.inner.lock();
         let mut totals = Totals {
             moved: inner.past_bytes,

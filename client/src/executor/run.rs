@@ -42,12 +42,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Tasks that prepare their staging concurrently. Each blocks a thread, and more would not make the disk faster.
-pub const MAX_BEGINS: usize = 4;
+pub(crate) const MAX_BEGINS: usize = 4;
 /// Concurrent steps of rehashing blocks from before a restart, limited for the same reason as [`MAX_BEGINS`]. Tasks
 /// queue for each step, so that all show progress and a short rehash does not wait for a long one.
-pub const MAX_REHASHES: usize = 4;
+pub(crate) const MAX_REHASHES: usize = 4;
 /// Concurrent commits. Those of repairs can take hours, and must leave slots for the others.
-pub const MAX_PUBLISHES: usize = 16;
+pub(crate) const MAX_PUBLISHES: usize = 16;
 /// Fencing tokens that are persisted concurrently. Each waits for a sync of the same file.
 pub(super) const MAX_FENCE_SYNCS: usize = 4;
 /// Concurrent removals of staging directories.
@@ -694,7 +694,7 @@ pub(super) fn undecodable(what: &str) -> TaskFailure {
 }
 
 /// Converts a store error to a task failure.
-pub fn store_failure(error: &StoreError) -> TaskFailure {
+pub(crate) fn store_failure(error: &StoreError) -> TaskFailure {
     TaskFailure {
         code: error.code().to_owned(),
         message: error.to_string(),
@@ -703,7 +703,7 @@ pub fn store_failure(error: &StoreError) -> TaskFailure {
 }
 
 /// Converts a publishing error to a task failure.
-pub fn publish_failure(error: &PublishError) -> TaskFailure {
+pub(crate) fn publish_failure(error: &PublishError) -> TaskFailure {
     match error {
         PublishError::Store(e) => store_failure(e),
         PublishError::NotWhole { .. } => TaskFailure::retryable(

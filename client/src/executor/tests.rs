@@ -1,6 +1,9 @@
 //! Tests the executor with a real store and a fake transfer.
 
-use super::*;
+use super::{
+    order::{AcquireOrder, Layout, ReplicateOrder},
+    *,
+};
 use crate::{
     store::{ArtifactState, Fence, NewArtifact, StoreConfig},
     task::TaskFailure,

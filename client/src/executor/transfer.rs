@@ -16,10 +16,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// A boxed future, so that the trait can be used as an object.
-pub type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
+pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A download of all missing blocks from the source.
-pub struct AcquireJob {
+pub(crate) struct AcquireJob {
     /// The artifact to write to.
     pub artifact: Arc<Artifact>,
     /// One source for each file, in the manifest's order.
@@ -31,7 +31,7 @@ pub struct AcquireJob {
 }
 
 /// A replication of all missing blocks from peers.
-pub struct FetchJob {
+pub(crate) struct FetchJob {
     /// The artifact to write to.
     pub artifact: Arc<Artifact>,
     /// The nodes that may have blocks. The leader updates the list during the transfer.
@@ -43,7 +43,7 @@ pub struct FetchJob {
 }
 
 /// Fills an artifact. Transfers end soon after `cancel`, and do not touch the artifact after they return.
-pub trait Transfer: Send + Sync + 'static {
+pub(crate) trait Transfer: Send + Sync + 'static {
     /// Returns the copy's seal once it has every block and has verified every declared checksum.
     fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>>;
     /// Succeeds once the copy has every block and, if the seal is known, reproduces it.

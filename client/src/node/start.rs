@@ -349,6 +349,7 @@ impl Startup {
             metrics,
             draining: draining.clone(),
             limits: Arc::default(),
+            tls: self.config.tls().cloned(),
             policy: leader.policy,
             catalog: publisher.catalog(),
             allow: Arc::new(self.config.allow.clone()),
@@ -358,7 +359,7 @@ impl Startup {
             push_secret: leader.push_secret,
             inboxes: self.sources.inboxes.clone(),
         };
-        let server = http.serve(listener, self.config.tls().cloned(), self.tasks.stop.clone());
+        let server = http.serve(listener, self.tasks.stop.clone());
         self.tasks.spawn_draining("HTTP port", server);
         draining
     }

@@ -11,7 +11,7 @@ use std::collections::HashMap;
 /// Most bytes kept, whole and partial blobs together: one largest manifest with its sources (they come from one
 /// request body of at most 64 MiB), and many of the usual size. A blob that went is sent again in the next
 /// session.
-pub const MAX_BLOBS_BYTES: usize = 96 << 20;
+pub(crate) const MAX_BLOBS_BYTES: usize = 96 << 20;
 /// Most parts of one blob: a manifest comes from a request body of at most 64 MiB and parts are about half a
 /// frame.
 const MAX_PARTS: u32 = 4096;
@@ -34,7 +34,7 @@ struct Arriving {
 
 /// Why a part is not taken: the master is at fault, the session starts anew.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum BlobError {
+pub(crate) enum BlobError {
     /// The digest is not 32 bytes, or the numbers make no sense.
     #[error("a blob part is malformed: {0}")]
     Malformed(&'static str),
@@ -48,7 +48,7 @@ pub enum BlobError {
 
 /// The blobs of one node.
 #[derive(Default)]
-pub struct Blobs {
+pub(crate) struct Blobs {
     whole: HashMap<Digest, Whole>,
     arriving: HashMap<Digest, Arriving>,
     clock: u64,
@@ -57,14 +57,14 @@ pub struct Blobs {
 
 impl Blobs {
     /// A new session: what was arriving starts anew.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         for (_, gone) in self.arriving.drain() {
             self.total_bytes -= gone.bytes.len();
         }
     }
 
     /// Takes the next part of a blob; parts come in order.
-    pub fn add(&mut self, part: BlobPart) -> Result<(), BlobError> {
+    pub(crate) fn add(&mut self, part: BlobPart) -> Result<(), BlobError> {
         let digest = Digest::try_from(part.digest.as_ref())
             .map_err(|_| BlobError::Malformed("its digest is not 32 bytes"))?;
         if part.count == 0 || part.count > MAX_PARTS || part.index >= part.count {
@@ -122,13 +122,13 @@ impl Blobs {
     }
 
     /// The blob of this digest.
-    pub fn get(&self, digest: &[u8]) -> Option<Bytes> {
+    pub(crate) fn get(&self, digest: &[u8]) -> Option<Bytes> {
         let digest = Digest::try_from(digest).ok()?;
         self.whole.get(&digest).map(|w| w.bytes.clone())
     }
 
     /// An order named it: it was useful just now.
-    pub fn touch(&mut self, digest: &[u8]) {
+    pub(crate) fn touch(&mut self, digest: &[u8]) {
         self.clock += 1;
         if let Ok(digest) = Digest::try_from(digest)
             && let Some(whole) = self.whole.get_mut(&digest)

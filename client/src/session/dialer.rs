@@ -108,7 +108,7 @@ impl Dialer {
     }
 
     /// All addresses: as configured, then as learned.
-    pub fn addresses(&self) -> Vec<String> {
+    pub(crate) fn addresses(&self) -> Vec<String> {
         let learned = self.learned.iter().filter(|a| !self.configured.contains(a));
         self.configured.iter().chain(learned).cloned().collect()
     }
@@ -203,7 +203,7 @@ impl Dialer {
     }
 
     /// Records a session's duration, however it ended.
-    pub fn lasted(&mut self, lasted: Duration) {
+    pub(crate) fn lasted(&mut self, lasted: Duration) {
         if lasted >= LEAST_SESSION {
             self.short_sessions = 0;
             return;

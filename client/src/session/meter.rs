@@ -16,7 +16,7 @@ const MAX_WAITING: usize = 64;
 
 /// Of all sessions of this process; clones share their numbers.
 #[derive(Clone, Debug)]
-pub struct RoundTrips {
+pub(crate) struct RoundTrips {
     seconds: Histogram,
     /// Sequence and when it was sent. For a moment at a time, by the session's own thread only.
     waiting: Arc<Mutex<VecDeque<(u64, Instant)>>>,
@@ -33,7 +33,7 @@ impl Default for RoundTrips {
 
 impl RoundTrips {
     /// For `/metrics`.
-    pub fn seconds(&self) -> Histogram {
+    pub(crate) fn seconds(&self) -> Histogram {
         self.seconds.clone()
     }
 

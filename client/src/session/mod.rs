@@ -23,10 +23,9 @@ mod pump;
 mod requests;
 mod standby;
 
-pub use blobs::MAX_BLOBS_BYTES;
 pub use masters::Masters;
-pub use meter::RoundTrips;
-pub use pump::{Facts, PROGRESS_INTERVAL, wire_holding};
+pub(crate) use meter::RoundTrips;
+pub(crate) use pump::Facts;
 
 use crate::{engines::Engines, executor::Executor, policy::Policy};
 use blobs::Blobs;
@@ -50,7 +49,7 @@ const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The session's settings.
-pub struct SessionConfig {
+pub(crate) struct SessionConfig {
     /// Not empty; each `host:port`.
     pub masters: Vec<String>,
     /// Handshake settings.
@@ -103,7 +102,7 @@ pub enum Status {
 }
 
 /// The running session.
-pub struct Session {
+pub(crate) struct Session {
     status: watch::Receiver<Status>,
     round_trips: RoundTrips,
     stop: CancellationToken,
@@ -159,22 +158,22 @@ impl Session {
     }
 
     /// Heartbeat round-trip times.
-    pub fn round_trips(&self) -> RoundTrips {
+    pub(crate) fn round_trips(&self) -> RoundTrips {
         self.round_trips.clone()
     }
 
     /// Watches the session's state.
-    pub fn status(&self) -> watch::Receiver<Status> {
+    pub(crate) fn status(&self) -> watch::Receiver<Status> {
         self.status.clone()
     }
 
     /// Waits until the thread exits, after [`Session::stop`] or because of a bug.
-    pub async fn ended(&mut self) {
+    pub(crate) async fn ended(&mut self) {
         let _ = (&mut self.ended).await;
     }
 
     /// Says goodbye and waits for the thread to end.
-    pub async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.stop.cancel();
         self.ended().await;
     }

@@ -22,7 +22,7 @@ use tokio::{
 /// Most bytes of holdings or reports in one frame: well below [`mooncake_proto::MAX_SESSION_FRAME_BYTES`].
 const BATCH_BYTES: usize = 256 << 10;
 /// How often progress is reported while it changes.
-pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The least time between two versions of a list. A trainer may be waiting for that of the engines.
 const LIST_INTERVAL: Duration = Duration::from_millis(50);
 /// Changes of holdings within this time are sent together: computing an inventory costs a hash per artifact.
@@ -30,7 +30,7 @@ const HOLDINGS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the pump reads.
 #[derive(Clone)]
-pub struct Facts {
+pub(crate) struct Facts {
     /// Holdings.
     pub store: Store,
     /// Reports.
@@ -40,7 +40,11 @@ pub struct Facts {
 }
 
 /// Sends until the session ends (`out` closes). A frame from `responses` follows the inventory changes before it.
-pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::Sender<pb::NodeFrame>) {
+pub(crate) async fn pump(
+    facts: Facts,
+    mut responses: mpsc::Receiver<Body>,
+    out: mpsc::Sender<pb::NodeFrame>,
+) {
     let mut holdings_changed = facts.store.changed();
     let mut reports_changed = facts.reports.changed();
     let mut said = BTreeMap::new();
@@ -249,7 +253,7 @@ fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<pb::Holding>)
 }
 
 /// The wire form of one line of the inventory.
-pub fn wire_holding(h: Holding) -> pb::Holding {
+pub(crate) fn wire_holding(h: Holding) -> pb::Holding {
     let (state, local_path) = match h.state {
         ArtifactState::Partial => (pb::HoldingState::Partial, String::new()),
         ArtifactState::Whole => (pb::HoldingState::Whole, String::new()),

@@ -24,7 +24,7 @@ use std::{
 use url::Url;
 
 /// The flag that fills the list; every refusal names it.
-pub const ALLOW_FLAG: &str = "--allow-source";
+pub(crate) const ALLOW_FLAG: &str = "--allow-source";
 
 /// The prefixes below which sources may be read, with their keys and credentials. Empty by default.
 #[derive(Clone, Debug, Default)]
@@ -66,7 +66,7 @@ impl fmt::Display for Location {
 }
 
 /// A URL for messages and logs: without user info, and with `?…` for its query and fragment.
-pub fn redact(url: &Url) -> String {
+pub(crate) fn redact(url: &Url) -> String {
     let mut shown = url.clone();
     // These fail only for URLs that cannot have them.
     let _ = shown.set_username("");
@@ -221,7 +221,7 @@ impl AllowList {
     }
 
     /// Whether `url` may be read.
-    pub fn allows_url(&self, url: &Url) -> bool {
+    pub(crate) fn allows_url(&self, url: &Url) -> bool {
         let source = Source::from_url(url).ok().and_then(|source| Prefix::of(&source));
         source.is_some_and(|source| {
             let mut entries = self.entries.iter();
@@ -232,7 +232,7 @@ impl AllowList {
     /// Whether `resolved`, which is `written` with every symbolic link resolved, may be read. An allowed
     /// directory may itself be behind a link, so this can touch the disk. It tries the directories in `written` first, so
     /// that an allowed share that hangs does not block sources elsewhere.
-    pub fn allows_resolved(&self, written: &Path, resolved: &Path) -> bool {
+    pub(crate) fn allows_resolved(&self, written: &Path, resolved: &Path) -> bool {
         let leads_there =
             |folder: &PathBuf| folder.canonicalize().is_ok_and(|real| resolved.starts_with(real));
         // A folder that is part of a resolved path holds no link itself.
@@ -246,7 +246,7 @@ impl AllowList {
 
     /// Whether `path` as written is inside an allowed directory as written. Only this can be checked for a path that
     /// does not exist.
-    pub fn allows_as_written(&self, path: &Path) -> bool {
+    pub(crate) fn allows_as_written(&self, path: &Path) -> bool {
         let plain = !path.components().any(|c| matches!(c, Component::ParentDir));
         plain && self.folders().any(|folder| path.starts_with(folder))
     }

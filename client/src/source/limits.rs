@@ -25,36 +25,36 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Shared block buffers: enough for every connection to fill one block while its previous one is hashed and written.
 /// The limit counts buffers instead of bytes, so that many small models use no more than one large model.
-pub const MAX_BUFFERS: usize = crate::budget::SOURCE_BUFFERS;
+pub(crate) const MAX_BUFFERS: usize = crate::budget::SOURCE_BUFFERS;
 /// Maximum shared buffers that local sources may hold. A read from a hung network share keeps its buffer until the
 /// kernel times out, and HTTP downloads must continue in the meantime.
-pub const MAX_LOCAL_BUFFERS: usize = 12;
+pub(crate) const MAX_LOCAL_BUFFERS: usize = 12;
 /// Maximum buffers that one artifact may hold for local sources. Four blocks keep a disk busy, and one hung share
 /// leaves buffers for the others.
-pub const MAX_LOCAL_BUFFERS_PER_TASK: usize = 4;
+pub(crate) const MAX_LOCAL_BUFFERS_PER_TASK: usize = 4;
 /// Maximum concurrent calls to local sources (stat, open, read). Each occupies a thread for as long as a network share
 /// hangs.
-pub const SOURCE_CALLS: usize = 16;
+pub(crate) const SOURCE_CALLS: usize = 16;
 /// Maximum concurrent calls to local sources for one artifact, including those of attempts that have ended. Hung shares
 /// of three models still leave capacity for others.
-pub const SOURCE_CALLS_PER_TASK: usize = 4;
+pub(crate) const SOURCE_CALLS_PER_TASK: usize = 4;
 /// Maximum concurrent operations on staging (hashing, syncing, forgetting). Separate from [`SOURCE_CALLS`], so that a
 /// hung source does not block work on data that has already arrived.
-pub const DISK_STEPS: usize = 8;
+pub(crate) const DISK_STEPS: usize = 8;
 /// Concurrent writes of the blocks of one local file.
-pub const WRITES: usize = 8;
+pub(crate) const WRITES: usize = 8;
 /// Concurrent HTTP requests reserved for each download, so that a slow source cannot starve the others.
 pub(super) const OWN_CONNECTIONS: usize = 1;
 /// Further HTTP requests that use the shared buffers.
 pub(super) const SHARED_CONNECTIONS: usize = 5;
 /// Maximum concurrent HTTP requests that use the shared buffers.
-pub const CONNECTIONS: usize = MAX_ACQUISITIONS * OWN_CONNECTIONS + SHARED_CONNECTIONS;
+pub(crate) const CONNECTIONS: usize = MAX_ACQUISITIONS * OWN_CONNECTIONS + SHARED_CONNECTIONS;
 const _: () = assert!(
     CONNECTIONS < MAX_BUFFERS,
     "there is room even if every connection stalls with a block half filled"
 );
 /// The default of `--source-connections`.
-pub const DEFAULT_MAX_CONNECTIONS: usize = 128;
+pub(crate) const DEFAULT_MAX_CONNECTIONS: usize = 128;
 /// Maximum pages in one listing. A page usually has 1,000 entries.
 pub(super) const MAX_PAGES: usize = 10_000;
 /// Largest page of a listing.
@@ -64,26 +64,26 @@ pub(super) const LOCAL_LISTINGS: usize = 4;
 /// Smallest request into which a file is split.
 pub(super) const MIN_PART_BYTES: u64 = 2 << 20;
 /// Files of one model that are read concurrently at first: many small files cost one round trip each.
-pub const FILES_AT_ONCE: usize = 8;
+pub(crate) const FILES_AT_ONCE: usize = 8;
 /// The default of [`SourceConfig::floor_bytes`].
 pub(super) const FLOOR_BYTES: u64 = 64 << 10;
 /// Maximum files whose SHA-256 is computed concurrently. Each keeps one core busy.
-pub const HASHERS: usize = 4;
+pub(crate) const HASHERS: usize = 4;
 /// Maximum bytes hashed between two checks for cancellation.
-pub const HASH_STEP_BYTES: u64 = 16 << 20;
+pub(crate) const HASH_STEP_BYTES: u64 = 16 << 20;
 /// Size of one read for hashing. It fits a core's cache, and the system call is cheap compared with the hash.
-pub const HASH_PIECE_BYTES: usize = 64 << 10;
+pub(crate) const HASH_PIECE_BYTES: usize = 64 << 10;
 /// Maximum bytes per request. Large enough that a model needs few requests, and small enough that a file arrives
 /// roughly in order, so that the file hasher keeps up.
-pub const PART_BYTES: u64 = 32 << 20;
+pub(crate) const PART_BYTES: u64 = 32 << 20;
 /// Maximum redirects followed for one request.
-pub const MAX_REDIRECTS: usize = 10;
+pub(crate) const MAX_REDIRECTS: usize = 10;
 /// Maximum restarts from the beginning without progress, for a source that does not support range requests.
-pub const RESTARTS_WITHOUT_PROGRESS: u32 = 3;
+pub(crate) const RESTARTS_WITHOUT_PROGRESS: u32 = 3;
 
 /// Timeouts and retries. The defaults are for production, and tests shorten them.
 #[derive(Clone, Debug)]
-pub struct SourceConfig {
+pub(crate) struct SourceConfig {
     /// Timeout for establishing a TCP connection, including TLS.
     pub connect_timeout: Duration,
     /// How long a connection or file may deliver no bytes.

@@ -39,10 +39,10 @@ mod connections;
 mod context;
 mod credentials;
 mod hash;
-pub mod http;
+pub(crate) mod http;
 mod hub;
 mod inline;
-pub mod limits;
+pub(crate) mod limits;
 mod listing;
 mod local;
 mod oci;
@@ -55,8 +55,8 @@ mod tests;
 mod times;
 mod trust;
 
-pub use allow::{AllowList, Location, redact};
-pub use limits::SourceConfig;
+pub(crate) use allow::{AllowList, Location, redact};
+pub(crate) use limits::SourceConfig;
 pub(crate) use {
     bucket::bucket_location,
     limits::Shared,
@@ -82,11 +82,11 @@ use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// An upper bound on concurrent blocking calls. It includes one spare call per HTTP connection.
-pub const BLOCKING_CALLS: usize =
+pub(crate) const BLOCKING_CALLS: usize =
     limits::SOURCE_CALLS + limits::DISK_STEPS + limits::WRITES + limits::CONNECTIONS + limits::LOCAL_LISTINGS;
 
 /// The inputs of one download.
-pub struct AcquireTask {
+pub(crate) struct AcquireTask {
     /// The staging that receives the bytes.
     pub artifact: Arc<Artifact>,
     /// Parallel to the manifest's files.

@@ -26,7 +26,7 @@ enum Authority {
 
 /// What an announcement means for the chooser.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Change {
+pub(crate) struct Change {
     /// These peers can now be asked for the block.
     pub usable: Vec<PeerIndex>,
     /// These peers can no longer be asked for it.
@@ -35,7 +35,7 @@ pub struct Change {
 
 /// The digests expected by one fetch.
 #[derive(Debug)]
-pub struct AnnouncedDigests {
+pub(crate) struct AnnouncedDigests {
     digests: Vec<Digest>,
     authorities: Vec<Authority>,
     /// For each peer, the blocks for which it announced the expected digest.
@@ -47,7 +47,7 @@ pub struct AnnouncedDigests {
 
 impl AnnouncedDigests {
     /// Starts without a digest for any of the `blocks`.
-    pub fn new(blocks: u32) -> Self {
+    pub(crate) fn new(blocks: u32) -> Self {
         Self {
             digests: vec![Digest::new([0; 32]); blocks as usize],
             authorities: vec![Authority::None; blocks as usize],
@@ -58,17 +58,17 @@ impl AnnouncedDigests {
     }
 
     /// Whether a list that reproduces the seal is known.
-    pub fn proven(&self) -> bool {
+    pub(crate) fn proven(&self) -> bool {
         self.proven
     }
 
     /// The digest to check block `block` against.
-    pub fn expected(&self, block: u32) -> Option<Digest> {
+    pub(crate) fn expected(&self, block: u32) -> Option<Digest> {
         (self.authorities[block as usize] != Authority::None).then(|| self.digests[block as usize])
     }
 
     /// Records that `peer` has `block` with `digest`.
-    pub fn announce(&mut self, peer: PeerIndex, seed: bool, block: u32, digest: Digest) -> Change {
+    pub(crate) fn announce(&mut self, peer: PeerIndex, seed: bool, block: u32, digest: Digest) -> Change {
         let at = block as usize;
         let blocks = self.authorities.len() as u32;
         let agree = self
@@ -124,7 +124,7 @@ impl AnnouncedDigests {
 
     /// Changes whether `peer` is a seed, and so the authority of the expected digests that it announced. Its
     /// conflicting announcements take effect only if it repeats them.
-    pub fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
+    pub(crate) fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
         let (before, after) = match seed {
             true => (Authority::Peer(peer), Authority::Seed(peer)),
             false => (Authority::Seed(peer), Authority::Peer(peer)),
@@ -136,7 +136,7 @@ impl AnnouncedDigests {
     }
 
     /// Records that `peer` no longer has `block`.
-    pub fn retract(&mut self, peer: PeerIndex, block: u32) -> Change {
+    pub(crate) fn retract(&mut self, peer: PeerIndex, block: u32) -> Change {
         if let Some(bits) = self.agree.get_mut(&peer) {
             bits.clear(block);
         }
@@ -148,7 +148,7 @@ impl AnnouncedDigests {
 
     /// Withdraws all announcements of `peer`. If it `is_corrupt`, digests that only it announced are forgotten. Returns
     /// the changes for other peers.
-    pub fn leave(&mut self, peer: PeerIndex, is_corrupt: bool) -> Vec<(u32, Change)> {
+    pub(crate) fn leave(&mut self, peer: PeerIndex, is_corrupt: bool) -> Vec<(u32, Change)> {
         self.agree.remove(&peer);
         self.differ.remove(&peer);
         let otherwise = if is_corrupt {
@@ -194,7 +194,7 @@ impl AnnouncedDigests {
 
     /// Adopts the list that reproduces the seal's root. Returns the changes for blocks whose digest was unknown or
     /// different.
-    pub fn prove(&mut self, list: &[Digest]) -> Vec<(u32, Change)> {
+    pub(crate) fn prove(&mut self, list: &[Digest]) -> Vec<(u32, Change)> {
         assert_eq!(
             list.len(),
             self.authorities.len(),

@@ -52,7 +52,7 @@ use std::collections::{HashMap, VecDeque};
 pub use types::{Decline, Delivery, PeerTraits, Pick, Stall};
 
 /// Default for [`Chooser::with_window_bytes`]: 10 Gbit/s over 25 ms.
-pub const WINDOW_MAX_BYTES: u64 = 32 << 20;
+pub(crate) const WINDOW_MAX_BYTES: u64 = 32 << 20;
 /// Maximum requests outstanding at one peer, however short the blocks.
 const WINDOW_MAX_REQUESTS: u64 = 512;
 /// A transfer is ending when it lacks at most this many blocks for each connection.
@@ -247,7 +247,7 @@ impl Chooser {
     }
 
     /// Limits the bytes outstanding at each peer that is added from now on.
-    pub fn with_window_bytes(self, window_bytes: u64) -> Self {
+    pub(crate) fn with_window_bytes(self, window_bytes: u64) -> Self {
         Self { window_bytes, ..self }
     }
 
@@ -278,7 +278,7 @@ impl Chooser {
     }
 
     /// Keeps the peer's window large enough for this many parallel connections.
-    pub fn set_connections(&mut self, peer: PeerIndex, connections: usize) {
+    pub(crate) fn set_connections(&mut self, peer: PeerIndex, connections: usize) {
         let is_ending =
             self.missing() as usize <= ENDING_BLOCKS_PER_CONNECTION * connections * self.peers.len();
         if let Some(p) = self.peers.get_mut(&peer) {
@@ -300,11 +300,6 @@ impl Chooser {
     /// Whether every block is held.
     pub fn whole(&self) -> bool {
         self.have.ones() == self.have.len()
-    }
-
-    /// Number of connected peers.
-    pub fn peer_count(&self) -> usize {
-        self.peers.len()
     }
 
     /// Requests to `peer` that have no response yet, including canceled ones.
@@ -345,7 +340,7 @@ impl Chooser {
     }
 
     /// Changes whether a peer is a seed. Its blocks and outstanding requests are kept.
-    pub fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
+    pub(crate) fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
         if self.peers.get(&peer).is_some_and(|p| p.traits.seed != seed) {
             self.change_peer(peer, |p| p.traits.seed = seed);
         }
@@ -434,7 +429,7 @@ impl Chooser {
 
     /// Records that a peer can no longer supply a block. Returns `true` if a request for it is outstanding there, which
     /// the caller must cancel.
-    pub fn retract(&mut self, peer: PeerIndex, block: u32) -> bool {
+    pub(crate) fn retract(&mut self, peer: PeerIndex, block: u32) -> bool {
         let Some(p) = self.peers.get_mut(&peer) else {
             return false;
         };
@@ -453,7 +448,7 @@ impl Chooser {
     }
 
     /// Retracts every block that a peer announced.
-    pub fn retract_all(&mut self, peer: PeerIndex) {
+    pub(crate) fn retract_all(&mut self, peer: PeerIndex) {
         let Some(p) = self.peers.get(&peer) else { return };
         let blocks: Vec<u32> = p.has.iter().collect();
         for block in blocks {
@@ -659,7 +654,7 @@ impl Chooser {
 
     /// Duplicate requests so far.
     #[cfg(test)]
-    pub fn duplicates(&self) -> u32 {
+    pub(crate) fn duplicates(&self) -> u32 {
         self.duplicates
     }
 }

@@ -52,14 +52,14 @@ const TICK: Duration = Duration::from_millis(50);
 /// A tick or a write delayed this long means that this node itself has stalled.
 const OWN_STALL: Duration = Duration::from_secs(3);
 /// How often a fetch that makes no progress logs a warning.
-pub const REPORT_EVERY: Duration = Duration::from_secs(30);
+pub(crate) const REPORT_EVERY: Duration = Duration::from_secs(30);
 
 /// The reason reported for a stalled peer.
 const DELIVERED_NOTHING: &str = "the peer delivered nothing that it was asked for";
 
 /// A peer that sent invalid data or stalled.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BadSource {
+pub(crate) struct BadSource {
     /// Its node id.
     pub node_id: String,
     /// Human-readable explanation.
@@ -67,7 +67,7 @@ pub struct BadSource {
 }
 
 /// Callback for each bad peer, as it is detected. Must not block.
-pub type BadSources = Arc<dyn Fn(BadSource) + Send + Sync>;
+pub(crate) type BadSources = Arc<dyn Fn(BadSource) + Send + Sync>;
 
 /// A subscription to the artifact at one connected peer.
 pub(super) struct Session {

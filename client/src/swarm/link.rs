@@ -133,7 +133,7 @@ impl State {
 
 /// Block bytes received from peers, by transport.
 #[derive(Debug, Default)]
-pub struct Received {
+pub(crate) struct Received {
     /// Over TCP.
     pub tcp_bytes: AtomicU64,
     /// Over RDMA.

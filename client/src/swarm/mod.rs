@@ -1,7 +1,7 @@
 //! Peer-to-peer transfer: nodes fetch verified blocks from each other, even from peers that are still downloading.
 //!
 //! - [`Swarm::serve`] listens on the data port and serves every verified block of staging and published artifacts.
-//! - [`Swarm::fetch`] downloads one artifact from any peers that have it.
+//! - [`Swarm::replicate`] downloads one artifact from any peers that have it.
 //!
 //! [`chooser`] (block and peer selection), [`announced`] (expected digests), [`sent`] (duplicate upload suppression),
 //! [`slots`] (upload scheduling) and [`bits`] are pure, and the example `simulate_broadcast` drives them with thousands
@@ -13,7 +13,7 @@
 //!   reported and disconnected. The network may be at fault, so the peer is retried after a penalty that quadruples
 //!   each time: always if it is a seed or has also sent valid blocks, otherwise only if it is needed. Corruption over
 //!   RDMA carries no penalty: the peer is retried over TCP.
-//! - [`Swarm::fetch`] returns `Ok` only when every block is held and the local digest list reproduces the seal. False
+//! - [`Swarm::replicate`] returns `Ok` only when every block is held and the local digest list reproduces the seal. False
 //!   digests announced before the seal was known only cost work: the correct list is fetched from a peer and verified
 //!   against the root, and blocks that differ are discarded and fetched again.
 //! - Once a fetch has returned, none of its tasks touches the artifact.
@@ -32,10 +32,10 @@
 pub mod bits {
     pub use crate::bits::{Bits, ones};
 }
-pub mod announced;
+mod announced;
 pub mod chooser;
 pub(crate) mod coding;
-pub mod fetch;
+mod fetch;
 mod link;
 mod repair;
 pub mod sent;
@@ -44,11 +44,12 @@ pub mod slots;
 #[cfg(test)]
 mod tests;
 
-pub use crate::transport::PeerAddress;
-pub use coding::Compression;
-pub use fetch::{BadSource, BadSources};
-pub use link::Received;
-pub use serve::{ANNOUNCE_INTERVAL, BUSY_AFTER, ServeStats};
+pub(crate) use crate::transport::PeerAddress;
+pub(crate) use coding::Compression;
+pub(crate) use fetch::{BadSource, BadSources};
+pub(crate) use link::Received;
+pub(crate) use serve::ServeStats;
+pub use serve::{ANNOUNCE_INTERVAL, BUSY_AFTER};
 
 use crate::{
     budget::Limits,
@@ -58,7 +59,7 @@ use crate::{
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
         FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES, Transport,
-        buffer::{BufferPool, MIN_RECEIVED},
+        buffer::BufferPool,
         rdma::{self, Fabric},
         tcp::Tcp,
     },
@@ -85,7 +86,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// Upper bound on the default of [`SwarmConfig::max_writers`], regardless of the core count.
-pub const MAX_WRITERS: usize = 32;
+pub(crate) const MAX_WRITERS: usize = 32;
 /// Maximum digest lists being hashed or applied concurrently, over all fetches.
 const MAX_PROOFS: usize = 4;
 
@@ -98,8 +99,6 @@ pub struct SwarmConfig {
     pub buffer_bytes: usize,
     /// A fetch stops requesting blocks while half this many full blocks wait for the disk.
     pub max_writers: usize,
-    /// Has no effect: `buffer_bytes` bounds the received blocks.
-    pub max_received: usize,
     /// This node's rack, if racks are known (`rack` of its labels).
     pub rack: Option<String>,
     /// Initial penalty for a peer that sent a corrupt block; quadruples with each repeat.
@@ -125,8 +124,6 @@ impl Default for SwarmConfig {
             max_uploads: 16,
             buffer_bytes: 64 << 20,
             max_writers,
-            // While one block is written by each writer, the next one arrives for it.
-            max_received: (2 * max_writers).max(MIN_RECEIVED),
             rack: None,
             penalty: Duration::from_secs(30),
             // A slow peer sends at most one block before it responds.
@@ -151,7 +148,7 @@ impl SwarmConfig {
     }
 
     /// Maximum concurrent blocking calls.
-    pub fn blocking_calls(&self) -> usize {
+    pub(crate) fn blocking_calls(&self) -> usize {
         self.max_uploads.max(1)
             + crate::budget::writers(crate::budget::cores())
             + MAX_PROOFS
@@ -218,7 +215,7 @@ impl Position {
 
 /// A handle, cheap to clone. One per node.
 #[derive(Clone)]
-pub struct Swarm {
+pub(crate) struct Swarm {
     inner: Arc<Inner>,
 }
 
@@ -286,7 +283,7 @@ impl Swarm {
     }
 
     /// Serves data connections on `listener` until `cancel`.
-    pub async fn serve(&self, listener: TcpListener, cancel: CancellationToken) {
+    pub(crate) async fn serve(&self, listener: TcpListener, cancel: CancellationToken) {
         self.inner.server.clone().run(listener, cancel).await;
     }
 
@@ -310,22 +307,18 @@ impl Swarm {
     }
 
     /// Cumulative upload counters.
-    pub fn stats(&self) -> &ServeStats {
+    pub(crate) fn stats(&self) -> &ServeStats {
         &self.inner.server.stats
     }
 
     /// Bytes received from peers so far, including discarded ones.
-    pub fn received(&self) -> &Received {
+    pub(crate) fn received(&self) -> &Received {
         self.inner.links.received()
     }
 
     /// Bytes of blocks received from peers at this distance.
     pub(crate) fn received_from(&self, distance: Distance) -> &AtomicU64 {
         &self.inner.bytes_by_distance[distance as usize]
-    }
-
-    pub(crate) fn resources(&self) -> &Resources {
-        &self.inner.resources
     }
 
     pub(crate) fn coding(&self) -> &Coding {

@@ -83,7 +83,7 @@ pub(super) const MAX_SEALS: usize = 2;
 
 /// Counters of a server.
 #[derive(Debug, Default)]
-pub struct ServeStats {
+pub(crate) struct ServeStats {
     /// Block bytes sent.
     pub uploaded_bytes: AtomicU64,
     /// The part of `uploaded_bytes` offered to peers for RDMA reads.

@@ -235,11 +235,9 @@ impl Node {
         let (peers, seal, token) = (peers.clone(), seal.clone(), cancel.clone());
         (
             tokio::spawn(async move {
-                let result = swarm
+                swarm
                     .replicate(artifact, peers, seal, (counters, Arc::default()), sink, token)
-                    .await;
-                swarm.resources().buffers.release();
-                result
+                    .await
             }),
             cancel,
         )

@@ -7,14 +7,14 @@ use std::{ops::Deref, sync::Arc, time::Duration};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The least that [`BufferPool::new`] allows.
-pub const MIN_RECEIVED: usize = 16;
+pub(crate) const MIN_RECEIVED: usize = 16;
 
 /// Where a connection gets the memory for blocks that arrive over TCP.
 ///
 /// A node's pool has no limit of its own, because each block is paid for when it is requested. So its connections keep
 /// reading however slow the disk is, and control messages never wait behind a write.
 #[derive(Debug)]
-pub struct BufferPool {
+pub(crate) struct BufferPool {
     memory: Pool,
     limit: Option<Arc<Semaphore>>,
 }
@@ -37,7 +37,7 @@ impl From<Pool> for BufferPool {
 
 impl BufferPool {
     /// A pool whose users queue once `received` blocks, or [`MIN_RECEIVED`] if that is more, are in memory.
-    pub fn new(received: usize) -> Self {
+    pub(crate) fn new(received: usize) -> Self {
         Self {
             memory: Pool::default(),
             limit: Some(Arc::new(Semaphore::new(received.max(MIN_RECEIVED)))),
@@ -45,7 +45,7 @@ impl BufferPool {
     }
 
     /// An empty buffer with room for `len` bytes.
-    pub async fn take(&self, len: usize) -> BlockBuffer {
+    pub(crate) async fn take(&self, len: usize) -> BlockBuffer {
         let (buffer, slot) = self.reserve(len).await;
         BlockBuffer::received(buffer.into(), slot, Duration::ZERO)
     }
@@ -68,7 +68,7 @@ enum Memory {
 
 /// One received block.
 #[derive(Debug)]
-pub struct BlockBuffer {
+pub(crate) struct BlockBuffer {
     bytes: Memory,
     _slot: Option<OwnedSemaphorePermit>,
     arrival_time: Duration,

@@ -4,11 +4,11 @@ use mooncake_proto::manifest::BLOCK_SIZE_RANGE;
 use std::io;
 
 /// The size of an encoded header.
-pub const HEADER_BYTES: usize = 20;
+pub(crate) const HEADER_BYTES: usize = 20;
 /// Maximum size of a control message: twice the size of 4096 digests of 32 bytes.
-pub const MAX_CONTROL_BYTES: u32 = 256 << 10;
+pub(crate) const MAX_CONTROL_BYTES: u32 = 256 << 10;
 /// Maximum size of a set-up message, which carries an endpoint or the reason for a refusal.
-pub const MAX_SET_UP_BYTES: u32 = 4 << 10;
+pub(crate) const MAX_SET_UP_BYTES: u32 = 4 << 10;
 /// Maximum size of a grant, which holds only a few integers.
 const MAX_GRANT_BYTES: u32 = 64;
 const MAGIC: [u8; 4] = *b"MKPF";

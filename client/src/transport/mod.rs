@@ -12,11 +12,11 @@
 //! memory is allocated. A half fails if it stalls for [`NO_PROGRESS_TIMEOUT`] (a TLS sender for twice that), or if a block is slower than the
 //! transport's minimum rate. Not guaranteed: integrity (receivers check digests), or confidentiality without TLS or over RDMA.
 
-pub mod buffer;
+pub(crate) mod buffer;
 pub mod frame;
-pub mod rdma;
-pub mod status;
-pub mod tcp;
+pub(crate) mod rdma;
+pub(crate) mod status;
+pub(crate) mod tcp;
 
 use buffer::{BlockBuffer, BufferPool};
 use futures_util::future::BoxFuture;
@@ -33,13 +33,13 @@ use std::{collections::BTreeMap, fs::File, io, sync::Arc, time::Duration};
 pub const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the dialing end pings: twice within the 10 s after which common middleboxes and failure detection may
 /// treat a connection as dead.
-pub const PING_INTERVAL: Duration = Duration::from_secs(4);
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(4);
 
 /// The minimum rate of a block over RDMA. A slower receiver occupies registered memory that other peers need.
-pub const LEAST_BYTES_PER_S: u64 = 1 << 20;
+pub(crate) const LEAST_BYTES_PER_S: u64 = 1 << 20;
 
 /// The time limit for a block of `len` bytes over RDMA: one stall, plus the transfer at the minimum rate.
-pub fn block_time(len: u32) -> Duration {
+pub(crate) fn block_time(len: u32) -> Duration {
     NO_PROGRESS_TIMEOUT + Duration::from_secs_f64(f64::from(len) / LEAST_BYTES_PER_S as f64)
 }
 
@@ -50,11 +50,11 @@ pub(crate) const FEATURE_BLOCKS_ONLY: u64 = 1 << 8;
 /// a 0.6.0 peer opens only a few without it.
 pub(crate) const FEATURE_MANY_LANES: u64 = 1 << 9;
 
-pub use mooncake_proto::transport::{RDMA, TCP};
+pub(crate) use mooncake_proto::transport::{RDMA, TCP};
 
 /// A peer's address and role, from the master's task assignment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PeerAddress {
+pub(crate) struct PeerAddress {
     /// The node id that the peer must present in the handshake.
     pub node_id: String,
     /// `host:port` of its data port.
@@ -79,7 +79,7 @@ impl From<mooncake_proto::pb::session::Peer> for PeerAddress {
 
 /// Why connecting to a peer failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub(crate) enum ConnectError {
     /// The connection could not be established.
     #[error("cannot connect to {node_id} at {address}: {source}")]
     Dial {
@@ -136,7 +136,7 @@ impl ConnectError {
 }
 
 /// A block to be sent. It is opened on the sending thread, because opening may wait for the disk.
-pub trait BlockSource: Send {
+pub(crate) trait BlockSource: Send {
     /// The block's file, offset and length. Fails if the block is not held.
     fn open(&self) -> io::Result<(Arc<File>, u64, u32)>;
     /// The block's bytes, if they are in memory. Must not block.
@@ -147,7 +147,7 @@ pub trait BlockSource: Send {
 
 /// The outcome of [`FrameSender::send_block`].
 #[derive(Debug)]
-pub enum Sent {
+pub(crate) enum Sent {
     /// The whole block was sent.
     Done,
     /// The block could not be opened. Nothing was sent, and the connection is still usable.
@@ -158,7 +158,7 @@ pub enum Sent {
 
 /// Capacity reserved for sending one block, until it is used or dropped. TCP needs none.
 #[derive(Default)]
-pub struct Room(Option<rdma::GrantRoom>);
+pub(crate) struct Room(Option<rdma::GrantRoom>);
 
 impl std::fmt::Debug for Room {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -167,7 +167,7 @@ impl std::fmt::Debug for Room {
 }
 
 /// The sending half of a connection. The connection is unusable after an error.
-pub trait FrameSender: Send {
+pub(crate) trait FrameSender: Send {
     /// Sends one encoded `PeerMessage`.
     fn send_control(&mut self, message: Bytes) -> BoxFuture<'_, io::Result<()>>;
     /// Reserves capacity to send a block of `len` bytes without waiting for the peer. This is separate from sending so
@@ -194,7 +194,7 @@ pub trait FrameSender: Send {
 
 /// One received frame.
 #[derive(Debug)]
-pub enum Frame {
+pub(crate) enum Frame {
     /// An encoded `PeerMessage`.
     Control(Bytes),
     /// A block's bytes.
@@ -207,7 +207,7 @@ pub enum Frame {
 }
 
 /// Decides whether to accept a block frame before memory is allocated for it.
-pub trait BlockGate: Send + Sync {
+pub(crate) trait BlockGate: Send + Sync {
     /// The exact length expected for request `id`, or `None` if no such request is outstanding.
     fn due(&self, id: u64) -> Option<u32>;
     /// Whether the request allows a compressed block, which is shorter.
@@ -224,7 +224,7 @@ pub trait BlockGate: Send + Sync {
 
 /// A gate that rejects all blocks, for the serving side.
 #[derive(Debug)]
-pub struct NoBlocks;
+pub(crate) struct NoBlocks;
 
 impl BlockGate for NoBlocks {
     fn due(&self, _id: u64) -> Option<u32> {
@@ -233,13 +233,13 @@ impl BlockGate for NoBlocks {
 }
 
 /// The receiving half of a connection. The connection is unusable after an error.
-pub trait FrameReceiver: Send {
+pub(crate) trait FrameReceiver: Send {
     /// Receives the next frame. Not cancel safe: dropping the future can leave a frame partly read.
     fn receive<'a>(&'a mut self, gate: &'a dyn BlockGate) -> BoxFuture<'a, io::Result<Frame>>;
 }
 
 /// An open connection that has passed the handshake.
-pub struct Connection {
+pub(crate) struct Connection {
     /// The peer's identity and features, from the handshake.
     pub peer: PeerInfo,
     /// Which transport carries its blocks: [`TCP`] or [`RDMA`].
@@ -262,7 +262,7 @@ impl std::fmt::Debug for Connection {
 }
 
 /// Makes connections.
-pub trait Transport: Send + Sync {
+pub(crate) trait Transport: Send + Sync {
     /// Dials `peer` and performs the handshake.
     fn connect<'a>(
         &'a self,

@@ -12,7 +12,7 @@ pub(crate) const RDMA_OFF_UNDER_TLS: &str = "RDMA is off, because TLS would not 
 
 /// The node's transports, and why it does not use a device that it has.
 #[derive(Clone, Debug, Default)]
-pub enum TransportStatus {
+pub(crate) enum TransportStatus {
     /// It uses only TCP, and nobody expects otherwise.
     #[default]
     Tcp,
@@ -24,12 +24,12 @@ pub enum TransportStatus {
 
 impl TransportStatus {
     /// For a node that may use RDMA.
-    pub fn new(rdma: &Rdma) -> Self {
+    pub(crate) fn new(rdma: &Rdma) -> Self {
         Self::Rdma(rdma.reports())
     }
 
     /// For a node that does not, because it has TLS.
-    pub fn under_tls(has_devices: bool) -> Self {
+    pub(crate) fn under_tls(has_devices: bool) -> Self {
         if has_devices {
             Self::RdmaOffUnderTls
         } else {
@@ -38,7 +38,7 @@ impl TransportStatus {
     }
 
     /// The current transports and problems.
-    pub fn now(&mut self) -> pb::Transports {
+    pub(crate) fn now(&mut self) -> pb::Transports {
         let off = |cause: &str| format!("{RDMA}-off:{cause}");
         let (rdma, problems) = match self {
             Self::Tcp => (None, Vec::new()),
@@ -57,7 +57,7 @@ impl TransportStatus {
     }
 
     /// Waits until [`TransportStatus::now`] may have changed.
-    pub async fn changed(&mut self) {
+    pub(crate) async fn changed(&mut self) {
         if let Self::Rdma(reports) = self
             && reports.changed().await.is_ok()
         {

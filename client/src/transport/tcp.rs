@@ -30,24 +30,21 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// this is a link of 8 Mbit/s.
 const MIN_BYTES_PER_S: f64 = (16 << 10) as f64;
 
-/// Maximum concurrent DNS lookups.
-pub const MAX_LOOKUPS: usize = dns::MAX_LOOKUPS;
-
 /// Dials over TCP.
 #[derive(Clone, Debug)]
-pub struct Tcp {
+pub(crate) struct Tcp {
     hello: Arc<HelloConfig>,
     rdma: Option<Arc<Fabric>>,
 }
 
 impl Tcp {
     /// Creates a dialer that uses `hello` for every handshake.
-    pub fn new(hello: Arc<HelloConfig>) -> Self {
+    pub(crate) fn new(hello: Arc<HelloConfig>) -> Self {
         Self::with_rdma(hello, None)
     }
 
     /// Like [`Tcp::new`], but uses `rdma` with peers that support it. `hello` must then advertise the feature.
-    pub fn with_rdma(hello: Arc<HelloConfig>, rdma: Option<Arc<Fabric>>) -> Self {
+    pub(crate) fn with_rdma(hello: Arc<HelloConfig>, rdma: Option<Arc<Fabric>>) -> Self {
         debug_assert_eq!(rdma.is_some(), hello.features & FEATURE_RDMA != 0);
         Self { hello, rdma }
     }
@@ -107,7 +104,7 @@ impl Transport for Tcp {
 }
 
 /// Performs the accepting side of a data connection's handshake.
-pub async fn accept(
+pub(crate) async fn accept(
     stream: TcpStream,
     config: &HelloConfig,
     buffers: Arc<BufferPool>,

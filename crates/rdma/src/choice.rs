@@ -138,7 +138,7 @@ impl fmt::Debug for Gid {
 }
 
 /// The GID that a port is spoken to by: the one of this index where a person names it, else the best.
-pub fn choose_gid(gids: &[Gid], index: Option<u32>) -> Option<Gid> {
+pub(crate) fn choose_gid(gids: &[Gid], index: Option<u32>) -> Option<Gid> {
     match index {
         Some(index) => gids.iter().find(|g| g.index == index).copied(),
         None => gids
@@ -214,7 +214,7 @@ impl Endpoint {
 /// Those, of what is given (not empty), whose GIDs rank best; after each failure with a peer those that rank next, and the best
 /// again after all others. Who dials knows nothing of the peer's ports yet, and offers one that others are likeliest to reach:
 /// not in turn with one that has a link-local address only, unless that is where the peer is.
-pub fn best_ranked<T>(ways: &[T], gid: impl Fn(&T) -> Gid, failures: u32) -> Vec<&T> {
+pub(crate) fn best_ranked<T>(ways: &[T], gid: impl Fn(&T) -> Gid, failures: u32) -> Vec<&T> {
     let rank = |way: &T| gid(way).rank().unwrap_or(u32::MAX);
     let ranks: Vec<u32> = ways
         .iter()
@@ -224,25 +224,6 @@ pub fn best_ranked<T>(ways: &[T], gid: impl Fn(&T) -> Gid, failures: u32) -> Vec
         .collect();
     let due = ranks[failures as usize % ranks.len()];
     ways.iter().filter(|way| rank(way) == due).collect()
-}
-
-/// The GID, of those given, that fits a peer's best, and how well; the first of equals.
-pub fn best_fit<'a, T>(
-    ways: impl IntoIterator<Item = (&'a T, &'a [Gid])>,
-    theirs: &Gid,
-) -> Option<(&'a T, Gid)> {
-    let mut best: Option<(u32, &T, Gid)> = None;
-    for (way, gids) in ways {
-        for gid in gids {
-            let Some(fit) = gid.rank().and_then(|_| gid.fits(theirs)) else {
-                continue;
-            };
-            if best.as_ref().is_none_or(|(other, ..)| fit > *other) {
-                best = Some((fit, way, *gid));
-            }
-        }
-    }
-    best.map(|(_, way, gid)| (way, gid))
 }
 
 #[cfg(test)]
@@ -318,27 +299,21 @@ mod tests {
     }
 
     #[test]
-    fn the_way_on_the_peers_network_is_taken() {
-        let a = [
-            v4(1, GidKind::RoceV2, [10, 1, 0, 5]),
-            v6(2, GidKind::RoceV2, "fd00:1::5"),
-        ];
-        let b = [v4(1, GidKind::RoceV2, [10, 2, 0, 5])];
-        let ways = [("a", &a[..]), ("b", &b[..])];
-        let pick =
-            |theirs: &Gid| best_fit(ways.iter().map(|(n, g)| (n, *g)), theirs).map(|(n, g)| (*n, g.index));
-        assert_eq!(pick(&v4(7, GidKind::RoceV2, [10, 2, 0, 9])), Some(("b", 1)));
-        assert_eq!(pick(&v4(7, GidKind::RoceV2, [10, 1, 9, 9])), Some(("a", 1)));
-        assert_eq!(pick(&v6(7, GidKind::RoceV2, "fd00:1::9")), Some(("a", 2)));
+    fn a_gid_on_the_peers_network_fits_best() {
+        let ours = v4(1, GidKind::RoceV2, [10, 1, 0, 5]);
+        let [near, far] = [1, 2].map(|net| ours.fits(&v4(7, GidKind::RoceV2, [10, net, 0, 9])).unwrap());
+        assert!(near > far);
         assert_eq!(
-            pick(&v4(7, GidKind::RoceV1, [10, 2, 0, 9])),
+            ours.fits(&v4(7, GidKind::RoceV1, [10, 1, 0, 9])),
             None,
             "another protocol"
         );
+        let routed = v6(2, GidKind::RoceV2, "fd00:1::5");
+        assert!(routed.fits(&v6(7, GidKind::RoceV2, "fd00:1::9")).is_some());
         assert_eq!(
-            pick(&v6(7, GidKind::RoceV2, "fe80::9")),
+            routed.fits(&v6(7, GidKind::RoceV2, "fe80::9")),
             None,
-            "not on a routed address"
+            "link-local"
         );
         let ib = v6(0, GidKind::Infiniband, "fe80::2c9:3");
         assert!(ib.fits(&v6(0, GidKind::Infiniband, "fe80::2c9:4")).is_some());

@@ -8,7 +8,7 @@ use std::{
 
 /// Largest single read. Large enough that a work request costs nothing, small enough that a queue pair's answers to others
 /// are not held up, and below what any device takes (soft-RoCE: 8 MiB).
-pub const MAX_READ_BYTES: u32 = 1 << 20;
+pub(crate) const MAX_READ_BYTES: u32 = 1 << 20;
 /// Most blocks under way on one connection.
 pub const MAX_DEPTH: u32 = 64;
 
@@ -30,7 +30,7 @@ pub enum Phase {
 
 impl Phase {
     /// Whether `next` may follow.
-    pub fn may_become(self, next: Self) -> bool {
+    pub(crate) fn may_become(self, next: Self) -> bool {
         match next {
             Self::Reset => false,
             Self::Initialized => self == Self::Reset,
@@ -109,7 +109,7 @@ impl<T> Reads<T> {
     }
 
     /// The number that the next one has.
-    pub fn next_number(&self) -> u64 {
+    pub(crate) fn next_number(&self) -> u64 {
         self.next
     }
 
@@ -126,7 +126,7 @@ impl<T> Reads<T> {
     }
 
     /// Whether no completion is to come any more. They come in order, those of a queue pair that has failed too.
-    pub fn are_drained(&self) -> bool {
+    pub(crate) fn are_drained(&self) -> bool {
         self.under_way.is_empty() || self.completed + 1 == self.next
     }
 
@@ -146,7 +146,7 @@ impl<T> Reads<T> {
     }
 
     /// All that were read into: once nothing is under way any more.
-    pub fn into_rest(self) -> impl Iterator<Item = T> {
+    pub(crate) fn into_rest(self) -> impl Iterator<Item = T> {
         self.under_way.into_iter().map(|(.., into)| into)
     }
 }
@@ -205,7 +205,7 @@ impl<T> Grants<T> {
     }
 
     /// All that was granted: once the peer cannot reach it any more.
-    pub fn take_all(&mut self) -> Vec<T> {
+    pub(crate) fn take_all(&mut self) -> Vec<T> {
         std::mem::take(&mut self.granted)
             .into_values()
             .map(|(_, memory)| memory)

@@ -297,7 +297,7 @@ impl Device {
     }
 
     /// The state of its port, as [`Port::state`] has it.
-    pub fn port_state(&self, number: u8) -> Result<&'static str, DeviceError> {
+    pub(crate) fn port_state(&self, number: u8) -> Result<&'static str, DeviceError> {
         Ok(state_name(self.port_attr(number)?.state))
     }
 

@@ -29,7 +29,7 @@ use std::{
 use tokio::sync::OwnedSemaphorePermit;
 
 /// How often the list of devices is read.
-pub const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a look may be overdue, the first one too, before the drivers count as hanging. Cards answer within milliseconds.
 pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Every so many looks at a port, its addresses are read too: they are up to 256 calls.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 /// Pieces of one pool, which together are never larger than its bound. `G` tells apart what cannot stand in for each other
 /// (devices), `S` is the piece.
 #[derive(Debug)]
-pub struct Ledger<G, S> {
+pub(crate) struct Ledger<G, S> {
     max_bytes: usize,
     lent_bytes: usize,
     idle_bytes: usize,
@@ -24,7 +24,7 @@ struct Idle<G, S> {
 
 /// What [`Ledger::lend`] says. Evicted pieces are to be dropped before a new one is made.
 #[derive(Debug)]
-pub struct Lent<S> {
+pub(crate) struct Lent<S> {
     /// An idle piece of the right size; else the caller makes one, and says [`Ledger::failed`] if it cannot.
     pub found: Option<S>,
     /// Idle pieces that made room.
@@ -33,7 +33,7 @@ pub struct Lent<S> {
 
 impl<G: PartialEq, S> Ledger<G, S> {
     /// At most `max_bytes`, lent and idle together.
-    pub fn new(max_bytes: usize) -> Self {
+    pub(crate) fn new(max_bytes: usize) -> Self {
         Self {
             max_bytes,
             lent_bytes: 0,
@@ -45,7 +45,7 @@ impl<G: PartialEq, S> Ledger<G, S> {
     }
 
     /// Lends a piece of exactly `size` bytes. The caller has seen to it that what is lent stays within the bound.
-    pub fn lend(&mut self, group: &G, size: usize) -> Lent<S> {
+    pub(crate) fn lend(&mut self, group: &G, size: usize) -> Lent<S> {
         assert!(
             self.lent_bytes + size <= self.max_bytes,
             "{size} bytes beside {} lent ones of {}",
@@ -74,7 +74,7 @@ impl<G: PartialEq, S> Ledger<G, S> {
     }
 
     /// Lends an idle piece of exactly `size` bytes, if there is one.
-    pub fn lend_idle(&mut self, group: &G, size: usize) -> Option<S> {
+    pub(crate) fn lend_idle(&mut self, group: &G, size: usize) -> Option<S> {
         let at = self
             .idle
             .iter()
@@ -100,12 +100,12 @@ impl<G: PartialEq, S> Ledger<G, S> {
     }
 
     /// A piece that was to be made could not be.
-    pub fn failed(&mut self, size: usize) {
+    pub(crate) fn failed(&mut self, size: usize) {
         self.lent_bytes -= size;
     }
 
     /// Takes a piece back; `keep`: it is good for another time. Gives what is to be dropped.
-    pub fn give_back(&mut self, group: G, size: usize, piece: S, keep: bool) -> Option<S> {
+    pub(crate) fn give_back(&mut self, group: G, size: usize, piece: S, keep: bool) -> Option<S> {
         self.lent_bytes -= size;
         if !keep {
             return Some(piece);
@@ -115,18 +115,13 @@ impl<G: PartialEq, S> Ledger<G, S> {
         None
     }
 
-    /// The idle pieces of a group, which is no more.
-    pub fn forget(&mut self, group: &G) -> Vec<S> {
-        self.take_idle(|idle| idle.group == *group)
-    }
-
     /// Removes the idle pieces that `which` selects.
     pub(crate) fn forget_if(&mut self, which: impl Fn(&S) -> bool) -> Vec<S> {
         self.take_idle(|idle| which(&idle.piece))
     }
 
     /// All idle pieces.
-    pub fn forget_idle(&mut self) -> Vec<S> {
+    pub(crate) fn forget_idle(&mut self) -> Vec<S> {
         self.take_idle(|_| true)
     }
 
@@ -139,22 +134,22 @@ impl<G: PartialEq, S> Ledger<G, S> {
     }
 
     /// Lent and idle.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.lent_bytes + self.idle_bytes
     }
 
     /// The most that it ever was.
-    pub fn peak_bytes(&self) -> usize {
+    pub(crate) fn peak_bytes(&self) -> usize {
         self.peak_bytes
     }
 
     /// How often something was lent, ever.
-    pub fn lent(&self) -> u64 {
+    pub(crate) fn lent(&self) -> u64 {
         self.lent
     }
 
     /// Whether nothing is lent.
-    pub fn is_quiet(&self) -> bool {
+    pub(crate) fn is_quiet(&self) -> bool {
         self.lent_bytes == 0
     }
 }
@@ -213,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_is_gone_leaves_nothing() {
+    fn forgotten_pieces_no_longer_count() {
         let mut ledger = Ledger::new(100);
         for (group, name) in [(1, 1), (2, 2), (1, 3)] {
             new(&mut ledger, group, 20, name);
@@ -221,7 +216,7 @@ mod tests {
         for (group, name) in [(1, 1), (2, 2), (1, 3)] {
             ledger.give_back(group, 20, name, true);
         }
-        assert_eq!(ledger.forget(&1), [1, 3]);
+        assert_eq!(ledger.forget_if(|name| *name != 2), [1, 3]);
         assert_eq!(ledger.bytes(), 20);
         assert_eq!(ledger.forget_idle(), [2]);
         assert_eq!(ledger.bytes(), 0);

@@ -17,24 +17,26 @@
 //! - That what was read is what the peer meant: the receiver checks digests. A peer may overwrite a slab that it granted.
 //! - Secrecy.
 
-pub mod choice;
+#![warn(unreachable_pub)]
+
+mod choice;
 pub mod connection;
 pub mod device;
 mod events;
 #[cfg(any(test, feature = "fake"))]
 pub mod fake;
 mod host;
-pub mod keeper;
-pub mod ledger;
+mod keeper;
+mod ledger;
 pub mod memlock;
-pub mod node;
+mod node;
 pub mod pool;
 pub mod preflight;
-pub mod queue;
+mod queue;
 pub mod rail;
-pub mod reader;
-pub mod server;
-pub mod slab;
+mod reader;
+mod server;
+mod slab;
 mod sys;
 #[cfg(test)]
 mod tests;

@@ -35,7 +35,7 @@ const HOP_LIMIT: u8 = 64;
 
 /// A completion.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Completion {
+pub(crate) struct Completion {
     /// Number of the read.
     pub number: u64,
     /// Why it failed; the queue pair is of no use any more then.
@@ -54,15 +54,8 @@ pub struct ReadError {
     pub vendor: u32,
 }
 
-impl ReadError {
-    /// Whether it only followed another one.
-    pub fn is_flush(&self) -> bool {
-        self.status == sys::WC_WR_FLUSH_ERR
-    }
-}
-
 /// A completion queue whose events wake a task.
-pub struct CompletionQueue {
+pub(crate) struct CompletionQueue {
     queue: NonNull<IbvCq>,
     channel: NonNull<IbvCompChannel>,
     /// A descriptor of its own for the channel's events.
@@ -87,7 +80,7 @@ impl fmt::Debug for CompletionQueue {
 
 impl CompletionQueue {
     /// Room for `len` completions. Must be called in a runtime.
-    pub fn new(device: &Arc<Device>, len: u32) -> Result<Self, DeviceError> {
+    pub(crate) fn new(device: &Arc<Device>, len: u32) -> Result<Self, DeviceError> {
         let verbs = device.verbs;
         // SAFETY: the context is open.
         let channel = unsafe { (verbs.create_comp_channel)(device.context.as_ptr()) };
@@ -121,7 +114,7 @@ impl CompletionQueue {
     }
 
     /// Takes what has completed; how many.
-    pub fn poll(&self, out: &mut Vec<Completion>) -> io::Result<usize> {
+    pub(crate) fn poll(&self, out: &mut Vec<Completion>) -> io::Result<usize> {
         let mut taken = 0;
         loop {
             // SAFETY: zeroed is a valid value of this plain structure.
@@ -196,7 +189,7 @@ impl CompletionQueue {
     }
 
     /// Waits until something has completed, first looking again and again for `spin`. Cancel safe.
-    pub async fn wait(&self, spin: Duration, out: &mut Vec<Completion>) -> io::Result<()> {
+    pub(crate) async fn wait(&self, spin: Duration, out: &mut Vec<Completion>) -> io::Result<()> {
         if self.poll(out)? > 0 {
             return Ok(());
         }
@@ -259,7 +252,7 @@ fn watched(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
 
 /// By which of this node's ports and addresses a connection goes.
 #[derive(Clone, Copy, Debug)]
-pub struct Way {
+pub(crate) struct Way {
     /// The port.
     pub port: u8,
     /// The address.
@@ -273,7 +266,7 @@ pub struct Way {
 }
 
 /// A reliable connection's end.
-pub struct QueuePair {
+pub(crate) struct QueuePair {
     pair: NonNull<IbvQp>,
     phase: Phase,
     device: Arc<Device>,
@@ -298,7 +291,7 @@ impl fmt::Debug for QueuePair {
 
 impl QueuePair {
     /// One that asks: `reads` work requests at once, which complete in `queue`.
-    pub fn asking(
+    pub(crate) fn asking(
         device: &Arc<Device>,
         way: Way,
         queue: &CompletionQueue,
@@ -308,7 +301,7 @@ impl QueuePair {
     }
 
     /// One that only answers.
-    pub fn answering(device: &Arc<Device>, way: Way) -> Result<Self, DeviceError> {
+    pub(crate) fn answering(device: &Arc<Device>, way: Way) -> Result<Self, DeviceError> {
         Self::new(device, way, device.sink, 1)
     }
 
@@ -382,13 +375,13 @@ impl QueuePair {
     }
 
     /// Its number, which the peer must know.
-    pub fn number(&self) -> u32 {
+    pub(crate) fn number(&self) -> u32 {
         // SAFETY: the pair is there.
         unsafe { self.pair.as_ref() }.qp_num
     }
 
     /// What the peer must know; its own packets begin with `first_packet`.
-    pub fn endpoint(&self, first_packet: u32) -> Endpoint {
+    pub(crate) fn endpoint(&self, first_packet: u32) -> Endpoint {
         Endpoint {
             queue_pair: self.number(),
             first_packet,
@@ -400,7 +393,12 @@ impl QueuePair {
     }
 
     /// Connects it. `first_packet` is its own, which the peer was told; `asks`: it will post reads.
-    pub fn connect(&mut self, peer: &Endpoint, first_packet: u32, asks: bool) -> Result<(), DeviceError> {
+    pub(crate) fn connect(
+        &mut self,
+        peer: &Endpoint,
+        first_packet: u32,
+        asks: bool,
+    ) -> Result<(), DeviceError> {
         if peer.gid.kind != self.way.gid.kind {
             let what = format!("a GID of another kind, {:?}", peer.gid.kind);
             let source = io::Error::new(io::ErrorKind::InvalidInput, what);
@@ -506,7 +504,7 @@ impl QueuePair {
     }
 
     /// Ends it: what is under way completes with an error, and nothing more is answered.
-    pub fn fail(&mut self) {
+    pub(crate) fn fail(&mut self) {
         if self.phase == Phase::Failed {
             return;
         }
@@ -522,7 +520,7 @@ impl QueuePair {
     }
 
     /// Destroys it. Afterwards the device touches nothing of what it was given any more; an error says that it may.
-    pub fn destroy(self) -> io::Result<()> {
+    pub(crate) fn destroy(self) -> io::Result<()> {
         let this = std::mem::ManuallyDrop::new(self);
         // SAFETY: made here, destroyed once; `this` is not used again but for the device, which is read out once.
         let (rc, device) = unsafe {

@@ -4,7 +4,7 @@ use crate::choice::{Endpoint, Gid, GidKind};
 use std::cmp::Reverse;
 
 /// Maximum rails per connection.
-pub const MAX_RAILS: usize = 16;
+pub(crate) const MAX_RAILS: usize = 16;
 
 /// What a peer needs to know about a port, besides its address. The default describes a peer that does not say.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

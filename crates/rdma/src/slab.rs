@@ -8,7 +8,7 @@ use std::{fmt, io, ptr::NonNull, sync::Arc};
 
 /// What a slab is for, and with it what the network card may do with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// Peers that were given its key may read it, and nobody but this process writes it.
     Serve,
     /// The card writes what this process reads elsewhere; no peer can reach it.
@@ -169,7 +169,7 @@ impl Slab {
     }
 
     /// The key that a peer needs.
-    pub fn remote_key(&self) -> u32 {
+    pub(crate) fn remote_key(&self) -> u32 {
         self.regions[0].rkey
     }
 

@@ -339,7 +339,6 @@ pub(crate) const QP_SQ_PSN: c_int = 1 << 16;
 pub(crate) const QP_MAX_DEST_RD_ATOMIC: c_int = 1 << 17;
 pub(crate) const QP_DEST_QPN: c_int = 1 << 20;
 pub(crate) const WC_SUCCESS: c_int = 0;
-pub(crate) const WC_WR_FLUSH_ERR: c_int = 5;
 
 /// Why there is no libibverbs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -87,7 +87,7 @@ impl Checksum {
     }
 
     /// Whether this is a digest that an empty file cannot have.
-    pub fn excludes_empty_file(&self) -> bool {
+    pub(crate) fn excludes_empty_file(&self) -> bool {
         const EMPTY_BLOB: &str = "e69de29bb2d1d6434b8b29ae775ad8c2e48c5391";
         self.sha256().is_some_and(|digest| digest != Digest::sha256(b""))
             || self

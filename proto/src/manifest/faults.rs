@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// Most faults named in one answer; the rest is counted. Keeps the answer to a broken 64 MiB body small.
-pub const MAX_FAULTS: usize = 100;
+pub(crate) const MAX_FAULTS: usize = 100;
 
 /// One fault of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -38,7 +38,7 @@ impl Faults {
     }
 
     /// Counts `more` that nobody needs the text of: look at [`Faults::is_full`] before.
-    pub fn count_more(&mut self, more: usize) {
+    pub(crate) fn count_more(&mut self, more: usize) {
         self.count += more;
     }
 

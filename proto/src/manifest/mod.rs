@@ -20,7 +20,7 @@ mod validate;
 pub use blocks::{BlockMap, BlockRange, block_size_for, root};
 pub use checksum::Checksum;
 pub use extra_digest::{ExtraDigest, FileHash};
-pub use faults::{Fault, Faults, MAX_FAULTS};
+pub use faults::{Fault, Faults};
 pub use objects::ObjectIds;
 pub use validate::{
     DEFAULT_MAX_ATTEMPTS, Examined, MAX_ATTEMPTS, MAX_DEADLINE_S, ValidJob, ValidateOptions, examine,
@@ -49,9 +49,9 @@ pub const MAX_TARGETS_BYTES: usize = 256 << 10;
 /// Priorities that a job can have; 0 where none is asked for.
 pub const PRIORITY_RANGE: std::ops::RangeInclusive<i8> = -10..=10;
 /// Longest relative path, in bytes (Linux's `PATH_MAX` less room for the root folder).
-pub const MAX_PATH_BYTES: usize = 3072;
+pub(crate) const MAX_PATH_BYTES: usize = 3072;
 /// Longest path component, in bytes (`NAME_MAX`).
-pub const MAX_PATH_COMPONENT_BYTES: usize = 255;
+pub(crate) const MAX_PATH_COMPONENT_BYTES: usize = 255;
 /// Longest object id, in bytes.
 pub const MAX_OBJECT_ID_BYTES: usize = 1024;
 /// Longest source URL, in bytes.

@@ -38,7 +38,8 @@ impl ObjectIds {
     }
 
     /// Takes a list and keeps it as a pattern where it follows one.
-    pub fn from_list(ids: Vec<String>) -> Self {
+    #[cfg(test)]
+    pub(crate) fn from_list(ids: Vec<String>) -> Self {
         match Self::detect(&ids) {
             Some(pattern) => pattern,
             None => Self::List(ids),

@@ -16,7 +16,7 @@ use std::{borrow::Cow, path::PathBuf};
 use url::Url;
 
 /// What to write instead of a source of an unknown form.
-pub const FORMS: &str =
+pub(crate) const FORMS: &str =
     "use file:///absolute/path, /absolute/path, http(s)://, hf://, oci://, s3://, gs:// or az://";
 
 /// Why a text is no source. It never repeats the text, which may be a signed URL.

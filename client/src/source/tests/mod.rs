@@ -42,9 +42,7 @@ async fn acquire(
     config: SourceConfig,
     cancel: CancellationToken,
 ) -> Result<Seal, TaskFailure> {
-    let result = download(task, config, source_limits(), cancel).await;
-    source_limits().pool.release();
-    result
+    download(task, config, source_limits(), cancel).await
 }
 
 /// Bytes that differ from block to block and from seed to seed.

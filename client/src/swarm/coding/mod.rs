@@ -39,7 +39,7 @@ const RECENT_BASES: usize = 16;
 
 /// The value of `--compression`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub enum Compression {
+pub(crate) enum Compression {
     /// Unless the link is faster than the codec
     #[default]
     Auto,

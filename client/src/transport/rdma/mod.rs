@@ -15,7 +15,7 @@ mod dial;
 mod fetching;
 mod frames;
 mod history;
-pub mod rests;
+pub(crate) mod rests;
 mod serving;
 
 pub(super) use serving::GrantRoom;
@@ -50,7 +50,7 @@ const KERNEL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Concurrent driver calls, for set-ups and for memory.
 const MAX_DRIVER_CALLS: usize = 8;
 /// Calls that may block in the kernel concurrently: each takes a thread.
-pub const MAX_KERNEL_CALLS: usize = MAX_DRIVER_CALLS;
+pub(crate) const MAX_KERNEL_CALLS: usize = MAX_DRIVER_CALLS;
 /// Size of a trial read. It spans several packets of the largest MTU, which misconfigured networks often drop.
 const TRIAL_BYTES: u32 = 64 << 10;
 /// Longest wait for registered memory for a trial read, on either side.
@@ -64,7 +64,7 @@ type Halves = (tcp::Reader, WriteHalf);
 
 /// This node's RDMA, as its data connections use it.
 #[derive(Debug)]
-pub struct Fabric {
+pub(crate) struct Fabric {
     rdma: Arc<Rdma>,
     /// Back-off for peers that this node fetches from.
     rests: Mutex<Rests>,
@@ -80,7 +80,7 @@ pub struct Fabric {
 
 impl Fabric {
     /// For all connections of a node.
-    pub fn new(rdma: Arc<Rdma>) -> Arc<Self> {
+    pub(crate) fn new(rdma: Arc<Rdma>) -> Arc<Self> {
         Arc::new(Self {
             rdma,
             rests: Mutex::default(),
@@ -93,17 +93,17 @@ impl Fabric {
     }
 
     /// The devices and pools.
-    pub fn rdma(&self) -> &Arc<Rdma> {
+    pub(crate) fn rdma(&self) -> &Arc<Rdma> {
         &self.rdma
     }
 
     /// Whether a device can be used now.
-    pub fn is_usable(&self) -> bool {
+    pub(crate) fn is_usable(&self) -> bool {
         self.rdma.check().is_ok()
     }
 
     /// How often RDMA failed, in set-up or in use, so that TCP was used instead.
-    pub fn fallbacks(&self) -> u64 {
+    pub(crate) fn fallbacks(&self) -> u64 {
         self.fallbacks.load(Ordering::Relaxed)
     }
 
@@ -127,7 +127,7 @@ impl Fabric {
     }
 
     /// The end of the current back-off for fetching from this peer, if there is one.
-    pub fn rests_until(&self, node_id: &str) -> Option<Instant> {
+    pub(crate) fn rests_until(&self, node_id: &str) -> Option<Instant> {
         let rests = self.rests.lock();
         rests.resting(node_id, Instant::now()).map(|(until, _)| until)
     }
@@ -141,7 +141,7 @@ impl Fabric {
     }
 
     /// Reports a corrupt block from this peer. RDMA backs off, as after any failure.
-    pub fn damaged(&self, node_id: &str, why: &str) {
+    pub(crate) fn damaged(&self, node_id: &str, why: &str) {
         self.failed(node_id, why, Duration::ZERO, true);
     }
 

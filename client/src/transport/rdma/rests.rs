@@ -7,11 +7,11 @@ use std::{
 };
 
 /// The back-off after a first failure. It doubles with each further one, up to [`LONGEST`].
-pub const FIRST: Duration = Duration::from_secs(2);
+pub(crate) const FIRST: Duration = Duration::from_secs(2);
 /// The longest back-off.
-pub const LONGEST: Duration = Duration::from_secs(60);
+pub(crate) const LONGEST: Duration = Duration::from_secs(60);
 /// Earlier failures are forgotten after a connection has lasted this long.
-pub const FORGIVEN_AFTER: Duration = Duration::from_secs(60);
+pub(crate) const FORGIVEN_AFTER: Duration = Duration::from_secs(60);
 /// Maximum peers remembered, which exceeds the number of links of a node.
 const MAX_PEERS: usize = 4096;
 
@@ -24,13 +24,13 @@ struct Rest {
 
 /// The back-off of each peer with recent failures.
 #[derive(Debug, Default)]
-pub struct Rests {
+pub(crate) struct Rests {
     peers: HashMap<String, Rest>,
 }
 
 impl Rests {
     /// Records the failure of a connection that had worked for `lasted`. Returns the end of the back-off.
-    pub fn failed(&mut self, peer: &str, why: &str, lasted: Duration, now: Instant) -> Instant {
+    pub(crate) fn failed(&mut self, peer: &str, why: &str, lasted: Duration, now: Instant) -> Instant {
         if self.peers.len() >= MAX_PEERS && !self.peers.contains_key(peer) {
             self.make_room(now);
         }
@@ -48,13 +48,13 @@ impl Rests {
     }
 
     /// The number of recent failures with `peer`.
-    pub fn failures(&self, peer: &str, now: Instant) -> u32 {
+    pub(crate) fn failures(&self, peer: &str, now: Instant) -> u32 {
         let recent = self.peers.get(peer).filter(|r| now < r.until + FORGIVEN_AFTER);
         recent.map_or(0, |r| r.failures)
     }
 
     /// The end and the cause of the current back-off, if there is one.
-    pub fn resting(&self, peer: &str, now: Instant) -> Option<(Instant, &str)> {
+    pub(crate) fn resting(&self, peer: &str, now: Instant) -> Option<(Instant, &str)> {
         let rest = self.peers.get(peer).filter(|r| now < r.until)?;
         Some((rest.until, &rest.why))
     }

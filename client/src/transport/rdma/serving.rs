@@ -80,7 +80,7 @@ struct Credit {
 }
 
 /// The capacity reserved for one grant: one of the peer's credits, and a slab of registered memory.
-pub struct GrantRoom {
+pub(crate) struct GrantRoom {
     credit: Credit,
     slab: Lease,
     rail: usize,

@@ -21,6 +21,7 @@ use std::{
     },
 };
 
+const WC_WR_FLUSH_ERR: c_int = 5;
 /// What a read with a wrong key comes to, and one that nobody answers.
 const WC_REM_ACCESS_ERR: c_int = 10;
 const WC_RETRY_EXC_ERR: c_int = 12;
@@ -477,7 +478,7 @@ unsafe extern "C" fn modify_qp(pair: *mut IbvQp, attr: *mut QpAttr, _mask: c_int
 
 unsafe fn flush(pair: &Pair) {
     for number in pair.swallowed.lock().drain(..) {
-        (*pair.queue).complete(number, sys::WC_WR_FLUSH_ERR);
+        (*pair.queue).complete(number, WC_WR_FLUSH_ERR);
     }
 }
 
@@ -491,7 +492,7 @@ unsafe extern "C" fn destroy_qp(pair: *mut IbvQp) -> c_int {
 
 unsafe extern "C" fn wc_status_str(status: c_int) -> *const c_char {
     let text = match status {
-        sys::WC_WR_FLUSH_ERR => c"Work Request Flushed Error",
+        WC_WR_FLUSH_ERR => c"Work Request Flushed Error",
         WC_REM_ACCESS_ERR => c"remote access error",
         WC_RETRY_EXC_ERR => c"transport retry counter exceeded",
         _ => c"success",
@@ -518,7 +519,7 @@ unsafe extern "C" fn post_send(pair: *mut IbvQp, request: *mut SendWr, _bad: *mu
     let (pair, request) = (&*pair.cast::<Pair>(), &*request);
     let context = &*pair.known.context.cast::<Context>();
     if pair.state.load(SeqCst) == sys::QPS_ERR {
-        (*pair.queue).complete(request.wr_id, sys::WC_WR_FLUSH_ERR);
+        (*pair.queue).complete(request.wr_id, WC_WR_FLUSH_ERR);
         return 0;
     }
     if context.state.swallows.load(SeqCst) || context.answer() != 0 {

@@ -40,7 +40,7 @@ impl Queue {
     }
 
     /// Waits for lines and writes them. Returns false if they were lost.
-    pub fn write_next(&self, output: &mut impl Write) -> bool {
+    pub(crate) fn write_next(&self, output: &mut impl Write) -> bool {
         let mut state = self.state.lock();
         self.filled.wait_while(&mut state, |state| state.bytes.is_empty());
         let (bytes, lines) = (std::mem::take(&mut state.bytes), std::mem::take(&mut state.lines));
