@@ -347,7 +347,7 @@ impl Chooser {
     }
 
     /// Records where a peer is. `zone` identifies its zone.
-    pub(super) fn set_distance(&mut self, peer: PeerIndex, distance: Distance, zone: u64) {
+    pub fn set_distance(&mut self, peer: PeerIndex, distance: Distance, zone: u64) {
         self.change_peer(peer, |p| {
             p.traits.near = distance == Distance::Rack;
             p.other_zone = (distance == Distance::Elsewhere).then_some(zone);

@@ -59,7 +59,6 @@ use crate::{
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
         FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES, Transport,
-        buffer::BufferPool,
         rdma::{self, Fabric},
         tcp::Tcp,
     },
@@ -241,7 +240,7 @@ impl Swarm {
         ));
         let transport = Arc::new(Tcp::with_rdma(hello.clone(), rdma.clone()));
         let lanes = Arc::new(transport.blocks_only());
-        let buffers = Arc::new(BufferPool::from(resources.buffers.clone()));
+        let buffers = resources.buffers.clone();
         let server_hello = Arc::new(HelloConfig {
             features: hello.features | FEATURE_BLOCKS_ONLY,
             ..HelloConfig::clone(&hello)
@@ -293,7 +292,7 @@ impl Swarm {
             features: 0,
             ..HelloConfig::clone(&self.inner.hello)
         };
-        let buffers = Arc::new(BufferPool::from(self.inner.resources.buffers.clone()));
+        let buffers = self.inner.resources.buffers.clone();
         let connected = Tcp::new(Arc::new(hello)).connect(peer, buffers).await;
         connected.map(drop).map_err(|error| {
             let is_unreachable = error.wait_reason() == WaitReason::PeerConnection;

@@ -26,11 +26,12 @@ use super::{
 };
 use crate::{
     budget::Limits,
+    memory::Pool,
     rate::Rate,
     store::{Artifact, Store},
     transport::{
         Connection, FEATURE_BLOCKS_ONLY, Frame, FrameReceiver, FrameSender, NoBlocks, RDMA, Room, Sent,
-        buffer::BufferPool, rdma::Fabric, tcp,
+        rdma::Fabric, tcp,
     },
 };
 use encoded::Fallback;
@@ -104,7 +105,7 @@ type Logs = Mutex<HashMap<Digest, Weak<Mutex<SentLog>>>>;
 pub(super) struct Server {
     store: Store,
     hello: Arc<HelloConfig>,
-    buffers: Arc<BufferPool>,
+    buffers: Pool,
     rdma: Option<Arc<Fabric>>,
     uploads: Arc<SlotQueue>,
     next_ticket: AtomicU64,
@@ -189,7 +190,7 @@ impl Server {
     pub(super) fn new(
         store: Store,
         hello: Arc<HelloConfig>,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
         rdma: Option<Arc<Fabric>>,
         config: &SwarmConfig,
         limits: &Limits,

@@ -1,63 +1,12 @@
 //! Memory for received blocks.
+//!
+//! A connection never waits for it, because each block is paid for when it is requested. So a connection keeps reading
+//! however slow the disk is, and control messages never wait behind a write.
 
-use crate::memory::{self, Payload, Pool};
+use crate::memory::Payload;
 use mooncake_proto::digest::{Algorithm, Digest};
 use mooncake_rdma::Lease;
-use std::{ops::Deref, sync::Arc, time::Duration};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-/// The least that [`BufferPool::new`] allows.
-pub(crate) const MIN_RECEIVED: usize = 16;
-
-/// Where a connection gets the memory for blocks that arrive over TCP.
-///
-/// A node's pool has no limit of its own, because each block is paid for when it is requested. So its connections keep
-/// reading however slow the disk is, and control messages never wait behind a write.
-#[derive(Debug)]
-pub(crate) struct BufferPool {
-    memory: Pool,
-    limit: Option<Arc<Semaphore>>,
-}
-
-// It holds only spare buffers and permits, which a panic cannot leave half changed.
-impl std::panic::UnwindSafe for BufferPool {}
-impl std::panic::RefUnwindSafe for BufferPool {}
-
-impl Default for BufferPool {
-    fn default() -> Self {
-        Self::new(MIN_RECEIVED)
-    }
-}
-
-impl From<Pool> for BufferPool {
-    fn from(memory: Pool) -> Self {
-        Self { memory, limit: None }
-    }
-}
-
-impl BufferPool {
-    /// A pool whose users queue once `received` blocks, or [`MIN_RECEIVED`] if that is more, are in memory.
-    pub(crate) fn new(received: usize) -> Self {
-        Self {
-            memory: Pool::default(),
-            limit: Some(Arc::new(Semaphore::new(received.max(MIN_RECEIVED)))),
-        }
-    }
-
-    /// An empty buffer with room for `len` bytes.
-    pub(crate) async fn take(&self, len: usize) -> BlockBuffer {
-        let (buffer, slot) = self.reserve(len).await;
-        BlockBuffer::received(buffer.into(), slot, Duration::ZERO)
-    }
-
-    pub(super) async fn reserve(&self, len: usize) -> (memory::Buffer, Option<OwnedSemaphorePermit>) {
-        let slot = match &self.limit {
-            Some(limit) => limit.clone().acquire_owned().await.ok(),
-            None => None,
-        };
-        (self.memory.take(len), slot)
-    }
-}
+use std::{ops::Deref, time::Duration};
 
 #[derive(Debug)]
 enum Memory {
@@ -70,19 +19,13 @@ enum Memory {
 #[derive(Debug)]
 pub(crate) struct BlockBuffer {
     bytes: Memory,
-    _slot: Option<OwnedSemaphorePermit>,
     arrival_time: Duration,
 }
 
 impl BlockBuffer {
-    pub(super) fn received(
-        bytes: Payload<'static>,
-        slot: Option<OwnedSemaphorePermit>,
-        arrival_time: Duration,
-    ) -> Self {
+    pub(crate) fn received(bytes: Payload<'static>, arrival_time: Duration) -> Self {
         Self {
             bytes: Memory::Received(bytes),
-            _slot: slot,
             arrival_time,
         }
     }
@@ -90,7 +33,6 @@ impl BlockBuffer {
     pub(super) fn registered(slab: Lease, len: usize) -> Self {
         Self {
             bytes: Memory::Registered(slab, len),
-            _slot: None,
             arrival_time: Duration::ZERO,
         }
     }
@@ -124,31 +66,5 @@ impl Deref for BlockBuffer {
             Memory::Received(payload) => payload,
             Memory::Registered(slab, len) => slab.bytes(*len),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use futures_util::FutureExt;
-
-    #[tokio::test]
-    async fn limited_pool_serves_waiters_in_order() {
-        let pool = BufferPool::new(0);
-        let mut held = Vec::new();
-        for _ in 0..MIN_RECEIVED {
-            held.push(pool.take(1).now_or_never().expect("there is room"));
-        }
-        let (mut first, mut second) = (Box::pin(pool.take(9)), Box::pin(pool.take(9)));
-        assert!(first.as_mut().now_or_never().is_none());
-        assert!(second.as_mut().now_or_never().is_none());
-        held.pop();
-        assert!(
-            second.as_mut().now_or_never().is_none(),
-            "it came later and does not overtake"
-        );
-        let got = first.as_mut().now_or_never().expect("its turn");
-        drop(got);
-        assert!(second.now_or_never().is_some());
     }
 }

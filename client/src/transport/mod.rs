@@ -18,7 +18,8 @@ pub(crate) mod rdma;
 pub(crate) mod status;
 pub(crate) mod tcp;
 
-use buffer::{BlockBuffer, BufferPool};
+use crate::memory::Pool;
+use buffer::BlockBuffer;
 use futures_util::future::BoxFuture;
 use mooncake_proto::{
     api::WaitReason,
@@ -267,6 +268,6 @@ pub(crate) trait Transport: Send + Sync {
     fn connect<'a>(
         &'a self,
         peer: &'a PeerAddress,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
     ) -> BoxFuture<'a, Result<Connection, ConnectError>>;
 }

@@ -7,10 +7,10 @@ pub(super) use receiver::Reader;
 
 use super::{
     ConnectError, Connection, NO_PROGRESS_TIMEOUT, PeerAddress, Transport,
-    buffer::BufferPool,
     frame::{HEADER_BYTES, Header},
     rdma::Fabric,
 };
+use crate::memory::Pool;
 use futures_util::future::BoxFuture;
 use mooncake_proto::{
     dns,
@@ -61,7 +61,7 @@ impl Tcp {
         }
     }
 
-    async fn dial(&self, peer: &PeerAddress, buffers: Arc<BufferPool>) -> Result<Connection, ConnectError> {
+    async fn dial(&self, peer: &PeerAddress, buffers: Pool) -> Result<Connection, ConnectError> {
         let (node_id, address) = (&peer.node_id, &peer.data_address);
         let failed = |source| ConnectError::Dial {
             node_id: node_id.clone(),
@@ -97,7 +97,7 @@ impl Transport for Tcp {
     fn connect<'a>(
         &'a self,
         peer: &'a PeerAddress,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
     ) -> BoxFuture<'a, Result<Connection, ConnectError>> {
         Box::pin(self.dial(peer, buffers))
     }
@@ -107,7 +107,7 @@ impl Transport for Tcp {
 pub(crate) async fn accept(
     stream: TcpStream,
     config: &HelloConfig,
-    buffers: Arc<BufferPool>,
+    buffers: Pool,
     rdma: Option<&Arc<Fabric>>,
 ) -> Result<Connection, HelloError> {
     let (stream, info) = hello::admit(stream, config, &[Purpose::Data]).await?;
@@ -132,11 +132,7 @@ pub(super) fn split(mut stream: Stream) -> (Reader, WriteHalf) {
 }
 
 /// Builds a connection that carries its blocks over TCP.
-pub(super) fn connection(
-    (reader, write): (Reader, WriteHalf),
-    peer: PeerInfo,
-    buffers: Arc<BufferPool>,
-) -> Connection {
+pub(super) fn connection((reader, write): (Reader, WriteHalf), peer: PeerInfo, buffers: Pool) -> Connection {
     Connection {
         peer,
         transport: super::TCP,

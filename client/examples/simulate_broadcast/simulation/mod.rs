@@ -6,7 +6,7 @@
 //! # The model
 //! - **Links.** Each node has an uplink and a downlink. The uplink sends segments (a block is [`Scenario::segments`]
 //!   of them) of the connections that have one and whose receiver has room for it, in turn: what a fair queue does,
-//!   and TCP over a while. A connection has at most [`CREDIT_SEGMENTS`] on their way; a full downlink thus slows down
+//!   and TCP over a while. A connection has at most [`network::CREDIT_SEGMENTS`] on their way; a full downlink thus slows down
 //!   its senders, who send to others meanwhile. The downlink, and a rack's link to the spine in each direction, are
 //!   queues without loss; what passes through begins to leave as it begins to come.
 //! - **What is said.** Requests, declines and announcements arrive after the latency of their path. What a server says
@@ -30,8 +30,6 @@ mod engine;
 mod network;
 #[cfg(test)]
 mod tests;
-
-pub use network::CREDIT_SEGMENTS;
 
 use mooncake_proto::{
     labels::Location,

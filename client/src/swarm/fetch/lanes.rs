@@ -293,7 +293,6 @@ mod tests {
         // With two lanes, the first connection gets no request.
         let Session { lanes, link, .. } = fetch.sessions.get_mut(&0).unwrap();
         (lanes.allowed, lanes.dialing) = (2, 2);
-        let first = link.clone();
         for _ in 0..2 {
             let permit = swarm.links.lane_permit().unwrap();
             fetch.lane_dialed(0, Some(swarm.links.lane(&address, permit).await.unwrap()));

@@ -1,8 +1,9 @@
 //! This node's pool of outgoing links, one per peer, and their upgrade to faster ones.
 
 use super::{Link, Received, Role};
-use crate::transport::{
-    ConnectError, Connection, PeerAddress, TCP, Transport, buffer::BufferPool, rdma::Fabric,
+use crate::{
+    memory::Pool,
+    transport::{ConnectError, Connection, PeerAddress, TCP, Transport, rdma::Fabric},
 };
 use parking_lot::Mutex;
 use std::{
@@ -29,7 +30,7 @@ pub(in crate::swarm) struct Links {
     lane_transport: Arc<dyn Transport>,
     lanes: Arc<Semaphore>,
     rdma: Option<Arc<Fabric>>,
-    buffers: Arc<BufferPool>,
+    buffers: Pool,
     /// By node id and address. The outer lock covers only the lookup. An entry's lock is held across a dial, so that
     /// concurrent fetches from one peer share the connection.
     entries: Mutex<HashMap<(String, String), SharedLink>>,
@@ -43,7 +44,7 @@ impl Links {
         lane_transport: Arc<dyn Transport>,
         max_lanes: usize,
         rdma: Option<Arc<Fabric>>,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
     ) -> Arc<Self> {
         Arc::new(Self {
             lane_transport,

@@ -1,5 +1,5 @@
 use super::*;
-use crate::transport::{BlockSource, Room, Sent, buffer::BufferPool};
+use crate::transport::{BlockSource, Room, Sent, buffer::BlockBuffer};
 use futures_util::{FutureExt, future::BoxFuture};
 use mooncake_proto::hello::{PeerInfo, Purpose};
 use tokio::sync::Semaphore;
@@ -54,7 +54,7 @@ async fn block_reaches_a_busy_fetch_although_its_lane_closes() {
     lane.shared.state.lock().subscriptions.insert(1, subscription);
     let (block, raw) = ((7, &Digest::sha256(b"")), (pb::Encoding::Raw, false));
     let id = lane.request(1, block, 1, false, raw, permit()).unwrap();
-    let bytes = BufferPool::new(1).take(1).await;
+    let bytes = BlockBuffer::received(crate::memory::Pool::default().take(1).into(), Duration::ZERO);
     frames.send(Frame::Block { id, bytes }).await.unwrap();
     while lane.outstanding() > 0 {
         tokio::task::yield_now().await;

@@ -238,7 +238,7 @@ async fn wrong_once(
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let _ = connected.send(std::time::Instant::now());
-        let accepted = crate::transport::tcp::accept(stream, &hello, Arc::default(), None).await;
+        let accepted = crate::transport::tcp::accept(stream, &hello, Default::default(), None).await;
         let (mut sender, mut receiver) = accepted.map(|c| (c.sender, c.receiver)).unwrap();
         while let Ok(Frame::Control(bytes)) = receiver.receive(&NoBlocks).await {
             let answer = match pb::PeerMessage::decode(bytes).unwrap().body {

@@ -10,7 +10,7 @@ async fn mute(listener: &TcpListener, hello: Arc<HelloConfig>, seal: Seal, asked
     use mooncake_proto::pb::peer::{self as pb, peer_message::Body};
     use prost::Message;
     let (stream, _) = listener.accept().await.unwrap();
-    let accepted = crate::transport::tcp::accept(stream, &hello, Arc::default(), None).await;
+    let accepted = crate::transport::tcp::accept(stream, &hello, Default::default(), None).await;
     let (mut sender, mut receiver) = accepted.map(|c| (c.sender, c.receiver)).unwrap();
     while let Ok(Frame::Control(bytes)) = receiver.receive(&NoBlocks).await {
         let answer = match pb::PeerMessage::decode(bytes).unwrap().body {
@@ -201,7 +201,7 @@ async fn strangers_are_refused() {
         let x = Node::start_with("x", &m, options).await;
         let hello = x.swarm.inner.hello.clone();
         let tcp = Tcp::new(hello);
-        let dialled = tcp.connect(&a.peer(true), Arc::default()).await;
+        let dialled = tcp.connect(&a.peer(true), Default::default()).await;
         dialled.expect_err("must be refused").to_string()
     };
     let e = try_with(Options {
@@ -230,13 +230,13 @@ async fn strangers_are_refused() {
         ..a.peer(true)
     };
     let e = tcp
-        .connect(&stale, Arc::default())
+        .connect(&stale, Default::default())
         .await
         .expect_err("another node")
         .to_string();
     assert!(e.contains("a:25001") && e.contains("out of date"), "{e}");
     let e = tcp
-        .connect(&b.peer(true), Arc::default())
+        .connect(&b.peer(true), Default::default())
         .await
         .expect_err("itself")
         .to_string();
@@ -311,14 +311,14 @@ async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
             open.push(
-                tcp::accept(stream, &theirs, Arc::default(), Some(&serving))
+                tcp::accept(stream, &theirs, Default::default(), Some(&serving))
                     .await
                     .unwrap(),
             );
         }
     });
     let transport: Arc<dyn Transport> = Arc::new(tcp::Tcp::with_rdma(ours, Some(fabric.clone())));
-    let links = link::Links::new(transport.clone(), transport, 0, Some(fabric), Arc::default());
+    let links = link::Links::new(transport.clone(), transport, 0, Some(fabric), Default::default());
     let link = links.get(&peer).await.unwrap();
     tokio::time::sleep(rdma::rests::FIRST + Duration::from_millis(200)).await;
     let again = links.get(&peer).await.unwrap();
@@ -367,7 +367,7 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
     // Serves the first request, and keeps the next two open.
     let serve = async {
         let (stream, _) = listener.accept().await.unwrap();
-        let accepted = crate::transport::tcp::accept(stream, &hello, Arc::default(), None).await;
+        let accepted = crate::transport::tcp::accept(stream, &hello, Default::default(), None).await;
         let (mut sender, mut receiver) = accepted.map(|c| (c.sender, c.receiver)).unwrap();
         let mut requests = Vec::new();
         while requests.len() < 3 {

@@ -7,7 +7,10 @@ use super::{
     serving::{Credits, Rail, Serving},
     set_up, shown, to_wire, trial_room, working,
 };
-use crate::transport::{Connection, RDMA, block_time, buffer::BufferPool, frame::Kind};
+use crate::{
+    memory::Pool,
+    transport::{Connection, RDMA, block_time, frame::Kind},
+};
 use futures_util::future::join_all;
 use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
 use mooncake_rdma::{
@@ -37,7 +40,7 @@ impl Fabric {
         self: &Arc<Self>,
         (read, write): Halves,
         peer: PeerInfo,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
     ) -> io::Result<Connection> {
         let (mut frames, writer) = (Frames::new(read), Writer::new(write));
         let offered = set_up(&mut frames).await?;

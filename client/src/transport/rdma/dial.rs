@@ -8,7 +8,10 @@ use super::{
     history::FAILURE_LIFETIME,
     plain, rests, set_up, shown, to_wire, trial_room, working,
 };
-use crate::transport::{Connection, RDMA, buffer::BufferPool, frame::Kind};
+use crate::{
+    memory::Pool,
+    transport::{Connection, RDMA, frame::Kind},
+};
 use futures_util::future::join_all;
 use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
 use mooncake_rdma::{Offer, Reader, Remote, Room, SetUpError, rail::PortPair};
@@ -45,7 +48,7 @@ impl Fabric {
         self: &Arc<Self>,
         (read, write): Halves,
         peer: PeerInfo,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
     ) -> io::Result<Connection> {
         let (mut frames, writer) = (Frames::new(read), Writer::new(write));
         let node_id = &peer.node_id.clone();

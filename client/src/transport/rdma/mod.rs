@@ -20,7 +20,8 @@ mod serving;
 
 pub(super) use serving::GrantRoom;
 
-use super::{Connection, buffer::BufferPool, frame::Kind, tcp};
+use super::{Connection, frame::Kind, tcp};
+use crate::memory;
 use frames::{Frames, Writer};
 use history::History;
 use mooncake_proto::{hello::PeerInfo, pb::peer as pb};
@@ -193,7 +194,7 @@ fn plain(
     frames: Frames,
     writer: Writer,
     peer: PeerInfo,
-    buffers: Arc<BufferPool>,
+    buffers: memory::Pool,
     better_from: Instant,
     why: &str,
 ) -> Connection {

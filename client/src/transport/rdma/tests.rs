@@ -45,9 +45,9 @@ async fn connect(
     let accept = async {
         let (stream, _) = listener.accept().await.unwrap();
         let hello = hello("b:1", feature(&accepting));
-        tcp::accept(stream, &hello, Arc::default(), accepting.as_ref()).await
+        tcp::accept(stream, &hello, Default::default(), accepting.as_ref()).await
     };
-    tokio::join!(tcp.connect(&peer, Arc::default()), accept)
+    tokio::join!(tcp.connect(&peer, Default::default()), accept)
 }
 
 struct Part(Arc<File>, u32);
@@ -110,7 +110,7 @@ async fn stranger() -> (
         tcp::accept(
             stream,
             &hello("b:1", FEATURE_RDMA),
-            Arc::default(),
+            Default::default(),
             Some(&without_device()),
         )
         .await

@@ -2,10 +2,10 @@
 
 use super::{progress, too_slow};
 use crate::{
-    memory::Incoming,
+    memory::{Incoming, Pool},
     transport::{
         BlockGate, Frame, FrameReceiver,
-        buffer::{BlockBuffer, BufferPool},
+        buffer::BlockBuffer,
         frame::{HEADER_BYTES, Header, Kind},
     },
 };
@@ -14,7 +14,6 @@ use mooncake_tls::{ReadHalf, Stream, WriteHalf};
 use std::{
     io,
     os::fd::{AsRawFd, RawFd},
-    sync::Arc,
     time::Duration,
 };
 use tokio::{
@@ -38,7 +37,7 @@ const BUSY_WATERMARK_BYTES: usize = 8 << 20;
 
 pub(super) struct TcpReceiver {
     pub(super) reader: Reader,
-    pub(super) buffers: Arc<BufferPool>,
+    pub(super) buffers: Pool,
     /// The time limit for a block of this length.
     pub(super) block_time: fn(u32) -> Duration,
 }
@@ -70,7 +69,7 @@ impl TcpReceiver {
                     ));
                 }
                 let (id, len) = (header.id, header.len as usize);
-                let (buffer, slot) = self.buffers.reserve(len).await;
+                let buffer = self.buffers.take(len);
                 let mut block = Incoming::new(buffer, len, gate.algorithm(id).filter(|_| !is_compressed));
                 let (limit, started) = ((self.block_time)(header.len), Instant::now());
                 let read = self
@@ -79,7 +78,7 @@ impl TcpReceiver {
                 timeout(limit, read)
                     .await
                     .unwrap_or_else(|_| Err(too_slow("sent", header.len, limit)))?;
-                let bytes = BlockBuffer::received(block.finish(), slot, started.elapsed());
+                let bytes = BlockBuffer::received(block.finish(), started.elapsed());
                 Ok(Frame::Block { id, bytes })
             }
             kind @ (Kind::SetUp | Kind::Granted | Kind::Done) => Err(io::Error::new(

@@ -1,9 +1,7 @@
 //! Tests both ends of a connection in one process, over loopback.
 
 use super::*;
-use crate::transport::{
-    BlockGate, BlockSource, Frame, FrameReceiver, FrameSender, Room, Sent, buffer::MIN_RECEIVED, frame::Kind,
-};
+use crate::transport::{BlockGate, BlockSource, Frame, FrameReceiver, FrameSender, Room, Sent, frame::Kind};
 use mooncake_tls::{
     Files, Identity, Mode, Tls,
     authority::{Authority, generate_key},
@@ -34,9 +32,11 @@ async fn pair() -> (Connection, Connection) {
     let tcp = Tcp::new(Arc::new(hello("a:1")));
     let accepting = async {
         let (stream, _) = listener.accept().await.unwrap();
-        accept(stream, &hello("b:1"), Arc::default(), None).await.unwrap()
+        accept(stream, &hello("b:1"), Default::default(), None)
+            .await
+            .unwrap()
     };
-    let (dialled, accepted) = tokio::join!(tcp.connect(&peer, Arc::default()), accepting);
+    let (dialled, accepted) = tokio::join!(tcp.connect(&peer, Default::default()), accepting);
     (dialled.unwrap(), accepted)
 }
 
@@ -156,16 +156,15 @@ async fn send_times_out_when_receiver_is_too_slow() {
 }
 
 #[tokio::test]
-async fn receive_times_out_and_frees_its_slot_when_sender_is_too_slow() {
+async fn receive_times_out_when_sender_is_too_slow() {
     const LEN: u32 = 1 << 20;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dialled = TcpStream::connect(listener.local_addr().unwrap());
     let (dialled, accepted) = tokio::join!(dialled, listener.accept());
     let (mut slow, stream) = (dialled.unwrap(), accepted.unwrap().0);
-    let buffers = Arc::new(BufferPool::default());
     let mut receiver = TcpReceiver {
         reader: split(stream.into()).0,
-        buffers: buffers.clone(),
+        buffers: Pool::default(),
         // The real limit is at least 15 s.
         block_time: |_| Duration::from_millis(50),
     };
@@ -185,44 +184,8 @@ async fn receive_times_out_and_frees_its_slot_when_sender_is_too_slow() {
         let e = receiver.receive(&Due(7, LEN)).await.expect_err("too slow");
         assert_eq!(e.kind(), io::ErrorKind::TimedOut, "{e}");
         drop(receiver);
-        let all = (0..MIN_RECEIVED).map(|_| buffers.take(1));
-        futures_util::future::join_all(all).await
     };
     tokio::join!(receiving, trickle);
-}
-
-#[tokio::test]
-async fn block_waits_for_a_buffer_slot_and_arrives_intact() {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let dialled = TcpStream::connect(listener.local_addr().unwrap());
-    let (dialled, accepted) = tokio::join!(dialled, listener.accept());
-    let buffers = Arc::new(BufferPool::default());
-    let mut receiver = TcpReceiver {
-        reader: split(accepted.unwrap().0.into()).0,
-        buffers: buffers.clone(),
-        block_time,
-    };
-    let mut sender = TcpSender {
-        half: Some(split(dialled.unwrap().into()).1),
-        block_time,
-    };
-    let bytes = vec![9; 1 << 20];
-    let others = futures_util::future::join_all((0..MIN_RECEIVED).map(|_| buffers.take(1))).await;
-    let block = Box::new(Part(file(&bytes), 0, bytes.len() as u32));
-    let sending = async { sender.send_block(7, block, Room::default()).await.unwrap() };
-    let receiving = async {
-        let gate = Due(7, bytes.len() as u32);
-        let mut receive = receiver.receive(&gate);
-        assert!(
-            timeout(Duration::from_millis(20), &mut receive).await.is_err(),
-            "no slot is free"
-        );
-        drop(others);
-        receive.await.unwrap()
-    };
-    let (sent, got) = tokio::join!(sending, receiving);
-    assert!(matches!(sent, Sent::Done));
-    assert!(matches!(got, Frame::Block { id: 7, bytes: got } if *got == *bytes));
 }
 
 #[tokio::test]
@@ -293,7 +256,7 @@ async fn streams(mode: Mode) -> (Stream, Stream) {
 fn receiver(reader: Reader) -> TcpReceiver {
     TcpReceiver {
         reader,
-        buffers: Arc::default(),
+        buffers: Default::default(),
         block_time,
     }
 }

@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::transport::NO_PROGRESS_TIMEOUT;
-use mooncake_proto::hello::Purpose;
 use mooncake_rdma::{fake::FakeDevice, pool::MAX_SLAB_BYTES};
 
 /// More than what a connection is tried out with: a slab for it has yet to be registered.
