@@ -10,13 +10,13 @@ use mooncake_runtime::{
 };
 use std::{convert::Infallible, process::ExitCode};
 
-/// Exit code for faults of the command line or the configuration, as `clap` has it.
+/// The exit code for an invalid command line or configuration, as in `clap`.
 const EXIT_USAGE: u8 = 2;
 
 /// Runs the program.
 pub fn main() -> ExitCode {
     process::ignore_hangups();
-    // FAILPOINTS in the environment, for tests of whole processes.
+    // Tests of whole processes set FAILPOINTS in the environment.
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();
     let flags = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
@@ -81,7 +81,7 @@ pub fn main() -> ExitCode {
             _ = signals.next() => None,
             fault = node.failed() => Some(fault),
         };
-        // A second signal while it stops: the default would be lost to the handlers above.
+        // The handlers above replace the default action, so a second signal must end the process here.
         let stopped = tokio::select! {
             () = node.stop() => true,
             _ = signals.next() => false,
@@ -89,7 +89,7 @@ pub fn main() -> ExitCode {
         if !stopped {
             tracing::warn!("a second signal: stopping at once; what was journaled is kept");
         }
-        // With everything in place: who lets go of the store waits for its threads, and a disk that hangs keeps them.
+        // Exit without dropping the node: dropping the store waits for its threads, which a hung disk blocks.
         end(fault)
     });
     match ended {
@@ -98,7 +98,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The end of the process, whatever still waits for a disk.
+/// Exits immediately, even if threads are waiting for a disk.
 fn end(fault: Option<anyhow::Error>) -> ! {
     let code = match &fault {
         None => 0,

@@ -1,21 +1,20 @@
-//! One-sided reads (RDMA READ) over the verbs API, for moving blocks between nodes: InfiniBand, RoCE, soft-RoCE.
+//! Moves blocks between nodes with one-sided reads (RDMA READ) over the verbs API: InfiniBand, RoCE and soft-RoCE.
 //!
-//! libibverbs is loaded at run time, so that one program runs on hosts with and without it. Whoever serves fills a slab of
-//! registered memory and tells its peer, over an authenticated connection of their own, where it is and the key to it
-//! ([`Server`]); the peer reads from there into a registered slab of its own ([`Reader`]) and says when it is done, so that
-//! the slab can be used for something else.
+//! libibverbs is loaded at run time, so one program runs on hosts with and without it. A [`Server`] fills a slab of
+//! registered memory, and sends its address and key to the peer over a separate, authenticated connection. The peer's
+//! [`Reader`] copies it into a registered slab of its own, and acknowledges the read so that the server can reuse the
+//! slab.
 //!
 //! # Guaranteed
-//! - Registered memory is within [`Config::memory_bytes`], whatever peers do.
-//! - A key covers one slab, which holds nothing but blocks that every member of the cluster may have; nothing that a peer
-//!   can name is ever written by it.
-//! - Memory is not given back while the card may still touch it.
-//! - A device may be taken away at any time: what uses it ends with an error within about [`keeper::SCAN_INTERVAL`], or
-//!   after the card's own time-out, about four seconds.
+//! - Registered memory stays within [`Config::memory_bytes`], whatever peers do.
+//! - A key covers one slab, which holds only blocks that every node of the cluster may have. No key lets a peer write.
+//! - Memory is not freed while the card may still access it.
+//! - A device may be removed at any time. Its connections then fail within about `keeper::SCAN_INTERVAL`, or after the
+//!   card's own timeout of about four seconds.
 //!
 //! # Not guaranteed
-//! - That what was read is what the peer meant: the receiver checks digests. A peer may overwrite a slab that it granted.
-//! - Secrecy.
+//! - Integrity: a peer may overwrite a slab that it has granted, so the receiver checks digests.
+//! - Confidentiality.
 
 #![warn(unreachable_pub)]
 
@@ -51,17 +50,17 @@ pub use sys::LoadError;
 
 use std::hash::{BuildHasher, Hasher};
 
-/// A number that nobody can guess, and that no earlier connection under the same queue pair number had: packets of that one
-/// which are still on their way are not taken for this one's.
+/// An unpredictable first packet number, so that late packets of an earlier connection with the same queue pair number
+/// are not taken for this one's.
 fn random_24_bits() -> u32 {
-    // Each has its own random keys.
+    // Each `RandomState` has different keys.
     let hash = std::collections::hash_map::RandomState::new()
         .build_hasher()
         .finish();
     (hash & 0xff_ffff) as u32
 }
 
-/// A device and the way that it is used by, for a person.
+/// Names a device, port, GID and MTU for log messages.
 fn describe(device: &device::Device, way: &queue::Way) -> String {
     format!(
         "{} port {}, GID {:?}, MTU {}",

@@ -235,11 +235,6 @@ impl Report {
     }
 }
 
-/// Runs a scenario.
-pub fn run(scenario: &Scenario) -> Report {
-    run_in_zones(scenario, 1).0
-}
-
 /// Runs a scenario whose racks are dealt out to `zones` zones. Also returns the copies that each node received from other zones.
 pub fn run_in_zones(scenario: &Scenario, zones: u32) -> (Report, Vec<f64>) {
     engine::World::new(scenario, zones).run()

@@ -6,6 +6,10 @@ const BLOCK: u32 = 256 << 10;
 /// 200 Mbit/s.
 const LINK: f64 = 25e6;
 
+fn run(scenario: &Scenario) -> Report {
+    run_in_zones(scenario, 1).0
+}
+
 /// 512 MiB.
 fn shaped(followers: usize) -> Scenario {
     Scenario::uniform(followers, 2048, BLOCK, LINK)

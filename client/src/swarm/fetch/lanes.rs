@@ -291,7 +291,7 @@ mod tests {
         let dialed = fetch.tasks.join_next().await.unwrap().unwrap();
         fetch.done(dialed).unwrap();
         // With two lanes, the first connection gets no request.
-        let Session { lanes, link, .. } = fetch.sessions.get_mut(&0).unwrap();
+        let lanes = &mut fetch.sessions.get_mut(&0).unwrap().lanes;
         (lanes.allowed, lanes.dialing) = (2, 2);
         for _ in 0..2 {
             let permit = swarm.links.lane_permit().unwrap();
