@@ -1,7 +1,7 @@
 //! The node's own HTTP port: health, metrics, holdings, objects by their id, uploads, and the reports of engines.
 //!
 //! An object is served only when every byte of it was verified here; each block is looked up again when it is
-//! read, so that one which was condemned meanwhile ends the answer early (shorter than `Content-Length`)
+//! read, so that one found corrupt meanwhile ends the response early (shorter than `Content-Length`)
 //! instead of being sent. Connections are bounded, and one that stops reading or sending is closed, and with it
 //! goes what it held here ([`mooncake_proto::http`]).
 
@@ -9,7 +9,7 @@ mod uploads;
 
 use crate::{
     access_log::{AccessLog, Download},
-    engines::{Engines, Heard},
+    engines::{Engines, ReceivedReport},
     metrics::{self, state_name},
     policy::{Caller, Denial, Policy},
     session::Status,
@@ -57,7 +57,7 @@ const MAX_LOOKS: usize = 4;
 /// Pushes whose body is being read. Each holds one block.
 const MAX_UPLOADS: usize = 16;
 /// Most blocking calls under way at once.
-pub const BLOCKING_CALLS: usize = MAX_OBJECT_READS + MAX_LOOKS;
+pub(crate) const BLOCKING_CALLS: usize = MAX_OBJECT_READS + MAX_LOOKS;
 /// Of an engine's report, and of the reason in it. All reports of a node must fit into one session frame.
 const MAX_REPORT_BYTES: usize = 16 << 10;
 const MAX_DETAIL_CHARS: usize = 600;
@@ -74,19 +74,15 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the handlers read.
 #[derive(Clone)]
-pub struct Http {
-    /// This node.
-    pub node_id: String,
-    /// Holdings and objects.
-    pub store: Store,
-    /// Numbers.
-    pub metrics: metrics::Sources,
-    /// The session.
-    pub status: watch::Receiver<Status>,
+pub(crate) struct Http {
+    pub(crate) node_id: String,
+    pub(crate) store: Store,
+    pub(crate) metrics: metrics::Sources,
     /// Set when the process begins to stop.
-    pub draining: Arc<AtomicBool>,
-    limits: Arc<Limits>,
-    tls: Option<Tls>,
+    pub(crate) draining: Arc<AtomicBool>,
+    pub(crate) limits: Arc<Limits>,
+    /// If this is set, the port serves HTTPS.
+    pub(crate) tls: Option<Tls>,
     pub(crate) policy: Policy,
     pub(crate) catalog: watch::Receiver<Arc<NodeCatalog>>,
     pub(crate) allow: Arc<AllowList>,
@@ -97,47 +93,26 @@ pub struct Http {
     pub(crate) inboxes: crate::source::push::Inboxes,
 }
 
-struct Limits {
+/// The limits on concurrent requests of each kind.
+pub(crate) struct Limits {
     objects: Arc<Semaphore>,
     looks: Arc<Semaphore>,
     uploads: Semaphore,
 }
 
-impl Http {
-    /// Ready to be served.
-    pub fn new(node_id: String, store: Store, metrics: metrics::Sources) -> Self {
-        let limits = Limits {
+impl Default for Limits {
+    fn default() -> Self {
+        Self {
             objects: Arc::new(Semaphore::new(MAX_OBJECT_READS)),
             looks: Arc::new(Semaphore::new(MAX_LOOKS)),
             uploads: Semaphore::new(MAX_UPLOADS),
-        };
-        let status = metrics.status.clone();
-        Self {
-            node_id,
-            store,
-            metrics,
-            status,
-            draining: Arc::default(),
-            limits: Arc::new(limits),
-            tls: None,
-            policy: Policy::default(),
-            catalog: watch::channel(Arc::default()).1,
-            allow: Arc::default(),
-            awaited: Default::default(),
-            access_log: AccessLog::default(),
-            engines: Engines::default(),
-            push_secret: Bytes::new(),
-            inboxes: Default::default(),
         }
     }
+}
 
-    /// Serves HTTPS if `tls` is set.
-    pub fn with_tls(self, tls: Option<Tls>) -> Self {
-        Self { tls, ..self }
-    }
-
-    /// Until `stop`; answers under way get a moment to end.
-    pub async fn serve(self, listener: TcpListener, stop: CancellationToken) {
+impl Http {
+    /// Serves until `stop`. Responses in progress then get [`DRAIN_TIMEOUT`] to finish.
+    pub(crate) async fn serve(self, listener: TcpListener, stop: CancellationToken) {
         let server = mooncake_proto::http::serve_with(
             listener,
             self.tls.clone(),
@@ -155,8 +130,7 @@ impl Http {
         }
     }
 
-    /// The routes.
-    pub fn router(self) -> Router {
+    fn router(self) -> Router {
         // Each of these applies the caller's scope.
         let guarded: [(_, MethodRouter<Self>); _] = [
             ("/api/v1/catalog", get(catalog)),
@@ -341,7 +315,7 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
         report.detail.chars().take(MAX_DETAIL_CHARS).collect(),
     );
     report.caller = caller.token.clone().map_or(String::new(), |(name, _)| name);
-    let heard = Heard {
+    let received = ReceivedReport {
         version: version.map(|version| version.path.clone()),
         is_shown: catalog
             .pin(&report.pin)
@@ -350,7 +324,7 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
     };
     let (engines, root) = (http.engines.clone(), http.store.root().to_owned());
     match look(&http.limits.looks, move || {
-        engines.report(&root, heard, std::time::Instant::now())
+        engines.report(&root, received, std::time::Instant::now())
     })
     .await
     {
@@ -372,7 +346,7 @@ async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller
 }
 
 async fn readyz(State(http): State<Http>) -> Response {
-    let session = http.status.borrow().clone();
+    let session = http.metrics.status.borrow().clone();
     let draining = http.draining.load(Ordering::Relaxed);
     let ready = matches!(session, Status::Registered { .. }) && !draining;
     let status = if ready {
@@ -435,7 +409,7 @@ async fn show_metrics(State(http): State<Http>) -> Response {
             "Links of pins that the current masters do not maintain on this node",
             inherited.count() as _,
         ));
-        metrics::render_with(&sources, &gauges, names_models)
+        metrics::render(&sources, &gauges, names_models)
     })
     .await
     {
@@ -491,7 +465,7 @@ async fn holdings(State(http): State<Http>, Extension(caller): Extension<Caller>
         Ok((holdings, free_bytes, capacity_bytes)) => Json(json!({
             "node_id": http.node_id,
             "store_id": http.store.store_id(),
-            "session": *http.status.borrow(),
+            "session": *http.metrics.status.borrow(),
             "free_bytes": free_bytes,
             "capacity_bytes": capacity_bytes,
             "holdings": holdings,

@@ -3,8 +3,6 @@
 //! A new allocation costs a page fault per page, so buffers are reused. The pool does not limit how many are in use:
 //! its callers pay for each from their share of the [memory budget](crate::budget).
 
-pub use crate::compat::{Block, warm};
-
 use crate::pieces::PieceCrcs;
 use bytes::{Buf, BytesMut};
 use mooncake_proto::{
@@ -122,12 +120,6 @@ impl Pool {
         let others = (1..bytes / size).map(|_| region.split_to(size));
         self.0.lock().buffers.extend(others);
         first
-    }
-
-    /// Frees all idle buffers.
-    pub(crate) fn release(&self) {
-        let evicted = self.0.lock().evict(usize::MAX);
-        drop(evicted);
     }
 
     /// Frees the buffers that nobody has used since the last call.

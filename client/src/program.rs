@@ -10,31 +10,31 @@ use mooncake_runtime::{
 };
 use std::{convert::Infallible, process::ExitCode};
 
-/// Exit code for faults of the command line or the configuration, as `clap` has it.
+/// The exit code for an invalid command line or configuration, as in `clap`.
 const EXIT_USAGE: u8 = 2;
 
 /// Runs the program.
 pub fn main() -> ExitCode {
     process::ignore_hangups();
-    // FAILPOINTS in the environment, for tests of whole processes.
+    // Tests of whole processes set FAILPOINTS in the environment.
     #[cfg(feature = "failpoints")]
     let _failpoints = fail::FailScenario::setup();
     let flags = Flags::read(std::env::args_os()).unwrap_or_else(|e| e.exit());
-    let (args, only_checks) = (&flags.args, flags.check_config);
-    if let Err(why) = logging::init(args.log_format, &args.log_level, "info") {
+    let only_checks = flags.check_config;
+    if let Err(why) = logging::init(flags.log_format, &flags.log_level, "info") {
         return usage(&why);
     }
     let is_root =
         |arg: &std::ffi::OsString| arg == "--root" || arg.as_encoded_bytes().starts_with(b"--root=");
     if std::env::args_os().filter(is_root).count() > 1 {
         tracing::warn!(
-            root = %args.root.display(),
+            root = %flags.root.display(),
             "--root is given more than once, and only the last one is used. To use several drives, join them into one volume"
         );
     }
     for (flag, address) in [
-        ("--data-address", &args.data_address),
-        ("--http-address", &args.http_address),
+        ("--data-address", &flags.data_address),
+        ("--http-address", &flags.http_address),
     ] {
         if !only_checks && let Err(why) = wait_for_host(flag, address) {
             return failed(&anyhow::anyhow!(why));
@@ -44,7 +44,7 @@ pub fn main() -> ExitCode {
     // A write past `ulimit -f` then fails its transfer, and does not kill the node.
     // SAFETY: ignoring a signal runs no code.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
-    let (tls, secret_file) = (args.tls.clone(), args.cluster_secret_file.clone());
+    let (tls, secret_file) = (flags.tls.clone(), flags.cluster_secret_file.clone());
     let config = match flags.into_config() {
         Ok(config) => config,
         // These files may yet arrive, and a supervisor does not restart the node after a usage error.
@@ -81,7 +81,7 @@ pub fn main() -> ExitCode {
             _ = signals.next() => None,
             fault = node.failed() => Some(fault),
         };
-        // A second signal while it stops: the default would be lost to the handlers above.
+        // The handlers above replace the default action, so a second signal must end the process here.
         let stopped = tokio::select! {
             () = node.stop() => true,
             _ = signals.next() => false,
@@ -89,7 +89,7 @@ pub fn main() -> ExitCode {
         if !stopped {
             tracing::warn!("a second signal: stopping at once; what was journaled is kept");
         }
-        // With everything in place: who lets go of the store waits for its threads, and a disk that hangs keeps them.
+        // Exit without dropping the node: dropping the store waits for its threads, which a hung disk blocks.
         end(fault)
     });
     match ended {
@@ -98,7 +98,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// The end of the process, whatever still waits for a disk.
+/// Exits immediately, even if threads are waiting for a disk.
 fn end(fault: Option<anyhow::Error>) -> ! {
     let code = match &fault {
         None => 0,

@@ -9,7 +9,7 @@
 
 use super::{
     decide::TaskKind,
-    order::{AcquireOrder, Layout, ReplicateOrder, Secretive},
+    order::{AcquireOrder, Layout, Redacted, ReplicateOrder},
     reclaim::Reclaimer,
     reports::{Live, Outcome, Reports},
     share::Share,
@@ -42,12 +42,12 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Tasks that prepare their staging concurrently. Each blocks a thread, and more would not make the disk faster.
-pub const MAX_BEGINS: usize = 4;
+pub(crate) const MAX_BEGINS: usize = 4;
 /// Concurrent steps of rehashing blocks from before a restart, limited for the same reason as [`MAX_BEGINS`]. Tasks
 /// queue for each step, so that all show progress and a short rehash does not wait for a long one.
-pub const MAX_REHASHES: usize = 4;
+pub(crate) const MAX_REHASHES: usize = 4;
 /// Concurrent commits. Those of repairs can take hours, and must leave slots for the others.
-pub const MAX_PUBLISHES: usize = 16;
+pub(crate) const MAX_PUBLISHES: usize = 16;
 /// Fencing tokens that are persisted concurrently. Each waits for a sync of the same file.
 pub(super) const MAX_FENCE_SYNCS: usize = 4;
 /// Concurrent removals of staging directories.
@@ -57,8 +57,7 @@ pub(super) const MAX_REMOVALS: usize = 2;
 const MAX_REPAIRS: u32 = 3;
 /// Concurrent steps of copying from other local models.
 pub(super) const MAX_LOCAL_COPIES: usize = crate::store::MAX_WORKERS;
-/// Rounds of freeing space for one task, and those among them that report no progress. An older leader never reports
-/// any, and needs a round each for pending deletions, the store's limit and the filesystem.
+/// Rounds of freeing space for one task, and those among them that report no progress.
 const MAX_RECLAIMS: u32 = 64;
 const MAX_IDLE_RECLAIMS: u32 = 3;
 
@@ -452,7 +451,7 @@ impl Task {
         layout: Layout,
         require_checksums: bool,
         sources: &[String],
-        to_read: Option<Secretive>,
+        to_read: Option<Redacted>,
     ) -> Result<Arc<Artifact>, Failure> {
         let slot = self.slot(&self.shared.begins).await?;
         let (model, generation) = (self.model.clone(), self.generation);
@@ -508,7 +507,7 @@ impl Task {
     async fn reusable(
         &self,
         manifest: Arc<Manifest>,
-        to_read: Option<Secretive>,
+        to_read: Option<Redacted>,
     ) -> Result<Reusable, TaskFailure> {
         let reads_source = to_read.is_some();
         if let Some(sources) = to_read {
@@ -695,7 +694,7 @@ pub(super) fn undecodable(what: &str) -> TaskFailure {
 }
 
 /// Converts a store error to a task failure.
-pub fn store_failure(error: &StoreError) -> TaskFailure {
+pub(crate) fn store_failure(error: &StoreError) -> TaskFailure {
     TaskFailure {
         code: error.code().to_owned(),
         message: error.to_string(),
@@ -704,7 +703,7 @@ pub fn store_failure(error: &StoreError) -> TaskFailure {
 }
 
 /// Converts a publishing error to a task failure.
-pub fn publish_failure(error: &PublishError) -> TaskFailure {
+pub(crate) fn publish_failure(error: &PublishError) -> TaskFailure {
     match error {
         PublishError::Store(e) => store_failure(e),
         PublishError::NotWhole { .. } => TaskFailure::retryable(

@@ -206,8 +206,7 @@ pub(super) async fn run(
     fixed.round_trips.restart();
     let (free_bytes, round_trips) = (fixed.free_bytes.clone(), fixed.round_trips.clone());
     let _heart = AbortOnDrop(tokio::spawn(heart(beats, interval, free_bytes, round_trips)));
-    let (mut requests, responses) =
-        Requests::new(fixed.executor.clone(), fixed.main.clone(), welcome.serves_reclaim);
+    let (mut requests, responses) = Requests::new(fixed.executor.clone(), fixed.main.clone());
     let mut pump = AbortOnDrop(
         fixed
             .main
@@ -229,7 +228,7 @@ pub(super) async fn run(
         data.downgrade(),
     );
     let downlink = &fixed.facts.store.resources().downlink;
-    // An older leader sends no ranks, and would take a transfer that yields for stalled.
+    // The ranks of the previous session may be out of date.
     downlink.set_levels(Vec::new());
     let _lists = AbortOnDrop(
         fixed
@@ -469,8 +468,6 @@ impl Fixed {
         let fence = ask(&self.fence_slot, FACTS_TIMEOUT, move || store.highest_fence());
         let (_, highest_fence) = tokio::join!(space, fence);
         Some(pb::Register {
-            reports_progress: true,
-            dials_peers: true,
             master_disk_ids: self.leader.policy.master_disk_ids(),
             push_url: self.leader.push_url.clone(),
             push_secret: self.leader.push_secret.clone(),

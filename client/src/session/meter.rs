@@ -1,8 +1,7 @@
 //! How long heartbeats take from this node to its master and back.
 //!
 //! A master echoes each heartbeat immediately, on the stream of its own heartbeats, so the time includes both processes'
-//! queues and the network. A heartbeat that gets no response (the session broke, the master is of an older version)
-//! is not in the numbers.
+//! queues and the network. A heartbeat that gets no response is not counted.
 
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
@@ -17,7 +16,7 @@ const MAX_WAITING: usize = 64;
 
 /// Of all sessions of this process; clones share their numbers.
 #[derive(Clone, Debug)]
-pub struct RoundTrips {
+pub(crate) struct RoundTrips {
     seconds: Histogram,
     /// Sequence and when it was sent. For a moment at a time, by the session's own thread only.
     waiting: Arc<Mutex<VecDeque<(u64, Instant)>>>,
@@ -34,7 +33,7 @@ impl Default for RoundTrips {
 
 impl RoundTrips {
     /// For `/metrics`.
-    pub fn seconds(&self) -> Histogram {
+    pub(crate) fn seconds(&self) -> Histogram {
         self.seconds.clone()
     }
 

@@ -23,10 +23,9 @@ mod pump;
 mod requests;
 mod standby;
 
-pub use blobs::MAX_BLOBS_BYTES;
 pub use masters::Masters;
-pub use meter::RoundTrips;
-pub use pump::{Facts, PROGRESS_INTERVAL, wire_holding};
+pub(crate) use meter::RoundTrips;
+pub(crate) use pump::Facts;
 
 use crate::{engines::Engines, executor::Executor, policy::Policy};
 use blobs::Blobs;
@@ -50,7 +49,7 @@ const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The session's settings.
-pub struct SessionConfig {
+pub(crate) struct SessionConfig {
     /// Not empty; each `host:port`.
     pub masters: Vec<String>,
     /// Handshake settings.
@@ -62,7 +61,7 @@ pub struct SessionConfig {
 }
 
 /// What the HTTP ports need from the leader, or tell it.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Leader {
     pub(crate) policy: Policy,
     pub(crate) pulls: pulls::Pulls,
@@ -103,7 +102,7 @@ pub enum Status {
 }
 
 /// The running session.
-pub struct Session {
+pub(crate) struct Session {
     status: watch::Receiver<Status>,
     round_trips: RoundTrips,
     stop: CancellationToken,
@@ -145,10 +144,6 @@ impl Session {
         std::thread::Builder::new()
             .name("session".into())
             .spawn(move || {
-                runtime.spawn(prefetch_masters(
-                    fixed.masters.clone(),
-                    fixed.leader.policy.clone(),
-                ));
                 runtime.block_on(run(&fixed, &status_tx));
                 // A disk that hangs must not delay the exit.
                 runtime.shutdown_background();
@@ -163,22 +158,22 @@ impl Session {
     }
 
     /// Heartbeat round-trip times.
-    pub fn round_trips(&self) -> RoundTrips {
+    pub(crate) fn round_trips(&self) -> RoundTrips {
         self.round_trips.clone()
     }
 
     /// Watches the session's state.
-    pub fn status(&self) -> watch::Receiver<Status> {
+    pub(crate) fn status(&self) -> watch::Receiver<Status> {
         self.status.clone()
     }
 
     /// Waits until the thread exits, after [`Session::stop`] or because of a bug.
-    pub async fn ended(&mut self) {
+    pub(crate) async fn ended(&mut self) {
         let _ = (&mut self.ended).await;
     }
 
     /// Says goodbye and waits for the thread to end.
-    pub async fn stop(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.stop.cancel();
         self.ended().await;
     }
@@ -204,14 +199,25 @@ async fn store_addresses(mut directory: watch::Receiver<directory::Directory>, p
     }
 }
 
+/// Runs the session and its helpers in one task, so that a panic in any of them ends the thread and fails the node.
 async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
     let policy = &fixed.leader.policy;
-    let mut masters = Masters::new(
+    let masters = Masters::new(
         fixed.masters.clone(),
         fixed.hello.clone(),
         &policy.current().unwrap_or_default(),
     );
-    tokio::spawn(store_addresses(masters.directory.subscribe(), policy.clone()));
+    let directory = masters.directory.subscribe();
+    tokio::select! {
+        () = prefetch_masters(fixed.masters.clone(), policy.clone()) => {}
+        () = store_addresses(directory, policy.clone()) => {}
+        () = stay_registered(fixed, masters, status) => {}
+    }
+}
+
+/// Opens one session after another, until the node stops.
+async fn stay_registered(fixed: &Fixed, mut masters: Masters, status: &watch::Sender<Status>) {
+    let policy = &fixed.leader.policy;
     let mut blobs = Blobs::default();
     let mut log = Log::new(fixed.register.node_id.clone());
     loop {

@@ -7,7 +7,7 @@ use crate::{
     executor::{Cursor, Reports, wire_failure},
     store::{ArtifactState, Holding, Store},
     task::TaskFailure,
-    transport::told::Told,
+    transport::status::TransportStatus,
 };
 use bytes::Bytes;
 use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, pb::session::node_frame::Body};
@@ -22,7 +22,7 @@ use tokio::{
 /// Most bytes of holdings or reports in one frame: well below [`mooncake_proto::MAX_SESSION_FRAME_BYTES`].
 const BATCH_BYTES: usize = 256 << 10;
 /// How often progress is reported while it changes.
-pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// The least time between two versions of a list. A trainer may be waiting for that of the engines.
 const LIST_INTERVAL: Duration = Duration::from_millis(50);
 /// Changes of holdings within this time are sent together: computing an inventory costs a hash per artifact.
@@ -30,17 +30,21 @@ const HOLDINGS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What the pump reads.
 #[derive(Clone)]
-pub struct Facts {
+pub(crate) struct Facts {
     /// Holdings.
     pub store: Store,
     /// Reports.
     pub reports: Arc<Reports>,
     /// How blocks can go to and from this node.
-    pub transports: Told,
+    pub transports: TransportStatus,
 }
 
 /// Sends until the session ends (`out` closes). A frame from `responses` follows the inventory changes before it.
-pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::Sender<pb::NodeFrame>) {
+pub(crate) async fn pump(
+    facts: Facts,
+    mut responses: mpsc::Receiver<Body>,
+    out: mpsc::Sender<pb::NodeFrame>,
+) {
     let mut holdings_changed = facts.store.changed();
     let mut reports_changed = facts.reports.changed();
     let mut said = BTreeMap::new();
@@ -48,18 +52,18 @@ pub async fn pump(facts: Facts, mut responses: mpsc::Receiver<Body>, out: mpsc::
     let mut complete = false;
     let mut holdings_due = Some(Instant::now());
     let mut transports = facts.transports.clone();
-    let mut told = None;
+    let mut reported = None;
     let mut response = None;
     loop {
         let now = transports.now();
-        if told.as_ref() != Some(&now) {
+        if reported.as_ref() != Some(&now) {
             let frame = pb::NodeFrame {
                 body: Some(Body::Transports(now.clone())),
             };
             if out.send(frame).await.is_err() {
                 return;
             }
-            told = Some(now);
+            reported = Some(now);
         }
         if holdings_due.is_some_and(|at| at <= Instant::now()) {
             holdings_due = None;
@@ -249,7 +253,7 @@ fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<pb::Holding>)
 }
 
 /// The wire form of one line of the inventory.
-pub fn wire_holding(h: Holding) -> pb::Holding {
+pub(crate) fn wire_holding(h: Holding) -> pb::Holding {
     let (state, local_path) = match h.state {
         ArtifactState::Partial => (pb::HoldingState::Partial, String::new()),
         ArtifactState::Whole => (pb::HoldingState::Whole, String::new()),

@@ -17,7 +17,7 @@
 //!   canceled. None of its blocks is offered again.
 //! - Bytes beyond a file's declared size, and the bodies of error responses, are never written.
 //! - Block buffers are bounded for the whole node: [`limits::MAX_BUFFERS`], and one for each additional connection (see
-//!   [`set_max_connections`]).
+//!   `--source-connections`).
 //! - A cancellation waits for at most one disk operation, and keeps verified blocks. It does not wait for a source. If the
 //!   disk hangs, the artifact's handle is closed, so that a late write does not count.
 //! - A local source that hangs stops only its own downloads. Source calls, their buffers and work on staged files have
@@ -39,10 +39,10 @@ mod connections;
 mod context;
 mod credentials;
 mod hash;
-pub mod http;
+pub(crate) mod http;
 mod hub;
 mod inline;
-pub mod limits;
+pub(crate) mod limits;
 mod listing;
 mod local;
 mod oci;
@@ -55,9 +55,8 @@ mod tests;
 mod times;
 mod trust;
 
-pub use crate::compat::{acquire, list, set_max_connections};
-pub use allow::{AllowList, Location, redact};
-pub use limits::SourceConfig;
+pub(crate) use allow::{AllowList, Location, redact};
+pub(crate) use limits::SourceConfig;
 pub(crate) use {
     bucket::bucket_location,
     limits::Shared,
@@ -83,11 +82,11 @@ use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// An upper bound on concurrent blocking calls. It includes one spare call per HTTP connection.
-pub const BLOCKING_CALLS: usize =
+pub(crate) const BLOCKING_CALLS: usize =
     limits::SOURCE_CALLS + limits::DISK_STEPS + limits::WRITES + limits::CONNECTIONS + limits::LOCAL_LISTINGS;
 
 /// The inputs of one download.
-pub struct AcquireTask {
+pub(crate) struct AcquireTask {
     /// The staging that receives the bytes.
     pub artifact: Arc<Artifact>,
     /// Parallel to the manifest's files.
@@ -152,7 +151,7 @@ pub(crate) async fn download(
 async fn finish(context: &Context, files: &mut JoinSet<Result<(), TaskFailure>>) -> Result<(), TaskFailure> {
     files.shutdown().await;
     context.drain().await;
-    context.forget_all_condemned().await
+    context.forget_all_corrupt().await
 }
 
 /// The seal of a copy that needs no source: one that was published, or that reproduces the expected seal.
@@ -335,13 +334,13 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
     };
     let result = tokio::try_join!(fetch, verify).map(drop);
     if let Err(failure) = &result
-        && failure.is_any(&CONDEMNS_FILE)
+        && failure.is_any(&CORRUPT_FILE_CODES)
         && context.share.is_none()
     {
         // If this task is stopped while it waits, the end of the download discards them.
-        context.condemn(&file.blocks);
+        context.mark_corrupt(&file.blocks);
         quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
-        context.forget_condemned(&file.blocks).await?;
+        context.forget_corrupt(&file.blocks).await?;
     }
     if result.is_ok() && is_checked {
         checked::mark(context, file).await?;
@@ -350,7 +349,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
 }
 
 /// Failures after which what was read of the file cannot be trusted to be one version of it.
-const CONDEMNS_FILE: [Code; 3] = [Code::ChecksumMismatch, Code::SourceChanged, Code::SizeMismatch];
+const CORRUPT_FILE_CODES: [Code; 3] = [Code::ChecksumMismatch, Code::SourceChanged, Code::SizeMismatch];
 
 /// Makes everything durable, then computes the seal.
 async fn seal(
@@ -379,8 +378,8 @@ async fn seal(
         failure.retryable = carried_over;
         // Which block differs is not known; a copy that cannot be published must not be resumed.
         let all = 0..context.artifact.blocks().len();
-        context.condemn(&all);
-        context.forget_condemned(&all).await?;
+        context.mark_corrupt(&all);
+        context.forget_corrupt(&all).await?;
     }
     result
 }

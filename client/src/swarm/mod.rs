@@ -1,19 +1,19 @@
 //! Peer-to-peer transfer: nodes fetch verified blocks from each other, even from peers that are still downloading.
 //!
 //! - [`Swarm::serve`] listens on the data port and serves every verified block of staging and published artifacts.
-//! - [`Swarm::fetch`] downloads one artifact from any peers that have it.
+//! - [`Swarm::replicate`] downloads one artifact from any peers that have it.
 //!
-//! [`chooser`] (block and peer selection), [`words`] (expected digests), [`sent`] (duplicate upload suppression),
-//! [`slots`] (upload scheduling) and [`bits`] are pure, and [`simulation`] drives them with thousands of nodes. `link`
-//! is the client end of a connection, `serve` the server end, and `fetch` the event loop of one download. `coding`
-//! compresses blocks on the wire. A *lane* is an additional TCP connection to a peer that carries only blocks.
+//! [`chooser`] (block and peer selection), [`announced`] (expected digests), [`sent`] (duplicate upload suppression),
+//! [`slots`] (upload scheduling) and [`bits`] are pure, and the example `simulate_broadcast` drives them with thousands
+//! of nodes. `link` is the client end of a connection, `serve` the server end, and `fetch` the event loop of one download.
+//! `coding` compresses blocks on the wire. A *lane* is an additional TCP connection to a peer that carries only blocks.
 //!
 //! # Guaranteed
 //! - A block is recorded only if it matches the digest that its sender announced. A peer that sends a corrupt block is
 //!   reported and disconnected. The network may be at fault, so the peer is retried after a penalty that quadruples
 //!   each time: always if it is a seed or has also sent valid blocks, otherwise only if it is needed. Corruption over
 //!   RDMA carries no penalty: the peer is retried over TCP.
-//! - [`Swarm::fetch`] returns `Ok` only when every block is held and the local digest list reproduces the seal. False
+//! - [`Swarm::replicate`] returns `Ok` only when every block is held and the local digest list reproduces the seal. False
 //!   digests announced before the seal was known only cost work: the correct list is fetched from a peer and verified
 //!   against the root, and blocks that differ are discarded and fetched again.
 //! - Once a fetch has returned, none of its tasks touches the artifact.
@@ -32,24 +32,24 @@
 pub mod bits {
     pub use crate::bits::{Bits, ones};
 }
+mod announced;
 pub mod chooser;
 pub(crate) mod coding;
-pub mod fetch;
+mod fetch;
 mod link;
 mod repair;
 pub mod sent;
 mod serve;
-pub mod simulation;
 pub mod slots;
 #[cfg(test)]
 mod tests;
-pub mod words;
 
-pub use crate::transport::PeerAddress;
-pub use coding::Compression;
-pub use fetch::{BadSource, BadSources};
-pub use link::Received;
-pub use serve::ServeStats;
+pub(crate) use crate::transport::PeerAddress;
+pub(crate) use coding::Compression;
+pub(crate) use fetch::{BadSource, BadSources};
+pub(crate) use link::Received;
+pub(crate) use serve::ServeStats;
+pub use serve::{ANNOUNCE_INTERVAL, BUSY_AFTER};
 
 use crate::{
     budget::Limits,
@@ -59,7 +59,6 @@ use crate::{
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
         FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES, Transport,
-        buffer::{BufferPool, MIN_RECEIVED},
         rdma::{self, Fabric},
         tcp::Tcp,
     },
@@ -86,7 +85,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 /// Upper bound on the default of [`SwarmConfig::max_writers`], regardless of the core count.
-pub const MAX_WRITERS: usize = 32;
+pub(crate) const MAX_WRITERS: usize = 32;
 /// Maximum digest lists being hashed or applied concurrently, over all fetches.
 const MAX_PROOFS: usize = 4;
 
@@ -99,8 +98,6 @@ pub struct SwarmConfig {
     pub buffer_bytes: usize,
     /// A fetch stops requesting blocks while half this many full blocks wait for the disk.
     pub max_writers: usize,
-    /// Has no effect: `buffer_bytes` bounds the received blocks.
-    pub max_received: usize,
     /// This node's rack, if racks are known (`rack` of its labels).
     pub rack: Option<String>,
     /// Initial penalty for a peer that sent a corrupt block; quadruples with each repeat.
@@ -126,8 +123,6 @@ impl Default for SwarmConfig {
             max_uploads: 16,
             buffer_bytes: 64 << 20,
             max_writers,
-            // While one block is written by each writer, the next one arrives for it.
-            max_received: (2 * max_writers).max(MIN_RECEIVED),
             rack: None,
             penalty: Duration::from_secs(30),
             // A slow peer sends at most one block before it responds.
@@ -152,7 +147,7 @@ impl SwarmConfig {
     }
 
     /// Maximum concurrent blocking calls.
-    pub fn blocking_calls(&self) -> usize {
+    pub(crate) fn blocking_calls(&self) -> usize {
         self.max_uploads.max(1)
             + crate::budget::writers(crate::budget::cores())
             + MAX_PROOFS
@@ -190,7 +185,7 @@ struct Inner {
 #[derive(Debug, PartialEq)]
 struct Position {
     location: Location,
-    /// An older leader names the zones of some peers, but not this node's.
+    /// False before the first policy, and with one that an earlier release stored: this node's zone is then unknown.
     has_zones: bool,
 }
 
@@ -219,7 +214,7 @@ impl Position {
 
 /// A handle, cheap to clone. One per node.
 #[derive(Clone)]
-pub struct Swarm {
+pub(crate) struct Swarm {
     inner: Arc<Inner>,
 }
 
@@ -245,7 +240,7 @@ impl Swarm {
         ));
         let transport = Arc::new(Tcp::with_rdma(hello.clone(), rdma.clone()));
         let lanes = Arc::new(transport.blocks_only());
-        let buffers = Arc::new(BufferPool::from(resources.buffers.clone()));
+        let buffers = resources.buffers.clone();
         let server_hello = Arc::new(HelloConfig {
             features: hello.features | FEATURE_BLOCKS_ONLY,
             ..HelloConfig::clone(&hello)
@@ -287,7 +282,7 @@ impl Swarm {
     }
 
     /// Serves data connections on `listener` until `cancel`.
-    pub async fn serve(&self, listener: TcpListener, cancel: CancellationToken) {
+    pub(crate) async fn serve(&self, listener: TcpListener, cancel: CancellationToken) {
         self.inner.server.clone().run(listener, cancel).await;
     }
 
@@ -297,7 +292,7 @@ impl Swarm {
             features: 0,
             ..HelloConfig::clone(&self.inner.hello)
         };
-        let buffers = Arc::new(BufferPool::from(self.inner.resources.buffers.clone()));
+        let buffers = self.inner.resources.buffers.clone();
         let connected = Tcp::new(Arc::new(hello)).connect(peer, buffers).await;
         connected.map(drop).map_err(|error| {
             let is_unreachable = error.wait_reason() == WaitReason::PeerConnection;
@@ -311,22 +306,18 @@ impl Swarm {
     }
 
     /// Cumulative upload counters.
-    pub fn stats(&self) -> &ServeStats {
+    pub(crate) fn stats(&self) -> &ServeStats {
         &self.inner.server.stats
     }
 
     /// Bytes received from peers so far, including discarded ones.
-    pub fn received(&self) -> &Received {
+    pub(crate) fn received(&self) -> &Received {
         self.inner.links.received()
     }
 
     /// Bytes of blocks received from peers at this distance.
     pub(crate) fn received_from(&self, distance: Distance) -> &AtomicU64 {
         &self.inner.bytes_by_distance[distance as usize]
-    }
-
-    pub(crate) fn resources(&self) -> &Resources {
-        &self.inner.resources
     }
 
     pub(crate) fn coding(&self) -> &Coding {

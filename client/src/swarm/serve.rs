@@ -14,7 +14,7 @@ mod queue;
 mod slot_queue;
 mod waits;
 
-pub(super) use answers::ANNOUNCE_INTERVAL;
+pub use answers::ANNOUNCE_INTERVAL;
 pub(super) use encoded::MAX_EARLY_ENCODINGS;
 
 use super::{
@@ -26,11 +26,12 @@ use super::{
 };
 use crate::{
     budget::Limits,
+    memory::Pool,
     rate::Rate,
     store::{Artifact, Store},
     transport::{
         Connection, FEATURE_BLOCKS_ONLY, Frame, FrameReceiver, FrameSender, NoBlocks, RDMA, Room, Sent,
-        buffer::BufferPool, rdma::Fabric, tcp,
+        rdma::Fabric, tcp,
     },
 };
 use encoded::Fallback;
@@ -44,7 +45,7 @@ use parking_lot::Mutex;
 use pb::peer_message::Body;
 use prost::{Message, bytes::Bytes};
 use queue::{Active, Queued, Reservation, Upload, unreadable};
-use slot_queue::{Slot, SlotQueue};
+use slot_queue::{SlotQueue, UploadSlot};
 use std::{
     collections::{HashMap, VecDeque},
     io,
@@ -76,14 +77,14 @@ const CONTROL_QUEUE: usize = 64;
 /// Queued blocks of one connection that are read from the disk in advance.
 const READ_AHEAD_BLOCKS: usize = 3;
 /// How long a request waits for an upload slot before it is declined as busy.
-pub(super) const BUSY_AFTER: Duration = Duration::from_secs(2);
+pub const BUSY_AFTER: Duration = Duration::from_secs(2);
 
 /// Maximum roots of complete artifacts computed concurrently, over all subscriptions. Each hashes up to 32 MiB.
 pub(super) const MAX_SEALS: usize = 2;
 
 /// Counters of a server.
 #[derive(Debug, Default)]
-pub struct ServeStats {
+pub(crate) struct ServeStats {
     /// Block bytes sent.
     pub uploaded_bytes: AtomicU64,
     /// The part of `uploaded_bytes` offered to peers for RDMA reads.
@@ -104,7 +105,7 @@ type Logs = Mutex<HashMap<Digest, Weak<Mutex<SentLog>>>>;
 pub(super) struct Server {
     store: Store,
     hello: Arc<HelloConfig>,
-    buffers: Arc<BufferPool>,
+    buffers: Pool,
     rdma: Option<Arc<Fabric>>,
     uploads: Arc<SlotQueue>,
     next_ticket: AtomicU64,
@@ -189,7 +190,7 @@ impl Server {
     pub(super) fn new(
         store: Store,
         hello: Arc<HelloConfig>,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
         rdma: Option<Arc<Fabric>>,
         config: &SwarmConfig,
         limits: &Limits,

@@ -7,10 +7,10 @@ pub(super) use receiver::Reader;
 
 use super::{
     ConnectError, Connection, NO_PROGRESS_TIMEOUT, PeerAddress, Transport,
-    buffer::BufferPool,
     frame::{HEADER_BYTES, Header},
     rdma::Fabric,
 };
+use crate::memory::Pool;
 use futures_util::future::BoxFuture;
 use mooncake_proto::{
     dns,
@@ -30,24 +30,21 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// this is a link of 8 Mbit/s.
 const MIN_BYTES_PER_S: f64 = (16 << 10) as f64;
 
-/// Maximum concurrent DNS lookups.
-pub const MAX_LOOKUPS: usize = dns::MAX_LOOKUPS;
-
 /// Dials over TCP.
 #[derive(Clone, Debug)]
-pub struct Tcp {
+pub(crate) struct Tcp {
     hello: Arc<HelloConfig>,
     rdma: Option<Arc<Fabric>>,
 }
 
 impl Tcp {
     /// Creates a dialer that uses `hello` for every handshake.
-    pub fn new(hello: Arc<HelloConfig>) -> Self {
+    pub(crate) fn new(hello: Arc<HelloConfig>) -> Self {
         Self::with_rdma(hello, None)
     }
 
     /// Like [`Tcp::new`], but uses `rdma` with peers that support it. `hello` must then advertise the feature.
-    pub fn with_rdma(hello: Arc<HelloConfig>, rdma: Option<Arc<Fabric>>) -> Self {
+    pub(crate) fn with_rdma(hello: Arc<HelloConfig>, rdma: Option<Arc<Fabric>>) -> Self {
         debug_assert_eq!(rdma.is_some(), hello.features & FEATURE_RDMA != 0);
         Self { hello, rdma }
     }
@@ -64,7 +61,7 @@ impl Tcp {
         }
     }
 
-    async fn dial(&self, peer: &PeerAddress, buffers: Arc<BufferPool>) -> Result<Connection, ConnectError> {
+    async fn dial(&self, peer: &PeerAddress, buffers: Pool) -> Result<Connection, ConnectError> {
         let (node_id, address) = (&peer.node_id, &peer.data_address);
         let failed = |source| ConnectError::Dial {
             node_id: node_id.clone(),
@@ -100,17 +97,17 @@ impl Transport for Tcp {
     fn connect<'a>(
         &'a self,
         peer: &'a PeerAddress,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
     ) -> BoxFuture<'a, Result<Connection, ConnectError>> {
         Box::pin(self.dial(peer, buffers))
     }
 }
 
 /// Performs the accepting side of a data connection's handshake.
-pub async fn accept(
+pub(crate) async fn accept(
     stream: TcpStream,
     config: &HelloConfig,
-    buffers: Arc<BufferPool>,
+    buffers: Pool,
     rdma: Option<&Arc<Fabric>>,
 ) -> Result<Connection, HelloError> {
     let (stream, info) = hello::admit(stream, config, &[Purpose::Data]).await?;
@@ -135,11 +132,7 @@ pub(super) fn split(mut stream: Stream) -> (Reader, WriteHalf) {
 }
 
 /// Builds a connection that carries its blocks over TCP.
-pub(super) fn connection(
-    (reader, write): (Reader, WriteHalf),
-    peer: PeerInfo,
-    buffers: Arc<BufferPool>,
-) -> Connection {
+pub(super) fn connection((reader, write): (Reader, WriteHalf), peer: PeerInfo, buffers: Pool) -> Connection {
     Connection {
         peer,
         transport: super::TCP,

@@ -10,12 +10,12 @@ use crate::{
     device::{Device, DeviceError, Port, is_cut_off},
     events,
     host::{self, DeviceName, Host},
-    node::{OpenWay, Options, Rdma},
+    node::{Config, OpenWay, Rdma},
     pool::MAX_SLAB_BYTES,
     preflight::{self, Facts, Finding, Report},
     rail::PortInfo,
     reader::Asking,
-    server::Answering,
+    server::ServingPair,
     slab::Slab,
 };
 use std::{
@@ -29,7 +29,7 @@ use std::{
 use tokio::sync::OwnedSemaphorePermit;
 
 /// How often the list of devices is read.
-pub const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a look may be overdue, the first one too, before the drivers count as hanging. Cards answer within milliseconds.
 pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Every so many looks at a port, its addresses are read too: they are up to 256 calls.
@@ -42,7 +42,7 @@ const MAX_SEEN_DEVICES: usize = 1024;
 /// What is used no more: an end of a connection, or memory of a device that is gone.
 pub(crate) enum Remains {
     Asking(Asking, Arc<Device>),
-    Answering(Answering),
+    ServingPair(ServingPair),
     /// With its part of the pool's bound, which is not free while it is registered.
     Slab(Slab, OwnedSemaphorePermit),
 }
@@ -54,7 +54,7 @@ impl Remains {
                 asking.bury(device.gone().is_cancelled());
                 drop(device);
             }
-            Self::Answering(answering) => answering.bury(),
+            Self::ServingPair(pair) => pair.bury(),
             Self::Slab(slab, permit) => drop((slab, permit)),
         }
     }
@@ -150,9 +150,9 @@ struct Open {
 }
 
 impl Open {
-    fn new(host: &'static Host, name: &DeviceName, options: Options) -> Self {
+    fn new(host: &'static Host, name: &DeviceName, config: &Config) -> Self {
         let mut open = Self {
-            device: Device::open(host, name, options),
+            device: Device::open(host, name, config),
             ports: Vec::new(),
             looks: 0,
             cut_off: false,
@@ -272,7 +272,7 @@ impl Scanner {
                 continue;
             };
             let link = device.link(port);
-            if let (None, Some(pkey)) = (link.pkey_index, device.options.pkey) {
+            if let (None, Some(pkey)) = (link.pkey_index, device.config.pkey) {
                 report.ways.remove(at);
                 report.findings.push(Finding {
                     what: "link",
@@ -313,7 +313,7 @@ impl Scanner {
         for name in listed.iter().filter(|n| wanted(n)) {
             if !self.open.contains_key(name) {
                 self.open
-                    .insert(name.clone(), Open::new(self.host, name, rdma.config().options));
+                    .insert(name.clone(), Open::new(self.host, name, rdma.config()));
             }
         }
     }

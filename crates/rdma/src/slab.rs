@@ -8,7 +8,7 @@ use std::{fmt, io, ptr::NonNull, sync::Arc};
 
 /// What a slab is for, and with it what the network card may do with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// Peers that were given its key may read it, and nobody but this process writes it.
     Serve,
     /// The card writes what this process reads elsewhere; no peer can reach it.
@@ -113,7 +113,7 @@ impl Slab {
         let relaxed = device
             .verbs
             .reg_mr_iova2
-            .filter(|_| !device.options.strict_ordering);
+            .filter(|_| !device.config.strict_ordering);
         let flags = (access | ACCESS_RELAXED_ORDERING) as u32;
         // SAFETY: the domain is open, and the pages stay mapped until the registration has ended (`drop`).
         let handle = unsafe {
@@ -169,7 +169,7 @@ impl Slab {
     }
 
     /// The key that a peer needs.
-    pub fn remote_key(&self) -> u32 {
+    pub(crate) fn remote_key(&self) -> u32 {
         self.regions[0].rkey
     }
 

@@ -37,7 +37,7 @@ const CLIENT: &[&str] = &[
     "hub metrics",
     "http",
     "node",
-    "compat fuzzing program lib main",
+    "fuzzing program lib main",
 ];
 
 const CTL: &[&str] = &[

@@ -4,7 +4,7 @@ use super::*;
 use crate::source::{
     backend::Lister,
     context::SourceFile,
-    http::{Trouble, retrying},
+    http::{RequestError, retrying},
 };
 use futures_util::future::try_join_all;
 use mooncake_proto::api::Refusal;
@@ -13,7 +13,7 @@ use std::cell::Cell;
 /// Makes 300 concurrent requests to a store that refuses all of them while it has more than `capacity`. Returns the most
 /// that it saw concurrently.
 async fn most_concurrent_requests(capacity: usize) -> Result<usize, TaskFailure> {
-    let (allow, shared) = (AllowList::default(), crate::compat::source_limits());
+    let (allow, shared) = (AllowList::default(), source_limits());
     let subject = SourceFile::named("", Location::parse("s3://bucket/").unwrap());
     let lister = Lister::new(subject, &allow, &quick(), &shared).unwrap();
     let (running, most) = (Cell::new(0), Cell::new(0));
@@ -25,7 +25,7 @@ async fn most_concurrent_requests(capacity: usize) -> Result<usize, TaskFailure>
         tokio::time::sleep(Duration::from_millis(2)).await;
         running.set(running.get() - 1);
         match is_overloaded {
-            true => Err(Trouble::Transient {
+            true => Err(RequestError::Transient {
                 why: String::new(),
                 refusal: Some(Refusal::new(String::new(), 503, String::new()).into()),
             }),

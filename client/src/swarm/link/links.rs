@@ -1,8 +1,9 @@
 //! This node's pool of outgoing links, one per peer, and their upgrade to faster ones.
 
 use super::{Link, Received, Role};
-use crate::transport::{
-    ConnectError, Connection, PeerAddress, TCP, Transport, buffer::BufferPool, rdma::Fabric,
+use crate::{
+    memory::Pool,
+    transport::{ConnectError, Connection, PeerAddress, TCP, Transport, rdma::Fabric},
 };
 use parking_lot::Mutex;
 use std::{
@@ -14,8 +15,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum outgoing primary links. All fetches from a peer share one.
 const MAX_LINKS: usize = 1024;
-/// A peer without `FEATURE_MANY_LANES` refuses all connections from a node that has a few more open than this.
-const MAX_LANES_TO_OLD_PEERS: usize = 28;
 /// How often to check whether RDMA is usable again, and the initial back-off after a failed upgrade dial.
 const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum back-off between upgrade dials. It doubles with each failure.
@@ -23,19 +22,18 @@ const UPGRADE_BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// How long a new link stays open after the old one closes, for fetches that have not redialled yet.
 const UPGRADE_LINGER: Duration = Duration::from_secs(10);
 
-type Slot = Arc<tokio::sync::Mutex<Weak<Link>>>;
+type SharedLink = Arc<tokio::sync::Mutex<Weak<Link>>>;
 
 /// The pool of outgoing links.
 pub(in crate::swarm) struct Links {
     transport: Arc<dyn Transport>,
     lane_transport: Arc<dyn Transport>,
     lanes: Arc<Semaphore>,
-    lanes_to_old_peers: Arc<Semaphore>,
     rdma: Option<Arc<Fabric>>,
-    buffers: Arc<BufferPool>,
-    /// By node id and address. The outer lock covers only the lookup. A slot's lock is held across a dial, so that
+    buffers: Pool,
+    /// By node id and address. The outer lock covers only the lookup. An entry's lock is held across a dial, so that
     /// concurrent fetches from one peer share the connection.
-    slots: Mutex<HashMap<(String, String), Slot>>,
+    entries: Mutex<HashMap<(String, String), SharedLink>>,
     open: Arc<Semaphore>,
     received: Arc<Received>,
 }
@@ -46,16 +44,15 @@ impl Links {
         lane_transport: Arc<dyn Transport>,
         max_lanes: usize,
         rdma: Option<Arc<Fabric>>,
-        buffers: Arc<BufferPool>,
+        buffers: Pool,
     ) -> Arc<Self> {
         Arc::new(Self {
             lane_transport,
             lanes: Arc::new(Semaphore::new(max_lanes)),
-            lanes_to_old_peers: Arc::new(Semaphore::new(MAX_LANES_TO_OLD_PEERS)),
             transport,
             rdma,
             buffers,
-            slots: Mutex::default(),
+            entries: Mutex::default(),
             open: Arc::new(Semaphore::new(MAX_LINKS)),
             received: Arc::default(),
         })
@@ -81,16 +78,17 @@ impl Links {
         self: &Arc<Self>,
         peer: &PeerAddress,
     ) -> Result<Arc<Link>, ConnectError> {
-        let slot = {
-            let mut slots = self.slots.lock();
-            // Forget slots that nobody uses, so that the map does not grow with every peer ever seen.
-            slots.retain(|_, s| Arc::strong_count(s) > 1 || s.try_lock().is_ok_and(|l| l.strong_count() > 0));
-            slots
+        let entry = {
+            let mut entries = self.entries.lock();
+            // Forget entries that nobody uses, so that the map does not grow with every peer ever seen.
+            entries
+                .retain(|_, s| Arc::strong_count(s) > 1 || s.try_lock().is_ok_and(|l| l.strong_count() > 0));
+            entries
                 .entry((peer.node_id.clone(), peer.data_address.clone()))
                 .or_default()
                 .clone()
         };
-        let mut open = slot.lock().await;
+        let mut open = entry.lock().await;
         if let Some(link) = open.upgrade().filter(|link| link.alive()) {
             return Ok(link);
         }
@@ -110,7 +108,7 @@ impl Links {
                 links: self.clone(),
                 rdma: rdma.clone(),
                 peer: peer.clone(),
-                slot: slot.clone(),
+                entry: entry.clone(),
                 old: Arc::downgrade(&link),
             };
             tokio::spawn(search.run(from));
@@ -118,14 +116,9 @@ impl Links {
         Ok(link)
     }
 
-    /// The right to open a lane beside `link`, unless the node has too many.
-    pub(in crate::swarm) fn lane_permit(&self, link: &Link) -> Option<OwnedSemaphorePermit> {
-        let lanes = if link.takes_many_lanes() {
-            &self.lanes
-        } else {
-            &self.lanes_to_old_peers
-        };
-        lanes.clone().try_acquire_owned().ok()
+    /// The right to open a lane, unless the node has too many.
+    pub(in crate::swarm) fn lane_permit(&self) -> Option<OwnedSemaphorePermit> {
+        self.lanes.clone().try_acquire_owned().ok()
     }
 
     /// Dials an additional TCP connection that only the caller uses.
@@ -154,7 +147,7 @@ struct Search {
     links: Arc<Links>,
     rdma: Arc<Fabric>,
     peer: PeerAddress,
-    slot: Slot,
+    entry: SharedLink,
     old: Weak<Link>,
 }
 
@@ -188,7 +181,7 @@ impl Search {
 
     /// Makes `better` the peer's link. Returns `false` if the old link has been lost or replaced in the meantime.
     async fn replace(&mut self, better: &Arc<Link>) -> bool {
-        let mut open = self.slot.lock().await;
+        let mut open = self.entry.lock().await;
         let Some(old) = self.old.upgrade().filter(|_| open.ptr_eq(&self.old)) else {
             return false;
         };

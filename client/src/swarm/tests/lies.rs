@@ -157,7 +157,7 @@ async fn a_list_that_does_not_reproduce_the_seal_is_refused_until_a_right_one_co
     b.assert_equals(&bytes);
 }
 
-/// A block that was condemned and read again while a request for the old one was on its way.
+/// A block that was found corrupt and read again while a request for the old one was on its way.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_is_another_block_by_now_is_declined() {
     let (m, bytes, _) = model_of(2);
@@ -238,7 +238,7 @@ async fn wrong_once(
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let _ = connected.send(std::time::Instant::now());
-        let accepted = crate::transport::tcp::accept(stream, &hello, Arc::default(), None).await;
+        let accepted = crate::transport::tcp::accept(stream, &hello, Default::default(), None).await;
         let (mut sender, mut receiver) = accepted.map(|c| (c.sender, c.receiver)).unwrap();
         while let Ok(Frame::Control(bytes)) = receiver.receive(&NoBlocks).await {
             let answer = match pb::PeerMessage::decode(bytes).unwrap().body {

@@ -10,7 +10,7 @@ async fn mute(listener: &TcpListener, hello: Arc<HelloConfig>, seal: Seal, asked
     use mooncake_proto::pb::peer::{self as pb, peer_message::Body};
     use prost::Message;
     let (stream, _) = listener.accept().await.unwrap();
-    let accepted = crate::transport::tcp::accept(stream, &hello, Arc::default(), None).await;
+    let accepted = crate::transport::tcp::accept(stream, &hello, Default::default(), None).await;
     let (mut sender, mut receiver) = accepted.map(|c| (c.sender, c.receiver)).unwrap();
     while let Ok(Frame::Control(bytes)) = receiver.receive(&NoBlocks).await {
         let answer = match pb::PeerMessage::decode(bytes).unwrap().body {
@@ -201,7 +201,7 @@ async fn strangers_are_refused() {
         let x = Node::start_with("x", &m, options).await;
         let hello = x.swarm.inner.hello.clone();
         let tcp = Tcp::new(hello);
-        let dialled = tcp.connect(&a.peer(true), Arc::default()).await;
+        let dialled = tcp.connect(&a.peer(true), Default::default()).await;
         dialled.expect_err("must be refused").to_string()
     };
     let e = try_with(Options {
@@ -230,13 +230,13 @@ async fn strangers_are_refused() {
         ..a.peer(true)
     };
     let e = tcp
-        .connect(&stale, Arc::default())
+        .connect(&stale, Default::default())
         .await
         .expect_err("another node")
         .to_string();
     assert!(e.contains("a:25001") && e.contains("out of date"), "{e}");
     let e = tcp
-        .connect(&b.peer(true), Arc::default())
+        .connect(&b.peer(true), Default::default())
         .await
         .expect_err("itself")
         .to_string();
@@ -311,14 +311,14 @@ async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
         loop {
             let (stream, _) = listener.accept().await.unwrap();
             open.push(
-                tcp::accept(stream, &theirs, Arc::default(), Some(&serving))
+                tcp::accept(stream, &theirs, Default::default(), Some(&serving))
                     .await
                     .unwrap(),
             );
         }
     });
     let transport: Arc<dyn Transport> = Arc::new(tcp::Tcp::with_rdma(ours, Some(fabric.clone())));
-    let links = link::Links::new(transport.clone(), transport, 0, Some(fabric), Arc::default());
+    let links = link::Links::new(transport.clone(), transport, 0, Some(fabric), Default::default());
     let link = links.get(&peer).await.unwrap();
     tokio::time::sleep(rdma::rests::FIRST + Duration::from_millis(200)).await;
     let again = links.get(&peer).await.unwrap();
@@ -326,7 +326,9 @@ async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
 }
 
 /// The fetch finds the connection closed, by making a request, before it has read the last block from its inbox.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+///
+/// The runtime has one thread, so a response is in the fetch's inbox once the link no longer counts its request.
+#[tokio::test]
 async fn the_last_block_of_a_closed_connection_is_kept() {
     use crate::transport::{
         Frame, NoBlocks,
@@ -337,10 +339,17 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
     let (m, bytes, _) = model_of(3);
     let b = Node::start("b", &m).await;
     let (listener, address, hello) = b.impostor("a", true).await;
-    let (peers_tx, peers) = watch::channel(vec![address]);
+    let (peers_tx, peers) = watch::channel(vec![address.clone()]);
     let (_seal_tx, seal) = sealed(None);
     let (artifact, counters, cancel) = (b.artifact.clone(), b.counters.clone(), CancellationToken::new());
-    let fetch = (b.swarm).fetch(artifact, peers, seal, counters, Arc::new(drop), cancel);
+    let fetch = b.swarm.replicate(
+        artifact,
+        peers,
+        seal,
+        (counters, Arc::default()),
+        Arc::new(drop),
+        cancel,
+    );
     let mut fetch = std::pin::pin!(fetch);
     let blocks = Vec::from_iter(bytes[0].chunks(BLOCK as usize));
     let control = |body| {
@@ -355,10 +364,10 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
         batch
     };
 
-    // Serves the first request, keeps the second open, and declines the third, which is then made again later.
+    // Serves the first request, and keeps the next two open.
     let serve = async {
         let (stream, _) = listener.accept().await.unwrap();
-        let accepted = crate::transport::tcp::accept(stream, &hello, Arc::default(), None).await;
+        let accepted = crate::transport::tcp::accept(stream, &hello, Default::default(), None).await;
         let (mut sender, mut receiver) = accepted.map(|c| (c.sender, c.receiver)).unwrap();
         let mut requests = Vec::new();
         while requests.len() < 3 {
@@ -374,33 +383,49 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
                 }
                 Some(Body::Request(request)) => {
                     requests.push(request.clone());
-                    match requests.len() {
-                        1 => block(&request),
-                        2 => continue,
-                        _ => control(Body::Declined(pb::Declined {
-                            request: request.request,
-                            reason: pb::DeclineReason::Busy.into(),
-                        })),
+                    if requests.len() > 1 {
+                        continue;
                     }
+                    block(&request)
                 }
                 _ => continue,
             };
             sender.send_batch(answer).await.unwrap();
         }
         b.wait_for("the first block", |x| x.have_count() == 1).await;
-        // The fetch takes the decline, which has no visible effect.
-        tokio::time::sleep(Duration::from_millis(30)).await;
-        (sender, receiver, requests.swap_remove(1))
+        (sender, receiver, requests)
     };
-    let (mut sender, receiver, open) = tokio::select! {
+    let (mut sender, receiver, requests) = tokio::select! {
         result = &mut fetch => panic!("the fetch ended: {result:?}"),
         served = serve => served,
     };
+    let link = b.swarm.inner.links.get(&address).await.unwrap();
+    let outstanding = async |count| {
+        mooncake_testing::eventually("the link reads the response", async || {
+            Ok(link.outstanding() == count)
+        })
+        .await
+        .unwrap()
+    };
 
-    // The fetch is not polled while the decline's backoff passes. A change of its peers then comes before its inbox.
-    sender.send_batch(block(&open)).await.unwrap();
+    // The fetch handles a decline of the third request, which it will retry after a backoff.
+    let decline = control(Body::Declined(pb::Declined {
+        request: requests[2].request,
+        reason: pb::DeclineReason::Busy.into(),
+    }));
+    sender.send_batch(decline).await.unwrap();
+    outstanding(1).await;
+    assert!(futures_util::FutureExt::now_or_never(&mut fetch).is_none());
+
+    // The fetch is not polled while the last block arrives, the connection closes and the backoff passes.
+    sender.send_batch(block(&requests[1])).await.unwrap();
+    outstanding(0).await;
     drop((sender, receiver));
-    tokio::time::sleep(Duration::from_millis(500)).await;
+    mooncake_testing::eventually("the link closes", async || Ok(!link.alive()))
+        .await
+        .unwrap();
+    tokio::time::sleep(Duration::from_micros(chooser::BUSY_US)).await;
+    // The fetch handles a change of its peers before its inbox, and then retries the request.
     peers_tx.send_modify(|_| {});
     tokio::select! {
         result = &mut fetch => panic!("the fetch ended: {result:?}"),

@@ -45,9 +45,9 @@ async fn connect(
     let accept = async {
         let (stream, _) = listener.accept().await.unwrap();
         let hello = hello("b:1", feature(&accepting));
-        tcp::accept(stream, &hello, Arc::default(), accepting.as_ref()).await
+        tcp::accept(stream, &hello, Default::default(), accepting.as_ref()).await
     };
-    tokio::join!(tcp.connect(&peer, Arc::default()), accept)
+    tokio::join!(tcp.connect(&peer, Default::default()), accept)
 }
 
 struct Part(Arc<File>, u32);
@@ -110,7 +110,7 @@ async fn stranger() -> (
         tcp::accept(
             stream,
             &hello("b:1", FEATURE_RDMA),
-            Arc::default(),
+            Default::default(),
             Some(&without_device()),
         )
         .await
@@ -218,9 +218,4 @@ fn a_failure_rests_one_peer_in_one_direction_and_is_counted() {
     assert!(fabric.rests.lock().resting("b:1", Instant::now()).is_some());
     assert!(fabric.own_rests.lock().resting("b:1", Instant::now()).is_none());
     assert!(!fabric.is_usable());
-}
-
-#[test]
-fn room_of_another_transport_is_none() {
-    assert!(format!("{:?}", Room::default()).contains("false"));
 }

@@ -1,56 +1,56 @@
-//! Which digest to expect of each block, and whose word that is. Pure.
+//! The expected digest of each block, and the peer that announced it. Pure.
 //!
-//! Until a list that reproduces the seal's root is known, digests are taken as peers announce them, the seed's
-//! word before any other's; the first word stands otherwise. A block is only fetched from a peer whose own
-//! announcement equals what is expected: so whoever delivers other bytes has broken its own word, whether or
-//! not that word was right. A proven list ends all doubt.
+//! Until a digest list reproduces the seal's root, the first announcement of a block counts, unless a seed announces
+//! another digest. A block is fetched only from peers that announced the expected digest. So a peer that sends other
+//! bytes contradicts its own announcement, whether or not that was correct. A proven list overrides all announcements.
 
 use mooncake_proto::digest::Digest;
 use std::collections::HashMap;
 
-/// A peer, as the fetch numbers them.
+/// A peer's number within one fetch.
 pub type PeerIndex = u32;
 
-/// Most differing announcements kept of one peer. One that differs more is of no use to this node now.
+/// The most conflicting announcements kept per peer. A peer with more is of no use to this fetch.
 const MAX_DIFFERENT: usize = 1 << 16;
 
+/// Where an expected digest came from, which decides what may replace it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Word {
+enum Authority {
     None,
     Peer(PeerIndex),
     Seed(PeerIndex),
-    /// Its giver is gone and nobody there agrees: whoever speaks next is believed.
+    /// The announcing peer has left and no other agrees, so the next announcement replaces the digest.
     Orphan,
     Proven,
 }
 
 /// What an announcement means for the chooser.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Change {
+pub(crate) struct Change {
     /// These peers can now be asked for the block.
     pub usable: Vec<PeerIndex>,
-    /// These cannot any more.
+    /// These peers can no longer be asked for it.
     pub unusable: Vec<PeerIndex>,
 }
 
 /// The digests expected by one fetch.
 #[derive(Debug)]
-pub struct Words {
+pub(crate) struct AnnouncedDigests {
     digests: Vec<Digest>,
-    words: Vec<Word>,
-    /// Who announced the expected digest of a block.
+    authorities: Vec<Authority>,
+    /// For each peer, the blocks for which it announced the expected digest.
     agree: HashMap<PeerIndex, super::bits::Bits>,
-    /// Who announced another one.
+    /// For each peer, its announcements that conflict with the expected digests.
     differ: HashMap<PeerIndex, HashMap<u32, Digest>>,
     proven: bool,
 }
 
-impl Words {
-    /// Nothing is known of `blocks` blocks.
-    pub fn new(blocks: u32) -> Self {
+impl AnnouncedDigests {
+    /// Starts without a digest for any of the `blocks`.
+    pub(crate) fn new(blocks: u32) -> Self {
         Self {
             digests: vec![Digest::new([0; 32]); blocks as usize],
-            words: vec![Word::None; blocks as usize],
+            authorities: vec![Authority::None; blocks as usize],
             agree: HashMap::new(),
             differ: HashMap::new(),
             proven: false,
@@ -58,31 +58,33 @@ impl Words {
     }
 
     /// Whether a list that reproduces the seal is known.
-    pub fn proven(&self) -> bool {
+    pub(crate) fn proven(&self) -> bool {
         self.proven
     }
 
     /// The digest to check block `block` against.
-    pub fn expected(&self, block: u32) -> Option<Digest> {
-        (self.words[block as usize] != Word::None).then(|| self.digests[block as usize])
+    pub(crate) fn expected(&self, block: u32) -> Option<Digest> {
+        (self.authorities[block as usize] != Authority::None).then(|| self.digests[block as usize])
     }
 
-    /// Peer `peer` says that it has `block` with `digest`.
-    pub fn announce(&mut self, peer: PeerIndex, seed: bool, block: u32, digest: Digest) -> Change {
+    /// Records that `peer` has `block` with `digest`.
+    pub(crate) fn announce(&mut self, peer: PeerIndex, seed: bool, block: u32, digest: Digest) -> Change {
         let at = block as usize;
-        let blocks = self.words.len() as u32;
+        let blocks = self.authorities.len() as u32;
         let agree = self
             .agree
             .entry(peer)
             .or_insert_with(|| super::bits::Bits::new(blocks));
         let differ = self.differ.entry(peer).or_default();
-        let known = self.words[at];
-        if known != Word::None && self.digests[at] == digest {
+        let known = self.authorities[at];
+        if known != Authority::None && self.digests[at] == digest {
             differ.remove(&block);
             agree.set(block);
             match known {
-                Word::Peer(_) | Word::Orphan if seed => self.words[at] = Word::Seed(peer),
-                Word::Orphan => self.words[at] = Word::Peer(peer),
+                Authority::Peer(_) | Authority::Orphan if seed => {
+                    self.authorities[at] = Authority::Seed(peer)
+                }
+                Authority::Orphan => self.authorities[at] = Authority::Peer(peer),
                 _ => {}
             }
             return Change {
@@ -91,10 +93,10 @@ impl Words {
             };
         }
         let overrides = match known {
-            Word::None | Word::Orphan => true,
-            Word::Peer(_) => seed || known == Word::Peer(peer),
-            Word::Seed(by) => by == peer,
-            Word::Proven => false,
+            Authority::None | Authority::Orphan => true,
+            Authority::Peer(_) => seed || known == Authority::Peer(peer),
+            Authority::Seed(by) => by == peer,
+            Authority::Proven => false,
         };
         if !overrides {
             agree.clear(block);
@@ -106,56 +108,64 @@ impl Words {
                 unusable: vec![peer],
             };
         }
-        // This announcement is what the peer says now, whatever it said before.
+        // This replaces the peer's earlier announcement of the block.
         agree.clear(block);
         differ.insert(block, digest);
         self.expect(
             block,
             digest,
-            if seed { Word::Seed(peer) } else { Word::Peer(peer) },
+            if seed {
+                Authority::Seed(peer)
+            } else {
+                Authority::Peer(peer)
+            },
         )
     }
 
-    /// From now on `peer` is a seed, or none any more, and so is its word where it stands. Where another's stands instead,
-    /// that one stays until `peer` says its own again, or the seal decides.
-    pub fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
+    /// Changes whether `peer` is a seed, and so the authority of the expected digests that it announced. Its
+    /// conflicting announcements take effect only if it repeats them.
+    pub(crate) fn set_seed(&mut self, peer: PeerIndex, seed: bool) {
         let (before, after) = match seed {
-            true => (Word::Peer(peer), Word::Seed(peer)),
-            false => (Word::Seed(peer), Word::Peer(peer)),
+            true => (Authority::Peer(peer), Authority::Seed(peer)),
+            false => (Authority::Seed(peer), Authority::Peer(peer)),
         };
-        self.words
+        self.authorities
             .iter_mut()
             .filter(|w| **w == before)
             .for_each(|w| *w = after);
     }
 
-    /// Peer `peer` does not have `block` any more.
-    pub fn retract(&mut self, peer: PeerIndex, block: u32) -> Change {
+    /// Records that `peer` no longer has `block`.
+    pub(crate) fn retract(&mut self, peer: PeerIndex, block: u32) -> Change {
         if let Some(bits) = self.agree.get_mut(&peer) {
             bits.clear(block);
         }
         if let Some(differ) = self.differ.get_mut(&peer) {
             differ.remove(&block);
         }
-        self.relearn(peer, block, Word::Orphan).unwrap_or_default()
+        self.relearn(peer, block, Authority::Orphan).unwrap_or_default()
     }
 
-    /// Everything `peer` announced is void: it is gone, or it broke its word (`broken`: then what only it
-    /// said is forgotten). Gives the changes of usability at other peers.
-    pub fn leave(&mut self, peer: PeerIndex, broken: bool) -> Vec<(u32, Change)> {
+    /// Withdraws all announcements of `peer`. If it `is_corrupt`, digests that only it announced are forgotten. Returns
+    /// the changes for other peers.
+    pub(crate) fn leave(&mut self, peer: PeerIndex, is_corrupt: bool) -> Vec<(u32, Change)> {
         self.agree.remove(&peer);
         self.differ.remove(&peer);
-        let otherwise = if broken { Word::None } else { Word::Orphan };
-        (0..self.words.len() as u32)
+        let otherwise = if is_corrupt {
+            Authority::None
+        } else {
+            Authority::Orphan
+        };
+        (0..self.authorities.len() as u32)
             .filter_map(|b| Some((b, self.relearn(peer, b, otherwise)?)))
             .collect()
     }
 
-    /// Hands the word that `peer` gave on to a peer that agrees, else takes another peer's, else keeps it as
-    /// `otherwise`. `Some` if the expected digest changed.
-    fn relearn(&mut self, peer: PeerIndex, block: u32, otherwise: Word) -> Option<Change> {
+    /// If the expected digest came from `peer`, attributes it to a peer that agrees, or else adopts a conflicting
+    /// announcement. With neither, its authority becomes `otherwise`. Returns `Some` if the expected digest changed.
+    fn relearn(&mut self, peer: PeerIndex, block: u32, otherwise: Authority) -> Option<Change> {
         let at = block as usize;
-        if !matches!(self.words[at], Word::Peer(by) | Word::Seed(by) if by == peer) {
+        if !matches!(self.authorities[at], Authority::Peer(by) | Authority::Seed(by) if by == peer) {
             return None;
         }
         // Lowest index first, so that the outcome does not depend on the order of a map.
@@ -166,7 +176,7 @@ impl Words {
             .map(|(p, _)| *p)
             .min();
         if let Some(backer) = backer {
-            self.words[at] = Word::Peer(backer);
+            self.authorities[at] = Authority::Peer(backer);
             return None;
         }
         let said = self
@@ -174,33 +184,41 @@ impl Words {
             .iter()
             .filter_map(|(p, d)| d.get(&block).map(|digest| (*p, *digest)));
         match said.min_by_key(|(p, _)| *p) {
-            Some((by, digest)) => Some(self.expect(block, digest, Word::Peer(by))),
+            Some((by, digest)) => Some(self.expect(block, digest, Authority::Peer(by))),
             None => {
-                self.words[at] = otherwise;
+                self.authorities[at] = otherwise;
                 None
             }
         }
     }
 
-    /// The list that reproduces the root. Gives the changes at blocks that were expected otherwise.
-    pub fn prove(&mut self, list: &[Digest]) -> Vec<(u32, Change)> {
-        assert_eq!(list.len(), self.words.len(), "a list has one digest per block");
+    /// Adopts the list that reproduces the seal's root. Returns the changes for blocks whose digest was unknown or
+    /// different.
+    pub(crate) fn prove(&mut self, list: &[Digest]) -> Vec<(u32, Change)> {
+        assert_eq!(
+            list.len(),
+            self.authorities.len(),
+            "a list has one digest per block"
+        );
         self.proven = true;
         let mut changes = Vec::new();
         for (block, digest) in list.iter().enumerate() {
-            if self.words[block] != Word::None && self.digests[block] == *digest {
-                self.words[block] = Word::Proven;
+            if self.authorities[block] != Authority::None && self.digests[block] == *digest {
+                self.authorities[block] = Authority::Proven;
             } else {
-                changes.push((block as u32, self.expect(block as u32, *digest, Word::Proven)));
+                changes.push((
+                    block as u32,
+                    self.expect(block as u32, *digest, Authority::Proven),
+                ));
             }
         }
         changes
     }
 
-    fn expect(&mut self, block: u32, digest: Digest, word: Word) -> Change {
+    fn expect(&mut self, block: u32, digest: Digest, authority: Authority) -> Change {
         let at = block as usize;
         let mut change = Change::default();
-        if self.words[at] != Word::None && self.digests[at] != digest {
+        if self.authorities[at] != Authority::None && self.digests[at] != digest {
             let old = self.digests[at];
             for (peer, bits) in &mut self.agree {
                 if bits.clear(block) {
@@ -209,7 +227,7 @@ impl Words {
                 }
             }
         }
-        let blocks = self.words.len() as u32;
+        let blocks = self.authorities.len() as u32;
         for (peer, differ) in &mut self.differ {
             if differ.get(&block) == Some(&digest) {
                 differ.remove(&block);
@@ -223,7 +241,7 @@ impl Words {
         change.usable.sort_unstable();
         change.unusable.sort_unstable();
         self.digests[at] = digest;
-        self.words[at] = word;
+        self.authorities[at] = authority;
         change
     }
 }
@@ -237,9 +255,13 @@ mod tests {
     }
 
     #[test]
-    fn the_seeds_word_goes_before_others() {
-        let mut w = Words::new(2);
-        assert_eq!(w.announce(1, false, 0, d(1)).usable, [1], "the first word stands");
+    fn seeds_digest_overrides_other_peers() {
+        let mut w = AnnouncedDigests::new(2);
+        assert_eq!(
+            w.announce(1, false, 0, d(1)).usable,
+            [1],
+            "the first announcement counts"
+        );
         assert_eq!(
             w.announce(2, false, 0, d(2)),
             Change {
@@ -256,33 +278,37 @@ mod tests {
             }
         );
         assert_eq!(w.expected(0), Some(d(2)));
-        assert_eq!(w.announce(1, false, 0, d(2)).usable, [1], "it came round");
+        assert_eq!(w.announce(1, false, 0, d(2)).usable, [1], "it now agrees");
         assert_eq!(w.announce(1, false, 0, d(3)).unusable, [1]);
         assert_eq!(w.expected(0), Some(d(2)), "nobody overrides the seed");
         assert_eq!(w.expected(1), None);
     }
 
     #[test]
-    fn who_is_the_seed_now_goes_before_who_was() {
-        let mut w = Words::new(1);
+    fn current_seeds_digest_overrides_former_seeds() {
+        let mut w = AnnouncedDigests::new(1);
         w.announce(0, true, 0, d(1));
         w.set_seed(0, false);
-        assert_eq!(w.announce(1, false, 0, d(2)).unusable, [1], "one of many");
+        assert_eq!(
+            w.announce(1, false, 0, d(2)).unusable,
+            [1],
+            "the first announcement still counts"
+        );
         w.set_seed(1, true);
-        assert_eq!(w.expected(0), Some(d(1)), "nobody spoke anew");
+        assert_eq!(w.expected(0), Some(d(1)), "nothing was announced again");
         assert_eq!(w.announce(1, true, 0, d(2)).unusable, [0]);
         assert_eq!(w.expected(0), Some(d(2)));
         w.set_seed(0, true);
         assert_eq!(
             w.announce(0, true, 0, d(1)).unusable,
             [0],
-            "what the first of two says stands"
+            "the earlier of two seeds wins"
         );
     }
 
     #[test]
-    fn a_broken_word_is_replaced() {
-        let mut w = Words::new(3);
+    fn corrupt_peers_digests_are_replaced_or_forgotten() {
+        let mut w = AnnouncedDigests::new(3);
         for block in 0..3 {
             w.announce(1, false, block, d(1));
         }
@@ -305,8 +331,8 @@ mod tests {
     }
 
     #[test]
-    fn a_proven_list_ends_all_doubt() {
-        let mut w = Words::new(2);
+    fn proven_list_overrides_all_announcements() {
+        let mut w = AnnouncedDigests::new(2);
         w.announce(1, true, 0, d(1));
         w.announce(2, false, 0, d(9));
         w.announce(1, true, 1, d(5));
@@ -324,15 +350,15 @@ mod tests {
         assert_eq!(
             w.announce(1, true, 0, d(1)).unusable,
             [1],
-            "not even the seed's word counts now"
+            "not even a seed overrides the list"
         );
         w.leave(2, true);
         assert_eq!((w.expected(0), w.expected(1)), (Some(d(9)), Some(d(5))));
     }
 
     #[test]
-    fn a_peer_that_changes_its_mind_is_taken_at_its_last_word() {
-        let mut w = Words::new(1);
+    fn peers_latest_announcement_replaces_its_earlier_one() {
+        let mut w = AnnouncedDigests::new(1);
         w.announce(1, false, 0, d(1));
         assert_eq!(
             w.announce(1, false, 0, d(2)),
@@ -346,13 +372,13 @@ mod tests {
         assert_eq!(
             w.announce(2, false, 0, d(1)).usable,
             [2],
-            "its giver is gone: the next is believed"
+            "the digest was retracted, so the next one replaces it"
         );
     }
 
     #[test]
-    fn a_word_survives_its_giver_while_others_agree() {
-        let mut w = Words::new(1);
+    fn digest_outlasts_its_announcer_while_another_peer_agrees() {
+        let mut w = AnnouncedDigests::new(1);
         w.announce(0, true, 0, d(1));
         w.announce(1, false, 0, d(1));
         assert_eq!(w.leave(0, false), []);

@@ -1,17 +1,17 @@
 //! A discrete-event simulator of the swarm: thousands of nodes in one process, in virtual time. It drives the modules
-//! that decide in a real node ([`super::chooser`], [`super::sent`], [`super::slots`]) on the graph that the masters
+//! that decide in a real node (`swarm::chooser`, `swarm::sent`, `swarm::slots`) on the graph that the masters
 //! hand out ([`mooncake_proto::mesh`]); the unit tests and `cargo run --release -p mooncake-client --example
 //! simulate_broadcast` run it. Deterministic: one scenario, one result.
 //!
 //! # The model
 //! - **Links.** Each node has an uplink and a downlink. The uplink sends segments (a block is [`Scenario::segments`]
 //!   of them) of the connections that have one and whose receiver has room for it, in turn: what a fair queue does,
-//!   and TCP over a while. A connection has at most [`CREDIT_SEGMENTS`] on their way; a full downlink thus slows down
+//!   and TCP over a while. A connection has at most [`network::CREDIT_SEGMENTS`] on their way; a full downlink thus slows down
 //!   its senders, who send to others meanwhile. The downlink, and a rack's link to the spine in each direction, are
 //!   queues without loss; what passes through begins to leave as it begins to come.
 //! - **What is said.** Requests, declines and announcements arrive after the latency of their path. What a server says
 //!   goes out between two blocks of its connection and comes after the segments that are on their way on it.
-//!   Announcements are gathered for [`ANNOUNCE_INTERVAL`](super::serve::ANNOUNCE_INTERVAL) as the server does.
+//!   Announcements are gathered for [`ANNOUNCE_INTERVAL`](mooncake_client::swarm::ANNOUNCE_INTERVAL) as the server does.
 //! - **A node** has a budget of outstanding and unwritten blocks, takes [`Scenario::verify_bytes_per_s`] to verify and
 //!   write, looks for stalls every 50 ms, sends [`Scenario::max_uploads`] blocks at a time and declines who waited for
 //!   a slot for too long.
@@ -30,8 +30,6 @@ mod engine;
 mod network;
 #[cfg(test)]
 mod tests;
-
-pub use network::CREDIT_SEGMENTS;
 
 use mooncake_proto::{
     labels::Location,
@@ -129,10 +127,10 @@ impl Scenario {
             spine: None,
             near_us: 100,
             far_us: 200,
-            max_uploads: super::SwarmConfig::default().max_uploads,
-            buffer_bytes: super::SwarmConfig::default().buffer_bytes as u64,
+            max_uploads: mooncake_client::swarm::SwarmConfig::default().max_uploads,
+            buffer_bytes: mooncake_client::swarm::SwarmConfig::default().buffer_bytes as u64,
             verify_bytes_per_s: 1e9,
-            silence_us: crate::transport::NO_PROGRESS_TIMEOUT.as_micros() as u64,
+            silence_us: mooncake_client::transport::NO_PROGRESS_TIMEOUT.as_micros() as u64,
             // Suspected at once, down after the grace of 30 s.
             repair_us: 32_000_000,
             limit_us: (20.0 * size / link_bytes_per_s * 1e6) as u64 + 300_000_000,
@@ -235,11 +233,6 @@ impl Report {
     pub fn ratio(&self) -> f64 {
         self.makespan_s.map_or(f64::INFINITY, |m| m / self.bound_s)
     }
-}
-
-/// Runs a scenario.
-pub fn run(scenario: &Scenario) -> Report {
-    run_in_zones(scenario, 1).0
 }
 
 /// Runs a scenario whose racks are dealt out to `zones` zones. Also returns the copies that each node received from other zones.
