@@ -108,7 +108,7 @@ impl Clock {
         self.state.lock().time.map(Reading::now_ms)
     }
 
-    /// Records the wall clock in a response to this master's request of `term`. Older masters send none.
+    /// Records the wall clock in a response to this master's request of `term`.
     pub(crate) fn record(&self, from: NodeId, term: u64, wall_ms: Option<u64>) {
         if let Some(ms) = wall_ms {
             self.state.lock().reports.insert(from, (term, Reading::new(ms)));

@@ -70,7 +70,7 @@ pub(crate) async fn propose_chain(ctx: &MasterContext, chain: Vec<Entry>) -> Out
     };
     let mut chain = chain.into_iter();
     while let Some(command) = chain.next() {
-        let name = command.mutation.metric_label(ctx.consensus.cluster_version());
+        let name = command.mutation.metric_label();
         match ctx.consensus.commit(&command).await {
             Ok(reply) if reply.is_refusal() => {
                 ctx.metrics.proposal(name, "refused");
@@ -277,9 +277,9 @@ mod tests {
             source_pause_ms: 0,
         }
         .at(7);
-        let error = format!("{:?}", huge.encode(1).unwrap_err());
+        let error = format!("{:?}", huge.encode().unwrap_err());
         let instead = too_large(&huge, &error).unwrap();
-        assert!(instead.encode(1).is_ok());
+        assert!(instead.encode().is_ok());
         let Mutation::ReportFailed {
             report: about,
             failure,

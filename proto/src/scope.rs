@@ -55,7 +55,7 @@ impl Scope {
         let is_prefix = |text: &String| {
             let is_read = match Scheme::of(text) {
                 Some(Scheme::Staged | Scheme::Inline) => false,
-                // Masters and nodes up to 0.5.0 ignore a web prefix without a host.
+                // A web prefix needs a host.
                 Some(Scheme::Web) => Url::parse(text).is_ok(),
                 _ => true,
             };

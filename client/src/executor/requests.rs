@@ -40,7 +40,7 @@ impl Executor {
             Some(Body::Dial(peer)) => transfer.dial(peer.into()).await?,
             Some(Body::List(json)) => {
                 let request = serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
-                return Ok(serde_json::to_vec(&transfer.list_or_refusal(request).await?).expect("plain data"));
+                return Ok(serde_json::to_vec(&transfer.list(request).await?).expect("plain data"));
             }
             Some(Body::Cancel(_)) | None => return Err(undecodable("request").into()),
         }

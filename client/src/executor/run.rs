@@ -545,7 +545,7 @@ impl Task {
             Code::SourceConfig,
             Code::SourceUnavailable,
         ];
-        match self.shared.transfer.list_or_refusal(request).await {
+        match self.shared.transfer.list(request).await {
             Err(failure) if failure.is_any(&unreadable) => Err(failure.into()),
             _ => Ok(()),
         }

@@ -7,7 +7,7 @@ use crate::{
     transport::PeerAddress,
 };
 use mooncake_proto::{
-    api::{ListRequest, ListSource, Listing, SourceListing},
+    api::{ListSource, SourceListing},
     failure::Code,
     manifest::{Manifest, Seal, Sources},
 };
@@ -78,22 +78,8 @@ pub(crate) trait Transfer: Send + Sync + 'static {
         no_sources()
     }
     /// Lists a source's files.
-    fn list(&self, _request: ListRequest) -> Boxed<Result<Listing, TaskFailure>> {
-        no_sources()
-    }
-    /// [`Transfer::list`] with the options and results that later releases added. By default it ignores them.
-    fn list_source(&self, source: ListSource) -> Boxed<Result<SourceListing, TaskFailure>> {
-        let listed = self.list(source.request);
-        Box::pin(async move {
-            let (Listing { manifest, warnings }, mut listing) = (listed.await?, SourceListing::default());
-            (listing.manifest, listing.warnings) = (manifest, warnings);
-            Ok(listing)
-        })
-    }
-    /// [`Transfer::list_source`] with the source's own refusal.
-    fn list_or_refusal(&self, source: ListSource) -> Boxed<Result<SourceListing, SourceFailure>> {
-        let listed = self.list_source(source);
-        Box::pin(async move { Ok(listed.await?) })
+    fn list(&self, _source: ListSource) -> Boxed<Result<SourceListing, SourceFailure>> {
+        Box::pin(async { Ok(no_sources().await?) })
     }
 }
 

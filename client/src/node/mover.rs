@@ -87,10 +87,7 @@ impl Transfer for Mover {
         Box::pin(async move { source::read_signature(&source, size_bytes, &allow, &config, &shared).await })
     }
 
-    fn list_or_refusal(
-        &self,
-        request: ListSource,
-    ) -> Boxed<Result<SourceListing, crate::task::SourceFailure>> {
+    fn list(&self, request: ListSource) -> Boxed<Result<SourceListing, crate::task::SourceFailure>> {
         let (allow, config, shared) = (
             self.allow.clone(),
             self.source_config.clone(),

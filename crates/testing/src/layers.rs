@@ -97,7 +97,7 @@ fn upward_imports(sources: &str, layers: &[&str]) -> Vec<String> {
         let modules = Vec::from_iter(path.trim_end_matches("/mod").split('/'));
         let own = layer(modules[0]).unwrap_or_else(|| panic!("add {} to a layer in {}", modules[0], file!()));
         let text = fs::read_to_string(&file).unwrap();
-        // `pub use` keeps a released path after its item has moved.
+        // A re-export is no dependency.
         let lines = text.lines().take_while(|line| *line != "mod tests {");
         let code = String::from_iter(
             lines.filter(|line| !line.trim_start().starts_with("//") && !line.starts_with("pub use ")),

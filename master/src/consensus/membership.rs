@@ -5,9 +5,8 @@
 //! started change continues if its caller leaves, and the next leader completes one interrupted by a leader's death
 //! ([`super::upkeep`]).
 //!
-//! Not guaranteed: that a voter that just responded is still alive at commit; that voters whose release predates the
-//! connectivity check reach a new one; that the id of a long-removed master is not reused for another disk, since it is
-//! not recorded.
+//! Not guaranteed: that a voter that just responded is still alive at commit; that the id of a long-removed master is
+//! not reused for another disk, since it is not recorded.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -489,14 +489,7 @@ impl raft_server::Raft for Service {
             bootstrapping: *self.shared.bootstrapping.borrow(),
             rpc_address: self.shared.address.rpc.clone(),
             http_address: self.shared.address.http.clone(),
-            // An older leader does not read the hold. A master that has yet to join must not look too old for the cluster.
-            supported_cluster_version: super::version::limit(
-                self.shared.versions.supported,
-                self.shared
-                    .versions
-                    .hold
-                    .filter(|_| knows_a_cluster(&metrics.membership_config)),
-            ),
+            supported_cluster_version: self.shared.versions.supported,
             membership_index: metrics
                 .membership_config
                 .log_id()

@@ -94,7 +94,7 @@ async fn a_detail_is_private_in_any_wording() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_messages_of_older_nodes_are_cut() -> Result<()> {
+async fn private_detail_inside_a_stored_message_is_cut() -> Result<()> {
     check(Manner::FailsWith("refused (allowed now: /other-team)", "")).await?;
     check(Manner::FailsWith(
         "refused. Delete or move last copies, such as other-team",

@@ -1,6 +1,6 @@
 //! Jobs that name a source instead of a manifest.
 
-use super::{ManifestSpec, ModelSpec, Warning};
+use super::{ModelSpec, Warning};
 use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -36,13 +36,4 @@ pub struct ListRequest {
     pub exclude: Vec<String>,
     pub keep_metadata: bool,
     pub model: ModelSpec,
-}
-
-/// A node's response to a [`ListRequest`].
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Listing {
-    /// A complete manifest. Its URLs pin the listed version and contain none of the node's credentials.
-    pub manifest: ManifestSpec,
-    /// Skipped files and signs of an incomplete model.
-    pub warnings: Vec<Warning>,
 }

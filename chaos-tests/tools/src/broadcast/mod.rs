@@ -13,7 +13,6 @@
 //! network. The kernel's counters of the links have frames' headers in them and what was sent again; those of the
 //! payload are the nodes' own.
 
-mod compat;
 pub(crate) mod mooncake;
 mod peers;
 mod plan;

@@ -569,7 +569,7 @@ mod tests {
     /// What is broken, with one more change to the first one.
     fn broken(setup: impl FnOnce(&mut Setup), all: &[Measured]) -> Vec<String> {
         let mut report = report(setup);
-        all.iter().cloned().for_each(|m| report.add(m));
+        all.iter().cloned().for_each(|m| report.record(m, None));
         report.broken()
     }
 
@@ -713,9 +713,9 @@ mod tests {
     #[test]
     fn rows_say_how_many_runs_there_were() {
         let mut report = report(|_| {});
-        report.add(measured(Subject::Mooncake, 8, 1.1));
-        report.add(measured(Subject::Mooncake, 8, 1.0));
-        report.add(measured(Subject::Peer(Peer::Aria2), 8, 1.4));
+        report.record(measured(Subject::Mooncake, 8, 1.1), None);
+        report.record(measured(Subject::Mooncake, 8, 1.0), None);
+        report.record(measured(Subject::Peer(Peer::Aria2), 8, 1.4), None);
         let text = report.text();
         for wanted in ["2 of 3", "1 of 3", "aria2", "4 MiB", "in memory"] {
             assert!(text.contains(wanted), "{wanted}: {text}");

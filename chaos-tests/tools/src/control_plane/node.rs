@@ -117,6 +117,7 @@ pub struct Mishap {
     pub delay: Duration,
     /// The time since its start in which it reports that its source or peers fail. It is part of `delay`.
     pub blocked: Range<Duration>,
+    /// How the task fails after the delay, if it does.
     pub failure: Option<pb::Failure>,
     /// The copy disappears right after it was reported as staged.
     pub loses_copy: bool,
@@ -133,6 +134,7 @@ struct Task {
     has_every_byte: bool,
 }
 
+/// A node that reports tasks as done without moving any data.
 pub struct Node<'a> {
     /// Called for each task, with the first source of a download.
     pub mishap: fn(Option<&str>) -> Mishap,
@@ -158,6 +160,7 @@ fn seal(work: Work) -> pb::Seal {
 }
 
 impl<'a> Node<'a> {
+    /// A node with an empty disk, on an open session.
     pub fn new(id: String, session: NodeSession, work: Work, counts: &'a Counts) -> Self {
         Self {
             mishap: |_| Mishap::default(),
@@ -178,6 +181,7 @@ impl<'a> Node<'a> {
         self.tasks.iter_mut().for_each(|task| task.has_every_byte = false);
     }
 
+    /// Sends all that it holds.
     pub async fn report_inventory(&self) -> Result<()> {
         let partial = self
             .tasks

@@ -15,7 +15,6 @@
 //! The sender's CPU is told beside, for all hosts share the cores of one machine: what it takes the receiver has not. Not
 //! measured: a machine for each host.
 
-mod compat;
 mod cpu;
 mod files;
 pub mod floor;
@@ -28,7 +27,7 @@ pub mod xrootd;
 
 pub use cpu::Cpu;
 pub use options::{Options, Subject};
-pub use report::{Measured, Report, Samples, Side};
+pub use report::{Report, Samples};
 
 use crate::{
     broadcast::mooncake::{WAIT, Watch},

@@ -1,6 +1,6 @@
 //! What a run measures.
 
-use super::{Setup, Side, store};
+use super::{Setup, store};
 use crate::{report::size_text, testbed::DirectIo};
 use std::{path::PathBuf, time::Duration};
 
@@ -42,7 +42,14 @@ impl Options {
                 .map(|subject| vec![subject])
                 .collect();
         }
-        let mut shared = Vec::from_iter(Side::all(setup, with_store).into_iter().map(Subject::from));
+        let mut shared = vec![Subject::Floor];
+        shared.extend(
+            setup
+                .chunks
+                .iter()
+                .map(|&chunk_bytes| Subject::Product { chunk_bytes }),
+        );
+        shared.extend(with_store.then_some(Subject::Store));
         shared.extend((!setup.memory && self.direct_io != DirectIo::Off).then_some(Subject::DirectFloor));
         shared.extend(self.tls.then_some(Subject::CipherFloor));
         shared.extend(self.xrdcp.then_some(Subject::Xrdcp));
@@ -54,7 +61,7 @@ impl Options {
     }
 }
 
-/// A receiver that is measured. It extends the released [`Side`].
+/// A receiver that is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
     /// The floor that writes through the page cache.
@@ -78,17 +85,6 @@ pub enum Subject {
     Baseline,
     /// The floor that writes as the nodes do, and also runs AES-128-GCM over each block at both ends.
     CipherFloor,
-}
-
-impl From<Side> for Subject {
-    fn from(side: Side) -> Self {
-        match side {
-            Side::Floor => Self::Floor,
-            Side::Product { chunk_bytes } => Self::Product { chunk_bytes },
-            Side::Store => Self::Store,
-            Side::Tls => Self::Tls,
-        }
-    }
 }
 
 impl Subject {

@@ -26,36 +26,6 @@ const TLS_CPU: f64 = 1.2;
 const RSS_MIB: u64 = 256;
 const GIB: f64 = (1u64 << 30) as f64;
 
-/// Who takes the file in.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Side {
-    /// The least that there is to do.
-    Floor,
-    /// The product, with a manifest in chunks of this size.
-    Product {
-        /// Of the manifest.
-        chunk_bytes: u64,
-    },
-    /// Mooncake Store, if it was asked for.
-    Store,
-    /// The product over TLS, with the first chunk size.
-    Tls,
-}
-
-impl Side {
-    pub(super) fn all(setup: &Setup, with_store: bool) -> Vec<Self> {
-        let products = setup
-            .chunks
-            .iter()
-            .map(|&chunk_bytes| Self::Product { chunk_bytes });
-        let all = std::iter::once(Self::Floor).chain(products);
-        all.chain(with_store.then_some(Self::Store)).collect()
-    }
-}
-
-/// One run.
-pub type Measured = BTreeMap<Side, Sample>;
-
 /// One run of all subjects.
 pub type Samples = BTreeMap<Subject, Sample>;
 
@@ -410,7 +380,7 @@ mod tests {
         testbed::DirectIo,
     };
 
-    const CHUNK: Side = Side::Product { chunk_bytes: 4 << 20 };
+    const CHUNK: Subject = Subject::Product { chunk_bytes: 4 << 20 };
 
     fn sample(took_s: f64, user_s: f64) -> Sample {
         Sample {
@@ -434,7 +404,7 @@ mod tests {
         };
         let mut report = Report::new(setup, 5);
         for (floor, product) in runs {
-            report.add(Measured::from([(Side::Floor, *floor), (CHUNK, *product)]));
+            report.record(Samples::from([(Subject::Floor, *floor), (CHUNK, *product)]));
         }
         report
     }

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{task::JoinHandle, time::timeout};
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
@@ -74,7 +74,6 @@ async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: boo
     }
 }
 
-/// An older master counts as healthy if it responds.
 pub(crate) async fn ask(
     handle: &Handle,
     term: u64,
@@ -92,10 +91,7 @@ pub(crate) async fn ask(
     let channel = inner
         .peers
         .channel(id, &inner.shared.rpc_address(id, node), Lane::Control);
-    match HealthClient::new(channel).check(request).await {
-        Ok(response) => Some(response),
-        Err(status) => (status.code() == Code::Unimplemented).then(|| Response::new(HealthReport::default())),
-    }
+    HealthClient::new(channel).check(request).await.ok()
 }
 
 #[tonic::async_trait]

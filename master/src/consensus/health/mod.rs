@@ -610,11 +610,7 @@ mod tests {
             health.0.lock().peers = [(2, second), (3, third)].into();
             health.tolerance(1, vec![1, 2, 3], 2)
         };
-        assert_eq!(
-            tolerance(|_, _| {}),
-            1,
-            "an older master reports no more than this"
-        );
+        assert_eq!(tolerance(|_, _| {}), 1);
         assert_eq!(tolerance(|_, peer| peer.awaits_http = true), 0);
         assert_eq!(tolerance(|leader, _| leader.is_http_reached = false), 0);
         assert_eq!(tolerance(|_, peer| peer.blocked = vec![3]), 0);

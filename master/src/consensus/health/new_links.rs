@@ -16,7 +16,7 @@ use tokio::{
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tonic::{Code, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
 /// More than a jumbo frame holds.
 const PADDING_BYTES: usize = 9216;
@@ -55,7 +55,7 @@ async fn watch(handle: Handle, id: NodeId, node: Node) {
             .await
             .ok()
             .flatten();
-        if let Some(other) = found.take_if(|found| !found.disk_id.is_empty() && found.disk_id != node.disk_id)
+        if let Some(other) = found.take_if(|found| found.disk_id != node.disk_id)
             && !ignores_epochs
         {
             handle
@@ -81,14 +81,10 @@ async fn watch(handle: Handle, id: NodeId, node: Node) {
     }
 }
 
-/// The response of an older master is empty.
 pub(crate) async fn test(handle: &Handle, address: &str) -> Option<LinkResponse> {
     let mut client = LinkClient::new(handle.inner.peers.connect(address).await.ok()?);
     let padding = vec![0; PADDING_BYTES].into();
-    match client.test(LinkRequest { padding }).await {
-        Ok(response) => Some(response.into_inner()),
-        Err(status) => (status.code() == Code::Unimplemented).then(LinkResponse::default),
-    }
+    Some(client.test(LinkRequest { padding }).await.ok()?.into_inner())
 }
 
 #[tonic::async_trait]

@@ -48,10 +48,8 @@ pub(super) struct Reach {
 
 impl Reach {
     pub(super) fn of(report: HealthReport) -> Self {
-        // Release 0.3.0 reports only whether any node has reached it.
-        let has_any = (report.node_silence_ms).is_some_and(|ms| Duration::from_millis(ms) < CONTACT_TTL);
         Self {
-            count: (report.node_count as usize).max(has_any.into()),
+            count: report.node_count as usize,
             searching: report.searching_nodes,
         }
     }
@@ -66,15 +64,9 @@ impl NodeContacts {
         }
     }
 
-    /// Forgets old contacts. Returns the time since the latest search or session, which a leader of release 0.3.0 reads from
-    /// the health report.
-    pub(super) fn expire(&mut self, now: Instant) -> Option<Duration> {
+    /// Forgets old contacts.
+    pub(super) fn expire(&mut self, now: Instant) {
         self.0.retain(|_, (_, at)| now.duration_since(*at) < CONTACT_TTL);
-        let contacts = self
-            .0
-            .values()
-            .filter(|(contact, _)| *contact != Contact::Standby);
-        contacts.map(|(_, at)| now.duration_since(*at)).min()
     }
 
     /// This master's own reach.
@@ -211,20 +203,9 @@ mod tests {
             heard.record(node, Contact::Search, at);
         }
         assert_eq!(heard.reach().count, 2);
-        assert_eq!(heard.expire(start + CONTACT_TTL), Some(CONTACT_TTL - SILENCE));
+        heard.expire(start + CONTACT_TTL);
         assert_eq!(heard.reach().count, 1);
-        assert_eq!(heard.expire(start + CONTACT_TTL + SILENCE), None);
-    }
-
-    #[test]
-    fn older_master_counts_as_one_node_while_any_reaches_it() {
-        let count = |node_silence_ms| {
-            let report = HealthReport {
-                node_silence_ms,
-                ..Default::default()
-            };
-            Reach::of(report).count
-        };
-        assert_eq!([None, Some(4_000), Some(60_000)].map(count), [0, 1, 0]);
+        heard.expire(start + CONTACT_TTL + SILENCE);
+        assert_eq!(heard.reach().count, 0);
     }
 }

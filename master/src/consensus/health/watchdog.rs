@@ -113,15 +113,12 @@ impl Watchdog {
             .apply
             .sample((is_behind && !state.is_installing(metrics.id)).then_some(applied));
         let work_stall_ms = self.work.sample(oldest_work(state));
+        state.nodes.expire(Instant::now());
         state.own = HealthReport {
             disk_stall_ms,
             apply_stall_ms,
             work_stall_ms,
             recent_stall_ms: state.own.recent_stall_ms,
-            node_silence_ms: state
-                .nodes
-                .expire(Instant::now())
-                .map(|silence| silence.as_millis() as u64),
             ..HealthReport::default()
         };
         state.own.recent_stall_ms =

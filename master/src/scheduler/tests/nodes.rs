@@ -165,9 +165,7 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
     let propose = |sim: &mut Sim| {
         for mutation in plan(&sim.state, &sim.observed, sim.now).mutations {
             let entry = mutation.at(sim.now);
-            entry
-                .encode(sim.state.cluster_version())
-                .expect("within one log entry");
+            entry.encode().expect("within one log entry");
             sim.index += 1;
             sim.state.apply_entry(sim.index, entry);
         }

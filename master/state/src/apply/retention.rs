@@ -8,7 +8,7 @@ use crate::Provenance;
 use mooncake_proto::ids::ModelRef;
 
 impl Apply<'_> {
-    /// A caller's job is about to protect the model. `is_known`: it is not the first with this content.
+    /// Chooses the team whose quota counts this model. `is_known`: it is not the first with this content.
     pub(super) fn charge(&mut self, model: &ModelRef, is_known: bool) {
         match is_known && self.state.is_protected(model) {
             true => self.share(model, self.team.clone()),
