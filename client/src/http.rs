@@ -14,7 +14,7 @@ use crate::{
     policy::{Caller, Denial, Policy},
     session::Status,
     source::AllowList,
-    store::{Artifact, ArtifactState, Store},
+    store::{CopyState, LocalCopy, Store},
 };
 use axum::{
     Extension, Json, Router,
@@ -443,7 +443,7 @@ async fn holdings(State(http): State<Http>, Extension(caller): Extension<Caller>
             .filter(|h| caller.sees(&h.model.model_id))
             .map(|h| {
                 let local_path = match &h.state {
-                    ArtifactState::Staged { local_path } => Some(local_path.to_string_lossy().into_owned()),
+                    CopyState::Staged { local_path } => Some(local_path.to_string_lossy().into_owned()),
                     _ => None,
                 };
                 json!({
@@ -579,7 +579,7 @@ async fn object(
 
 /// Reads an object block by block.
 struct Reader {
-    artifact: Arc<Artifact>,
+    artifact: Arc<LocalCopy>,
     blocks: std::ops::Range<u32>,
     /// Of the file.
     range: std::ops::Range<u64>,

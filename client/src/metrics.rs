@@ -3,7 +3,7 @@
 use crate::{
     executor::{Reports, TaskKind, Totals},
     session::{RoundTrips, Status},
-    store::{ArtifactState, Store},
+    store::{CopyState, Store},
     swarm::Swarm,
     transport::{RDMA, TCP, rdma::Fabric},
 };
@@ -355,11 +355,11 @@ fn rdma(registry: &mut Registry, fabric: &Fabric) {
 }
 
 /// The name in JSON and labels.
-pub(crate) fn state_name(state: &ArtifactState) -> &'static str {
+pub(crate) fn state_name(state: &CopyState) -> &'static str {
     match state {
-        ArtifactState::Partial => "partial",
-        ArtifactState::Whole => "whole",
-        ArtifactState::Staged { .. } => "staged",
+        CopyState::Partial => "partial",
+        CopyState::Whole => "whole",
+        CopyState::Staged { .. } => "staged",
     }
 }
 

@@ -1,7 +1,7 @@
 //! Background checks of published models. They only find damage: the leader sees it in the inventory and starts the
 //! repair.
 
-use crate::store::{Artifact, Depth, Sampler, Store};
+use crate::store::{Depth, LocalCopy, Sampler, Store};
 use std::{
     sync::Arc,
     time::{Duration, Instant, SystemTime},
@@ -100,7 +100,7 @@ impl Scrubber {
     }
 
     /// A bad block has the store read the whole copy at full speed, because damage tends to cluster.
-    fn reread(&self, artifact: &Arc<Artifact>, bytes_per_second: u64) {
+    fn reread(&self, artifact: &Arc<LocalCopy>, bytes_per_second: u64) {
         let (began, mut last_read) = (SystemTime::now(), Instant::now());
         let is_wanted = || !self.stop.is_cancelled() && artifact.closed().is_none();
         let read = |block| {

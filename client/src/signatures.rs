@@ -15,7 +15,7 @@ use crate::{
         limits::{HASH_PIECE_BYTES, HASH_STEP_BYTES},
         refusal,
     },
-    store::Artifact,
+    store::LocalCopy,
     task::{TaskFailure, blocking},
 };
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -67,7 +67,7 @@ fn declared(file: &ManifestFile) -> Option<Digest> {
     known_digest(&file.checksum, file.size_bytes)
 }
 
-fn unchecked_files(artifact: &Artifact, unchecked: Unchecked) -> Vec<usize> {
+fn unchecked_files(artifact: &LocalCopy, unchecked: Unchecked) -> Vec<usize> {
     if artifact.matches_signature.load(Ordering::Relaxed) && artifact.is_published() {
         return Vec::new();
     }
@@ -85,13 +85,13 @@ impl Verifier {
     }
 
     /// Checks a published copy.
-    pub(crate) async fn accepts(&self, artifact: &Arc<Artifact>, origin: &str) -> Result<(), TaskFailure> {
+    pub(crate) async fn accepts(&self, artifact: &Arc<LocalCopy>, origin: &str) -> Result<(), TaskFailure> {
         let verified = self.verify(artifact, Some(origin), Unchecked::Undeclared, Arc::new(drop));
         verified.await.map(drop)
     }
 
     /// Whether the signature in a subset of a commit is trusted, and covers all of the commit's files as the hub lists them.
-    pub(crate) async fn covers(&self, subset: &Arc<Artifact>, tree: Arc<CommitTree>) -> bool {
+    pub(crate) async fn covers(&self, subset: &Arc<LocalCopy>, tree: Arc<CommitTree>) -> bool {
         let Ok(bundle) = self.bundle(subset).await else {
             return false;
         };
@@ -128,7 +128,7 @@ impl Verifier {
     }
 
     /// Ends only if the bundle that peers deliver is refused, which is long before the weights are complete.
-    pub(crate) async fn early_refusal(&self, artifact: &Arc<Artifact>, origin: &str) -> TaskFailure {
+    pub(crate) async fn early_refusal(&self, artifact: &Arc<LocalCopy>, origin: &str) -> TaskFailure {
         let check = async {
             let index = find(artifact.manifest()).ok()?;
             let mut progress = artifact.progress();
@@ -157,7 +157,7 @@ impl Verifier {
     /// Checks a whole copy, and returns its signer. Dropping the future stops the hashing.
     pub(crate) async fn verify(
         &self,
-        artifact: &Arc<Artifact>,
+        artifact: &Arc<LocalCopy>,
         origin: Option<&str>,
         unchecked: Unchecked,
         progress: Progress,
@@ -196,7 +196,7 @@ impl Verifier {
     /// Works in short steps, so that a large file does not keep other models from the readers.
     async fn hash(
         &self,
-        artifact: &Arc<Artifact>,
+        artifact: &Arc<LocalCopy>,
         index: usize,
         progress: &Progress,
     ) -> Result<Digest, TaskFailure> {
@@ -226,7 +226,7 @@ impl Verifier {
     }
 
     /// The signer of a published copy, unless proving that would take long.
-    pub(crate) async fn signer(&self, artifact: &Arc<Artifact>) -> Option<String> {
+    pub(crate) async fn signer(&self, artifact: &Arc<LocalCopy>) -> Option<String> {
         let files = unchecked_files(artifact, Unchecked::Undeclared).into_iter();
         let bytes: u64 = files
             .map(|index| artifact.manifest().files[index].size_bytes)
@@ -237,7 +237,7 @@ impl Verifier {
             .ok()
     }
 
-    async fn bundle(&self, artifact: &Arc<Artifact>) -> Result<Vec<u8>, TaskFailure> {
+    async fn bundle(&self, artifact: &Arc<LocalCopy>) -> Result<Vec<u8>, TaskFailure> {
         let (index, artifact, mut bundle) = (find(artifact.manifest())?, artifact.clone(), Vec::new());
         self.read(move || {
             let append = |bytes: &[u8]| bundle.extend_from_slice(bytes);
@@ -261,7 +261,7 @@ impl Verifier {
 
 /// Passes blocks of a file to `consume` in pieces. Reading a published file is not a use of it.
 fn read_blocks(
-    artifact: &Artifact,
+    artifact: &LocalCopy,
     index: usize,
     blocks: Range<u32>,
     mut consume: impl FnMut(&[u8]),

@@ -1,6 +1,6 @@
 //! What every task of this node has in common, whatever moves its bytes: how it fails and what it counts.
 
-use crate::store::Artifact;
+use crate::store::LocalCopy;
 use mooncake_proto::{api::Refusal, failure::Code};
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -14,7 +14,7 @@ pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Waits until nothing that `tracker` follows is under way, so that a transfer which has returned touches `artifact` no
 /// more. If that is not so `within` the time, the artifact's handle ends instead: whatever lands later is not taken for
 /// anything, and the next transfer begins with another handle, once it has landed.
-pub(crate) async fn quiet(tracker: &TaskTracker, artifact: &Artifact, within: Duration) {
+pub(crate) async fn quiet(tracker: &TaskTracker, artifact: &LocalCopy, within: Duration) {
     tracker.close();
     if tokio::time::timeout(within, tracker.wait()).await.is_err() {
         tracing::warn!(model = %artifact.model(), "disk operations of an ended transfer still go on: is the disk stuck?");

@@ -4,7 +4,7 @@
 //! engine may be loading from it.
 
 use super::{Trees, links};
-use crate::store::{Artifact, Store};
+use crate::store::{LocalCopy, Store};
 use anyhow::Context;
 use mooncake_model_files::{
     Declarations, broken_file, is_only_configuration, lacks_shards, may_be_weights, missing_part,
@@ -137,7 +137,7 @@ impl Commits {
 }
 
 /// Each path, with the version that has it and its position there.
-fn union(artifacts: &[Arc<Artifact>]) -> BTreeMap<&str, (&Artifact, usize)> {
+fn union(artifacts: &[Arc<LocalCopy>]) -> BTreeMap<&str, (&LocalCopy, usize)> {
     let files = artifacts.iter().flat_map(|artifact| {
         let files = artifact.manifest().files.iter().enumerate();
         files.map(move |(index, file)| (&*file.path, (&**artifact, index)))
@@ -146,7 +146,7 @@ fn union(artifacts: &[Arc<Artifact>]) -> BTreeMap<&str, (&Artifact, usize)> {
 }
 
 impl Finding {
-    fn new(inputs: Inputs, artifacts: &[Arc<Artifact>], tree: Option<&CommitTree>) -> Self {
+    fn new(inputs: Inputs, artifacts: &[Arc<LocalCopy>], tree: Option<&CommitTree>) -> Self {
         let (holders, mut declared) = (union(artifacts), Declarations::default());
         let files = Vec::from_iter(
             holders
@@ -174,7 +174,7 @@ impl Finding {
         let commit = tree.map(CommitTree::sizes).unwrap_or_default();
         let broken = broken_file(&files, &declared);
         let missing = missing_part(&files, &commit, &declared).or(broken.clone());
-        let part = |artifact: &Arc<Artifact>| {
+        let part = |artifact: &Arc<LocalCopy>| {
             let own = artifact.sizes();
             let has_all = own.len() == files.len();
             Part {
@@ -201,7 +201,7 @@ impl Finding {
         }
     }
 
-    fn write(&mut self, root: &Path, path: &Path, artifacts: &[Arc<Artifact>]) -> io::Result<()> {
+    fn write(&mut self, root: &Path, path: &Path, artifacts: &[Arc<LocalCopy>]) -> io::Result<()> {
         let dir = root.join(path);
         let modified = || dir.metadata().and_then(|meta| meta.modified()).ok();
         if self.written.is_some() && self.written == modified() {

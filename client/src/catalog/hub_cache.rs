@@ -16,7 +16,7 @@
 use super::links::{self, is_plain};
 use crate::{
     checksum::etag,
-    store::{Artifact, Store},
+    store::{LocalCopy, Store},
 };
 use anyhow::Context;
 use mooncake_proto::{
@@ -46,7 +46,7 @@ pub(super) struct HubCache {
 #[derive(Default)]
 struct Repository<'a> {
     /// The intact versions of each commit.
-    snapshots: BTreeMap<&'a str, Vec<(&'a Entry, Arc<Artifact>)>>,
+    snapshots: BTreeMap<&'a str, Vec<(&'a Entry, Arc<LocalCopy>)>>,
     /// The commit of each revision.
     refs: BTreeMap<&'a str, &'a str>,
 }

@@ -18,7 +18,7 @@ use crate::{
     policy::Policy,
     signatures::Verifier,
     store::{
-        Artifact, Depth, Sampler, Store,
+        Depth, LocalCopy, Sampler, Store,
         durable::{self, ANY_POINTS, Kind},
     },
 };
@@ -325,7 +325,7 @@ impl Publisher {
     }
 
     /// `None` if the copy was removed meanwhile.
-    fn version(&self, artifact: &Artifact, state: &State) -> Option<Entry> {
+    fn version(&self, artifact: &LocalCopy, state: &State) -> Option<Entry> {
         let model = artifact.model();
         let pulls = state.pulled.iter().filter(|(_, other)| other == model);
         let version = Version {

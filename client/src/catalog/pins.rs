@@ -1,7 +1,7 @@
 //! The links `ROOT/pins/NAME/current`. They are relative, so they work wherever the root is mounted.
 
 use super::{links, signed_links::SignedLinks};
-use crate::store::{Artifact, Store};
+use crate::store::{LocalCopy, Store};
 use anyhow::Context;
 use mooncake_proto::{ids::ModelRef, names::Entry, pb::session as pb};
 use std::{collections::BTreeSet, fs, io, path::Path, sync::Arc};
@@ -70,7 +70,11 @@ fn make_way(store: &Store, link: &Path, versions: &[Entry]) -> io::Result<()> {
     Ok(())
 }
 
-fn staged<'a>(store: &Store, pin: &pb::PinLink, versions: &'a [Entry]) -> Option<(Arc<Artifact>, &'a Entry)> {
+fn staged<'a>(
+    store: &Store,
+    pin: &pb::PinLink,
+    versions: &'a [Entry],
+) -> Option<(Arc<LocalCopy>, &'a Entry)> {
     let artifact = store.find(&pin.model.clone()?.into())?;
     let usable = artifact.manifest_digest().as_bytes()[..] == pin.manifest_digest[..]
         && artifact.final_path().is_dir();

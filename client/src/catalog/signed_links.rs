@@ -1,6 +1,6 @@
 //! Keeps a pin's link from moving to a copy that the node's trusted keys refuse, such as one from before it had them.
 
-use crate::{signatures::Verifier, store::Artifact};
+use crate::{signatures::Verifier, store::LocalCopy};
 use mooncake_proto::pb::session as pb;
 use mooncake_runtime::backoff;
 use parking_lot::Mutex;
@@ -30,7 +30,7 @@ pub(super) struct SignedLinks {
 
 struct Check {
     link: pb::PinLink,
-    copy: Weak<Artifact>,
+    copy: Weak<LocalCopy>,
     has_passed: Arc<AtomicBool>,
     was_refused: Arc<AtomicBool>,
     _task: AbortOnDropHandle<()>,
@@ -55,7 +55,7 @@ impl SignedLinks {
     }
 
     /// Whether the copy has passed a check for this link. Starts one if there has been none.
-    pub(super) fn allows(&self, link: &pb::PinLink, copy: &Arc<Artifact>) -> bool {
+    pub(super) fn allows(&self, link: &pb::PinLink, copy: &Arc<LocalCopy>) -> bool {
         let mut checks = self.checks.lock();
         let is_same = |check: &&Check| check.link == *link && check.copy.as_ptr() == Arc::as_ptr(copy);
         // A job that has accepted the copy since its refusal has cleared that.
@@ -75,7 +75,7 @@ impl SignedLinks {
         self.checks.lock().retain(|_, check| links.contains(&check.link));
     }
 
-    fn start(&self, link: &pb::PinLink, copy: &Arc<Artifact>) -> Check {
+    fn start(&self, link: &pb::PinLink, copy: &Arc<LocalCopy>) -> Check {
         let (has_passed, was_refused) = <(Arc<AtomicBool>, Arc<AtomicBool>)>::default();
         let refused = was_refused.clone();
         let (verifier, passed, result) = (self.verifier.clone(), self.passed.clone(), has_passed.clone());

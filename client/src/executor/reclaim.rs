@@ -2,7 +2,7 @@
 
 use super::{Executor, Outcome, run::Shared, store_failure};
 use crate::{
-    store::Artifact,
+    store::LocalCopy,
     task::{TaskFailure, blocking},
 };
 use mooncake_proto::{MAX_SESSION_FRAME_BYTES, ids::ModelRef, pb::session as pb};
@@ -123,7 +123,7 @@ impl Shared {
     }
 
     /// The local reasons not to evict a published copy. Blocking.
-    pub(super) fn holds(&self, artifact: &Artifact) -> impl Iterator<Item = pb::LocalHold> {
+    pub(super) fn holds(&self, artifact: &LocalCopy) -> impl Iterator<Item = pb::LocalHold> {
         use pb::LocalHold::{EvictionDisabled, InUse, Linked};
         [EvictionDisabled, Linked, InUse]
             .into_iter()

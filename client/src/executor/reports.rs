@@ -8,7 +8,7 @@ use super::decide::{Current, Phase, TaskKind};
 use crate::{
     activity::{self, Progress},
     rate::Rate,
-    store::{Artifact, Fence},
+    store::{Fence, LocalCopy},
     swarm::coding::Savings,
     task::{TaskFailure, TransferCounters},
 };
@@ -43,7 +43,7 @@ pub(crate) const MAX_BAD_SOURCES: usize = 64;
 #[derive(Debug, Default)]
 pub(crate) struct Live {
     /// Set once the store has created or resumed the artifact.
-    pub artifact: OnceLock<Arc<Artifact>>,
+    pub artifact: OnceLock<Arc<LocalCopy>>,
     /// The byte counts of this attempt.
     pub counters: Arc<TransferCounters>,
     pub(crate) savings: Arc<Savings>,

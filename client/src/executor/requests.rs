@@ -3,7 +3,7 @@
 use super::{Assignment, Executor, Payload, run::undecodable, store_failure};
 use crate::{
     signatures::Unchecked,
-    store::{Artifact, Depth, Fence, StoreError},
+    store::{Depth, Fence, LocalCopy, StoreError},
     task::{SourceFailure, TaskFailure, blocking},
 };
 use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, pb::session::request::Body};
@@ -107,7 +107,7 @@ impl Executor {
         model: &ModelRef,
         depth: Depth,
         progress: &watch::Sender<()>,
-    ) -> Result<Arc<Artifact>, TaskFailure> {
+    ) -> Result<Arc<LocalCopy>, TaskFailure> {
         let (store, model) = (self.shared.store.clone(), model.clone());
         let slot = self.shared.checks.clone().acquire_owned().await;
         let started = blocking(move || {

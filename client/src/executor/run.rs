@@ -20,8 +20,8 @@ use crate::{
     rate::Rate,
     signatures::{self, Unchecked, Verifier},
     store::{
-        Artifact, ArtifactState, Fence, NewArtifact, PublishError, Rehash, Reusable, Reuse, Store,
-        StoreError, crash::broken,
+        CopyState, Fence, LocalCopy, NewCopy, PublishError, Rehash, Reusable, Reuse, Store, StoreError,
+        crash::broken,
     },
     task::{TaskFailure, blocking},
     transport::PeerAddress,
@@ -303,10 +303,10 @@ impl Task {
         }
     }
 
-    async fn fetch_and_publish(&mut self, artifact: Arc<Artifact>) -> Result<(Seal, PathBuf), TaskFailure> {
+    async fn fetch_and_publish(&mut self, artifact: Arc<LocalCopy>) -> Result<(Seal, PathBuf), TaskFailure> {
         let mut last = None;
         for _ in 0..=MAX_REPAIRS {
-            let staged = matches!(artifact.state(), ArtifactState::Staged { .. });
+            let staged = matches!(artifact.state(), CopyState::Staged { .. });
             if !staged && !broken("fetch::skip") {
                 let job = FetchJob {
                     artifact: artifact.clone(),
@@ -342,7 +342,7 @@ impl Task {
                 Ok(path) => return Ok((committed, path)),
                 // The fetch knows the seal by now, and finds out which blocks are wrong.
                 Err(e @ (PublishError::RootMismatch { .. } | PublishError::NotWhole { .. }))
-                    if !matches!(artifact.state(), ArtifactState::Staged { .. }) =>
+                    if !matches!(artifact.state(), CopyState::Staged { .. }) =>
                 {
                     tracing::warn!(model = %self.model, fence = %self.fence, error = %e, "the copy does not reproduce the seal yet");
                     last = Some(e);
@@ -357,7 +357,7 @@ impl Task {
         Err(last.as_ref().map_or_else(unsealed, publish_failure))
     }
 
-    fn verifier(&self, artifact: &Artifact) -> Option<&Verifier> {
+    fn verifier(&self, artifact: &LocalCopy) -> Option<&Verifier> {
         self.shared
             .verifier()
             .filter(|_| !(self.is_repair && artifact.is_published()))
@@ -397,7 +397,7 @@ impl Task {
 
     async fn check_signature(
         &self,
-        artifact: &Arc<Artifact>,
+        artifact: &Arc<LocalCopy>,
         unchecked: Unchecked,
     ) -> Result<(), TaskFailure> {
         let Some(verifier) = self.verifier(artifact) else {
@@ -452,7 +452,7 @@ impl Task {
         require_checksums: bool,
         sources: &[String],
         to_read: Option<Redacted>,
-    ) -> Result<Arc<Artifact>, Failure> {
+    ) -> Result<Arc<LocalCopy>, Failure> {
         let slot = self.slot(&self.shared.begins).await?;
         let (model, generation) = (self.model.clone(), self.generation);
         let new = blocking(move || {
@@ -463,7 +463,7 @@ impl Task {
                     format!("'{}' of {model} has no SHA-256 checksum, and the masters run with --require-checksums", file.path),
                 ));
             }
-            Ok(NewArtifact {
+            Ok(NewCopy {
                 model,
                 generation,
                 manifest: Arc::new(manifest),
@@ -555,10 +555,10 @@ impl Task {
     /// cannot read.
     async fn allocate(
         &self,
-        new: NewArtifact,
+        new: NewCopy,
         reusable: &Reusable,
         source: Option<&String>,
-    ) -> Result<Arc<Artifact>, Failure> {
+    ) -> Result<Arc<LocalCopy>, Failure> {
         if crate::catalog::is_reserved(&new.model) && self.shared.store.find(&new.model).is_none() {
             let message = format!(
                 "the directory of {} is reserved for a pin's link. Choose another provider or revision",
@@ -611,7 +611,7 @@ impl Task {
     }
 
     /// Hashes everything that was recorded before a restart, and copies what other local models have.
-    async fn read_local_blocks(&self, artifact: &Arc<Artifact>) -> Result<(), TaskFailure> {
+    async fn read_local_blocks(&self, artifact: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
         let reuse = self.reuse.lock().take().map(Arc::new);
         let rehashes = join_all((0..MAX_REHASHES).map(|_| self.rehash(artifact)));
         let copies = reuse
@@ -635,7 +635,7 @@ impl Task {
     }
 
     /// Rehashes blocks from before a restart. It queues for each step, so that tasks alternate.
-    async fn rehash(&self, artifact: &Arc<Artifact>) -> Result<(), TaskFailure> {
+    async fn rehash(&self, artifact: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
         let mut progress = artifact.progress();
         while !artifact.rehashed() {
             progress.borrow_and_update();
@@ -657,7 +657,7 @@ impl Task {
 
     async fn publish(
         &self,
-        artifact: Arc<Artifact>,
+        artifact: Arc<LocalCopy>,
         seal: Seal,
     ) -> Result<Result<PathBuf, PublishError>, TaskFailure> {
         let _slot = self.slot(&self.shared.publishes).await?;

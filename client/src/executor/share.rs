@@ -7,7 +7,7 @@ use super::{
     run::{Task, undecodable},
 };
 use crate::{
-    store::Artifact,
+    store::LocalCopy,
     task::{TaskFailure, blocking},
     transport::PeerAddress,
 };
@@ -43,7 +43,7 @@ impl Task {
     /// An extra seed: downloads its share while `fetch` replicates.
     pub(super) async fn fetch_with_share(
         &self,
-        artifact: &Arc<Artifact>,
+        artifact: &Arc<LocalCopy>,
         share: Share,
         fetch: FetchJob,
     ) -> Result<(), TaskFailure> {
@@ -56,7 +56,7 @@ impl Task {
     }
 
     /// The main seed: downloads its share and collects the others', waiting at most as long again as its own took.
-    pub(super) async fn collect_shares(&self, artifact: &Arc<Artifact>, share: Share, sources: &Sources) {
+    pub(super) async fn collect_shares(&self, artifact: &Arc<LocalCopy>, share: Share, sources: &Sources) {
         let constants = etag::constants(etag::versions(&artifact.manifest().files));
         let files = artifact.manifest().files.iter().zip(&sources.0).enumerate();
         let files =
@@ -99,7 +99,7 @@ impl Task {
         artifact.take_as_own(&awaited);
     }
 
-    async fn download_share(&self, artifact: &Arc<Artifact>, share: &Share, stop: &CancellationToken) {
+    async fn download_share(&self, artifact: &Arc<LocalCopy>, share: &Share, stop: &CancellationToken) {
         let pb::Share { index, count, .. } = share.plan;
         let boundary =
             |index: u32| (u64::from(artifact.blocks().len()) * u64::from(index) / u64::from(count)) as u32;

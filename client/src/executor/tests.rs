@@ -5,7 +5,7 @@ use super::{
     *,
 };
 use crate::{
-    store::{ArtifactState, Fence, NewArtifact, StoreConfig},
+    store::{CopyState, Fence, NewCopy, StoreConfig},
     task::TaskFailure,
 };
 use bytes::Bytes;
@@ -108,7 +108,7 @@ impl Default for FakeTransfer {
 impl FakeTransfer {
     async fn work(
         &self,
-        artifact: &Arc<crate::store::Artifact>,
+        artifact: &Arc<crate::store::LocalCopy>,
         cancel: &CancellationToken,
     ) -> Result<(), TaskFailure> {
         self.started.fetch_add(1, Ordering::SeqCst);
@@ -294,10 +294,7 @@ async fn download_is_staged_only_after_the_seal() {
     );
     assert!(acquired.checksum_verified);
     assert!(
-        matches!(
-            fixture.store.find(&m.model).unwrap().state(),
-            ArtifactState::Whole
-        ),
+        matches!(fixture.store.find(&m.model).unwrap().state(), CopyState::Whole),
         "nothing is published before the seal"
     );
 
@@ -451,7 +448,7 @@ async fn a_copy_that_does_not_reproduce_the_seal_is_repaired() {
     );
     assert!(!matches!(
         fixture.store.find(&m.model).unwrap().state(),
-        ArtifactState::Staged { .. }
+        CopyState::Staged { .. }
     ));
 }
 
@@ -596,7 +593,7 @@ async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
     let (m, small) = (plain("a"), plain("small"));
     let first = fixture
         .store
-        .begin(NewArtifact {
+        .begin(NewCopy {
             model: m.model.clone(),
             generation: 1,
             manifest: Arc::new(m.clone()),

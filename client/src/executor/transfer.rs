@@ -2,7 +2,7 @@
 
 use super::reports::Live;
 use crate::{
-    store::Artifact,
+    store::LocalCopy,
     task::{SourceFailure, TaskFailure},
     transport::PeerAddress,
 };
@@ -21,7 +21,7 @@ pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 /// A download of all missing blocks from the source.
 pub(crate) struct AcquireJob {
     /// The artifact to write to.
-    pub artifact: Arc<Artifact>,
+    pub artifact: Arc<LocalCopy>,
     /// One source for each file, in the manifest's order.
     pub sources: Sources,
     /// The seal that the download must reproduce.
@@ -33,7 +33,7 @@ pub(crate) struct AcquireJob {
 /// A replication of all missing blocks from peers.
 pub(crate) struct FetchJob {
     /// The artifact to write to.
-    pub artifact: Arc<Artifact>,
+    pub artifact: Arc<LocalCopy>,
     /// The nodes that may have blocks. The leader updates the list during the transfer.
     pub peers: watch::Receiver<Vec<PeerAddress>>,
     /// The seal, once it is committed.

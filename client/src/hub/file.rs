@@ -9,7 +9,7 @@ use super::{
 use crate::{
     checksum::etag,
     pieces::PIECE_BYTES,
-    store::{Artifact, PublishedFile},
+    store::{LocalCopy, PublishedFile},
 };
 use axum::http::{HeaderMap, StatusCode, header};
 use mooncake_proto::{api::TreeFile, digest::Digest, manifest::Checksum};
@@ -31,7 +31,7 @@ const SOCKET_WAIT_MS: i32 = 2;
 const UNSENT_BYTES: u32 = 128 << 10;
 
 pub(super) struct FileRange {
-    artifact: Arc<Artifact>,
+    artifact: Arc<LocalCopy>,
     index: usize,
     /// Not sent yet.
     range: Range<u64>,
@@ -106,7 +106,7 @@ fn described(reply: Reply, etag: &str, size: u64) -> Reply {
 }
 
 /// A small file is verified before the response begins, so that its client gets an error or waits for the repair.
-fn open(artifact: &Arc<Artifact>, index: usize) -> io::Result<PublishedFile> {
+fn open(artifact: &Arc<LocalCopy>, index: usize) -> io::Result<PublishedFile> {
     let mut file = artifact.open_published(index)?;
     if let size_bytes @ 1..=PIECE_BYTES = artifact.manifest().files[index].size_bytes {
         file.read(0..size_bytes)?;

@@ -7,7 +7,7 @@
 use crate::{
     checksum::Hasher,
     store::{
-        Artifact, Store,
+        LocalCopy, Store,
         durable::{self, ANY_POINTS, Kind},
     },
     task::blocking,
@@ -60,7 +60,7 @@ impl Pending {
 }
 
 /// Identifies a published file's content. `None` if its manifest has a digest, or the copy has gone.
-fn content_key(artifact: &Artifact, index: usize) -> Option<Digest> {
+fn content_key(artifact: &LocalCopy, index: usize) -> Option<Digest> {
     if artifact.manifest().files[index].checksum.is_digest() {
         return None;
     }
@@ -71,7 +71,7 @@ fn content_key(artifact: &Artifact, index: usize) -> Option<Digest> {
     Some(Digest::sha256(&digests))
 }
 
-fn content_keys(artifact: &Artifact) -> impl Iterator<Item = (usize, Digest)> {
+fn content_keys(artifact: &LocalCopy) -> impl Iterator<Item = (usize, Digest)> {
     (0..artifact.manifest().files.len()).filter_map(|index| Some((index, content_key(artifact, index)?)))
 }
 
@@ -107,13 +107,13 @@ impl Hashes {
     }
 
     /// The file's SHA-256, if its manifest has no digest and it has been computed.
-    pub(super) fn get(&self, artifact: &Artifact, index: usize) -> Option<Digest> {
+    pub(super) fn get(&self, artifact: &LocalCopy, index: usize) -> Option<Digest> {
         let key = content_key(artifact, index)?;
         self.known.lock().get(&key).copied()
     }
 
     /// Starts or joins the hashing of the version, unless nothing is missing. Blocking.
-    pub(super) fn compute(self: &Arc<Self>, artifact: &Arc<Artifact>) -> Option<Pending> {
+    pub(super) fn compute(self: &Arc<Self>, artifact: &Arc<LocalCopy>) -> Option<Pending> {
         let missing =
             Vec::from_iter(content_keys(artifact).filter(|(_, key)| !self.known.lock().contains_key(key)));
         if missing.is_empty() {
@@ -133,7 +133,7 @@ impl Hashes {
 
     async fn run(
         self: Arc<Self>,
-        artifact: Arc<Artifact>,
+        artifact: Arc<LocalCopy>,
         files: Vec<(usize, Digest)>,
         waiters: watch::Sender<()>,
     ) {
@@ -153,7 +153,7 @@ impl Hashes {
     /// `None` if the copy is damaged or gone.
     async fn hash(
         &self,
-        artifact: &Arc<Artifact>,
+        artifact: &Arc<LocalCopy>,
         index: usize,
         waiters: &watch::Sender<()>,
     ) -> Option<Digest> {

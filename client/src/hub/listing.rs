@@ -3,7 +3,7 @@
 use super::{hashes::Hashes, offer::Offer, reply::Reply};
 use crate::{
     checksum::{self, derived_id},
-    store::Artifact,
+    store::LocalCopy,
 };
 use mooncake_proto::{
     catalog::MAIN,
@@ -24,7 +24,7 @@ const MAX_CARD_BYTES: u64 = 1 << 20;
 
 /// One staged version of a commit.
 pub(super) struct Part {
-    pub(super) artifact: Arc<Artifact>,
+    pub(super) artifact: Arc<LocalCopy>,
     /// The sealed root, in hex.
     pub(super) root: String,
 }

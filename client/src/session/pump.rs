@@ -5,7 +5,7 @@
 
 use crate::{
     executor::{Cursor, Reports, wire_failure},
-    store::{ArtifactState, Holding, Store},
+    store::{CopyState, Holding, Store},
     task::TaskFailure,
     transport::status::TransportStatus,
 };
@@ -83,7 +83,7 @@ pub(crate) async fn pump(
         for report in due.iter_mut().filter(|r| r.outcome() == pb::TaskOutcome::Staged) {
             let model = ModelRef::from(report.model.clone().unwrap_or_default());
             let state = facts.store.find(&model).map(|artifact| artifact.state());
-            if matches!(state, Some(ArtifactState::Staged { .. })) {
+            if matches!(state, Some(CopyState::Staged { .. })) {
                 // The leader updates its inventory from this report, so any later loss must count as a change.
                 said.entry(model)
                     .or_insert_with(|| pb::Holding {
@@ -204,9 +204,7 @@ async fn send_holdings(
 fn inventory(store: &Store) -> Vec<pb::Holding> {
     let lines = store.holdings().into_iter().map(|holding| {
         let artifact = store.find(&holding.model);
-        let damaged = artifact
-            .as_ref()
-            .filter(|_| holding.state == ArtifactState::Partial);
+        let damaged = artifact.as_ref().filter(|_| holding.state == CopyState::Partial);
         let damage = damaged
             .and_then(|artifact| artifact.damage())
             .map(|(reason, id)| pb::Damage { reason, id });
@@ -255,9 +253,9 @@ fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<pb::Holding>)
 /// The wire form of one line of the inventory.
 pub(crate) fn wire_holding(h: Holding) -> pb::Holding {
     let (state, local_path) = match h.state {
-        ArtifactState::Partial => (pb::HoldingState::Partial, String::new()),
-        ArtifactState::Whole => (pb::HoldingState::Whole, String::new()),
-        ArtifactState::Staged { local_path } => (
+        CopyState::Partial => (pb::HoldingState::Partial, String::new()),
+        CopyState::Whole => (pb::HoldingState::Whole, String::new()),
+        CopyState::Staged { local_path } => (
             pb::HoldingState::Staged,
             local_path.to_string_lossy().into_owned(),
         ),
@@ -316,7 +314,7 @@ mod tests {
             },
             generation: 1,
             manifest_digest: Digest::sha256(name.as_bytes()),
-            state: ArtifactState::Partial,
+            state: CopyState::Partial,
             verified_bytes: blocks.into(),
             verified_blocks: blocks,
             seal: None,

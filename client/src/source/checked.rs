@@ -4,7 +4,7 @@
 //! applies to no other content. A lost marker costs only time, so none is synced.
 
 use super::context::{Context, SourceFile};
-use crate::{store::Artifact, task::TaskFailure};
+use crate::{store::LocalCopy, task::TaskFailure};
 use mooncake_proto::{codec, digest::Digest};
 use std::{fs::File, path::PathBuf, sync::Arc};
 
@@ -14,7 +14,7 @@ fn can_have_marker(context: &Context, file: &SourceFile) -> bool {
 }
 
 /// `None` while a block is missing.
-fn marker(artifact: &Artifact, file: &SourceFile) -> Option<PathBuf> {
+fn marker(artifact: &LocalCopy, file: &SourceFile) -> Option<PathBuf> {
     let digests: Vec<_> = file
         .blocks
         .clone()

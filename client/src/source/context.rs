@@ -11,7 +11,7 @@ use super::{
 use crate::{
     checksum::FileCheck,
     downlink::Flow,
-    store::{Artifact, WriteError},
+    store::{LocalCopy, WriteError},
     task::{TaskFailure, TransferCounters, quiet},
 };
 use mooncake_model_files::Entry;
@@ -166,7 +166,7 @@ pub(super) fn disk_failure(code: &str, error: &dyn std::error::Error) -> TaskFai
 }
 
 pub(super) struct Context {
-    pub(super) artifact: Arc<Artifact>,
+    pub(super) artifact: Arc<LocalCopy>,
     pub(super) allow: AllowList,
     pub(super) counters: Arc<TransferCounters>,
     pub(super) flow: Arc<Flow>,
@@ -194,7 +194,7 @@ pub(super) struct Context {
 
 impl Context {
     pub(super) fn new(
-        artifact: Arc<Artifact>,
+        artifact: Arc<LocalCopy>,
         allow: AllowList,
         counters: Arc<TransferCounters>,
         config: SourceConfig,

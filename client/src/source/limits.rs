@@ -6,7 +6,7 @@ use crate::{
     memory::{self, Payload, Pool},
     rate::Rate,
     resources::Resources,
-    store::Artifact,
+    store::LocalCopy,
     task::DRAIN_TIMEOUT,
 };
 use mooncake_proto::MAX_ACQUISITIONS;
@@ -167,7 +167,7 @@ impl Shared {
         })
     }
 
-    fn quota(&self, artifact: &Artifact) -> Arc<Quota> {
+    fn quota(&self, artifact: &LocalCopy) -> Arc<Quota> {
         let mut quotas = self.quotas.lock();
         quotas.retain(|_, quota| quota.strong_count() > 0);
         if let Some(quota) = quotas.get(artifact.staging_folder()).and_then(Weak::upgrade) {
@@ -266,7 +266,7 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
-    pub(super) fn new(artifact: &Artifact, shared: &Arc<Shared>) -> Arc<Self> {
+    pub(super) fn new(artifact: &LocalCopy, shared: &Arc<Shared>) -> Arc<Self> {
         Arc::new(Self {
             block_size: artifact.blocks().block_size() as usize,
             quota: shared.quota(artifact),

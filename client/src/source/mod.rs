@@ -67,7 +67,7 @@ pub(crate) use {
 };
 
 use crate::{
-    store::{Artifact, ArtifactState},
+    store::{CopyState, LocalCopy},
     task::{TaskFailure, TransferCounters, quiet},
 };
 use context::{Context, SourceFile, disk_failure};
@@ -88,7 +88,7 @@ pub(crate) const BLOCKING_CALLS: usize =
 /// The inputs of one download.
 pub(crate) struct AcquireTask {
     /// The staging that receives the bytes.
-    pub artifact: Arc<Artifact>,
+    pub artifact: Arc<LocalCopy>,
     /// Parallel to the manifest's files.
     pub sources: Sources,
     /// The sources that the node may read.
@@ -161,7 +161,7 @@ async fn proven(context: &Context, expected: Option<Seal>) -> Result<Option<Seal
         let Some(own) = artifact.seal_if_whole() else {
             return Ok(None);
         };
-        if matches!(artifact.state(), ArtifactState::Staged { .. }) {
+        if matches!(artifact.state(), CopyState::Staged { .. }) {
             return Ok(Some(own));
         }
         if expected != Some(own) {
@@ -384,7 +384,7 @@ async fn seal(
     result
 }
 
-fn blocks_lost(artifact: &Artifact) -> TaskFailure {
+fn blocks_lost(artifact: &LocalCopy) -> TaskFailure {
     let missing = artifact.blocks().len() - artifact.have_count();
     let message = format!(
         "{missing} blocks of {} are missing although they were read: they were found damaged meanwhile, and will be \

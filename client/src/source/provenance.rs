@@ -10,7 +10,7 @@ use super::{
     context::{Context, SourceFile, disk_failure},
 };
 use crate::{
-    store::{Artifact, durable},
+    store::{LocalCopy, durable},
     task::TaskFailure,
 };
 use mooncake_proto::digest::Digest;
@@ -121,7 +121,7 @@ pub(super) async fn bind(
         .await
 }
 
-fn save(artifact: &Artifact, records: &Records) -> Result<(), TaskFailure> {
+fn save(artifact: &LocalCopy, records: &Records) -> Result<(), TaskFailure> {
     let bytes = postcard::to_stdvec(records).expect("integers and digests serialize");
     artifact
         .check_open()

@@ -10,7 +10,7 @@ use super::{
 use crate::{
     activity,
     memory::Buffer,
-    store::{Artifact, Store},
+    store::{LocalCopy, Store},
     task::{SourceFailure, TaskFailure},
 };
 use async_trait::async_trait;
@@ -62,11 +62,11 @@ impl Backend for Push {
 }
 
 /// A file of a published model, by its index.
-type BaseFile = Option<(Arc<Artifact>, usize)>;
+type BaseFile = Option<(Arc<LocalCopy>, usize)>;
 
 /// Where the uploads for one acquisition arrive.
 pub(crate) struct Inbox {
-    artifact: Arc<Artifact>,
+    artifact: Arc<LocalCopy>,
     /// Taken when the acquisition ends, after which no write may begin.
     context: RwLock<Option<Arc<Context>>>,
     /// The path and blocks of each pushed file.
@@ -192,7 +192,7 @@ impl Inbox {
     pub(crate) fn plan(&self, store: &Store, base_files: &[Digest]) -> Result<UploadPlan, Refusal> {
         let context = self.context.read().clone().ok_or(Refusal::Closed)?;
         let mut found: HashMap<_, BaseFile> = base_files.iter().map(|digest| (digest, None)).collect();
-        let is_usable = |other: &&Arc<Artifact>| {
+        let is_usable = |other: &&Arc<LocalCopy>| {
             other.is_published() && other.damage().is_none() && context.allow.sees(&other.model().model_id)
         };
         for other in store.artifacts().iter().filter(is_usable) {

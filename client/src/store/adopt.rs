@@ -5,7 +5,7 @@
 //! that differs fails the transfer, and the directory stays as it was.
 
 use super::{
-    Artifact, StoreError,
+    LocalCopy, StoreError,
     check::Pace,
     descriptors::Access,
     records::FolderIdentity,
@@ -70,7 +70,7 @@ pub(super) fn survey(path: &Path, manifest: &Manifest) -> Result<Option<(File, S
     Ok(Some((dir, Survey { folder, stamps })))
 }
 
-impl Artifact {
+impl LocalCopy {
     /// Whether the file's blocks are compared instead of written. Once published, it is repaired like any other.
     pub(super) fn is_adopted(&self, index: usize) -> bool {
         self.dir.had_file(index) && !self.is_published()

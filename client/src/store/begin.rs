@@ -1,14 +1,13 @@
 //! Starts or resumes the staging of a model, or the repair of its published copy.
 
 use super::{
-    Depth, NewArtifact, Reusable, STAGED, STAGING, Store, adopt,
-    artifact::Artifact,
-    crash, create_dir,
+    Depth, NewCopy, Reusable, STAGED, STAGING, Store, adopt, crash, create_dir,
     data_dir::DataDir,
     durable,
     error::{self, StoreError, io_error},
     journal::Journal,
     layout::{JOURNAL, Layout, RECORD},
+    local_copy::LocalCopy,
     naming,
     records::StagedRecord,
     recover,
@@ -31,12 +30,12 @@ use std::{
 impl Store {
     /// Creates the staging of a model version, or resumes it. A published copy is returned as it is, and staging of another
     /// manifest under the same name is removed. Blocks until the space is allocated. Journaled blocks count only after
-    /// [`Artifact::rehash`]. Files that are clones of `reusable` ones take no space.
+    /// [`LocalCopy::rehash`]. Files that are clones of `reusable` ones take no space.
     pub(crate) fn begin_staging(
         &self,
-        new: NewArtifact,
+        new: NewCopy,
         reusable: &Reusable,
-    ) -> Result<Arc<Artifact>, StoreError> {
+    ) -> Result<Arc<LocalCopy>, StoreError> {
         check(&new).map_err(|why| StoreError::Invalid {
             model: Box::new(new.model.clone()),
             why,
@@ -53,7 +52,7 @@ impl Store {
 
     /// Gives a published copy the manifest of another listing of its version. Masters that were restored or rebuilt may have
     /// listed it again, with other modification times.
-    fn take_listed_times(&self, new: &NewArtifact) -> Result<(), StoreError> {
+    fn take_listed_times(&self, new: &NewCopy) -> Result<(), StoreError> {
         let _model = self.inner.models.lock(&new.model);
         let old = self.inner.artifacts.lock().get(&new.model).cloned();
         let Some(old) = old.filter(|old| {
@@ -77,7 +76,7 @@ impl Store {
         Ok(())
     }
 
-    fn begin_locked(&self, new: &NewArtifact, reusable: &Reusable) -> Result<Arc<Artifact>, StoreError> {
+    fn begin_locked(&self, new: &NewCopy, reusable: &Reusable) -> Result<Arc<LocalCopy>, StoreError> {
         let manifest_digest = new.manifest.digest();
         let existing = self.inner.artifacts.lock().get(&new.model).cloned();
         if let Some(artifact) = existing {
@@ -142,14 +141,14 @@ impl Store {
     }
 
     /// Loads a published copy that could not be examined when the store was opened.
-    pub(super) fn look_again(&self, model: &ModelRef) -> Result<Option<Arc<Artifact>>, StoreError> {
+    pub(super) fn look_again(&self, model: &ModelRef) -> Result<Option<Arc<LocalCopy>>, StoreError> {
         if let Some(known) = self.inner.artifacts.lock().get(model) {
             return Ok(Some(known.clone()));
         }
         self.load_published(model)
     }
 
-    fn load_published(&self, model: &ModelRef) -> Result<Option<Arc<Artifact>>, StoreError> {
+    fn load_published(&self, model: &ModelRef) -> Result<Option<Arc<LocalCopy>>, StoreError> {
         let plumbing = &self.inner.plumbing;
         let record = plumbing.own.join(STAGED).join(naming::key(model));
         let Some(artifact) = recover::staged(plumbing, &record, None)? else {
@@ -166,7 +165,7 @@ impl Store {
     }
 
     /// Creates or opens the staging directory, with its record and journal.
-    fn open_staging(&self, new: &NewArtifact) -> Result<Artifact, StoreError> {
+    fn open_staging(&self, new: &NewCopy) -> Result<LocalCopy, StoreError> {
         let plumbing = &self.inner.plumbing;
         let layout = Layout::new(
             self.root(),
@@ -199,7 +198,7 @@ impl Store {
         durable::sync_dir(staging)?;
         durable::sync_dir(&stagings)?;
         crash::step("begin::after_journal");
-        Ok(Artifact::staging(
+        Ok(LocalCopy::staging(
             plumbing.clone(),
             dir,
             new.generation,
@@ -209,7 +208,7 @@ impl Store {
     }
 
     /// Reserves the space and creates the files, once per handle.
-    fn prepare(&self, artifact: &Artifact) -> Result<(), StoreError> {
+    fn prepare(&self, artifact: &LocalCopy) -> Result<(), StoreError> {
         if artifact.if_staging(|staging| staging.is_prepared()) != Some(false) {
             return Ok(());
         }
@@ -240,7 +239,7 @@ impl Store {
     }
 
     /// Records the generation of a new task assignment.
-    fn renew(&self, artifact: &Artifact, generation: u64) -> Result<(), StoreError> {
+    fn renew(&self, artifact: &LocalCopy, generation: u64) -> Result<(), StoreError> {
         if artifact.generation() == generation {
             return Ok(());
         }
@@ -284,7 +283,7 @@ fn check_same_mount(staging: &Path, final_path: &Path) -> Result<(), String> {
 }
 
 /// Validates a task assignment. The master has done so too, but the store does not rely on that.
-fn check(new: &NewArtifact) -> Result<(), String> {
+fn check(new: &NewCopy) -> Result<(), String> {
     if new.manifest.model != new.model {
         return Err(format!("the manifest is of {}", new.manifest.model));
     }

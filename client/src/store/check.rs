@@ -5,11 +5,11 @@
 
 use super::{
     Store,
-    artifact::Artifact,
     bulk::Buffer,
     checker::{Reason, Ticket},
     crash::broken,
     error::StoreError,
+    local_copy::LocalCopy,
     phase::Finding,
     recover::{self, Fault},
     state::Place,
@@ -37,7 +37,7 @@ pub(crate) enum Depth {
 pub(crate) type Pace<'a> = &'a dyn Fn(u64) -> bool;
 
 /// A published copy, and the reads that decide whether it is intact.
-pub(crate) type Started = Option<(Arc<Artifact>, Ticket)>;
+pub(crate) type Started = Option<(Arc<LocalCopy>, Ticket)>;
 
 impl Store {
     /// Checks a published copy and returns it, intact or damaged. `None`: there is none. Blocking.
@@ -46,7 +46,7 @@ impl Store {
         model: &ModelRef,
         depth: Depth,
         pace: Pace<'_>,
-    ) -> Result<Option<Arc<Artifact>>, StoreError> {
+    ) -> Result<Option<Arc<LocalCopy>>, StoreError> {
         // Reading can take hours, so the metadata is checked again afterwards.
         for depth in [depth, Depth::Changed] {
             let Some((artifact, ticket)) = self.queue_check(model, 0..usize::MAX, depth)? else {
@@ -138,7 +138,7 @@ impl Store {
     }
 
     /// Closes a copy whose directory is gone, and loads the directory that is at its path now, if any.
-    fn reopen(&self, artifact: &Artifact, why: &str) -> Result<Option<Arc<Artifact>>, StoreError> {
+    fn reopen(&self, artifact: &LocalCopy, why: &str) -> Result<Option<Arc<LocalCopy>>, StoreError> {
         let _model = self.inner.models.lock(artifact.model());
         if artifact.closed().is_some() {
             return Ok(self.find(artifact.model()).filter(|other| other.is_published()));
@@ -147,7 +147,7 @@ impl Store {
         self.look_again(artifact.model())
     }
 
-    /// Waits until [`Artifact::suspect`] has been called.
+    /// Waits until [`LocalCopy::suspect`] has been called.
     pub(crate) async fn suspected(&self) {
         self.inner.plumbing.suspected.notified().await;
     }
@@ -167,7 +167,7 @@ impl Store {
     }
 }
 
-impl Artifact {
+impl LocalCopy {
     /// Requests a check of a block that a reader could not read or found corrupt. Does not block.
     pub(crate) fn suspect(&self, block: u32) {
         let mut state = self.locks.state();

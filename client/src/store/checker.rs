@@ -2,7 +2,7 @@
 //!
 //! The store's threads take one block of each copy in turn, so a large model does not delay a small one.
 
-use super::{artifact::Artifact, bulk::Buffer, check::Pace, error::StoreError, recover};
+use super::{bulk::Buffer, check::Pace, error::StoreError, local_copy::LocalCopy, recover};
 use parking_lot::{Condvar, Mutex};
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -178,7 +178,7 @@ impl Checker {
     }
 }
 
-impl Artifact {
+impl LocalCopy {
     /// Waits until the ticket's blocks have been read or the copy is closed. `progress` gets the bytes that were read
     /// meanwhile, and returns false to stop waiting.
     pub(crate) async fn checked(&self, ticket: Ticket, mut progress: impl FnMut(u64) -> bool) {
@@ -234,12 +234,12 @@ impl Artifact {
 #[derive(Debug, Default)]
 pub(super) struct Checkers {
     /// The copies in round-robin order, and whether the store is closing.
-    turns: Mutex<(VecDeque<Arc<Artifact>>, bool)>,
+    turns: Mutex<(VecDeque<Arc<LocalCopy>>, bool)>,
     woken: Condvar,
 }
 
 impl Checkers {
-    pub(super) fn wake(&self, artifact: &Arc<Artifact>) {
+    pub(super) fn wake(&self, artifact: &Arc<LocalCopy>) {
         if !artifact.checker.has_waiting() {
             return;
         }
@@ -274,7 +274,7 @@ impl Checkers {
         }
     }
 
-    fn next(&self, buffer: &mut Buffer) -> Option<Arc<Artifact>> {
+    fn next(&self, buffer: &mut Buffer) -> Option<Arc<LocalCopy>> {
         let mut turns = self.turns.lock();
         while turns.0.is_empty() && !turns.1 {
             *buffer = Buffer::default();

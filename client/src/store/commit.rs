@@ -10,11 +10,11 @@
 //! Only the last step excludes flushes, checks and deletion.
 
 use super::{
-    artifact::Artifact,
     bulk::{self, bytes_of},
     crash::{broken, step},
     descriptors::Access,
     error::{PublishError, StoreError, io_error},
+    local_copy::LocalCopy,
     phase::Finding,
     recover::{self, Fault},
     state::Place,
@@ -34,7 +34,7 @@ use std::{
 /// Called from any thread with the size of each block that is copied or reread. Returns false to stop the commit.
 pub(crate) type Progress<'a> = &'a (dyn Fn(u64) -> bool + Sync);
 
-impl Artifact {
+impl LocalCopy {
     /// Publishes the model under its final name and returns that path. Idempotent. Blocking, but readers are not delayed.
     pub(crate) fn commit(&self, seal: &Seal, progress: Progress<'_>) -> Result<PathBuf, PublishError> {
         let _committing = self.locks.commit();

@@ -7,10 +7,10 @@
 //! reread the whole copy. When the checker is done, the record is written with an impossible time for each damaged file.
 
 use super::{
-    artifact::Artifact,
     checker::Reason,
     crash::broken,
     error::StoreError,
+    local_copy::LocalCopy,
     locks::FinalDirectory,
     phase::{Finding, Phase, Published, RecordUpdate},
     records::{FolderIdentity, StagedFile, StagedRecord},
@@ -40,7 +40,7 @@ pub(super) enum Origin {
     Foreign,
 }
 
-impl Artifact {
+impl LocalCopy {
     /// What is wrong with the published copy, and an id of this occurrence.
     pub(crate) fn damage(&self) -> Option<(String, u64)> {
         let state = self.locks.state();

@@ -1,14 +1,14 @@
 //! Makes verified blocks durable, forgets blocks whose digests proved wrong, and closes artifacts.
 
 use super::{
-    artifact::Artifact,
     crash::{broken, step},
     error::{StoreError, io_error},
     journal::{Entry, Journal},
+    local_copy::LocalCopy,
 };
 use std::{collections::BTreeSet, fs::File, io};
 
-impl Artifact {
+impl LocalCopy {
     /// Durably marks blocks as no longer held, after their digests proved wrong.
     pub(crate) fn forget(&self, blocks: &[u32]) -> io::Result<()> {
         // Lock the journal first, so that no concurrent flush records these blocks after their tombstones.

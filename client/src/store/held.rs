@@ -1,6 +1,6 @@
 //! A test helper that holds an artifact's journal lock, so that writes block once the unjournaled limit is reached.
 
-use super::{Artifact, Store};
+use super::{LocalCopy, Store};
 use std::{
     sync::{Arc, mpsc},
     thread::JoinHandle,
@@ -18,7 +18,7 @@ pub(crate) struct HeldJournal {
 
 impl HeldJournal {
     /// Returns once the lock is held.
-    pub(crate) fn of(artifact: &Arc<Artifact>) -> Self {
+    pub(crate) fn of(artifact: &Arc<LocalCopy>) -> Self {
         let artifact = artifact.clone();
         let (locked, lock) = mpsc::channel();
         let (release, until) = mpsc::channel::<()>();

@@ -23,7 +23,7 @@
 //!   the file system cannot preallocate) before the first byte is fetched.
 //! - One process uses a store at a time. An assignment older than an accepted one is rejected, even after a restart.
 //!
-//! # Parts of an [`Artifact`]
+//! # Parts of a [`LocalCopy`]
 //! `layout` holds its immutable facts, `data_dir` its open directory, and `state` what is known about its files and blocks.
 //! `locks` states the lock order. Model data is never read or written under a lock that another model needs.
 //!
@@ -32,7 +32,6 @@
 //! - That a staging directory survives damage to its record: the model is then fetched again.
 
 mod adopt;
-mod artifact;
 mod begin;
 mod bulk;
 mod check;
@@ -55,6 +54,7 @@ mod held_blocks;
 mod identity;
 mod journal;
 mod layout;
+mod local_copy;
 mod locks;
 mod min_free;
 mod model_locks;
@@ -85,7 +85,6 @@ mod version;
 mod write;
 mod writers;
 
-pub use artifact::Artifact;
 pub(crate) use bulk::{MAX_WORKERS, workers};
 pub(crate) use check::Depth;
 #[cfg(feature = "failpoints")]
@@ -95,13 +94,14 @@ pub use crash_points::{
 pub use direct::DirectIo;
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
 pub(crate) use journal::fuzz as fuzz_journal;
+pub use local_copy::LocalCopy;
 pub use min_free::MinFree;
 pub(crate) use published_file::PublishedFile;
 pub(crate) use recent::{Reader, ReaderGuard};
 pub(crate) use resume::Rehash;
 pub(crate) use reuse::{Reusable, Reuse};
 pub(crate) use sample::Sampler;
-pub use types::{ArtifactState, Fence, Holding, NewArtifact, SpacePolicy, StoreConfig};
+pub use types::{CopyState, Fence, Holding, NewCopy, SpacePolicy, StoreConfig};
 
 use crate::resources::Resources;
 use checker::Reason;
@@ -143,7 +143,7 @@ struct Inner {
     store_id: String,
     fences: Fences,
     /// Held briefly, and never across I/O.
-    artifacts: Mutex<BTreeMap<ModelRef, Arc<Artifact>>>,
+    artifacts: Mutex<BTreeMap<ModelRef, Arc<LocalCopy>>>,
     /// Held while a model's directories are created or removed.
     models: ModelLocks,
     /// Makes checking for space and reserving it atomic.
@@ -268,7 +268,7 @@ impl Store {
     }
 
     /// Every artifact, including staging whose handle is closed.
-    pub(crate) fn artifacts(&self) -> Vec<Arc<Artifact>> {
+    pub(crate) fn artifacts(&self) -> Vec<Arc<LocalCopy>> {
         let mut artifacts = Vec::from_iter(self.inner.artifacts.lock().values().cloned());
         artifacts.retain(|artifact| !artifact.is_disowned());
         artifacts
@@ -284,7 +284,7 @@ impl Store {
             .collect()
     }
 
-    fn holding_of(&self, artifact: &Artifact) -> Holding {
+    fn holding_of(&self, artifact: &LocalCopy) -> Holding {
         // Read this first: if the rehash has ended, the values read below include all of its results.
         let rehashing = !artifact.rehashed();
         Holding {
@@ -301,7 +301,7 @@ impl Store {
     }
 
     /// The artifact, in staging or staged; `None` if there is none or its handle is closed.
-    pub fn find(&self, model: &ModelRef) -> Option<Arc<Artifact>> {
+    pub fn find(&self, model: &ModelRef) -> Option<Arc<LocalCopy>> {
         self.inner
             .artifacts
             .lock()
@@ -321,7 +321,7 @@ impl Store {
     }
 
     /// Closes and unlists an artifact whose files are deleted or about to be. The caller holds the model's lock.
-    fn unlist(&self, artifact: &Artifact, why: &str) {
+    fn unlist(&self, artifact: &LocalCopy, why: &str) {
         let locks = artifact.locks.journal_and_directory();
         let was_published = artifact.is_published();
         artifact.close_state(why.to_owned());

@@ -2,7 +2,7 @@
 //! are not yet journaled, with the thread that journals them.
 
 use super::{
-    artifact::Artifact, bulk, checker::Checkers, descriptors::Descriptors, recent::RecentBlocks,
+    bulk, checker::Checkers, descriptors::Descriptors, local_copy::LocalCopy, recent::RecentBlocks,
     types::StoreConfig, writers::WriteWatches,
 };
 use crate::resources::Resources;
@@ -57,7 +57,7 @@ pub(crate) struct StoreContext {
 struct Budget {
     unjournaled_bytes: u64,
     waiting_writers: usize,
-    dirty: Vec<Arc<Artifact>>,
+    dirty: Vec<Arc<LocalCopy>>,
     dirty_since: Option<Instant>,
     stopped: bool,
 }
@@ -130,7 +130,7 @@ impl StoreContext {
     }
 
     /// Queues `artifact` for the flusher, because it has verified blocks to journal.
-    pub(super) fn dirty(&self, artifact: &Arc<Artifact>) {
+    pub(super) fn dirty(&self, artifact: &Arc<LocalCopy>) {
         let mut budget = self.budget.lock();
         // Otherwise the flusher already waits for the right deadline.
         let wake = budget.dirty_since.is_none() || self.is_urgent(&budget);
@@ -207,7 +207,7 @@ impl StoreContext {
 
 /// Flushes the artifacts concurrently, and returns those whose journal was in use: a long commit must not delay the
 /// others, unless this is the last flush. A failure closes its artifact, whose next writer gets the error.
-fn flush_all(artifacts: Vec<Arc<Artifact>>, is_last: bool) -> Vec<Arc<Artifact>> {
+fn flush_all(artifacts: Vec<Arc<LocalCopy>>, is_last: bool) -> Vec<Arc<LocalCopy>> {
     let skipped = Mutex::new(Vec::new());
     let Ok(()) = bulk::in_parallel(&artifacts, |artifact, _| {
         if is_last {

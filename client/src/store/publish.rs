@@ -9,10 +9,10 @@
 
 use super::{
     QUARANTINE,
-    artifact::Artifact,
     crash::{broken, step},
     durable::sync_dir,
     error::{PublishError, StoreError, io_error},
+    local_copy::LocalCopy,
     naming,
     phase::{Phase, Published},
     recover, remove,
@@ -34,7 +34,7 @@ use std::{
 /// A replaced file up to this size is kept in quarantine, because it may have been edited on purpose.
 const KEEP_REPLACED_BYTES: u64 = 16 << 20;
 
-impl Artifact {
+impl LocalCopy {
     /// Moves durable, verified versions to their final paths. For a first copy they are those of all files, in order.
     pub(super) fn install(&self, seal: &Seal, versions: &[Arc<Version>]) -> Result<(), PublishError> {
         let mut journal = self.locks.journal();

@@ -4,7 +4,7 @@
 //! needs no other part of the block. If the CRC is unknown, as after a restart, or does not match, the whole block is compared
 //! with its sealed digest, and its CRCs are noted again.
 
-use super::{artifact::Artifact, bulk::bytes_of, crash::broken, state::Place, version::Version};
+use super::{bulk::bytes_of, crash::broken, local_copy::LocalCopy, state::Place, version::Version};
 use crate::pieces::{PIECE_BYTES, PieceCrcs};
 use std::{
     fs::File,
@@ -19,7 +19,7 @@ use std::{
 
 /// Keeps one version of the file open, which also prevents eviction.
 pub(crate) struct PublishedFile {
-    artifact: Arc<Artifact>,
+    artifact: Arc<LocalCopy>,
     version: Arc<Version>,
     file: File,
     /// The verified piece that was read last, and its offset.
@@ -27,7 +27,7 @@ pub(crate) struct PublishedFile {
     offset: Option<u64>,
 }
 
-impl Artifact {
+impl LocalCopy {
     /// The CRCs of a file's pieces, from the one at `offset`.
     fn crcs_from<'a>(&self, version: &'a Version, offset: u64) -> &'a [AtomicU32] {
         let size_bytes = self.layout.files()[version.index].size_bytes;

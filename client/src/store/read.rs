@@ -1,9 +1,9 @@
 //! Reads verified blocks and objects, from staging or from the published directory.
 
 use super::{
-    artifact::Artifact,
     bulk,
     descriptors::Access,
+    local_copy::LocalCopy,
     recent::{Reader, ReaderGuard},
     state::Place,
     types::ObjectRange,
@@ -15,7 +15,7 @@ use mooncake_proto::{api::ModelSummary, manifest::BlockRange};
 use rustix::fs::{Advice, OFlags};
 use std::{fs::File, io, num::NonZeroU64, os::unix::fs::FileExt, path::PathBuf, sync::Arc, time::Instant};
 
-impl Artifact {
+impl LocalCopy {
     /// A shared descriptor of a version.
     pub(super) fn descriptor(&self, version: &Version, access: Access) -> io::Result<Arc<File>> {
         if let Some(file) = self.plumbing.descriptors.get(version.id, access) {

@@ -2,7 +2,6 @@
 
 use super::{
     OWN, QUARANTINE, STAGED, STAGING, TRASH,
-    artifact::Artifact,
     begin::check_layout,
     crash::step,
     create_dir,
@@ -12,6 +11,7 @@ use super::{
     error::{RESTORE_OR_EMPTY, StoreError, io_error},
     journal::Journal,
     layout::{JOURNAL, Layout, RECORD},
+    local_copy::LocalCopy,
     naming,
     plumbing::StoreContext,
     records::{FolderIdentity, StagedRecord, StagingRecord},
@@ -135,7 +135,7 @@ pub(super) fn list(folder: &Path) -> Result<Vec<PathBuf>, StoreError> {
 /// next task for its model. It does not affect the others.
 pub(crate) fn artifacts(
     plumbing: &Arc<StoreContext>,
-) -> Result<BTreeMap<ModelRef, Arc<Artifact>>, StoreError> {
+) -> Result<BTreeMap<ModelRef, Arc<LocalCopy>>, StoreError> {
     let mut found = BTreeMap::new();
     let mut unknown = BTreeSet::new();
     let own = FolderIdentity::of(&plumbing.own.metadata().map_err(unexamined(&plumbing.own))?);
@@ -198,7 +198,7 @@ pub(crate) fn artifacts(
 }
 
 /// Opens a staging directory. `None` if it has no record.
-fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<Artifact>, StoreError> {
+fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<LocalCopy>, StoreError> {
     let record_path = path.join(RECORD);
     let Some((record, manifest)) = StagingRecord::read(&record_path)? else {
         return Ok(None);
@@ -226,7 +226,7 @@ fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<Artifact>
     let (journal, recorded) = Journal::open(&path.join(JOURNAL), &layout.journal_binding())?;
     tracing::info!(model = %layout.model(), blocks = recorded.len(), "staging found; its blocks are re-hashed");
     let dir = DataDir::new(layout, dir);
-    Ok(Some(Artifact::staging(
+    Ok(Some(LocalCopy::staging(
         plumbing.clone(),
         dir,
         record.generation,
@@ -241,7 +241,7 @@ pub(crate) fn staged(
     plumbing: &Arc<StoreContext>,
     path: &Path,
     new_location: Option<FolderIdentity>,
-) -> Result<Option<Artifact>, StoreError> {
+) -> Result<Option<LocalCopy>, StoreError> {
     let Some((record, manifest)) = StagedRecord::read(path)? else {
         return Ok(None);
     };
@@ -285,7 +285,7 @@ pub(crate) fn staged(
         false => Origin::Foreign,
     };
     let dir = DataDir::new(layout, dir);
-    let artifact = Artifact::staged(plumbing.clone(), dir, record.generation, &record.digests);
+    let artifact = LocalCopy::staged(plumbing.clone(), dir, record.generation, &record.digests);
     artifact.load(&record, origin)?;
     if artifact.is_disowned() {
         return Ok(None);

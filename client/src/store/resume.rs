@@ -6,10 +6,10 @@
 
 use super::{
     adopt,
-    artifact::Artifact,
     bulk::{self, Buffer},
     error::StoreError,
     journal::{Entry, Recorded},
+    local_copy::LocalCopy,
     phase::Rescan,
     recover,
     state::FileVersions,
@@ -35,13 +35,13 @@ const SHORTAGE_WAIT: Duration = Duration::from_secs(2);
 pub(crate) enum Rehash {
     /// There may be more to do.
     More,
-    /// Other threads are reading the last blocks. [`Artifact::progress`] signals their end.
+    /// Other threads are reading the last blocks. [`LocalCopy::progress`] signals their end.
     Others,
     /// Every journaled block is held, or was found damaged.
     Done,
 }
 
-impl Artifact {
+impl LocalCopy {
     /// Whether nothing is left to rehash.
     pub(crate) fn rehashed(&self) -> bool {
         self.locks.state().phase.rescan().is_none()

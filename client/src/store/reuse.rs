@@ -7,7 +7,7 @@
 //! Of a file that has changed since another version of its model, the blocks that are the same are cloned instead of written.
 
 use super::{
-    Artifact, Store, WriteError,
+    LocalCopy, Store, WriteError,
     bulk::{self, bytes_of},
     check::Pace,
     checker::Reason,
@@ -67,9 +67,9 @@ fn content_key(file: &ManifestFile, is_from_bucket: bool) -> Option<Vec<u8>> {
 
 /// Finds an intact file among `others` for each of the artifact's files at `indexes`.
 fn find_donors(
-    artifact: &Artifact,
+    artifact: &LocalCopy,
     indexes: impl Iterator<Item = usize>,
-    others: &[Arc<Artifact>],
+    others: &[Arc<LocalCopy>],
     reusable: &Reusable,
 ) -> Vec<(usize, Donor)> {
     let (mut wanted, mut found) = (HashMap::<_, Vec<usize>>::new(), Vec::new());
@@ -130,18 +130,18 @@ impl Donors {
 /// A file of a published model.
 #[derive(Clone, Debug)]
 pub(super) struct Donor {
-    artifact: Weak<Artifact>,
+    artifact: Weak<LocalCopy>,
     index: usize,
 }
 
 impl Donor {
-    fn new(artifact: &Arc<Artifact>, index: usize) -> Self {
+    fn new(artifact: &Arc<LocalCopy>, index: usize) -> Self {
         let artifact = Arc::downgrade(artifact);
         Self { artifact, index }
     }
 
     /// The copy that has this file, if it still exists and the file covers `range`.
-    fn holder(&self, range: BlockRange) -> Option<Arc<Artifact>> {
+    fn holder(&self, range: BlockRange) -> Option<Arc<LocalCopy>> {
         let donor = self.artifact.upgrade();
         donor.filter(|donor| bytes_of(range).end <= donor.layout.files()[self.index].size_bytes)
     }
@@ -157,8 +157,8 @@ impl Donor {
     }
 
     /// This file's digest for the block at `range`, if its copy has the same block size and algorithm as `other`.
-    fn digest(&self, other: &Artifact, range: BlockRange) -> Option<Digest> {
-        let layout = |artifact: &Artifact| (artifact.blocks().block_size(), artifact.algorithm());
+    fn digest(&self, other: &LocalCopy, range: BlockRange) -> Option<Digest> {
+        let layout = |artifact: &LocalCopy| (artifact.blocks().block_size(), artifact.algorithm());
         let donor = self
             .holder(range)
             .filter(|donor| layout(donor) == layout(other))?;
@@ -168,7 +168,7 @@ impl Donor {
 }
 
 /// For each file of several blocks, the first one with its path among the other versions of its model.
-fn predecessors(artifact: &Artifact, others: &[Arc<Artifact>]) -> BTreeMap<usize, Donor> {
+fn predecessors(artifact: &LocalCopy, others: &[Arc<LocalCopy>]) -> BTreeMap<usize, Donor> {
     let files = artifact.layout.files().iter().enumerate();
     let large = files.filter(|(index, _)| artifact.blocks().of_file(*index).len() > 1);
     let mut wanted: HashMap<_, _> = large.map(|(index, file)| (&file.path, index)).collect();
@@ -206,7 +206,7 @@ enum Cloned {
 /// The blocks that are left to copy. A fetch leaves them alone until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Reuse {
-    artifact: Arc<Artifact>,
+    artifact: Arc<LocalCopy>,
     blocks: Vec<u32>,
     next: AtomicUsize,
 }
@@ -242,7 +242,7 @@ impl Drop for Reuse {
 
 impl Store {
     /// The published models that may supply files, intact and recently verified ones first.
-    fn suppliers(&self, artifact: &Artifact, reusable: &Reusable) -> Vec<Arc<Artifact>> {
+    fn suppliers(&self, artifact: &LocalCopy, reusable: &Reusable) -> Vec<Arc<LocalCopy>> {
         let mut others = self.artifacts();
         others.retain(|other| other.id != artifact.id && other.is_published());
         others.retain(|other| {
@@ -259,7 +259,7 @@ impl Store {
 
     /// Creates the files that [`Self::reuse_files`] will clone as clones from the start, so that no space is reserved for
     /// them. Their content does not count yet. Whatever fails here is allocated in the usual way. Blocking.
-    pub(super) fn allocate_as_clones(&self, artifact: &Artifact, reusable: &Reusable) {
+    pub(super) fn allocate_as_clones(&self, artifact: &LocalCopy, reusable: &Reusable) {
         let ((dir, _), files) = (artifact.dir.staging_tree(), artifact.layout.files());
         let large = (0..files.len()).filter(|index| files[*index].size_bytes >= MIN_CLONE_BYTES);
         if artifact.dir.is_adopted() || large.clone().next().is_none() {
@@ -300,7 +300,12 @@ impl Store {
 
     /// Takes what an adopted directory has, clones what it can from published models, and returns what can be copied
     /// from them. Blocking.
-    pub(crate) fn reuse_files(&self, artifact: &Arc<Artifact>, reusable: &Reusable, pace: Pace<'_>) -> Reuse {
+    pub(crate) fn reuse_files(
+        &self,
+        artifact: &Arc<LocalCopy>,
+        reusable: &Reusable,
+        pace: Pace<'_>,
+    ) -> Reuse {
         let resumed = artifact.local_blocks();
         let is_missing = |block: &u32| !artifact.has(*block) && resumed.binary_search(block).is_err();
         let files = artifact.layout.files();
@@ -358,7 +363,7 @@ impl Store {
     }
 
     /// For each block that became corrupt in `artifact`, requests a check in the files that may be its clones. Blocking.
-    pub(crate) fn suspect_clones(&self, artifact: &Artifact) {
+    pub(crate) fn suspect_clones(&self, artifact: &LocalCopy) {
         let rotten = artifact
             .if_published(|copy| copy.take_rotten())
             .unwrap_or_default();
@@ -378,7 +383,7 @@ impl Store {
     }
 }
 
-impl Artifact {
+impl LocalCopy {
     /// Whether all of the file's blocks are those of a published file that has its declared digest, or is the same object.
     pub(crate) fn is_proven_by_donor(&self, index: usize) -> bool {
         let donor = self.locks.state().donors.identical.get(&index).cloned();

@@ -1,6 +1,6 @@
 //! Chooses the files that a periodic check looks at, so that its cost does not depend on how many there are.
 
-use super::Artifact;
+use super::LocalCopy;
 use parking_lot::Mutex;
 use std::{collections::HashMap, ops::Range, sync::Arc};
 
@@ -15,15 +15,15 @@ impl Sampler {
     /// call. Large ones share the rest of the budget, and continue where their last range ended.
     pub(crate) fn next(
         &self,
-        mut artifacts: Vec<Arc<Artifact>>,
+        mut artifacts: Vec<Arc<LocalCopy>>,
         budget: usize,
-    ) -> Vec<(Arc<Artifact>, Range<usize>)> {
+    ) -> Vec<(Arc<LocalCopy>, Range<usize>)> {
         artifacts.retain(|artifact| artifact.is_published());
         let counts = artifacts.iter().map(|a| a.layout.files().len()).collect();
         let limit = limit_per_model(counts, budget);
         let mut cursors = self.cursors.lock();
         let previous = std::mem::take(&mut *cursors);
-        let sample = |artifact: Arc<Artifact>| {
+        let sample = |artifact: Arc<LocalCopy>| {
             let cursor = previous.get(&artifact.id).copied().unwrap_or(0);
             let files = window(cursor, limit, artifact.layout.files().len());
             cursors.insert(artifact.id, files.end);

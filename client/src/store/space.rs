@@ -2,8 +2,8 @@
 
 use super::{
     QUARANTINE, Store, StoreError,
-    artifact::Artifact,
     error::{BelowMinFree, io_error},
+    local_copy::LocalCopy,
     recover, remove, tree,
 };
 use crate::bits::Bits;
@@ -93,13 +93,13 @@ pub(crate) fn capacity_bytes(root: &Path) -> io::Result<u64> {
 }
 
 /// The bytes of an artifact's files that are still to be allocated.
-fn data_bytes(artifact: &Artifact) -> u64 {
+fn data_bytes(artifact: &LocalCopy) -> u64 {
     let (dir, manifest) = artifact.dir.staging_tree();
     let total: u64 = manifest.files.iter().map(|file| file.size_bytes).sum();
     total.saturating_sub(tree::allocated_bytes(dir, manifest))
 }
 
-fn overhead_bytes(artifact: &Artifact) -> u64 {
+fn overhead_bytes(artifact: &LocalCopy) -> u64 {
     METADATA_BYTES
         + u64::from(artifact.blocks().len()) * BYTES_PER_BLOCK
         + artifact.layout.files().len() as u64 * BYTES_PER_FILE
@@ -125,7 +125,7 @@ impl Store {
     }
 
     /// Fails unless the rest of the artifact fits on the filesystem. Returns the bytes that it needs.
-    pub(super) fn check_space(&self, artifact: &Artifact) -> Result<u64, StoreError> {
+    pub(super) fn check_space(&self, artifact: &LocalCopy) -> Result<u64, StoreError> {
         let data_bytes = data_bytes(artifact);
         let needed_bytes = data_bytes + overhead_bytes(artifact);
         let space = self.space().map_err(io_error("examine", self.root()))?;
@@ -150,7 +150,7 @@ impl Store {
         Ok(needed_bytes)
     }
 
-    pub(super) fn disk_full(&self, artifact: &Artifact, needed_bytes: u64, free_bytes: u64) -> StoreError {
+    pub(super) fn disk_full(&self, artifact: &LocalCopy, needed_bytes: u64, free_bytes: u64) -> StoreError {
         StoreError::DiskFull {
             model: Box::new(artifact.model().clone()),
             needed_bytes,
@@ -186,7 +186,7 @@ impl Store {
     }
 
     /// The bytes that count towards the limit. Staging counts in full, because its space is reserved.
-    pub(crate) fn used_bytes(&self, except: Option<&Artifact>) -> u64 {
+    pub(crate) fn used_bytes(&self, except: Option<&LocalCopy>) -> u64 {
         let models = self
             .artifacts()
             .into_iter()
@@ -201,7 +201,7 @@ impl Store {
             .sum()
     }
 
-    pub(super) fn check_limit(&self, artifact: &Artifact) -> Result<(), StoreError> {
+    pub(super) fn check_limit(&self, artifact: &LocalCopy) -> Result<(), StoreError> {
         let Some(max_bytes) = self.config().policy.max_bytes else {
             return Ok(());
         };
@@ -216,7 +216,7 @@ impl Store {
     }
 
     /// Decides whether a repair has space for replacement files.
-    pub(super) fn plan_repair(&self, artifact: &Artifact) {
+    pub(super) fn plan_repair(&self, artifact: &LocalCopy) {
         let files = artifact.damaged_files().into_iter();
         let needed_bytes: u64 = files.map(|index| artifact.layout.files()[index].size_bytes).sum();
         let fits = || {

@@ -1,9 +1,9 @@
 //! Makes many files durable in about the time of one sync.
 
 use super::{
-    artifact::Artifact,
     descriptors::Access,
     error::{StoreError, io_error},
+    local_copy::LocalCopy,
     version::Version,
 };
 use std::{
@@ -27,7 +27,7 @@ static SYNCFS_REPORTS_ERRORS: LazyLock<bool> = LazyLock::new(|| {
         .ge([5, 8])
 });
 
-impl Artifact {
+impl LocalCopy {
     /// Has the effect of calling `sync` on each of these files.
     pub(super) fn sync_files(
         &self,

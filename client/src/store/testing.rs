@@ -1,6 +1,6 @@
 //! Blocking shortcuts for unit tests and crash tests, which use a store without a node.
 
-use super::{Artifact, NewArtifact, PublishError, Reusable, Store, StoreConfig, StoreError, checker::Reason};
+use super::{LocalCopy, NewCopy, PublishError, Reusable, Store, StoreConfig, StoreError, checker::Reason};
 use crate::{
     budget::{Limits, MemoryBudget},
     resources::Resources,
@@ -24,7 +24,7 @@ impl Store {
     }
 
     /// Creates or resumes the staging of a model version, and rehashes its journaled blocks.
-    pub fn begin(&self, new: NewArtifact) -> Result<Arc<Artifact>, StoreError> {
+    pub fn begin(&self, new: NewCopy) -> Result<Arc<LocalCopy>, StoreError> {
         let artifact = self.begin_staging(new, &Reusable::default())?;
         artifact.rescan(&|| self.inner.plumbing.stopped());
         artifact.check_open()?;
@@ -41,7 +41,7 @@ impl Store {
     }
 }
 
-impl Artifact {
+impl LocalCopy {
     /// Commits the copy without reporting progress.
     pub fn publish(&self, seal: &Seal) -> Result<PathBuf, PublishError> {
         self.commit(seal, &|_| true)

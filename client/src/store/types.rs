@@ -97,7 +97,7 @@ impl From<Fence> for pb::session::Fence {
 
 /// The arguments of `Store::begin_staging`.
 #[derive(Clone, Debug)]
-pub struct NewArtifact {
+pub struct NewCopy {
     /// The model version. Must equal the manifest's.
     pub model: ModelRef,
     /// The generation in the task assignment.
@@ -112,7 +112,7 @@ pub struct NewArtifact {
 
 /// The state of an artifact on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ArtifactState {
+pub enum CopyState {
     /// In staging, some blocks verified.
     Partial,
     /// In staging, every block verified.
@@ -134,7 +134,7 @@ pub struct Holding {
     /// [`Manifest::digest`].
     pub manifest_digest: Digest,
     /// Whether the copy is partial, whole or staged.
-    pub state: ArtifactState,
+    pub state: CopyState,
     /// Sum of the verified blocks' lengths.
     pub verified_bytes: u64,
     /// Number of verified blocks.

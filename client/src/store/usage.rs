@@ -3,7 +3,7 @@
 //! The node's own reads (checks, local copies, probes) are not a use: they leave access times alone, and never have a
 //! file open while a probe runs.
 
-use super::{Artifact, Store, StoreError, naming, tree, version::Version};
+use super::{LocalCopy, Store, StoreError, naming, tree, version::Version};
 use mooncake_model_files::lease::{Exclusion, Leases};
 use mooncake_proto::{ids::ModelRef, manifest::ManifestFile};
 use rustix::fs::OFlags;
@@ -45,7 +45,7 @@ impl Store {
     }
 }
 
-impl Artifact {
+impl LocalCopy {
     /// Runs `read` on a file without it counting as a use. `None`: the file is gone or unreadable.
     /// `read` delays probes and keeps a deleted file's space allocated, so it must not sleep.
     pub(super) fn with_own_file<T>(

@@ -5,12 +5,12 @@
 //! an interruption cannot add damage.
 
 use super::{
-    artifact::Artifact,
     bulk,
     crash::{broken, step},
     descriptors::Access,
     error::{WriteError, io_code},
     journal::Recorded,
+    local_copy::LocalCopy,
     locks::StateGuard,
     recover, remove,
     state::Place,
@@ -29,7 +29,7 @@ use std::{
     sync::Arc,
 };
 
-impl Artifact {
+impl LocalCopy {
     /// Verifies a block from a peer against `expected`, writes it, and only then counts it as held. Blocks while too
     /// many bytes are unjournaled, or while another thread writes the same block. A block that is already held with
     /// this digest is not written again.

@@ -21,7 +21,7 @@ use super::{
 use crate::{
     downlink::Flow,
     resources::ByteBudget,
-    store::Artifact,
+    store::LocalCopy,
     task::{TaskFailure, TransferCounters, quiet},
     transport::{ConnectError, PeerAddress, RDMA, buffer::BlockBuffer},
 };
@@ -128,7 +128,7 @@ pub(super) enum Done {
 /// The state of one fetch.
 pub(super) struct Fetch {
     pub(super) swarm: Arc<Inner>,
-    pub(super) artifact: Arc<Artifact>,
+    pub(super) artifact: Arc<LocalCopy>,
     counters: Arc<TransferCounters>,
     bad_sources: BadSources,
     pub(super) chooser: Chooser,
@@ -140,7 +140,7 @@ pub(super) struct Fetch {
     events: mpsc::Sender<Event>,
     /// Blocks accepted at least once in this fetch, even if discarded later.
     taken: Bits,
-    /// Position in [`Artifact::added`].
+    /// Position in [`LocalCopy::added`].
     seen: usize,
     pub(super) tasks: JoinSet<Done>,
     /// Running blocking work, which continues even if its task is aborted.
@@ -170,7 +170,7 @@ pub(super) struct Fetch {
 impl Fetch {
     pub(super) fn new(
         swarm: Arc<Inner>,
-        artifact: Arc<Artifact>,
+        artifact: Arc<LocalCopy>,
         counters: Arc<TransferCounters>,
         savings: Arc<Savings>,
         bad_sources: BadSources,

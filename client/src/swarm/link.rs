@@ -11,7 +11,7 @@ pub(super) use links::Links;
 use super::{announced::PeerIndex, chooser::Decline};
 use crate::{
     memory::BATCHED_BLOCK_BYTES,
-    store::Artifact,
+    store::LocalCopy,
     transport::{
         BlockGate, Connection, Frame, FrameReceiver, FrameSender, PING_INTERVAL, RDMA, TCP,
         buffer::BlockBuffer,
@@ -317,7 +317,7 @@ impl Link {
     /// Subscribes to an artifact; events carry `peer`.
     pub(super) fn subscribe(
         &self,
-        artifact: &Artifact,
+        artifact: &LocalCopy,
         bases: &[pb::Base],
         peer: PeerIndex,
         events: mpsc::Sender<Event>,

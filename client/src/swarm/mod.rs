@@ -55,7 +55,7 @@ use crate::{
     budget::Limits,
     rate::{Limit, Rate},
     resources::Resources,
-    store::{Artifact, Store},
+    store::{LocalCopy, Store},
     task::{DRAIN_TIMEOUT, TaskFailure, TransferCounters},
     transport::{
         FEATURE_BLOCKS_ONLY, FEATURE_MANY_LANES, Transport,
@@ -329,7 +329,7 @@ impl Swarm {
     /// list reproduces the seal. Fails only for local reasons (disk, cancellation), and keeps the verified blocks.
     pub(crate) async fn replicate(
         &self,
-        artifact: Arc<Artifact>,
+        artifact: Arc<LocalCopy>,
         peers: watch::Receiver<Vec<PeerAddress>>,
         seal: watch::Receiver<Option<Seal>>,
         (counters, savings): (Arc<TransferCounters>, Arc<Savings>),

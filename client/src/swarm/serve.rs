@@ -28,7 +28,7 @@ use crate::{
     budget::Limits,
     memory::Pool,
     rate::Rate,
-    store::{Artifact, Store},
+    store::{LocalCopy, Store},
     transport::{
         Connection, FEATURE_BLOCKS_ONLY, Frame, FrameReceiver, FrameSender, NoBlocks, RDMA, Room, Sent,
         rdma::Fabric, tcp,
@@ -127,7 +127,7 @@ pub(super) struct Server {
 
 /// The state of one subscription. `artifact` is `None` while this node does not have it.
 struct Served {
-    artifact: Option<Arc<Artifact>>,
+    artifact: Option<Arc<LocalCopy>>,
     log: Arc<Mutex<SentLog>>,
     stop: CancellationToken,
     /// The base that both ends have, and its number in the subscription.
@@ -686,7 +686,7 @@ impl Wanted {
         })
     }
 
-    fn matches(&self, artifact: &Artifact) -> bool {
+    fn matches(&self, artifact: &LocalCopy) -> bool {
         artifact.manifest_digest() == self.manifest_digest
             && artifact.blocks().block_size() == self.block_size
             && artifact.algorithm() == self.algorithm

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::store::{
-    NewArtifact, StoreConfig,
+    NewCopy, StoreConfig,
     held::{HeldJournal, writers_wait},
 };
 use mooncake_proto::{
@@ -77,8 +77,8 @@ fn model_bytes(manifest: &Manifest, seed: u64) -> Vec<Vec<u8>> {
         .collect()
 }
 
-fn new_artifact(manifest: &Arc<Manifest>) -> NewArtifact {
-    NewArtifact {
+fn new_artifact(manifest: &Arc<Manifest>) -> NewCopy {
+    NewCopy {
         model: manifest.model.clone(),
         generation: 1,
         manifest: manifest.clone(),
@@ -91,7 +91,7 @@ pub(super) struct Node {
     dir: tempfile::TempDir,
     store: Store,
     pub(super) swarm: Swarm,
-    pub(super) artifact: Arc<Artifact>,
+    pub(super) artifact: Arc<LocalCopy>,
     address: SocketAddr,
     node_id: String,
     stop: CancellationToken,
@@ -271,7 +271,7 @@ impl Node {
         std::os::unix::fs::FileExt::write_all_at(&open, &bytes, 0).unwrap();
     }
 
-    async fn wait_for(&self, what: &str, holds: impl Fn(&Artifact) -> bool) {
+    async fn wait_for(&self, what: &str, holds: impl Fn(&LocalCopy) -> bool) {
         let mut progress = self.artifact.progress();
         let waited = tokio::time::timeout(PATIENCE, async {
             while !holds(&self.artifact) {

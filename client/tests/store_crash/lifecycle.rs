@@ -60,7 +60,7 @@ fn an_interrupted_repair_leaves_each_file_old_or_repaired() {
                 "{point}: {path}"
             );
         }
-        let staged = matches!(open(root).holdings()[0].state, ArtifactState::Staged { .. });
+        let staged = matches!(open(root).holdings()[0].state, CopyState::Staged { .. });
         assert_eq!(staged, check_final(root).is_ok(), "{point}");
         assert!(follow(spawn(root, &[]), |_, _| ()).published, "{point}");
         assert_eq!(check_final(root), Ok(true), "{point}");

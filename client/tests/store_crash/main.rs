@@ -11,8 +11,7 @@ mod lifecycle;
 mod power;
 
 use mooncake_client::store::{
-    ArtifactState, BEGIN_FAILPOINTS, FLUSH_FAILPOINTS, NewArtifact, PUBLISH_FAILPOINTS, Store, StoreConfig,
-    kill_at,
+    BEGIN_FAILPOINTS, CopyState, FLUSH_FAILPOINTS, NewCopy, PUBLISH_FAILPOINTS, Store, StoreConfig, kill_at,
 };
 use mooncake_proto::{
     digest::{Algorithm, Digest},
@@ -143,8 +142,8 @@ fn open(root: &Path) -> Store {
     Store::open(config).unwrap()
 }
 
-fn new(truth: &Truth) -> NewArtifact {
-    NewArtifact {
+fn new(truth: &Truth) -> NewCopy {
+    NewCopy {
         model: model(),
         generation: 1,
         manifest: truth.manifest.clone(),
@@ -312,7 +311,7 @@ fn check_after(root: &Path, truth: &Truth, verified: &BTreeSet<u32>) -> Result<B
     let there = check_final(root)?;
     let store = open(root);
     let artifact = store.begin(new(truth)).map_err(|e| e.to_string())?;
-    let staged = matches!(artifact.state(), ArtifactState::Staged { .. });
+    let staged = matches!(artifact.state(), CopyState::Staged { .. });
     if there != staged {
         return Err(format!(
             "final folder: {there}, but the store says staged: {staged}"
@@ -353,7 +352,7 @@ fn finish(root: &Path, truth: &Truth) {
     drop((store, artifact));
     assert_eq!(check_final(root), Ok(true));
     let store = open(root);
-    assert!(matches!(store.holdings()[0].state, ArtifactState::Staged { .. }));
+    assert!(matches!(store.holdings()[0].state, CopyState::Staged { .. }));
     for folder in ["staging", "trash", "quarantine"] {
         let left: Vec<_> = fs::read_dir(root.join(".mooncake").join(folder))
             .unwrap()
@@ -569,7 +568,7 @@ fn space_is_booked(failpoint: &'static str) {
         (file.size_bytes, file.chunk_size_bytes, file.chunk_count) = (size, size, 1);
         file.objects = ObjectIds::derived("x", 1);
         manifest.total_size_bytes = size;
-        NewArtifact {
+        NewCopy {
             model: manifest.model.clone(),
             generation: 1,
             manifest: Arc::new(manifest),

@@ -16,7 +16,7 @@ use mooncake_proto::{
     api::{JobEntry, NodeEntry, NodeStatus, PlacementState, Role},
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Artifact, Live, LiveProgress, State as Replicated};
+use mooncake_state::{Live, LiveProgress, ModelVersion, State as Replicated};
 use serde::Serialize;
 use std::{
     cmp::Reverse,
@@ -209,7 +209,7 @@ fn activity(state: &Replicated, node: NodeEntry, transfers: &Transfers) -> NodeA
     }
 }
 
-fn grid_row(state: &Replicated, model: &ModelRef, artifact: &Artifact, transfers: &Transfers) -> GridRow {
+fn grid_row(state: &Replicated, model: &ModelRef, artifact: &ModelVersion, transfers: &Transfers) -> GridRow {
     let running = transfers.get(model);
     let waiting: HashSet<_> = job_nodes(state, model, PlacementState::Planned).collect();
     let states = state.nodes().map(|(id, node)| {

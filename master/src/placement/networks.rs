@@ -17,7 +17,7 @@ use mooncake_proto::{
     labels::{Distance, Location},
 };
 use mooncake_state::{
-    Artifact, Fence, State, TaskKind,
+    Fence, ModelVersion, State, TaskKind,
     log::{Entry, Mutation},
 };
 use std::{
@@ -118,7 +118,7 @@ impl Supply {
 }
 
 /// The fencing token of the node's running replication.
-fn replication(artifact: &Artifact, node: &NodeId) -> Option<Fence> {
+fn replication(artifact: &ModelVersion, node: &NodeId) -> Option<Fence> {
     let placement = artifact.placements.get(node)?;
     (placement.state == PlacementState::Acquiring && placement.kind == TaskKind::Replicate)
         .then_some(placement.fence)
@@ -189,7 +189,7 @@ impl Round<'_> {
     fn supply(
         &mut self,
         model: &ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
         target: &NodeId,
         isolated: &BTreeSet<NodeId>,
     ) -> Option<Supply> {

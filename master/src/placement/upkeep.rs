@@ -20,7 +20,7 @@ use mooncake_proto::{
     ids::{JobId, ModelRef, NodeId},
     manifest::PRIORITY_RANGE,
 };
-use mooncake_state::{Artifact, Purpose, State, Tombstone, log::Mutation};
+use mooncake_state::{ModelVersion, Purpose, State, Tombstone, log::Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The delay after a failed repair doubles from the first value up to the second, which also follows a cancellation.
@@ -78,7 +78,7 @@ impl Retries {
 }
 
 /// The artifact that a damaged copy can be restored to: one that is sealed, and has the copy's content.
-pub(super) fn repairable<'a>(state: &'a State, model: &ModelRef, held: &Held) -> Option<&'a Artifact> {
+pub(super) fn repairable<'a>(state: &'a State, model: &ModelRef, held: &Held) -> Option<&'a ModelVersion> {
     let artifact = state.artifact(model);
     artifact.filter(|artifact| artifact.seal.is_some() && !holds_other_content(artifact, held))
 }

@@ -4,7 +4,7 @@ use super::rules::{Engines, holder};
 use mooncake_proto::{api::EngineReport, ids::ModelRef};
 use mooncake_state::{
     Reloads,
-    log::{EngineId, Slot},
+    log::{EngineId, ReloadSlot},
 };
 use std::{
     cmp::Reverse,
@@ -52,7 +52,7 @@ impl Queue {
 
     /// An interrupted reload goes first, so that a version which kills `follow` does not spread. Then come the engines that
     /// have missed the most versions, so that frequent switches starve none.
-    pub(super) fn sort(&self, queued: &mut [(&EngineId, &EngineReport)], granted: &[Slot]) {
+    pub(super) fn sort(&self, queued: &mut [(&EngineId, &EngineReport)], granted: &[ReloadSlot]) {
         let started = granted.iter().filter(|slot| slot.is_started);
         let started = BTreeSet::from_iter(started.map(holder));
         queued.sort_by_cached_key(|&(id, report)| {

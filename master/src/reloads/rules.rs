@@ -14,7 +14,7 @@ use mooncake_state::{
     log::{
         EngineId,
         EngineOutcome::{self, Down, Failed, Lost, Reloaded, Serving},
-        Slot,
+        ReloadSlot,
     },
 };
 use std::{
@@ -109,7 +109,7 @@ pub(super) fn budget(reloads: &Reloads, engines: &Engines<'_>) -> (BTreeSet<Engi
     (counted, size.clamp(1, MAX_SLOTS))
 }
 
-pub(super) fn holder(slot: &Slot) -> EngineId {
+pub(super) fn holder(slot: &ReloadSlot) -> EngineId {
     (slot.node.clone(), slot.engine.clone())
 }
 
@@ -297,7 +297,8 @@ fn grant_slots(observed: &Observed<'_>, memory: &mut Memory, next: &mut Reloads)
     let (mut outside, mut queued): (Vec<_>, Vec<_>) =
         queued.partition(|(_, it)| observed.is_good() && !it.is_serving() && !it.has_failed);
     memory.queue.sort(&mut queued, &observed.reloads.slots);
-    let slot = |(id, it): (&EngineId, &EngineReport)| Some(Slot::new(id.0.clone(), id.1.clone(), it.ticket?));
+    let slot =
+        |(id, it): (&EngineId, &EngineReport)| Some(ReloadSlot::new(id.0.clone(), id.1.clone(), it.ticket?));
     let is_any_missing = counted.iter().any(|id| !observed.engines.contains_key(id));
     let mut free = size.saturating_sub(counted.len());
     for slot in queued.into_iter().filter_map(slot) {

@@ -11,7 +11,7 @@ use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Artifact, State};
+use mooncake_state::{ModelVersion, State};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
@@ -69,7 +69,7 @@ impl ActivePlacements {
     }
 }
 
-fn is_idle(artifact: Option<&Artifact>, id: &NodeId, session: &Session, model: &ModelRef) -> bool {
+fn is_idle(artifact: Option<&ModelVersion>, id: &NodeId, session: &Session, model: &ModelRef) -> bool {
     match (
         artifact.and_then(|a| a.placements.get(id)),
         session.holdings.get(model),

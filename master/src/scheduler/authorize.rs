@@ -5,7 +5,7 @@ use mooncake_proto::{
     api::{NodeStatus, PlacementState},
     ids::{JobId, ModelRef, NodeId},
 };
-use mooncake_state::{Artifact, Job, MAX_AUTHORISE_NODES, ReplicateTo, log::Mutation};
+use mooncake_state::{Job, MAX_AUTHORISE_NODES, ModelVersion, ReplicateTo, log::Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<'a> Round<'a> {
@@ -56,7 +56,7 @@ impl<'a> Round<'a> {
     }
 
     /// Whether a live node has every byte of the sealed model, even if the state does not know that yet.
-    pub(super) fn has_holder(&self, model: &ModelRef, artifact: &Artifact) -> bool {
+    pub(super) fn has_holder(&self, model: &ModelRef, artifact: &ModelVersion) -> bool {
         let mut sessions = self.observed.sessions.iter();
         self.state.is_available(artifact)
             || (artifact.seal.is_some()
@@ -87,7 +87,7 @@ impl<'a> Round<'a> {
     pub(super) fn possible_downloads(
         &self,
         model: &'a ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
         rank: Rank,
     ) -> impl Iterator<Item = (&'a JobId, &'a Job)> {
         self.state.live_jobs_of(model).filter(move |(id, job)| {
@@ -103,7 +103,12 @@ impl<'a> Round<'a> {
     }
 
     /// Starts the download of the job that is next, and returns its seed. If that is between two attempts, all jobs wait for it.
-    fn start_download(&mut self, model: &'a ModelRef, artifact: &Artifact, rank: Rank) -> Option<&'a NodeId> {
+    fn start_download(
+        &mut self,
+        model: &'a ModelRef,
+        artifact: &ModelVersion,
+        rank: Rank,
+    ) -> Option<&'a NodeId> {
         if artifact.seal.is_some() && self.awaits_inventories() {
             return None;
         }
@@ -132,7 +137,7 @@ impl<'a> Round<'a> {
     }
 
     /// Whether a replication on the target is due, if it gets a slot and space.
-    fn may_replicate(&self, model: &ModelRef, artifact: &Artifact, node: &NodeId) -> bool {
+    fn may_replicate(&self, model: &ModelRef, artifact: &ModelVersion, node: &NodeId) -> bool {
         let is_due = artifact.placements.get(node).is_none_or(|placement| {
             !matches!(
                 placement.state,
@@ -151,7 +156,7 @@ impl<'a> Round<'a> {
     fn queued(
         &self,
         model: &'a ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
         node: &NodeId,
         rank: Rank,
         is_download: bool,
@@ -175,7 +180,7 @@ impl<'a> Round<'a> {
         &mut self,
         node: &'a NodeId,
         transfer: Transfer<'a>,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
     ) -> Option<ReplicateTo> {
         if !self.slots.admits(node, &transfer) {
             return None;

@@ -10,7 +10,7 @@ use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Artifact, Fence, Placement, TaskKind, rules::download_payload};
+use mooncake_state::{Fence, ModelVersion, Placement, TaskKind, rules::download_payload};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<'a> Round<'a> {
@@ -72,7 +72,7 @@ impl<'a> Round<'a> {
     fn missing_messages(
         &self,
         model: &ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
         id: &NodeId,
         placement: &Placement,
         session: &Session,
@@ -124,7 +124,7 @@ impl<'a> Round<'a> {
         bodies
     }
 
-    fn replication(&self, artifact: &Artifact, id: &NodeId, candidates: &Candidates<'_>) -> OrderBody {
+    fn replication(&self, artifact: &ModelVersion, id: &NodeId, candidates: &Candidates<'_>) -> OrderBody {
         OrderBody::Replicate {
             manifest: artifact.manifest,
             block_size_bytes: artifact.block_size_bytes,
@@ -198,7 +198,7 @@ impl<'a> Round<'a> {
         &self,
         session: &Session,
         model: &ModelRef,
-        artifact: Option<&Artifact>,
+        artifact: Option<&ModelVersion>,
         generation: u64,
     ) -> bool {
         let since_ms = match artifact.filter(|a| a.generation == generation) {

@@ -9,7 +9,7 @@ use mooncake_proto::{
     api::{NodeStatus, PlacementState},
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Artifact, Node, TaskKind, log::Mutation};
+use mooncake_state::{ModelVersion, Node, TaskKind, log::Mutation};
 
 pub(crate) const OTHER_CONTENT: &str =
     "the node has other content under this name. Delete it with `models delete --from`";
@@ -135,7 +135,7 @@ impl<'a> Round<'a> {
         id: &NodeId,
         session: &Session,
         model: &ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
     ) -> Option<Mutation> {
         let placement = artifact.placements.get(id)?;
         if placement.state != PlacementState::Staged && !placement.whole {

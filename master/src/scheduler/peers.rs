@@ -13,7 +13,7 @@ use mooncake_proto::{
     labels::Location,
     mesh::{self, Mesh, hash_id},
 };
-use mooncake_state::{Artifact, Placement, State, TaskKind};
+use mooncake_state::{ModelVersion, Placement, State, TaskKind};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +59,7 @@ pub(super) struct Candidates<'a> {
 }
 
 /// Whether the reported copy has every byte of the sealed model.
-pub(crate) fn holds_sealed(artifact: &Artifact, held: &Held) -> bool {
+pub(crate) fn holds_sealed(artifact: &ModelVersion, held: &Held) -> bool {
     held.state >= HeldState::Whole
         && held.manifest == artifact.manifest
         && artifact.seal.is_some()
@@ -67,7 +67,7 @@ pub(crate) fn holds_sealed(artifact: &Artifact, held: &Held) -> bool {
 }
 
 /// Whether the node's copy is of other content that had the same name, before a deletion or a restore.
-pub(crate) fn holds_other_content(artifact: &Artifact, held: &Held) -> bool {
+pub(crate) fn holds_other_content(artifact: &ModelVersion, held: &Held) -> bool {
     let other_seal = held.seal.zip(artifact.seal).is_some_and(|(a, b)| a != b);
     held.manifest != artifact.manifest || (held.state == HeldState::Staged && other_seal)
 }
@@ -78,7 +78,7 @@ impl<'a> Candidates<'a> {
         state: &State,
         observed: &Observed,
         model: &ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
         graph: &'a mut Graph,
     ) -> Self {
         // A node that has yielded its slot keeps serving its blocks.

@@ -18,7 +18,7 @@ use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
 };
-use mooncake_state::{Artifact, Placement, State, TaskKind, Transfers};
+use mooncake_state::{ModelVersion, Placement, State, TaskKind, Transfers};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// By node: the levels other than 0 of its transfers.
@@ -249,14 +249,14 @@ fn can_resume(state: &State, download: &Placement, timer: Option<&StallTimer>) -
 }
 
 /// The nodes that may be reading a share of the running download.
-fn extra_seeds<'a>(state: &'a State, artifact: &Artifact) -> Option<&'a [NodeId]> {
+fn extra_seeds<'a>(state: &'a State, artifact: &ModelVersion) -> Option<&'a [NodeId]> {
     let download = artifact.placements.get(artifact.acquiring.as_ref()?)?;
     let options = state.job_options(download.job.as_ref()?)?;
     (options.extra_seeds > 0).then_some(&options.spare_seeds)
 }
 
 impl Session {
-    pub(super) fn has_every_byte(&self, model: &ModelRef, artifact: &Artifact) -> bool {
+    pub(super) fn has_every_byte(&self, model: &ModelRef, artifact: &ModelVersion) -> bool {
         self.holdings
             .get(model)
             .is_some_and(|held| holds_sealed(artifact, held))

@@ -2,7 +2,7 @@
 
 use super::{Round, ranks::Level, slots::Transfer};
 use mooncake_proto::ids::NodeId;
-use mooncake_state::{Artifact, log::Mutation};
+use mooncake_state::{ModelVersion, log::Mutation};
 
 /// A node's reported free space may not include a transfer that began within this time.
 pub(crate) const REPORT_LAG_MS: u64 = 4_000;
@@ -24,7 +24,7 @@ impl<'a> Round<'a> {
         &mut self,
         id: &'a NodeId,
         transfer: &Transfer<'_>,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
     ) -> Option<u64> {
         let ((node, session), state) = (self.ready(id)?, self.state);
         let claims = self.space.entry(id).or_insert_with(|| Claims {

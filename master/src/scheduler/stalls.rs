@@ -22,7 +22,7 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::{
-    Artifact, Failure, Placement, TaskKind,
+    Failure, ModelVersion, Placement, TaskKind,
     log::{Mutation, StopReason},
 };
 
@@ -244,7 +244,7 @@ impl<'a> Round<'a> {
     }
 
     /// Whether the replication lacks blocks from its peers, and some node has recently yielded instead of fetching them.
-    fn may_await_relay(&self, model: &ModelRef, artifact: &Artifact, timer: &StallTimer) -> bool {
+    fn may_await_relay(&self, model: &ModelRef, artifact: &ModelVersion, timer: &StallTimer) -> bool {
         let nodes = artifact.placements.keys();
         let mut yields = nodes.filter_map(|node| self.observed.yielded_ms(model, node, self.now_ms));
         matches!(
@@ -257,7 +257,7 @@ impl<'a> Round<'a> {
     fn has_other_download(
         &self,
         model: &'a ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
         (seed, download): (&NodeId, &Placement),
         timer: &StallTimer,
     ) -> bool {

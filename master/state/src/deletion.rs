@@ -1,6 +1,6 @@
 //! Which copies of a model may be deleted, and the deletions that nodes have yet to confirm.
 
-use crate::{Artifact, Reply, State};
+use crate::{ModelVersion, Reply, State};
 use mooncake_proto::{
     api::PlacementState,
     ids::{ModelRef, NodeId},
@@ -103,7 +103,7 @@ impl State {
     fn check_deletion(
         &self,
         model: &ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
         nodes: Vec<NodeId>,
         all: bool,
     ) -> Result<Deletion, Reply> {

@@ -1,6 +1,6 @@
 //! Indexes that are derived from the state's records.
 
-use crate::{Artifact, Blob, Job, state::Data};
+use crate::{Blob, Job, ModelVersion, state::Data};
 use imbl::{OrdMap, OrdSet};
 use mooncake_proto::{
     digest::Digest,
@@ -198,7 +198,7 @@ impl Index {
     }
 
     /// Updates `unwanted`. `before` is the artifact's previous `unwanted_since_ms`.
-    pub(crate) fn set_unwanted(&mut self, model: &ModelRef, before: Option<u64>, artifact: &Artifact) {
+    pub(crate) fn set_unwanted(&mut self, model: &ModelRef, before: Option<u64>, artifact: &ModelVersion) {
         if let Some(at) = before {
             self.unwanted.remove(&(at, model.clone()));
         }

@@ -70,7 +70,7 @@ pub struct Job {
     pub request_digest: Digest,
     /// The model version to stage.
     pub model: ModelRef,
-    /// The model's [`crate::Artifact::generation`] when the job was created.
+    /// The model's [`crate::ModelVersion::generation`] when the job was created.
     pub generation: u64,
     /// The manifest's digest.
     pub manifest: Digest,

@@ -60,7 +60,7 @@ pub mod types {
     pub use crate::{
         blob::{Blob, BlobContent},
         job::{Job, PastJob, View},
-        model::Artifact,
+        model::ModelVersion,
         node::{Node, NodeAbout},
         placement::{Failure, Fence, Placement, TaskKind},
         state::Limits,

@@ -264,7 +264,7 @@ variants! {
         46 => SetReloads("set_reloads") {
             1 => name: String,
             2 => revision: u64,
-            3 => slots: Vec<Slot>,
+            3 => slots: Vec<ReloadSlot>,
             4 => failure: Option<String>,
             default {
                 /// The current version, if it belongs in [`Reloads::rejected`].
@@ -349,7 +349,7 @@ impl EngineOutcome {
 
 record! {
     /// The permission for one engine to reload once.
-    pub struct Slot {
+    pub struct ReloadSlot {
         /// The engine's node.
         1 => node: NodeId,
         /// The engine's name.

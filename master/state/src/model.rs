@@ -13,7 +13,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 record! {
     /// All that is stored about a model version.
     pub(crate) struct ModelRecord {
-        1 => artifact: Artifact,
+        1 => artifact: ModelVersion,
         default {
             2 => origin: Option<Origin>,
             3 => provenance: Option<Provenance>,
@@ -36,7 +36,7 @@ record! {
 
 /// One model version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Artifact {
+pub struct ModelVersion {
     /// Increases when the name gets a new record, as when an unsealed version is replaced by other content.
     pub generation: u64,
     /// The digest of the manifest blob, which identifies the content.
@@ -55,7 +55,7 @@ pub struct Artifact {
     pub attempts: u64,
     /// The committed root digest, set once a seed has verified every declared checksum.
     pub seal: Option<Seal>,
-    /// A node that is downloading from the source. Until the seal there is only one: see [`Artifact::downloaders`].
+    /// A node that is downloading from the source. Until the seal there is only one: see [`ModelVersion::downloaders`].
     pub acquiring: Option<NodeId>,
     /// The version's state on each node.
     pub placements: BTreeMap<NodeId, Placement>,
@@ -63,7 +63,7 @@ pub struct Artifact {
     pub unwanted_since_ms: Option<u64>,
 }
 
-impl Artifact {
+impl ModelVersion {
     /// The nodes that are downloading from the source. A sealed model can have one in each network.
     pub fn downloaders(&self) -> impl Iterator<Item = &NodeId> {
         let placements = self.placements.iter();
@@ -133,12 +133,12 @@ impl State {
     }
 
     /// The model version with this name.
-    pub fn artifact(&self, model: &ModelRef) -> Option<&Artifact> {
+    pub fn artifact(&self, model: &ModelRef) -> Option<&ModelVersion> {
         self.data.models.get(model).map(|record| &record.artifact)
     }
 
     /// All model versions, by name.
-    pub fn artifacts(&self) -> impl Iterator<Item = (&ModelRef, &Artifact)> {
+    pub fn artifacts(&self) -> impl Iterator<Item = (&ModelRef, &ModelVersion)> {
         self.data
             .models
             .iter()
@@ -149,7 +149,7 @@ impl State {
     pub(crate) fn artifacts_of<'a>(
         &'a self,
         id: &'a str,
-    ) -> impl Iterator<Item = (&'a ModelRef, &'a Artifact)> {
+    ) -> impl Iterator<Item = (&'a ModelRef, &'a ModelVersion)> {
         let [revision, format, provider] = [const { String::new() }; 3];
         let first = ModelRef {
             model_id: id.to_owned(),
@@ -359,7 +359,7 @@ impl State {
     }
 
     /// Why different content under this name is refused. `None` if it may replace the old content.
-    pub(crate) fn content_conflict(&self, model: &ModelRef, artifact: &Artifact) -> Option<String> {
+    pub(crate) fn content_conflict(&self, model: &ModelRef, artifact: &ModelVersion) -> Option<String> {
         if artifact.seal.is_some() {
             return Some(format!(
                 "{model} is sealed with other content (manifest {}); use another revision, or delete the model first",

@@ -1,6 +1,6 @@
 //! Placements, each of which is one model version on one node, and the attempts to stage them.
 
-use crate::{Artifact, Job, State};
+use crate::{Job, ModelVersion, State};
 use mooncake_proto::{
     api::{NodeStatus, PlacementState},
     digest::Digest,
@@ -114,7 +114,7 @@ pub struct ReplicateTo {
 pub struct ReportId {
     /// The model version.
     pub model: ModelRef,
-    /// The model's [`Artifact::generation`].
+    /// The model's [`ModelVersion::generation`].
     pub generation: u64,
     /// The reporting node.
     pub node: NodeId,
@@ -170,7 +170,7 @@ impl State {
     }
 
     /// Live nodes that hold every byte, by id.
-    pub fn holders<'a>(&'a self, artifact: &'a Artifact) -> impl Iterator<Item = &'a NodeId> {
+    pub fn holders<'a>(&'a self, artifact: &'a ModelVersion) -> impl Iterator<Item = &'a NodeId> {
         artifact
             .placements
             .iter()
@@ -179,7 +179,7 @@ impl State {
     }
 
     /// Whether the model is sealed and a live node has every byte, so that it is replicated rather than downloaded.
-    pub fn is_available(&self, artifact: &Artifact) -> bool {
+    pub fn is_available(&self, artifact: &ModelVersion) -> bool {
         artifact.seal.is_some() && self.holders(artifact).next().is_some()
     }
 
@@ -251,7 +251,7 @@ impl State {
     fn downloads_again(
         &self,
         model: &ModelRef,
-        artifact: &Artifact,
+        artifact: &ModelVersion,
         node: &NodeId,
         placement: &Placement,
     ) -> bool {

@@ -25,7 +25,7 @@ record! {
             /// Grows with every change that outdates a decision of the leader.
             2 => revision: u64,
             /// The reloads that may run.
-            3 => slots: Vec<crate::log::Slot>,
+            3 => slots: Vec<crate::log::ReloadSlot>,
             /// The failure that has stopped the rollout.
             4 => failure: Option<String>,
             /// The nodes that lacked the current version at the switch, and had an earlier one.

@@ -1,6 +1,6 @@
 //! The rules for job status, placement state and retries, one pure function each.
 
-use crate::types::{Artifact, Fence};
+use crate::types::{Fence, ModelVersion};
 use mooncake_proto::{
     api::{JobStatus, PlacementState},
     digest::{Algorithm, Digest},
@@ -68,7 +68,7 @@ pub struct DownloadPayload {
 }
 
 /// Builds the download payload from the artifact's manifest and block format, and the sources of the attempt's job.
-pub fn download_payload(artifact: &Artifact, sources: Digest, fence: Fence) -> DownloadPayload {
+pub fn download_payload(artifact: &ModelVersion, sources: Digest, fence: Fence) -> DownloadPayload {
     DownloadPayload {
         manifest: artifact.manifest,
         sources,

@@ -9,7 +9,7 @@ mod web_environment;
 mod web_faults;
 
 use super::*;
-use crate::store::{NewArtifact, Store, StoreConfig, StoreError};
+use crate::store::{NewCopy, Store, StoreConfig, StoreError};
 use crate::{
     budget::{Limits, MemoryBudget},
     resources::Resources,
@@ -69,7 +69,7 @@ struct Node {
     root: TempDir,
     /// `None` only within `restart`.
     store: Option<Store>,
-    artifact: Arc<Artifact>,
+    artifact: Arc<LocalCopy>,
     counters: Arc<TransferCounters>,
 }
 
@@ -96,7 +96,7 @@ impl Node {
             files,
         };
         let artifact = store
-            .begin(NewArtifact {
+            .begin(NewCopy {
                 model,
                 generation: 1,
                 manifest: Arc::new(manifest),
@@ -182,7 +182,7 @@ impl Node {
 
     /// Everything is flushed, closed, opened and re-hashed.
     fn restart(&mut self) {
-        let new = NewArtifact {
+        let new = NewCopy {
             model: self.artifact.model().clone(),
             generation: 1,
             manifest: self.artifact.manifest().clone(),

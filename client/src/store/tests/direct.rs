@@ -4,7 +4,7 @@ use super::*;
 use crate::store::Reader;
 
 /// A file of eight blocks and a tail, and a file of one block.
-fn begin(store: &Store) -> Arc<Artifact> {
+fn begin(store: &Store) -> Arc<LocalCopy> {
     let files = [("large", 8 * u64::from(BLOCK) + 1000), ("small", BLOCK.into())];
     let artifact = store.begin(new(&manifest("m", &files))).unwrap();
     // Where the temporary directory is a tmpfs, the store would not write directly.

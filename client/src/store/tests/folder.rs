@@ -88,7 +88,7 @@ fn space_is_checked_before_the_transfer() {
     assert!(free <= store.capacity_bytes().unwrap());
     let huge = manifest("huge", &[("small", 10), ("f", free + (1 << 30))]);
     let error = store
-        .begin(NewArtifact {
+        .begin(NewCopy {
             block_size: 4 << 20,
             ..new(&huge)
         })
@@ -198,7 +198,7 @@ fn published_copies_are_checked_when_the_store_opens() {
         assert_eq!(path.exists(), what != "all gone", "{what}");
         let artifact = store.begin(new(&usual())).unwrap();
         assert_eq!(
-            matches!(artifact.state(), ArtifactState::Staged { .. }),
+            matches!(artifact.state(), CopyState::Staged { .. }),
             stays,
             "{what}"
         );
@@ -226,11 +226,11 @@ fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     assert!(!store.recheck(artifact.model()).unwrap());
     assert_eq!(store.holdings(), []);
     let second = store.begin(new(&usual())).unwrap();
-    assert_eq!(second.state(), ArtifactState::Partial);
+    assert_eq!(second.state(), CopyState::Partial);
     second.publish(&fill(&second)).unwrap();
     fs::remove_dir_all(&path).unwrap();
     let third = store.begin(new(&usual())).unwrap();
-    assert_eq!(third.state(), ArtifactState::Partial, "begin looks by itself");
+    assert_eq!(third.state(), CopyState::Partial, "begin looks by itself");
     store.remove_staging(third.model()).unwrap();
     drop((store, artifact, second, third));
 
@@ -242,7 +242,7 @@ fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     fs::remove_dir_all(&path).unwrap();
     copy(&moved, &path);
     let store = open(dir.path());
-    assert!(matches!(store.holdings()[0].state, ArtifactState::Staged { .. }));
+    assert!(matches!(store.holdings()[0].state, CopyState::Staged { .. }));
     drop(store);
     fs::remove_dir_all(&path).unwrap();
     copy(&moved, &path);
@@ -357,7 +357,7 @@ fn model_with_only_empty_files_is_published() {
     let dir = tempfile::tempdir().unwrap();
     let store = open(dir.path());
     let artifact = store.begin(new(&manifest("e", &[("a", 0), ("b/c", 0)]))).unwrap();
-    assert_eq!(artifact.state(), ArtifactState::Whole);
+    assert_eq!(artifact.state(), CopyState::Whole);
     let path = artifact.publish(&artifact.seal_if_whole().unwrap()).unwrap();
     assert_eq!(fs::metadata(path.join("b/c")).unwrap().len(), 0);
 }
@@ -399,7 +399,7 @@ fn a_copy_that_cannot_be_examined_is_left_alone() {
     let store = open(dir.path());
     let artifact = store.begin(new(&usual())).unwrap();
     let path = artifact.publish(&fill(&artifact)).unwrap();
-    let staged = ArtifactState::Staged {
+    let staged = CopyState::Staged {
         local_path: path.clone(),
     };
     let error = without_descriptors(|| store.recheck(artifact.model())).unwrap_err();

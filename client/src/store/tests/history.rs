@@ -102,7 +102,7 @@ proptest! {
             prop_assert_eq!(artifact.added(0), order.clone());
             prop_assert_eq!(artifact.have_count() as usize, held.len());
             prop_assert_eq!(artifact.seal_if_whole().is_some(), whole);
-            let is_staged = matches!(artifact.state(), ArtifactState::Staged { .. });
+            let is_staged = matches!(artifact.state(), CopyState::Staged { .. });
             prop_assert_eq!(is_staged, staged);
             let mut verified = 0;
             for b in 0..5 {

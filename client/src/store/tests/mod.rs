@@ -78,8 +78,8 @@ fn usual() -> Arc<Manifest> {
     )
 }
 
-fn new(manifest: &Arc<Manifest>) -> NewArtifact {
-    NewArtifact {
+fn new(manifest: &Arc<Manifest>) -> NewCopy {
+    NewCopy {
         model: manifest.model.clone(),
         generation: 1,
         manifest: manifest.clone(),
@@ -89,14 +89,14 @@ fn new(manifest: &Arc<Manifest>) -> NewArtifact {
 }
 
 /// The right bytes of a block (variant 0), or other bytes of the same length.
-fn bytes(artifact: &Artifact, block: u32, variant: u64) -> Vec<u8> {
+fn bytes(artifact: &LocalCopy, block: u32, variant: u64) -> Vec<u8> {
     content(
         u64::from(block) * 31 + variant + 1,
         artifact.blocks().locate(block).unwrap().len as usize,
     )
 }
 
-fn fill(artifact: &Arc<Artifact>) -> Seal {
+fn fill(artifact: &Arc<LocalCopy>) -> Seal {
     for block in 0..artifact.blocks().len() {
         artifact
             .write_own_block(block, &bytes(artifact, block, 0))
@@ -109,14 +109,14 @@ fn open(root: &Path) -> Store {
     Store::open(StoreConfig::new(root)).unwrap()
 }
 
-fn publish(store: &Store, manifest: &Arc<Manifest>) -> Arc<Artifact> {
+fn publish(store: &Store, manifest: &Arc<Manifest>) -> Arc<LocalCopy> {
     let artifact = store.begin(new(manifest)).unwrap();
     artifact.publish(&fill(&artifact)).unwrap();
     artifact
 }
 
 /// [`usual`] under another name, with the checksums of the content that [`fill`] gave to `filled`.
-fn with_checksums(id: &str, filled: &Artifact) -> Arc<Manifest> {
+fn with_checksums(id: &str, filled: &LocalCopy) -> Arc<Manifest> {
     let mut manifest = Manifest::clone(&usual());
     manifest.model = model(id);
     for (index, file) in manifest.files.iter_mut().enumerate() {
@@ -127,12 +127,12 @@ fn with_checksums(id: &str, filled: &Artifact) -> Arc<Manifest> {
     Arc::new(manifest)
 }
 
-fn reuse(store: &Store, artifact: &Arc<Artifact>) {
+fn reuse(store: &Store, artifact: &Arc<LocalCopy>) {
     let reuse = store.reuse_files(artifact, &Reusable::default(), &|_| true);
     while reuse.step() {}
 }
 
-fn check_folder(folder: &Path, artifact: &Artifact) {
+fn check_folder(folder: &Path, artifact: &LocalCopy) {
     for (f, file) in artifact.manifest().files.iter().enumerate() {
         let mut want = Vec::new();
         for block in artifact.blocks().of_file(f) {
@@ -173,7 +173,7 @@ fn from_the_first_block_to_the_published_folder() {
     let mut changed = store.changed();
     let artifact = store.begin(new(&usual())).unwrap();
     assert!(changed.has_changed().unwrap());
-    assert_eq!(artifact.state(), ArtifactState::Partial);
+    assert_eq!(artifact.state(), CopyState::Partial);
     assert_eq!(
         (
             artifact.blocks().len(),
@@ -204,7 +204,7 @@ fn from_the_first_block_to_the_published_folder() {
     changed.mark_unchanged();
     let seal = fill(&artifact);
     assert!(changed.has_changed().unwrap(), "whole is news");
-    assert_eq!(artifact.state(), ArtifactState::Whole);
+    assert_eq!(artifact.state(), CopyState::Whole);
     assert_eq!(artifact.added(0), [1, 0, 2, 3, 4]);
     assert_eq!(
         (artifact.added(3), artifact.added(5), artifact.added(99)),
@@ -217,7 +217,7 @@ fn from_the_first_block_to_the_published_folder() {
     assert_eq!(artifact.publish(&seal).unwrap(), path, "idempotent");
     assert_eq!(
         artifact.state(),
-        ArtifactState::Staged {
+        CopyState::Staged {
             local_path: path.clone()
         }
     );
@@ -243,14 +243,14 @@ fn from_the_first_block_to_the_published_folder() {
     let store = open(dir.path());
     assert_eq!(store.holdings(), before, "staged at once after a restart");
     let artifact = store
-        .begin(NewArtifact {
+        .begin(NewCopy {
             generation: 7,
             ..new(&usual())
         })
         .unwrap();
     assert_eq!(
         artifact.state(),
-        ArtifactState::Staged {
+        CopyState::Staged {
             local_path: path.clone()
         }
     );
@@ -335,15 +335,15 @@ fn invalid_assignment_is_rejected_before_anything_is_written() {
     let store = open(dir.path());
     let good = usual();
     let mut bad = vec![
-        NewArtifact {
+        NewCopy {
             model: model("other"),
             ..new(&good)
         },
-        NewArtifact {
+        NewCopy {
             block_size: BLOCK + 1,
             ..new(&good)
         },
-        NewArtifact {
+        NewCopy {
             block_size: 1 << 30,
             ..new(&good)
         },
@@ -408,7 +408,7 @@ fn recovered_blocks_are_offered_without_a_new_assignment() {
     let store = open(dir.path());
     let artifact = store.find(&usual().model).unwrap();
     artifact.rescan(&|| false); // waits for the one in the background
-    assert_eq!(artifact.state(), ArtifactState::Whole);
+    assert_eq!(artifact.state(), CopyState::Whole);
     assert_eq!(store.holdings()[0].seal, Some(seal));
     check_folder(&artifact.publish(&seal).unwrap(), &artifact);
 }
@@ -421,11 +421,11 @@ fn another_manifest_or_layout_replaces_staging() {
     fill(&first);
     let others = [
         new(&manifest("org/m", &[("a.bin", 700_001)])),
-        NewArtifact {
+        NewCopy {
             block_size: 2 * BLOCK,
             ..new(&usual())
         },
-        NewArtifact {
+        NewCopy {
             algorithm: Algorithm::Sha256,
             ..new(&usual())
         },
@@ -446,7 +446,7 @@ fn another_manifest_or_layout_replaces_staging() {
     }
     // The same again: the same handle.
     let again = store
-        .begin(NewArtifact {
+        .begin(NewCopy {
             algorithm: Algorithm::Sha256,
             ..new(&usual())
         })
@@ -510,10 +510,7 @@ fn forgotten_blocks_stay_forgotten() {
     artifact.flush().unwrap();
     artifact.forget(&[2, 2, 0]).unwrap();
     assert!(!artifact.has(2) && artifact.digest(2).is_none());
-    assert_eq!(
-        (artifact.have_count(), artifact.state()),
-        (3, ArtifactState::Partial)
-    );
+    assert_eq!((artifact.have_count(), artifact.state()), (3, CopyState::Partial));
     // Other bytes are welcome now.
     artifact.write_own_block(0, &bytes(&artifact, 0, 1)).unwrap();
     assert_eq!(artifact.added(5), [0]);
@@ -625,7 +622,7 @@ fn a_small_budget_delays_writers_but_never_stops_them() {
     check_folder_bytes(&artifact);
 }
 
-fn fill_quietly(artifact: &Arc<Artifact>) {
+fn fill_quietly(artifact: &Arc<LocalCopy>) {
     for block in 0..artifact.blocks().len() {
         artifact
             .write_own_block(block, &bytes(artifact, block, 0))
@@ -633,7 +630,7 @@ fn fill_quietly(artifact: &Arc<Artifact>) {
     }
 }
 
-fn check_folder_bytes(artifact: &Artifact) {
+fn check_folder_bytes(artifact: &LocalCopy) {
     for block in 0..artifact.blocks().len() {
         assert!(
             artifact.read_block(block).unwrap() == bytes(artifact, block, 0),

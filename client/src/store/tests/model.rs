@@ -49,7 +49,7 @@ struct World {
     truth: Vec<Vec<u8>>,
     store: Option<Store>,
     /// The handle of the task that is running.
-    task: Option<Arc<Artifact>>,
+    task: Option<Arc<LocalCopy>>,
     /// A download from the hub port, and its file.
     reader: Option<(PublishedFile, usize)>,
     /// Published files with rot that the store has had no reason to look for.
@@ -84,7 +84,7 @@ impl World {
         self.store.as_ref().unwrap()
     }
 
-    fn published(&self) -> Option<Arc<Artifact>> {
+    fn published(&self) -> Option<Arc<LocalCopy>> {
         self.store()
             .find(&self.manifest.model)
             .filter(|copy| copy.is_published())
@@ -270,7 +270,7 @@ impl World {
         if depth == Depth::Full {
             self.hidden.clear();
         }
-        let is_staged = copy.is_some_and(|copy| matches!(copy.state(), ArtifactState::Staged { .. }));
+        let is_staged = copy.is_some_and(|copy| matches!(copy.state(), CopyState::Staged { .. }));
         if is_staged {
             self.compare("a staged copy has the true bytes", &[0, 1, 2, 3])?;
         }

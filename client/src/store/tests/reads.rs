@@ -3,7 +3,7 @@
 use super::*;
 
 /// Reads the start of the second block of `a.bin`.
-fn read(copy: &Arc<Artifact>) -> std::io::Result<Vec<u8>> {
+fn read(copy: &Arc<LocalCopy>) -> std::io::Result<Vec<u8>> {
     let start = u64::from(BLOCK);
     Ok(copy.open_published(0)?.read(start..start + 100)?.to_vec())
 }
@@ -14,7 +14,7 @@ fn first_read_detects_corruption_and_hashes_only_after_a_restart() {
     for restarts in [false, true] {
         let dir = tempfile::tempdir().unwrap();
         let mut store = open_without_checkers(dir.path(), DirectIo::Off);
-        let layout = NewArtifact {
+        let layout = NewCopy {
             block_size: 2 * BLOCK,
             ..new(&usual())
         };

@@ -33,7 +33,7 @@ fn finish(store: &Store) -> Result<u64, PublishError> {
     commit(&store.begin(new(&large())).unwrap())
 }
 
-fn commit(artifact: &Arc<Artifact>) -> Result<u64, PublishError> {
+fn commit(artifact: &Arc<LocalCopy>) -> Result<u64, PublishError> {
     let read = AtomicU64::new(0);
     let count = |bytes| {
         read.fetch_add(bytes, Ordering::Relaxed);

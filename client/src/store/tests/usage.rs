@@ -26,7 +26,7 @@ fn own_reads_are_not_a_use() {
     assert!(store.recheck(artifact.model()).unwrap());
     let copy = store.begin(new(&with_checksums("copy", &plain))).unwrap();
     reuse(&store, &copy);
-    assert_eq!(copy.state(), ArtifactState::Whole);
+    assert_eq!(copy.state(), CopyState::Whole);
     assert_eq!(artifact.last_use(), Some(long_ago));
 
     let _engine = File::open(artifact.final_path().join("a.bin")).unwrap();

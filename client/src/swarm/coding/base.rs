@@ -1,6 +1,6 @@
 //! A published model that deltas refer to. Reading it does not keep it from eviction.
 
-use crate::store::Artifact;
+use crate::store::LocalCopy;
 use mooncake_codec::{BaseIndex, Format, Location, Tensors};
 use mooncake_proto::{digest::Digest, ids::ModelRef, pb::peer as pb};
 use std::{
@@ -12,7 +12,7 @@ use std::{
 const HEADER_BUFFER_BYTES: usize = 64 << 10;
 
 pub(in crate::swarm) struct Base {
-    pub(in crate::swarm) artifact: Arc<Artifact>,
+    pub(in crate::swarm) artifact: Arc<LocalCopy>,
     /// Its seal's root, by which peers agree on it.
     pub(super) root: Digest,
     /// Only a sender needs it.
@@ -20,7 +20,7 @@ pub(in crate::swarm) struct Base {
 }
 
 impl Base {
-    pub(super) fn new(artifact: Arc<Artifact>, root: Digest) -> Self {
+    pub(super) fn new(artifact: Arc<LocalCopy>, root: Digest) -> Self {
         let index = OnceLock::new();
         Self {
             artifact,

@@ -2,7 +2,7 @@
 
 use super::{Base, Cache, Pool, SMALL_DELTA_SHARE, base::read_header};
 use crate::{
-    store::{Artifact, Reader},
+    store::{LocalCopy, Reader},
     swarm::sent::SentLog,
 };
 use mooncake_codec::{Encoder, Tensors};
@@ -121,7 +121,7 @@ impl ModelEncoder {
     pub(in crate::swarm) fn encode(
         &self,
         encoders: &Pool<Encoder>,
-        artifact: &Artifact,
+        artifact: &LocalCopy,
         block: u32,
         base: Option<&Base>,
         out: &mut Vec<u8>,
@@ -155,7 +155,7 @@ impl ModelEncoder {
         encoded
     }
 
-    fn header(&self, artifact: &Artifact, file: usize) -> Header {
+    fn header(&self, artifact: &LocalCopy, file: usize) -> Header {
         let mut headers = self.headers.lock();
         match headers.by_file.get(&file) {
             Some(Header::Awaits(block)) if artifact.has(*block) => {}

@@ -14,7 +14,7 @@ pub(super) use encoder::ModelEncoder;
 pub(super) use link_speed::LinkSpeed;
 pub(super) use pool::{Pool, Shortage};
 
-use crate::store::{Artifact, Store};
+use crate::store::{LocalCopy, Store};
 use cache::Cache;
 use mooncake_codec::{Decoder, Encoder, Format};
 use mooncake_proto::{MAX_BASES, ids::ModelRef, manifest::BLOCK_SIZE_RANGE, pb::peer as pb};
@@ -52,7 +52,7 @@ pub(crate) enum Compression {
 }
 
 /// Whether the block is of a file whose format the codec knows.
-pub(super) fn has_tensors(artifact: &Artifact, block: u32) -> bool {
+pub(super) fn has_tensors(artifact: &LocalCopy, block: u32) -> bool {
     let range = artifact.blocks().locate(block);
     range.is_some_and(|range| Format::of(&artifact.manifest().files[range.file].path).is_some())
 }
@@ -128,7 +128,7 @@ impl Coding {
         })
     }
 
-    pub(super) fn encoder(&self, artifact: &Artifact) -> Arc<ModelEncoder> {
+    pub(super) fn encoder(&self, artifact: &LocalCopy) -> Arc<ModelEncoder> {
         self.models.get(artifact.id, || {
             let mut shared = self.cache.lock();
             let cache = shared

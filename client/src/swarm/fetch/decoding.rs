@@ -5,7 +5,7 @@
 
 use super::{Done, Fetch, Inner, PeerIndex, Session, writes::Received};
 use crate::{
-    store::{Artifact, WriteError},
+    store::{LocalCopy, WriteError},
     swarm::coding::{
         Base, Coding, Compression, LinkSpeed, ModelEncoder, Savings, are_small_deltas, has_tensors,
     },
@@ -80,7 +80,7 @@ pub(in crate::swarm) struct Failure {
 }
 
 impl Decoding {
-    pub(super) fn new(swarm: &Inner, artifact: &Artifact, savings: Arc<Savings>) -> Self {
+    pub(super) fn new(swarm: &Inner, artifact: &LocalCopy, savings: Arc<Savings>) -> Self {
         let candidates = savings.candidates.iter().take(MAX_BASES);
         let bases = Vec::from_iter(candidates.filter_map(|model| swarm.coding.base(model)));
         Self {
@@ -96,7 +96,7 @@ impl Decoding {
 }
 
 /// The blocks without which a relay cannot encode the rest of their files, and the signature, which may refuse them all.
-pub(super) fn header_blocks(artifact: &Artifact) -> impl Iterator<Item = u32> {
+pub(super) fn header_blocks(artifact: &LocalCopy) -> impl Iterator<Item = u32> {
     artifact
         .manifest()
         .files
@@ -262,7 +262,7 @@ struct Job {
 }
 
 impl Job {
-    fn run(self, artifact: &Arc<Artifact>, received: Received, encoded: &[u8]) -> Done {
+    fn run(self, artifact: &Arc<LocalCopy>, received: Received, encoded: &[u8]) -> Done {
         let (mut bytes, mut base_blocks) = (
             artifact.resources().buffers.take(self.len as usize),
             BTreeSet::new(),

@@ -3,7 +3,7 @@
 use super::{Done, Fetch, PeerIndex};
 use crate::{
     memory::{BATCHED_BLOCK_BYTES, Payload},
-    store::{Artifact, WriteError},
+    store::{LocalCopy, WriteError},
     task::TaskFailure,
     transport::buffer::BlockBuffer,
 };
@@ -25,7 +25,7 @@ pub(super) struct Received {
 pub(in crate::swarm) type Outcome = (PeerIndex, u32, Result<(), WriteError>);
 
 impl Received {
-    pub(super) fn write(self, artifact: &Arc<Artifact>, bytes: Payload<'_>) -> Outcome {
+    pub(super) fn write(self, artifact: &Arc<LocalCopy>, bytes: Payload<'_>) -> Outcome {
         (
             self.peer,
             self.block,
@@ -88,7 +88,7 @@ impl Fetch {
     pub(super) fn spawn_write(
         &mut self,
         memory: impl Future<Output: Send + 'static> + Send + 'static,
-        write: impl FnOnce(&Arc<Artifact>) -> Done + Send + 'static,
+        write: impl FnOnce(&Arc<LocalCopy>) -> Done + Send + 'static,
     ) {
         let (artifact, on_disk) = (self.artifact.clone(), self.on_disk.clone());
         self.tasks.spawn(async move {

@@ -2,7 +2,7 @@
 
 use super::{Peer, decline, encode};
 use crate::{
-    store::{Artifact, Reader},
+    store::{LocalCopy, Reader},
     swarm::link::{DIGESTS_PER_FRAME, parse_digests},
 };
 use mooncake_proto::{digest::Digest, pb::peer as pb};
@@ -48,7 +48,7 @@ impl Peer {
         .await
     }
 
-    pub(super) fn serve_from(&self, subscription: u32, artifact: Option<Arc<Artifact>>) {
+    pub(super) fn serve_from(&self, subscription: u32, artifact: Option<Arc<LocalCopy>>) {
         if let Some(served) = self.subscriptions.lock().get_mut(&subscription) {
             (served.artifact, served.encoder) = (artifact, None);
         }
@@ -107,7 +107,7 @@ impl Peer {
     pub(super) async fn announce_artifact(
         &self,
         subscription: u32,
-        artifact: &Arc<Artifact>,
+        artifact: &Arc<LocalCopy>,
         seals: &Arc<Semaphore>,
     ) -> io::Result<()> {
         let _recent = artifact.keep_recent(Reader::Peer);
@@ -164,7 +164,7 @@ impl Peer {
 }
 
 /// Groups blocks into runs of consecutive numbers with their digests, skipping those no longer held.
-fn runs(artifact: &Artifact, blocks: &[u32]) -> Vec<pb::Run> {
+fn runs(artifact: &LocalCopy, blocks: &[u32]) -> Vec<pb::Run> {
     let mut sorted = blocks.to_vec();
     sorted.sort_unstable();
     sorted.dedup();

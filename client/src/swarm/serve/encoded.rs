@@ -5,7 +5,7 @@ use super::{
     queue::{Queued, holds},
 };
 use crate::{
-    store::Artifact,
+    store::LocalCopy,
     swarm::{
         coding::{Base, Compression, ModelEncoder, Shortage, has_tensors},
         sent::SentLog,
@@ -65,7 +65,7 @@ impl Server {
     pub(super) fn encoding(
         &self,
         served: &mut Served,
-        artifact: &Artifact,
+        artifact: &LocalCopy,
         request: &pb::Request,
     ) -> Option<Encoding> {
         if self.coding.mode == Compression::Off || !has_tensors(artifact, request.block) {

@@ -2,7 +2,7 @@
 
 use super::{Peer, Server, encoded::Encoding, slot_queue::UploadSlot};
 use crate::{
-    store::{Artifact, Reader},
+    store::{LocalCopy, Reader},
     swarm::{
         sent::{ConnectionId, SentLog},
         slots::Rank,
@@ -130,7 +130,7 @@ pub(super) struct Queued {
     pub(super) subscription: u32,
     pub(super) block: u32,
     pub(super) expected: Option<Digest>,
-    pub(super) artifact: Arc<Artifact>,
+    pub(super) artifact: Arc<LocalCopy>,
     pub(super) reservation: Reservation,
     pub(super) encoding: Option<Encoding>,
 }
@@ -143,11 +143,11 @@ impl Queued {
 
 /// A block being sent. Holds the upload slot until the sending thread is done with it.
 pub(super) struct Upload {
-    pub(super) artifact: Arc<Artifact>,
+    pub(super) artifact: Arc<LocalCopy>,
     pub(super) block: u32,
     pub(super) expected: Option<Digest>,
     /// The next blocks in its connection's queue, which the disk reads while this one is sent.
-    pub(super) upcoming: Vec<(Arc<Artifact>, u32)>,
+    pub(super) upcoming: Vec<(Arc<LocalCopy>, u32)>,
     pub(super) _active: Active,
 }
 
@@ -193,7 +193,7 @@ impl Drop for Active {
 
 /// Whether the block is held and still has the digest announced to the peer. Data from a source may fail its checksum
 /// and be downloaded again while requests are queued.
-pub(super) fn holds(artifact: &Artifact, block: u32, expected: Option<Digest>) -> bool {
+pub(super) fn holds(artifact: &LocalCopy, block: u32, expected: Option<Digest>) -> bool {
     artifact
         .digest(block)
         .is_some_and(|own| expected.is_none_or(|expected| expected == own))
@@ -201,7 +201,7 @@ pub(super) fn holds(artifact: &Artifact, block: u32, expected: Option<Digest>) -
 
 /// The reason to give for a block that could not be read.
 pub(super) fn unreadable(
-    artifact: &Artifact,
+    artifact: &LocalCopy,
     block: u32,
     expected: Option<Digest>,
     error: &io::Error,

@@ -201,7 +201,7 @@ async fn write_that_outlasts_the_drain_timeout_is_not_recorded() {
     let counted = b.artifact.have_count();
     journal.release();
     // A retry gets a new handle, once all writes through the old one have ended.
-    let new = NewArtifact {
+    let new = NewCopy {
         model: m.model.clone(),
         generation: 1,
         manifest: m.clone(),

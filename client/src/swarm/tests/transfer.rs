@@ -153,7 +153,7 @@ async fn a_follower_may_get_its_order_before_its_peer_does() {
     let (store, manifest) = (a.store.clone(), m.clone());
     let artifact = tokio::task::spawn_blocking(move || {
         let model = manifest.model.clone();
-        store.begin(NewArtifact {
+        store.begin(NewCopy {
             model,
             generation: 1,
             manifest,

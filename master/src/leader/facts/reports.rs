@@ -14,7 +14,7 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::{
-    Artifact, Cause, Failure, Fence, ReportId, State,
+    Cause, Failure, Fence, ModelVersion, ReportId, State,
     log::{Entry, ExtraDigests, Mutation},
 };
 use std::time::Instant;
@@ -122,7 +122,7 @@ impl Facts {
 struct Report<'a> {
     model: ModelRef,
     /// `None` unless the state has the generation that the report is about.
-    artifact: Option<&'a Artifact>,
+    artifact: Option<&'a ModelVersion>,
     fence: Fence,
     /// At most the model's size.
     verified_bytes: u64,

@@ -8,7 +8,7 @@ use mooncake_proto::{
     api::{NO_PEER_SENDS, PlacementState, Wait, WaitReason as Reason},
     ids::{JobId, NodeId},
 };
-use mooncake_state::{Artifact, Job, Live, State, TaskKind, View};
+use mooncake_state::{Job, Live, ModelVersion, State, TaskKind, View};
 use std::collections::HashMap;
 
 /// A node that has this share of the seed's bytes is held up by the seed rather than by its peers.
@@ -141,7 +141,7 @@ impl<'a> Waits<'a> {
         &mut self,
         facts: &'a Facts,
         job: &'j Job,
-        artifact: &'a Artifact,
+        artifact: &'a ModelVersion,
         seed: Option<&'j NodeId>,
         node: &NodeId,
     ) -> Cause<'j>

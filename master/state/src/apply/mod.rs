@@ -24,7 +24,7 @@ mod tokens;
 pub(crate) use failures::FailedAttempt;
 
 use crate::{
-    Applied, Artifact, Author, Cause, Job, Reply, State,
+    Applied, Author, Cause, Job, ModelVersion, Reply, State,
     history::versions::OUTCOMES_CLUSTER_VERSION,
     history::versions::PLACEMENT_CLUSTER_VERSION,
     history::versions::SCHEDULING_CLUSTER_VERSION,
@@ -389,7 +389,7 @@ impl Apply<'_> {
         &mut self.job_record(id).job
     }
 
-    fn artifact_mut(&mut self, model: &ModelRef) -> &mut Artifact {
+    fn artifact_mut(&mut self, model: &ModelRef) -> &mut ModelVersion {
         &mut self.model_record(model).artifact
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{Apply, blobs::Resolved, stale};
 use crate::{
-    Artifact, Failure, Provenance, Reply, SourceFault,
+    Failure, ModelVersion, Provenance, Reply, SourceFault,
     bytes::Shared,
     model::{ModelRecord, Origin},
     pin::Fingerprint,
@@ -41,7 +41,7 @@ impl Apply<'_> {
         }
         self.recall_version(digest);
         self.refer(digest, &bytes);
-        let artifact = Artifact {
+        let artifact = ModelVersion {
             generation: generation + 1,
             manifest: digest,
             total_size_bytes: manifest.total_size_bytes,

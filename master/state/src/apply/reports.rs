@@ -1,7 +1,7 @@
 //! Applies what nodes report about their attempts and copies.
 
 use super::{Apply, stale};
-use crate::{Artifact, Failure, Fence, Placement, Reply, ReportId, TaskKind, log::ExtraDigests};
+use crate::{Failure, Fence, ModelVersion, Placement, Reply, ReportId, TaskKind, log::ExtraDigests};
 use mooncake_proto::{
     api::{PlacementState, WarningCode},
     ids::{JobId, ModelRef, NodeId},
@@ -373,7 +373,7 @@ impl Apply<'_> {
 }
 
 /// Why a download's seal is refused.
-fn refuse_seal(artifact: &Artifact, seal: &Seal, node: &NodeId) -> Option<Failure> {
+fn refuse_seal(artifact: &ModelVersion, seal: &Seal, node: &NodeId) -> Option<Failure> {
     if seal.block_size_bytes != artifact.block_size_bytes || seal.algorithm != artifact.algorithm {
         return Some(Failure {
             code: "seal_mismatch".into(),

@@ -3,7 +3,7 @@
 use super::{Apply, pins::Reason, stale};
 use crate::{
     Pin, PinTerms, Reply, Rollout, State,
-    log::{RolloutProgress, Slot},
+    log::{ReloadSlot, RolloutProgress},
     pin::PinRecord,
     rollout::MAX_LEAVING,
 };
@@ -159,7 +159,7 @@ impl Apply<'_> {
         &mut self,
         name: &str,
         revision: u64,
-        slots: &[Slot],
+        slots: &[ReloadSlot],
         failure: Option<&String>,
         rejected: Option<&ModelRef>,
         progress: &RolloutProgress,

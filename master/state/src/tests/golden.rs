@@ -416,7 +416,7 @@ fn entries_of_cluster_version_13_are_frozen() {
 
 #[test]
 fn entries_of_cluster_version_14_are_frozen() {
-    let mut slot = log::Slot::new(node(), "engine".into(), 7);
+    let mut slot = log::ReloadSlot::new(node(), "engine".into(), 7);
     slot.is_started = true;
     let reloads = |rejected| log::Mutation::SetReloads {
         name: "chat".into(),

@@ -57,7 +57,7 @@ fn without_the_fence_random_sequences_find_it() {
 fn every_invariant_notices_its_breach() {
     type Break = fn(&mut State);
     type Invariant = fn(&State) -> Result<(), String>;
-    fn artifact(s: &mut State) -> &mut Artifact {
+    fn artifact(s: &mut State) -> &mut ModelVersion {
         &mut s.data.models[&model(0)].make_mut().artifact
     }
     fn placement(s: &mut State, i: usize) -> &mut Placement {

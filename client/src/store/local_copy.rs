@@ -10,7 +10,7 @@ use super::{
     phase::{Phase, Published, Rescan, Staging},
     plumbing::StoreContext,
     state::{Place, State},
-    types::ArtifactState,
+    types::CopyState,
     version::Version,
 };
 use mooncake_proto::{
@@ -36,7 +36,7 @@ use tokio::sync::{Semaphore, watch};
 /// number of verified bytes. Not guaranteed: that the disk returns what was written (readers check digests), or that a
 /// digest passed to [`write_block`](Self::write_block) is the sealed one (the commit checks that).
 #[derive(Debug)]
-pub struct Artifact {
+pub struct LocalCopy {
     pub(crate) id: u64,
     pub(crate) plumbing: Arc<StoreContext>,
     pub(super) layout: Arc<Layout>,
@@ -57,7 +57,7 @@ pub struct Artifact {
     pub(super) roots_computed: AtomicU64,
 }
 
-impl Artifact {
+impl LocalCopy {
     /// Creates an artifact in staging. The `recorded` blocks from its journal still have to be rehashed.
     pub(super) fn staging(
         plumbing: Arc<StoreContext>,
@@ -70,7 +70,8 @@ impl Artifact {
         let size_bytes = layout.size_bytes();
         let is_direct = plumbing.config.direct_io.applies_in(dir.handle(), size_bytes);
         if is_direct {
-            tracing::info!(model = %layout.model(), size_bytes, "writing with direct I/O");
+            tracing::info!(model = %layout.model(), size_bytes, "writing with direct I/O"
+            );
         }
         let rescan = Rescan::new(recorded, layout.manifest(), layout.blocks(), Instant::now());
         let state = State::new(
@@ -171,15 +172,15 @@ impl Artifact {
     }
 
     /// The state of this copy. A closed or damaged copy is `Partial`.
-    pub fn state(&self) -> ArtifactState {
+    pub fn state(&self) -> CopyState {
         let state = self.locks.state();
         match state.phase {
-            Phase::Published(_) if state.phase.damage().is_some() => ArtifactState::Partial,
-            Phase::Published(_) => ArtifactState::Staged {
+            Phase::Published(_) if state.phase.damage().is_some() => CopyState::Partial,
+            Phase::Published(_) => CopyState::Staged {
                 local_path: self.final_path().to_owned(),
             },
-            Phase::Staging(_) if state.is_whole() => ArtifactState::Whole,
-            Phase::Staging(_) | Phase::Closed { .. } => ArtifactState::Partial,
+            Phase::Staging(_) if state.is_whole() => CopyState::Whole,
+            Phase::Staging(_) | Phase::Closed { .. } => CopyState::Partial,
         }
     }
 
