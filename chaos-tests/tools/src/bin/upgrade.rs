@@ -52,7 +52,7 @@ async fn main() -> Result<()> {
     build_product()?;
     let version = stop_and_upgrade(&args.old, None).await?;
     println!("passed: a full stop at cluster version {version}");
-    if version < MIN_CLUSTER_VERSION.into() {
+    if version < u64::from(MIN_CLUSTER_VERSION) {
         return Ok(());
     }
     stop_and_upgrade(&args.old, Some(OLD_HOLD)).await?;
@@ -164,7 +164,7 @@ impl Bed {
 
     async fn wait_cluster_version(&mut self, version: u32) -> Result<()> {
         eventually(&format!("cluster version {version}"), async || {
-            Ok(self.cluster_version().await? == version.into())
+            Ok(self.cluster_version().await? == u64::from(version))
         })
         .await
     }
@@ -453,7 +453,7 @@ async fn stop_and_upgrade(old: &Path, hold: Option<&str>) -> Result<u64> {
         master.args_mut().retain(|arg| Some(arg.as_str()) != hold);
     }
 
-    if version < MIN_CLUSTER_VERSION.into() {
+    if version < u64::from(MIN_CLUSTER_VERSION) {
         let master = &mut bed.cluster.masters[leader];
         master.set_program(binary_path(MASTER)?);
         master.start_with(&[format!("--max-cluster-version={version}")])?;
@@ -472,8 +472,8 @@ async fn stop_and_upgrade(old: &Path, hold: Option<&str>) -> Result<u64> {
         bed.cluster.masters[master].start()?;
     }
     bed.cluster.wait_masters_ready().await?;
-    ensure!(bed.cluster_version().await? == MIN_CLUSTER_VERSION.into());
-    if version < MIN_CLUSTER_VERSION.into() && hold.is_none() {
+    ensure!(bed.cluster_version().await? == u64::from(MIN_CLUSTER_VERSION));
+    if version < u64::from(MIN_CLUSTER_VERSION) && hold.is_none() {
         let client = &mut bed.cluster.clients[0];
         client.start()?;
         client

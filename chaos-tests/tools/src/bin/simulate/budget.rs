@@ -42,8 +42,8 @@ pub struct History {
 /// The log indexes of the events that the rules mention.
 #[derive(Default)]
 pub struct Decisions {
-    /// By ticket, with whether the cluster version had budgets.
-    grants: BTreeMap<u64, (u64, bool)>,
+    /// The log index of each grant, by ticket.
+    grants: BTreeMap<u64, u64>,
     /// The operator resumed or rolled back to the good version (`None`), or removed a node.
     pardons: Vec<(u64, Option<NodeId>)>,
     /// A rollout began, ended or was resumed.
@@ -60,9 +60,7 @@ impl Decisions {
         let Some(pin) = state.pin(PIN) else { return };
         let reloads = state.reloads(PIN);
         for slot in &reloads.slots {
-            self.grants
-                .entry(slot.ticket)
-                .or_insert((index, state.has_reload_budgets()));
+            self.grants.entry(slot.ticket).or_insert(index);
         }
         let current = pin.current.content.model.model_id.clone();
         let good = reloads
@@ -121,7 +119,7 @@ impl Decisions {
 
     /// The indexes of the two grants, in order.
     fn span(&self, one: &Reload, other: &Reload) -> Option<std::ops::Range<u64>> {
-        let (one, other) = (self.grants.get(&one.ticket)?.0, self.grants.get(&other.ticket)?.0);
+        let (one, other) = (*self.grants.get(&one.ticket)?, *self.grants.get(&other.ticket)?);
         Some(one.min(other)..one.max(other))
     }
 
@@ -165,10 +163,7 @@ impl Decisions {
             .crash
             .is_some_and(|(time, end)| time + REPORT_DELAY < reload.asked && lasts(end))
             && !self.was_good(&other.version, span.end);
-        let is_unavailable = match self.grants[&other.ticket].1 {
-            true => lasts(other.recovered) || has_crashed,
-            false => lasts(other.load_ended) && self.is_one_rollout(&span),
-        };
+        let is_unavailable = lasts(other.recovered) || has_crashed;
         is_unavailable && !is_pardoned && !is_replaced
     }
 }

@@ -11,8 +11,8 @@ use mooncake_proto::{
     pb::session::{NodeFrame, node_frame::Body},
 };
 use mooncake_state::{
-    Fence, Job, State, YIELDED,
-    log::{Entry, Mutation, StopReason},
+    Fence, Job, State,
+    log::{Mutation, StopReason},
 };
 use parking_lot::Mutex;
 use std::{
@@ -32,8 +32,6 @@ pub const UNRELIABLE: [(&str, u64); 5] = [
 pub const RANKED: &str = "ranked-";
 /// The pause that the source `limited` asks for.
 const PAUSE: Duration = Duration::from_secs(60);
-/// The cluster version from which pauses are recorded, and a download needs a job with its seed.
-const SCHEDULING_VERSION: u32 = 20;
 
 /// By node id.
 static NODES: Mutex<BTreeMap<String, Reported>> = Mutex::new(BTreeMap::new());
@@ -160,13 +158,9 @@ impl Auditor {
                 continue;
             }
             self.rollouts.observe(entry.index, &command.mutation, &self.state);
-            let (time_ms, is_current) = (
-                self.state.time_ms(),
-                self.state.cluster_version() >= SCHEDULING_VERSION,
-            );
+            let time_ms = self.state.time_ms();
             match moved {
-                // An entry that was proposed under an earlier cluster version has no pause.
-                Some(url) if host(&url) == "limited" && matches!(mutation, Ok(Mutation::StopTask { .. })) => {
+                Some(url) if host(&url) == "limited" => {
                     // The leaders' clocks differ.
                     self.pauses.insert(url, time_ms + PAUSE.as_millis() as u64 / 2);
                 }
@@ -178,7 +172,7 @@ impl Auditor {
                 }
                 _ => {}
             }
-            if let Ok(Mutation::AuthoriseAcquire { model, node, .. }) = &mutation
+            if let Mutation::AuthoriseAcquire { model, node, .. } = &command.mutation
                 && let Some(url) = self.source(model, node)
                 && self.pauses.get(&url).is_some_and(|end_ms| time_ms < *end_ms)
             {
@@ -187,9 +181,7 @@ impl Auditor {
                     format!("entry {} reads {url} during its pause", entry.index),
                 );
             }
-            if is_current {
-                self.check_owners(entry.index);
-            }
+            self.check_owners(entry.index);
         }
         Ok(())
     }
