@@ -84,6 +84,13 @@ pub struct SourceListing {
     pub name: Option<String>,
     /// The commit of a hub source.
     pub tree: Option<CommitTree>,
+    /// A file has no digest, ETag or time, so nothing shows whether it has changed since another listing.
+    #[serde(default)]
+    pub is_unversioned: bool,
+    /// Set by the master if a file has no digest: a short digest of the location and of all that the source said about the files.
+    /// It is the same on every cluster, whatever name the version gets. `None` if the listing is unversioned.
+    #[serde(skip)]
+    pub fingerprint: Option<String>,
 }
 
 /// Every file of a commit, whether or not it is staged.
