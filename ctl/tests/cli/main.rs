@@ -338,6 +338,7 @@ async fn refusals_and_usage_errors_exit_with_code_2() {
             refuse(&Problem::new(ProblemCode::InvalidRequest, "1 fault").with_errors(vec![fault]))
         }
         line if line.ends_with("/jobs/01a2") => problem(ProblemCode::JobNotFound, "there is no job"),
+        line if line.contains("/jobs") => ok(serde_json::json!({"jobs": []})),
         _ => (
             axum::http::StatusCode::IM_A_TEAPOT,
             r#"{"code":"new_code","detail":"from the future"}"#,

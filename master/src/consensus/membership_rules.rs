@@ -346,6 +346,7 @@ mod tests {
             node_id: id,
             disk_id: format!("d{id}"),
             http_address: format!("h{id}:2"),
+            supported_cluster_version: 1,
             ..Default::default()
         }
     }

@@ -124,7 +124,7 @@ fn higher_priority_goes_first_then_the_older_job() {
 }
 
 #[test]
-fn higher_priority_gets_the_space_if_both_do_not_fit() {
+fn higher_priority_asks_for_space_first_if_both_do_not_fit() {
     let mut sim = Sim::new(3);
     for job in 0..2 {
         sim.create_with(job, job, 0, &[0], 0);
@@ -143,11 +143,8 @@ fn higher_priority_gets_the_space_if_both_do_not_fit() {
     sim.create_with(2, 0, 0, &[1], 0);
     sim.create_with(3, 1, 0, &[1], 1);
     sim.settle();
-    assert_eq!(sim.began(1), models(&[1]));
-    assert_eq!(
-        (sim.status(2), sim.status(3)),
-        (JobStatus::Failed, JobStatus::Completed)
-    );
+    assert_eq!(sim.began(1), models(&[1, 0]));
+    assert_eq!(sim.status(3), JobStatus::Completed);
 }
 
 #[test]

@@ -11,6 +11,12 @@ fn with_paused_seed() -> Sim {
     sim
 }
 
+/// An attempt that made progress does not count as a failure, so only the placement shows its end.
+fn is_running(sim: &Sim, on: usize, fence: Fence) -> bool {
+    let placement = &sim.state.artifact(&model(0)).unwrap().placements[&node(on)];
+    placement.fence == fence && placement.state == PlacementState::Acquiring
+}
+
 /// The node has every byte, on a disk so slow that the checksums take longer than the stall timeout.
 #[test]
 fn checking_existing_bytes_is_progress() {
@@ -25,11 +31,11 @@ fn checking_existing_bytes_is_progress() {
         let session = sim.observed.sessions.get_mut(&node(0)).unwrap();
         session.moved(&model(0), fence, reported, sim.now);
         sim.settle();
-        assert_eq!(sim.job(0).views[0].failures, 0, "{checked_bytes}");
+        assert!(is_running(&sim, 0, fence), "{checked_bytes}");
     }
     sim.now += 600_000;
     sim.settle();
-    assert_eq!(sim.job(0).views[0].failures, 1, "now the hasher hangs");
+    assert!(!is_running(&sim, 0, fence), "now the hasher hangs");
 }
 
 #[test]
@@ -97,17 +103,17 @@ fn a_node_that_has_every_byte_and_does_not_publish_fails_too() {
     sim.fake(1).paused = true;
     sim.settle();
     let total = sim.state.artifact(&model(0)).unwrap().total_size_bytes;
-    for failures in 1..=2 {
+    for _ in 0..2 {
         let fence = sim.observed.sessions[&node(1)].sent[&model(0)].fence;
         let now = sim.now;
         let session = sim.observed.sessions.get_mut(&node(1)).unwrap();
         session.moved(&model(0), fence, verified(total), now);
         sim.now += 599_999;
         sim.settle();
-        assert_eq!(sim.job(0).views[1].failures, failures - 1);
+        assert!(is_running(&sim, 1, fence));
         sim.now += 1;
         sim.settle();
-        assert_eq!(sim.job(0).views[1].failures, failures);
+        assert!(!is_running(&sim, 1, fence));
         sim.pass(1_000);
     }
     let error = sim.job(0).last_error.clone().unwrap();
