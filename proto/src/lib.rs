@@ -20,7 +20,6 @@ pub mod codec;
 pub mod digest;
 #[cfg(feature = "net")]
 pub mod dns;
-pub mod etag;
 pub mod failure;
 #[cfg(feature = "net")]
 pub mod hello;
@@ -29,6 +28,7 @@ pub mod http;
 pub mod ids;
 pub mod labels;
 pub mod lenient;
+pub mod listed;
 pub mod manifest;
 pub mod mesh;
 pub mod names;

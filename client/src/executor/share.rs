@@ -12,7 +12,7 @@ use crate::{
     transport::PeerAddress,
 };
 use bytes::Bytes;
-use mooncake_proto::{etag, manifest::Sources, pb::session as pb};
+use mooncake_proto::{listed, manifest::Sources, pb::session as pb};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
@@ -57,10 +57,8 @@ impl Task {
 
     /// The main seed: downloads its share and collects the others', waiting at most as long again as its own took.
     pub(super) async fn collect_shares(&self, artifact: &Arc<LocalCopy>, share: Share, sources: &Sources) {
-        let constants = etag::constants(etag::versions(&artifact.manifest().files));
         let files = artifact.manifest().files.iter().zip(&sources.0).enumerate();
-        let files =
-            Vec::from_iter(files.filter(|(_, (file, source))| etag::can_share(file, source, &constants)));
+        let files = Vec::from_iter(files.filter(|(_, (file, source))| listed::can_share(file, source)));
         let blocks = |index: usize| artifact.blocks().of_file(index);
         // These files have no checksum to verify. Only blocks that the seeds deliver now are trusted as the source's.
         let objects = files.iter().filter(|(_, (file, _))| !file.checksum.is_digest());

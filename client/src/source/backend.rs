@@ -18,8 +18,8 @@ use bytes::Bytes;
 use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     api::{CommitTree, ModelSpec, Warning},
-    etag::ListedTime,
     failure::Code,
+    listed::Listed,
     source::{Invalid, Source},
 };
 use std::{
@@ -101,10 +101,12 @@ pub(super) struct Tree {
     /// The id of a commit or an artifact, and how many files it has. Without one, the entries give the revision.
     pub(super) whole: Option<(String, usize)>,
     pub(super) entries: Vec<Entry>,
-    /// By path, the modification times of the entries that have no digest.
-    pub(super) times: HashMap<String, ListedTime>,
-    /// Whatever else tells this version from one with the same location and entries. Usually empty.
-    pub(super) discriminator: String,
+    /// By path, what the entries' checksums do not say. Empty files need nothing.
+    pub(super) listed: HashMap<String, Listed>,
+    /// Why nothing would show a change of some entry, if that is so.
+    pub(super) unversioned: Option<&'static str>,
+    /// The node's setting that selects the server, if the source's URL does not.
+    pub(super) endpoint: String,
     pub(super) warnings: Vec<Warning>,
     /// The commit of a hub source, and the branch or tag that named it.
     pub(super) commit: Option<(CommitTree, Option<String>)>,

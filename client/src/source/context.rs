@@ -15,7 +15,7 @@ use crate::{
     task::{TaskFailure, TransferCounters, quiet},
 };
 use mooncake_model_files::Entry;
-use mooncake_proto::{failure::Code, manifest::Checksum};
+use mooncake_proto::{failure::Code, listed::Listed, manifest::Checksum};
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -38,10 +38,13 @@ pub(super) struct SourceFile {
     pub(super) blocks: Range<u32>,
     /// Whether some blocks were already held, from an earlier download or from peers.
     pub(super) carried_over: bool,
-    /// It is an object whose version shows any change, and is compared with the manifest on every read.
-    pub(super) is_pinned_object: bool,
-    /// The modification time that every response must show, in milliseconds, because the ETag proves nothing.
-    pub(super) pinned_time: Option<i64>,
+    /// `None` unless a listing has recorded more than the checksum.
+    pub(super) listed: Option<Listed>,
+    /// See [`mooncake_proto::listed::is_listed_object`].
+    pub(super) is_listed_object: bool,
+    /// The file needs another request after its last byte. A gateway has files instead of objects, and keeps sending one
+    /// while it is overwritten.
+    pub(super) needs_last_request: bool,
     /// This file's writes in progress.
     pub(super) writes: TaskTracker,
     pub(super) digest: hash::Running,
@@ -63,8 +66,9 @@ impl SourceFile {
             location,
             blocks: 0..0,
             carried_over: false,
-            is_pinned_object: false,
-            pinned_time: None,
+            listed: None,
+            is_listed_object: false,
+            needs_last_request: false,
             writes: TaskTracker::new(),
             digest: Default::default(),
         }
@@ -234,7 +238,7 @@ impl Context {
 
     /// Whether only a provenance record can tell which version the downloaded blocks belong to.
     pub(super) fn needs_provenance(&self, file: &SourceFile) -> bool {
-        !self.can_verify(file) && !file.is_pinned_object
+        !self.can_verify(file) && !file.is_listed_object
     }
 
     /// Whether the block still has to be read.
@@ -244,15 +248,7 @@ impl Context {
 
     /// Whether blocks are missing, or only the source can confirm that the held ones are current.
     pub(super) fn needs_source(&self, file: &SourceFile) -> bool {
-        self.needs_provenance(file)
-            || self.needs_last_check(file)
-            || file.blocks.clone().any(|b| self.wants(b))
-    }
-
-    /// Whether the file's time must be checked after its last byte. A server without true ETags has files instead of
-    /// objects, and keeps sending one while it is overwritten.
-    pub(super) fn needs_last_check(&self, file: &SourceFile) -> bool {
-        file.pinned_time.is_some() && !self.sealed && self.share.is_none()
+        self.needs_provenance(file) || file.needs_last_request || file.blocks.clone().any(|b| self.wants(b))
     }
 
     pub(super) fn fetcher(&self) -> Result<&Fetcher, TaskFailure> {

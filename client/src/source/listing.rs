@@ -3,10 +3,11 @@
 use super::{
     AllowList, Location, Shared, SourceConfig,
     backend::{self, Lister},
+    compare,
     connections::Connections,
     context::SourceFile,
     http::Fetcher,
-    hub, provenance, signed, times,
+    hub, provenance, signed,
 };
 use crate::task::{SourceFailure, TaskFailure};
 use bytes::Bytes;
@@ -16,11 +17,17 @@ use mooncake_proto::{
     LISTING_TIMEOUT,
     api::{ArtifactSpec, ListSource, ModelSpec, SourceListing, Warning, WarningCode},
     failure::Code,
+    listed::Listed,
     manifest::Checksum,
     source::Source,
     text::cut,
 };
-use std::{ops::Range, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    path::Path,
+    time::{Duration, UNIX_EPOCH},
+};
 
 /// Per request. Fewer than for a download, because a caller is waiting.
 const RETRIES: u32 = 3;
@@ -29,8 +36,10 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// Reads of documents and headers that may run or wait for a connection.
 pub(super) const CONCURRENT_READS: usize = 256;
 const READ_BUFFER_BYTES: u64 = 32 << 20;
+/// After this, a further write changes the modification time, however that is rounded.
+pub(super) const SETTLING_TIME: Duration = Duration::from_secs(2);
 
-/// Lists a source. The manifest pins the listed version and depends only on the request and the source.
+/// Lists a source. The manifest pins the listed version.
 ///
 /// Fails with `source_not_allowed`, before any network request, if `allow` does not cover the source.
 /// Dropping the future cancels the listing.
@@ -42,7 +51,7 @@ pub(crate) async fn list_source(
         wants_signature,
         names_only,
         is_detailed,
-        wants_times,
+        compare_with,
         ..
     }: ListSource,
     allow: &AllowList,
@@ -63,26 +72,59 @@ pub(crate) async fn list_source(
     (lister.given, lister.names_only) = (request.model.clone(), names_only);
     let source = backend::open(&location)?;
     let list = async {
-        let mut tree = match wants_times {
-            true => times::list(&*source, &lister, &filter).await?,
-            false => source.list(&lister, filter.clone()).await?,
-        };
+        let mut tree = source.list(&lister, filter.clone()).await?;
         if is_signed {
             signed::select(&lister, &filter, &mut tree, signature.as_deref()).await?;
         }
-        Ok::<_, SourceFailure>(tree)
+        // The download must not begin while another write could still get the listed time.
+        let is_recent =
+            |listed: &Listed| listed.time_counts && listed.time_ms > 0 && !is_settled(listed.time_ms / 1000);
+        if !names_only && tree.listed.values().any(is_recent) {
+            tokio::time::sleep(SETTLING_TIME).await;
+        }
+        let has_sealed_bytes = match compare_with {
+            Some(version) => Some(compare::has_sealed_bytes(&lister, &tree.entries, version).await?),
+            None => None,
+        };
+        Ok::<_, SourceFailure>((tree, has_sealed_bytes))
     };
-    let tree = tokio::time::timeout(LISTING_TIMEOUT, list).await.map_err(|_| {
-        let message =
-            format!("cannot list {location}: timed out after {LISTING_TIMEOUT:?}. Check the server or mount");
-        TaskFailure::transient(Code::SourceUnavailable, message)
-    })??;
-    // ETags and timestamps identify content only within one location.
-    let scope = format!("{}{}", provenance::identity(&location), tree.discriminator);
+    let (mut tree, has_sealed_bytes) =
+        tokio::time::timeout(LISTING_TIMEOUT, list).await.map_err(|_| {
+            let message = format!(
+                "cannot list {location}: timed out after {LISTING_TIMEOUT:?}. Check the server or mount"
+            );
+            TaskFailure::transient(Code::SourceUnavailable, message)
+        })??;
+    // A signature gives a file a digest.
+    let has_digest =
+        |checksum: &Option<String>| Checksum::parse(checksum.as_deref().unwrap_or_default()).is_digest();
+    let lacks_digests = tree.whole.is_none() && tree.entries.iter().any(|entry| !has_digest(&entry.checksum));
+    let mut listing = SourceListing {
+        has_sealed_bytes,
+        ..SourceListing::default()
+    };
+    // ETags and times identify content only within one location.
+    let mut scope = provenance::identity(&location).to_string();
+    let weak_etags = tree
+        .entries
+        .iter()
+        .filter_map(|entry| Some((&entry.path, tree.listed.get(&entry.path)?.weak_etag.as_deref()?)));
+    scope.extend(BTreeMap::from_iter(weak_etags).into_values());
+    if let Some(why) = tree.unversioned.filter(|_| lacks_digests) {
+        let detail = format!(
+            "{why}, so each listing is a new version. A revision that you name stands for the same content until you choose another"
+        );
+        tree.warnings
+            .push(Warning::new(WarningCode::SourceUnversioned, detail));
+        listing.is_unversioned = true;
+        scope += &uuid::Uuid::new_v4().to_string();
+    }
+    let revision = |endpoint: &str| fingerprint(&format!("{scope}{endpoint}"), &tree.entries);
+    listing.base_revisions = lacks_digests.then(|| [revision(""), revision(&tree.endpoint)]);
     let derived = ModelSpec {
         model_id: Some(tree.model_id),
         revision: Some(match &tree.whole {
-            None => fingerprint(&scope, &tree.entries),
+            None => revision(""),
             // With a detached signature the files are never exactly the commit's.
             Some((id, _)) if signature.is_some() => hub_revision(id, 0, &tree.entries),
             Some((id, files)) => hub_revision(id, *files, &tree.entries),
@@ -90,16 +132,13 @@ pub(crate) async fn list_source(
         format: None,
         provider: Some(tree.provider.into()),
     };
-    let mut listing = SourceListing::default();
     listing.manifest = mooncake_model_files::manifest(&request.model, derived, tree.entries, None);
     for file in listing.manifest.files.iter_mut().flatten() {
-        let time = file.path.as_ref().and_then(|path| tree.times.get(path));
-        // A signature gives the file a digest.
-        let has_digest = || Checksum::parse(file.checksum.as_deref().unwrap_or_default()).is_digest();
-        file.artifact = time
-            .filter(|_| wants_times && !has_digest())
-            .map(|time| ArtifactSpec {
-                artifact_key: Some(time.to_string()),
+        let listed = file.path.as_ref().and_then(|path| tree.listed.get(path));
+        file.artifact = listed
+            .filter(|_| !has_digest(&file.checksum))
+            .map(|listed| ArtifactSpec {
+                artifact_key: Some(listed.to_string()),
                 object_ids: None,
             });
     }
@@ -179,14 +218,10 @@ pub(super) fn strong_etag(tag: &str) -> Option<&str> {
     Some(tag.trim_matches('"')).filter(|tag| !tag.is_empty() && !tag.starts_with("W/"))
 }
 
-/// For a source whose metadata cannot tell two versions apart.
-pub(super) fn unversioned(why: &str) -> Warning {
-    Warning::new(
-        WarningCode::SourceUnversioned,
-        format!(
-            "{why}, so new content of the same size may get the same default revision. Choose a new revision whenever a file changes"
-        ),
-    )
+/// Whether a modification time is known, and old enough that another upload cannot get the same.
+pub(super) fn is_settled(time_s: i64) -> bool {
+    let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    u64::try_from(time_s).is_ok_and(|time_s| (1..now_s.saturating_sub(1)).contains(&time_s))
 }
 
 /// The default model id of a single file.

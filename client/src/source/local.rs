@@ -50,22 +50,17 @@ impl backend::Backend for Local {
                     && allow.allows_resolved(&path, real)
                     && allow.check_scope("", &real.to_string_lossy()).is_ok()
             };
-            let mut tree = mooncake_model_files::walk(&path, filter, allowed)?;
+            let tree = mooncake_model_files::walk(&path, filter, allowed)?;
             // Reproducible builds of container images set every modification time to 0 or 1.
             let is_fixed = |file: &mooncake_model_files::LocalFile| {
                 file.modified <= Some(SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1))
             };
             let largest = tree.files.iter().max_by_key(|file| file.size_bytes);
-            if largest
-                .is_some_and(|file| is_fixed(file) || !mooncake_model_files::times_show_changes(&file.real))
-            {
-                tree.warnings.push(listing::unversioned(
-                    "the files' times may not change with their content",
-                ));
-            }
-            Ok::<_, SourceFailure>(tree)
+            let has_no_times = largest
+                .is_some_and(|file| is_fixed(file) || !mooncake_model_files::times_show_changes(&file.real));
+            Ok::<_, SourceFailure>((tree, has_no_times))
         });
-        let mut tree = walk.await??;
+        let (mut tree, has_no_times) = walk.await??;
         tree.warnings.extend(tree.hub_cache_warning(&lister.given));
         let entries = tree.files.into_iter().map(|file| Entry {
             path: file.path,
@@ -80,6 +75,7 @@ impl backend::Backend for Local {
             model_id: tree.name,
             entries: entries.collect(),
             warnings: tree.warnings,
+            unversioned: has_no_times.then_some("the files' times may not change with their content"),
             ..Tree::default()
         })
     }
@@ -276,7 +272,7 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
         file.check_listed_version(&modified)?;
     }
     let validator = format!("{} {modified} {:?}", version.inode, version.changed);
-    provenance::bind(context, file, Some(validator)).await?;
+    provenance::bind(context, file, Some(validator), false).await?;
     let mut missing = file.blocks.clone().filter(|&b| context.wants(b));
     let source = Arc::new(source);
     // One block is read while the one before it is hashed, and several before that are written.

@@ -8,9 +8,11 @@
 //! - [`acquire`] returns a seal only when every block is durable, every declared checksum matches, and the seal equals the
 //!   expected one, if there is one.
 //! - Blocks from peers do not count as the source's. They are kept if the file's checksum matches, and otherwise downloaded
-//!   again. A copy that reproduces the expected seal needs no source. Of an object that is pinned to a version, the main
+//!   again. A copy that reproduces the expected seal needs no source. Of a listed object, the main
 //!   seed also keeps what the job's other seeds delivered.
-//! - Until the seal, every response must show the ETag that was listed, and the listed time where that pins the file (`times`).
+//! - Until the seal, a file without a digest must stay as it was listed. A response that shows another ETag or time is
+//!   accepted only if a new listing of the bucket still shows the old ones. Where times count, the source is asked once more
+//!   after the last byte.
 //! - Without a checksum or seal, only blocks of the same version of the same source are resumed (`provenance`).
 //!   With an expected seal, all blocks are kept and the seal decides.
 //! - A file with a wrong checksum, size or version is discarded as a whole, even if another file fails first or the task is
@@ -35,6 +37,7 @@ pub mod allow;
 mod backend;
 mod bucket;
 mod checked;
+mod compare;
 mod connections;
 mod context;
 mod credentials;
@@ -52,7 +55,6 @@ pub(crate) mod share;
 mod signed;
 #[cfg(test)]
 mod tests;
-mod times;
 mod trust;
 
 pub(crate) use allow::{AllowList, Location, redact};
@@ -73,8 +75,8 @@ use crate::{
 use context::{Context, SourceFile, disk_failure};
 use futures_util::FutureExt;
 use mooncake_proto::{
-    etag::{self, ListedTime},
     failure::Code,
+    listed::{self, Listed},
     manifest::{Checksum, SIGNATURE_FILE, Seal, Sources},
 };
 use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc};
@@ -180,7 +182,8 @@ async fn run(
     sources: &Sources,
     running: &mut JoinSet<Result<(), TaskFailure>>,
 ) -> Result<bool, TaskFailure> {
-    let files = plan(context, sources).await?;
+    let mut files = plan(context, sources).await?;
+    let last_listing = bucket::Relisting::instead_of_last_requests(&mut files);
     let carried_over = files.iter().any(|f| f.carried_over);
     let mut uploads = std::pin::pin!(push::receive(context, &files));
     let mut files = files.into_iter().peekable();
@@ -199,10 +202,14 @@ async fn run(
             failure = &mut uploads => return Err(failure),
         };
         match ended {
-            None => return Ok(carried_over),
+            None => break,
             Some(result) => context::finished(result)?,
         }
     }
+    if let Some(listing) = last_listing {
+        listing.confirm(context).await?;
+    }
+    Ok(carried_over)
 }
 
 /// The non-empty files. Checks the source of each incomplete one first, so that a bad source fails the job before any is read.
@@ -217,7 +224,6 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
         );
         return Err(TaskFailure::fatal(Code::SourceInvalid, message));
     }
-    let constants = etag::constants(etag::versions(&manifest.files));
     let mut files = Vec::new();
     for (index, (file, source)) in manifest.files.iter().zip(&sources.0).enumerate() {
         if file.size_bytes == 0 {
@@ -230,24 +236,24 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
         })?;
         let location = hub::recognize(location, &context.allow, false);
         let blocks = context.artifact.blocks().of_file(index);
-        let is_pinned_object = match &location {
-            Location::Url(url) => etag::pins_object(file, url.as_str(), &constants),
-            Location::Path(_) => false,
-        };
+        let (listed, is_listed_object) = (Listed::of(file), listed::is_listed_object(file, source));
         // An object is reused whole. Otherwise only the blocks that were downloaded count.
-        if is_pinned_object && !context.sealed && context.artifact.is_proven_by_donor(index) {
+        let is_reused = is_listed_object && !context.sealed && context.artifact.is_proven_by_donor(index);
+        if is_reused {
             context.artifact.take_as_own(&Vec::from_iter(blocks.clone()));
         }
+        let time_counts = listed.as_ref().is_some_and(|listed| listed.time_counts);
         files.push(SourceFile {
             size_bytes: file.size_bytes,
             checksum: file.checksum.clone(),
-            is_pinned_object,
-            pinned_time: ListedTime::pinned(file),
+            listed,
+            is_listed_object,
+            needs_last_request: time_counts && !is_reused && !context.sealed && context.share.is_none(),
             blocks,
             ..SourceFile::named(&file.path, location)
         });
     }
-    files.retain(|file| context.share.is_none() || file.checksum.is_digest() || file.is_pinned_object);
+    files.retain(|file| context.share.is_none() || file.checksum.is_digest() || file.is_listed_object);
     // Targets with trusted keys check the signature as soon as they have it.
     files.sort_by_key(|file| file.path != SIGNATURE_FILE);
     provenance::load(context).await?;

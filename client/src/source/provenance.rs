@@ -3,7 +3,8 @@
 //! Needed only where neither a checksum nor a seal would detect a mixture of two versions. The invariant: if a
 //! file has a record, every block of it that this node downloaded belongs to the recorded version. So older blocks
 //! are durably forgotten before the record changes, and the record is durable before new blocks are written.
-//! A file without a record is downloaded again. Records contain only hashes, because URLs may contain secrets.
+//! A file without a record is downloaded again, unless it is a listed object: that needs one only while its responses differ
+//! from the listing. Records contain only hashes, because URLs may contain secrets.
 
 use super::{
     Location,
@@ -72,7 +73,7 @@ pub(super) fn unusable(context: &Context, file: &SourceFile) -> Vec<u32> {
         return Vec::new();
     }
     let record = context.provenance.lock().get(&file.blocks.start).copied();
-    if file.is_pinned_object || record.is_some_and(|record| record.identity == identity(&file.location)) {
+    if file.is_listed_object || record.is_some_and(|record| record.identity == identity(&file.location)) {
         context.artifact.unproven(file.blocks.clone())
     } else {
         file.blocks.clone().filter(|&b| context.artifact.has(b)).collect()
@@ -80,28 +81,31 @@ pub(super) fn unusable(context: &Context, file: &SourceFile) -> Vec<u32> {
 }
 
 /// Declares the version that is about to be read, and discards blocks of any other. `None` matches no version.
-/// No write to the file may be in progress.
+/// `is_as_listed`: the response shows what the listing has recorded. No write to the file may be in progress.
 pub(super) async fn bind(
     context: &Arc<Context>,
     file: &SourceFile,
     validator: Option<String>,
+    is_as_listed: bool,
 ) -> Result<(), TaskFailure> {
-    if !context.needs_provenance(file) {
+    if context.can_verify(file) || context.share.is_some() {
         return Ok(());
     }
+    let needs_record = !(file.is_listed_object && is_as_listed);
     let small = SMALL_FILE_BYTES.max(context.artifact.manifest().total_size_bytes / MAX_RECORDS);
     let record = validator
-        .filter(|_| file.size_bytes > small)
+        .filter(|_| needs_record && file.size_bytes > small)
         .map(|validator| Record {
             identity: identity(&file.location),
             validator: Digest::sha256(validator.as_bytes()),
         });
-    if record.is_none() {
+    let is_unresumable = needs_record && record.is_none();
+    if is_unresumable {
         context.artifact.activity.unresumable(file.size_bytes);
     }
     let key = file.blocks.start;
     let unchanged = context.provenance.lock().get(&key) == record.as_ref();
-    if record.is_none() || !unchanged {
+    if is_unresumable || !unchanged {
         super::hash::restart(context, file).await?;
     }
     if unchanged {

@@ -15,8 +15,8 @@ use super::{
     tree,
 };
 use mooncake_proto::{
-    etag,
     ids::ModelRef,
+    listed,
     manifest::{BLOCK_SIZE_RANGE, MAX_BLOCKS, Manifest},
 };
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
@@ -58,7 +58,7 @@ impl Store {
         let Some(old) = old.filter(|old| {
             old.is_published()
                 && *old.manifest() != new.manifest
-                && etag::is_same_version(old.manifest(), &new.manifest)
+                && listed::is_same_version(old.manifest(), &new.manifest)
         }) else {
             return Ok(());
         };

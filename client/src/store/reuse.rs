@@ -20,8 +20,8 @@ use super::{
 use mooncake_proto::{
     codec,
     digest::Digest,
-    etag::ListedTime,
     ids::ModelRef,
+    listed::Listed,
     manifest::{BlockRange, ManifestFile},
     scope::Scope,
 };
@@ -57,10 +57,10 @@ pub(crate) struct Reusable {
 fn content_key(file: &ManifestFile, is_from_bucket: bool) -> Option<Vec<u8>> {
     let listed = match file.checksum.is_digest() {
         true => None,
-        false => Some((
-            &file.path,
-            ListedTime::of(file).filter(|_| is_from_bucket)?.millis,
-        )),
+        false => {
+            let listed = Listed::of(file).filter(|_| is_from_bucket)?;
+            Some((&file.path, listed.time_ms, listed.weak_etag))
+        }
     };
     Some(codec::encode(0, &(file.size_bytes, &file.checksum, listed)))
 }
@@ -310,7 +310,7 @@ impl Store {
         let is_missing = |block: &u32| !artifact.has(*block) && resumed.binary_search(block).is_err();
         let files = artifact.layout.files();
         // Only its donor can vouch for a complete object that was not downloaded. An earlier task's may be from another store.
-        let is_object = |index: &usize| ListedTime::of(&files[*index]).is_some();
+        let is_object = |index: &usize| Listed::of(&files[*index]).is_some();
         artifact
             .locks
             .state()

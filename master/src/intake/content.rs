@@ -1,10 +1,9 @@
 //! Whether two manifests describe the same content.
 
 use mooncake_proto::{
-    api::{Warning, WarningCode},
     digest::Digest,
-    etag::{self, ListedTime},
     ids::ModelRef,
+    listed,
     manifest::{Checksum, ExtraDigest, FileHash, Manifest, ManifestFile, Sources},
     text::cut,
 };
@@ -14,12 +13,20 @@ use std::collections::BTreeMap;
 /// The most files that a conflict names. The rest are counted.
 const MAX_NAMED: usize = 10;
 
-/// The manifest that the name stands for. A pin reserves its name before any job exists.
+/// The manifest that the name stands for. A pin reserves its name before any job exists. A manifest that has failed, and that
+/// nothing holds, is there to be corrected.
 pub(super) fn stored_manifest(state: &State, model: &ModelRef) -> Option<Digest> {
-    let (artifact, mut pins) = (state.artifact(model), state.pins());
-    let pinned = || pins.find_map(|(_, pin)| Some(pin.version(model)?.content.manifest));
-    let known = artifact.map(|artifact| artifact.manifest);
-    known.filter(|_| state.is_sealed(model)).or_else(pinned).or(known)
+    let known = state.artifact(model).map(|artifact| artifact.manifest);
+    let pinned = || {
+        state
+            .pins()
+            .find_map(|(_, pin)| Some(pin.version(model)?.content.manifest))
+    };
+    let running = || known.filter(|_| state.live_jobs_of(model).next().is_some());
+    known
+        .filter(|_| state.is_sealed(model))
+        .or_else(pinned)
+        .or_else(running)
 }
 
 /// The request's sources in the stored manifest's order, or the files that differ. `extra_match` is
@@ -51,7 +58,7 @@ pub(super) fn match_sources(
             differences.push((&file.path, "size"));
         } else if !has_digest && known.checksum != file.checksum {
             differences.push((&file.path, checksum_difference(&known.checksum, &file.checksum)));
-        } else if etag::pinned_times_differ(known, file) {
+        } else if listed::is_modified(known, file) {
             differences.push((&file.path, "modification time"));
         } else if !has_same_objects(known, file) {
             differences.push((&file.path, "chunk layout or object ids"));
@@ -70,26 +77,13 @@ pub(super) fn match_sources(
     if !named.is_empty() {
         return Err(format!("Files that differ: {}", named.join(", ")));
     }
-    match unproven.filter(|_| !etag::is_same_version(stored, requested)) {
+    match unproven.filter(|_| !listed::is_same_version(stored, requested)) {
         Some(path) => Err(format!(
             "The manifests differ only in order or spelling, but {:?} has no digest to prove that the content is the same. Send the first manifest unchanged",
             cut(path)
         )),
         None => Ok(Sources(matched)),
     }
-}
-
-/// Warns of an object that was written again since the stored version was listed, and has kept its ETag.
-pub(super) fn rewritten(stored: &Manifest, requested: &Manifest) -> Option<Warning> {
-    let (file, _) = stored.files.iter().zip(&requested.files).find(|(old, new)| {
-        let times = ListedTime::of(old).zip(ListedTime::of(new));
-        times.is_some_and(|(old, new)| old != new)
-    })?;
-    let detail = format!(
-        "{:?} has a new modification time but the same ETag, so it counts as unchanged. If its content has changed, choose a new revision",
-        cut(&file.path)
-    );
-    Some(Warning::new(WarningCode::SourceUnversioned, detail))
 }
 
 /// A checksum's algorithm, which is `None` for a git blob id, and its value in hex.
@@ -182,18 +176,15 @@ mod tests {
             manifest.files[0].artifact_key = key.into();
             (manifest, sources)
         };
-        for (stored, requested, is_same, warns) in [
-            ("", "pinned-time:1", true, false),
-            ("listed-time:1", "", true, false),
-            ("listed-time:1", "listed-time:2", true, true),
-            ("pinned-time:1", "pinned-time:2", false, true),
+        for (stored, requested, is_same) in [
+            ("", "pinned-time:1", true),
+            ("listed-time:1", "", true),
+            ("listed-time:1", "listed-time:2", true),
+            ("pinned-time:1", "pinned-time:2", false),
         ] {
             let ((old, _), (new, sources)) = (listed(stored), listed(requested));
-            let found = (
-                match_sources(&old, None, &new, sources).is_ok(),
-                rewritten(&old, &new).is_some(),
-            );
-            assert_eq!(found, (is_same, warns), "{stored} {requested}");
+            let found = match_sources(&old, None, &new, sources).is_ok();
+            assert_eq!(found, is_same, "{stored} {requested}");
         }
     }
 

@@ -3,7 +3,7 @@
 //! Being allowed to read a source does not mean that a node has the credentials or the route. So nodes are tried
 //! until one succeeds, and that one becomes the seed.
 
-use super::{name, nodes::ranked, unversioned};
+use super::{name, nodes::ranked};
 use crate::{
     context::MasterContext,
     leader::{CallError, MAX_SEED_CANDIDATES},
@@ -142,7 +142,6 @@ pub(super) async fn parse(
     let listing: SourceListing =
         listing.map_err(|_| unavailable(format!("node {} sent an unreadable listing", seeds[0])))?;
     name::check_revision(&listing, &request.request)?;
-    let listing = unversioned::identify(ctx, listing, request.request.model.revision.is_none()).await?;
     Ok((listing, seeds, permit))
 }
 

@@ -20,10 +20,10 @@ mod parts;
 mod place;
 pub(crate) mod pull;
 mod read;
+mod recognize;
 mod resolve;
 mod slow_listings;
 mod staged;
-mod unversioned;
 
 pub(crate) use authorize::{Authorized, Use};
 pub(crate) use entry::{Outcome, store_blobs};

@@ -13,8 +13,8 @@ use crate::{
 };
 use mooncake_proto::{
     api::{Warning, WarningCode},
-    etag,
     ids::NodeId,
+    listed,
     manifest::{Faults, Manifest, Sources, validate_targets},
 };
 use mooncake_state::{Purpose, State};
@@ -219,9 +219,8 @@ fn promote_best<T>(seeds: &mut [T], ranks: &[impl Ord]) {
 
 /// Whether every file's download can be split among several seeds.
 fn can_share(manifest: Manifest, sources: Sources) -> bool {
-    let constants = etag::constants(etag::versions(&manifest.files));
     let mut files = manifest.files.iter().zip(&sources.0);
-    files.all(|(file, url)| file.size_bytes == 0 || etag::can_share(file, url, &constants))
+    files.all(|(file, url)| file.size_bytes == 0 || listed::can_share(file, url))
 }
 
 /// Why fewer than the `wanted` extra seeds take part.

@@ -168,15 +168,8 @@ impl Resolved {
     /// Takes the manifest that is stored under the model's name, if that has the same content. Otherwise returns how they differ.
     pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<String>, ApiError> {
         let state = ctx.consensus.state();
-        // A manifest that failed, and that nothing holds, is there to be corrected.
         let model = &self.model;
-        let is_held = || {
-            state.is_sealed(model)
-                || state.live_jobs_of(model).next().is_some()
-                || state.pins_of(model).next().is_some()
-        };
-        let other = content::stored_manifest(&state, model)
-            .filter(|digest| *digest != self.manifest.digest && is_held());
+        let other = content::stored_manifest(&state, model).filter(|digest| *digest != self.manifest.digest);
         let Some(stored) = other.and_then(|digest| Blob::stored(&state, digest)) else {
             return Ok(None);
         };
@@ -187,16 +180,13 @@ impl Resolved {
             .await?;
         let compare = move |manifest, sources| {
             content::match_sources(&known, extra_match, &manifest, sources)
-                .map(|urls| (Blob::new(urls.encode()), content::rewritten(&known, &manifest)))
+                .map(|urls| Blob::new(urls.encode()))
         };
         match self.inspect(ctx, compare).await? {
             Err(differences) => return Ok(Some(differences)),
             // An earlier request's scope and quota were recorded with its own manifest.
             Ok(_) if self.generation().is_some() => {}
-            Ok((sources, warning)) => {
-                (self.manifest, self.sources) = (stored, sources);
-                self.warnings.extend(warning);
-            }
+            Ok(sources) => (self.manifest, self.sources) = (stored, sources),
         }
         Ok(None)
     }

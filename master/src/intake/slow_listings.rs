@@ -2,22 +2,25 @@
 //!
 //! Nothing here is replicated. After a change of leader, the retry starts a new listing.
 
-use super::listing::{self, Listed, Seeding, Unparsed};
-use crate::{context::MasterContext, problem::ApiError};
+use super::{
+    listing::{self, Listed, Seeding, Unparsed},
+    recognize::{Doubt, recognize, take_facts},
+};
+use crate::{context::MasterContext, problem::ApiError, work::at_most};
 use futures_util::{
     FutureExt,
     future::{BoxFuture, Shared},
 };
 use mooncake_proto::{
     LISTING_TIMEOUT,
-    api::{ListSource, ProblemCode, STILL_LISTING},
+    api::{ListSource, ProblemCode, STILL_LISTING, Warning, WarningCode},
     digest::Digest,
     ids::JobId,
     manifest::Faults,
 };
 use parking_lot::Mutex;
 use std::{
-    collections::HashMap,
+    collections::{HashMap, VecDeque},
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -40,7 +43,11 @@ pub(crate) enum Caller<'a> {
 }
 
 #[derive(Default)]
-pub(crate) struct SlowListings(Mutex<HashMap<Digest, Weak<Running>>>);
+pub(crate) struct SlowListings {
+    running: Mutex<HashMap<Digest, Weak<Running>>>,
+    /// The latest listings whose bytes proved to be those of a stored version, so that a repeated request downloads nothing.
+    proven: Mutex<VecDeque<Digest>>,
+}
 
 /// A listing in progress. It stops when the last reference is dropped.
 struct Running {
@@ -63,15 +70,107 @@ impl Drop for KeepForRetry {
     }
 }
 
-/// [`listing::list`] for an HTTP request. If that takes long, the error tells the caller to send the request again.
+/// Lists a source for an HTTP request, and [recognizes](recognize) a stored version in it. If that takes long, the error tells
+/// the caller to send the request again.
 pub(crate) async fn list_or_join(
     ctx: &Arc<MasterContext>,
     listings: &SlowListings,
     caller: Caller<'_>,
-    request: ListSource,
+    mut request: ListSource,
     seeding: Seeding<'_>,
 ) -> Result<Listed, ApiError> {
-    let running = join(ctx, listings, caller, &request, seeding)?;
+    let targets = seeding.targets;
+    let (mut listing, seeds, permit) = wait_for_listing(ctx, listings, caller, &request, seeding).await?;
+    let (state, is_named) = (
+        ctx.consensus.state().state,
+        request.request.model.revision.is_some(),
+    );
+    let find = move || (recognize(&state, &mut listing, is_named), listing);
+    let (doubt, mut listing) = at_most(ctx.slots.large_parses.clone(), "manifest comparison", find).await?;
+    // A model outside the caller's scope is refused later, without a word about its content.
+    let is_in_scope = |doubt: &Doubt| {
+        request
+            .scope
+            .as_ref()
+            .is_none_or(|scope| scope.has_model(&doubt.stored.model.model_id))
+    };
+    let Some(doubt) = doubt.filter(is_in_scope) else {
+        return Ok((listing, seeds, permit));
+    };
+    let (model, is_dry_run) = (&doubt.stored.model, request.is_detailed);
+    let proof = Digest::sha256(&serde_json::to_vec(&(doubt.sealed, &listing.manifest)).expect("plain data"));
+    let has_sealed_bytes = match doubt.sealed {
+        None => None,
+        Some(_) if listings.proven.lock().contains(&proof) => Some(true),
+        Some(_) if is_dry_run => {
+            let detail = format!(
+                "the modification times leave open whether this is still {model}. The real request downloads the files to compare them"
+            );
+            listing
+                .warnings
+                .push(Warning::new(WarningCode::SourceUnversioned, detail));
+            take_facts(&mut listing.manifest, &doubt.stored);
+            return Ok((listing, seeds, permit));
+        }
+        sealed => {
+            // The second listing needs a permit of its own, and takes over the account of this one's memory.
+            drop(permit);
+            request.compare_with = sealed;
+            let seeding = Seeding {
+                named: seeds.first().cloned(),
+                preferred: None,
+                targets,
+            };
+            let (compared, _, permit) = wait_for_listing(ctx, listings, caller, &request, seeding).await?;
+            return settle(
+                listings,
+                doubt,
+                compared.has_sealed_bytes,
+                proof,
+                (listing, seeds, permit),
+            );
+        }
+    };
+    settle(listings, doubt, has_sealed_bytes, proof, (listing, seeds, permit))
+}
+
+/// Ends a doubt by the result of comparing the bytes. Without one, the caller's word stands unless a time contradicts it.
+fn settle(
+    listings: &SlowListings,
+    doubt: Doubt,
+    has_sealed_bytes: Option<bool>,
+    proof: Digest,
+    mut listed: Listed,
+) -> Result<Listed, ApiError> {
+    match has_sealed_bytes {
+        Some(false) => {
+            let detail = format!(
+                "{} is stored with other content than the source has now. Use another revision",
+                doubt.stored.model
+            );
+            return Err(ApiError::new(ProblemCode::ArtifactConflict, detail));
+        }
+        Some(true) => {
+            let mut proven = listings.proven.lock();
+            proven.retain(|other| *other != proof);
+            proven.truncate(MAX_LISTINGS - 1);
+            proven.push_front(proof);
+        }
+        None if doubt.is_rewritten => return Ok(listed),
+        None => {}
+    }
+    take_facts(&mut listed.0.manifest, &doubt.stored);
+    Ok(listed)
+}
+
+async fn wait_for_listing(
+    ctx: &Arc<MasterContext>,
+    listings: &SlowListings,
+    caller: Caller<'_>,
+    request: &ListSource,
+    seeding: Seeding<'_>,
+) -> Result<Listed, ApiError> {
+    let running = join(ctx, listings, caller, request, seeding)?;
     // Without a job id, a caller that disconnects and retries may have changed the source in between.
     let _keep = matches!(caller, Caller::Job(_)).then(|| KeepForRetry(running.clone()));
     let Ok(response) = timeout(REQUEST_WAIT, running.response.clone()).await else {
@@ -82,7 +181,7 @@ pub(crate) async fn list_or_join(
         return Err(ApiError::new(ProblemCode::Overloaded, detail).with_errors(faults.into_vec()));
     };
     running.delivered.cancel();
-    listing::parse(ctx, response?, &request).await
+    listing::parse(ctx, response?, request).await
 }
 
 fn join(
@@ -98,7 +197,7 @@ fn join(
         Caller::Pin(name) => format!("pin {name}"),
     };
     let key = Digest::sha256(&serde_json::to_vec(&(caller, &seeding.named, request)).expect("plain data"));
-    let mut all = listings.0.lock();
+    let mut all = listings.running.lock();
     all.retain(|_, running| {
         running
             .upgrade()

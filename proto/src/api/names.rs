@@ -63,12 +63,24 @@ pub struct ListSource {
     /// For a dry run: one warning for each file that `weights` drops.
     #[serde(default)]
     pub is_detailed: bool,
-    /// The manifest should record the modification times of files without a digest.
+    /// Also download the files, and compare them with a stored version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compare_with: Option<SealedVersion>,
+    /// Masters always set this, because a node of 0.6.0 otherwise records no modification times.
     #[serde(default)]
     pub wants_times: bool,
     /// Of the caller's token. Links and redirects must stay within it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<crate::scope::Scope>,
+}
+
+/// All that is needed to compute a version's seal from its files.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+pub struct SealedVersion {
+    /// The digest of its manifest.
+    pub manifest: crate::digest::Digest,
+    /// The seal that its files give.
+    pub seal: crate::manifest::Seal,
 }
 
 /// A node's response to [`ListSource`].
@@ -87,6 +99,13 @@ pub struct SourceListing {
     /// A file has no digest, ETag or time, so nothing shows whether it has changed since another listing.
     #[serde(default)]
     pub is_unversioned: bool,
+    /// If a file has no digest: the revision that follows from the location, sizes and ETags, and one that also depends on the
+    /// node's endpoint. The master adds the times.
+    #[serde(default)]
+    pub base_revisions: Option<[String; 2]>,
+    /// The result of [`ListSource::compare_with`]. A node of 0.6.0 gives none.
+    #[serde(default)]
+    pub has_sealed_bytes: Option<bool>,
     /// Set by the master if a file has no digest: a short digest of the location and of all that the source said about the files.
     /// It is the same on every cluster, whatever name the version gets. `None` if the listing is unversioned.
     #[serde(skip)]

@@ -5,7 +5,7 @@
 //! the accessors. Use those instead of matching on the variants.
 
 use super::ExtraDigest;
-use crate::{digest::Digest, source::Scheme};
+use crate::digest::Digest;
 use serde::{Deserialize, Serialize};
 
 /// A file's declared checksum.
@@ -74,16 +74,6 @@ impl Checksum {
     /// The version that the source must still have when the seed reads it.
     pub fn source_version(&self) -> Option<&str> {
         self.after(Self::SOURCE_VERSION_PREFIX)
-    }
-
-    /// Whether `source` is an object in a bucket, and this is the version that every read of it is compared with.
-    pub fn pins_object(&self, source: &str) -> bool {
-        self.source_version().is_some() && Scheme::is_bucket(source)
-    }
-
-    /// Whether several seeds can each read a part of the file without mixing two versions of it.
-    pub fn can_share(&self, source: &str) -> bool {
-        self.is_digest() || self.pins_object(source)
     }
 
     /// Whether this is a digest that an empty file cannot have.

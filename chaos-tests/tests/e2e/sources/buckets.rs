@@ -49,7 +49,7 @@ fn page(objects: impl Iterator<Item = (String, usize)>, version: u32, next: Opti
     let next = next.map(|next| format!("<NextContinuationToken>{next}</NextContinuationToken>"));
     format!(
         "<ListBucketResult>{contents}{}</ListBucketResult>",
-        next.unwrap_or_default()
+        next.unwrap_or("<IsTruncated>false</IsTruncated>".into())
     )
     .into_response()
 }

@@ -20,7 +20,7 @@ async fn gateway(State(version): State<Arc<AtomicU8>>, request: Request) -> Resp
         let object = format!(
             "<Key>m/w.bin</Key><Size>{SIZE}</Size><ETag></ETag><LastModified>2024-01-0{day}T00:00:00.250Z</LastModified>"
         );
-        return format!("<ListBucketResult><Contents>{object}</Contents></ListBucketResult>").into_response();
+        return format!("<ListBucketResult><IsTruncated>false</IsTruncated><Contents>{object}</Contents></ListBucketResult>").into_response();
     }
     let modified = format!(
         "{}, 0{day} Jan 2024 00:00:00 GMT",

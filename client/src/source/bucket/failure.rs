@@ -39,6 +39,10 @@ pub(super) enum Failure {
         "it is stored with Content-Encoding: {0}, so its bytes are not the file's. Upload it uncompressed"
     )]
     Compressed(&'static str),
+    #[error(
+        "the store has cut its listing, and gives no token to continue it. It needs ListObjectsV2. Send a manifest instead"
+    )]
+    CutListing,
 }
 
 fn root<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
@@ -125,7 +129,9 @@ pub(super) fn request_error(file: &SourceFile, object: &Object, error: &object_s
         Some(Failure::Network(why)) => return RequestError::transient(why),
         Some(Failure::Connection(error)) => return error.request_error(file),
         Some(failure @ Failure::Directory) => return fatal(Code::SourceNotFound, &failure.to_string()),
-        Some(failure @ Failure::Compressed(_)) => return fatal(Code::SourceInvalid, &failure.to_string()),
+        Some(failure @ (Failure::Compressed(_) | Failure::CutListing)) => {
+            return fatal(Code::SourceInvalid, &failure.to_string());
+        }
         Some(failure @ Failure::NoCredentials) => {
             let what = format!(
                 "{failure}. Set its {variables} environment variables{}",

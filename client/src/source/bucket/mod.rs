@@ -1,18 +1,18 @@
 //! Object stores: `s3://`, `gs://` and `az://`. Endpoints and credentials come from the node, never from a request.
 
 mod failure;
+mod relisting;
 mod store;
 mod transport;
 
-pub(super) use store::Stores;
+pub(super) use {relisting::Relisting, store::Stores};
 
 use super::{
     AllowList,
     backend::{Backend, Lister, Tree, too_many_pages},
     context::{Context, SourceFile},
-    http::{self, Endpoint, Fetcher, Modified, RequestError, retrying},
+    http::{self, Endpoint, Fetcher, RequestError, Stamp, retrying},
     limits, listing,
-    times::is_settled,
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
@@ -21,22 +21,17 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     digest::Digest,
-    etag::{self, ListedTime, MODIFIED},
     failure::Code,
-    manifest::{Checksum, Manifest, Sources},
+    listed::{Listed, MODIFIED},
+    manifest::{Manifest, Sources},
     source::{BucketKey, Cloud, Source, append},
-    text::cut,
 };
 use object_store::{GetOptions, ObjectMeta, list::PaginatedListOptions, path::Path};
 use reqwest::{
     Response, StatusCode,
-    header::{CONTENT_RANGE, ETAG, LAST_MODIFIED},
+    header::{CONTENT_RANGE, ETAG},
 };
-use std::{
-    collections::{HashMap, HashSet},
-    ops::Range,
-    sync::Arc,
-};
+use std::{collections::HashSet, ops::Range, sync::Arc};
 use url::Url;
 
 /// The size that gateways to a filesystem report for a directory.
@@ -44,38 +39,41 @@ const DIRECTORY_BYTES: u64 = 4096;
 /// Concurrent requests that tell directories from files.
 const MAX_PROBES: usize = 32;
 
-/// The ETag or modification time that the entry is pinned to.
-fn version(entry: &Entry) -> &str {
-    let checksum = entry.checksum.as_deref().unwrap_or_default();
-    checksum
-        .strip_prefix(Checksum::SOURCE_VERSION_PREFIX)
-        .unwrap_or_default()
+/// An object, and whether a cloud's own endpoint has described it.
+type Described = (ObjectMeta, bool);
+
+/// One page of a listing.
+struct Page {
+    objects: Vec<ObjectMeta>,
+    /// Continues the listing, unless this page is the last.
+    token: Option<String>,
+    /// It came from a cloud's own endpoint.
+    is_cloud: bool,
 }
 
-/// Whether the entry is pinned by a time that is not settled.
-fn is_unversioned(entry: &Entry) -> bool {
-    let time = version(entry).strip_prefix(MODIFIED);
-    time.is_some_and(|time| !time.parse().is_ok_and(is_settled))
-}
-
-/// Whether the entry's version has too many random digits to occur in another store by chance, like an MD5 or Azure's clock.
-/// The revision of such entries omits the endpoint, so that nodes that reach one store by different names agree on it.
-fn is_unique_across_stores(entry: &Entry) -> bool {
-    etag::long_hex_runs(version(entry)).next().is_some()
+/// What a manifest records about an object: the text of its `source-version:` checksum, and the rest.
+fn describe(object: &ObjectMeta, is_cloud: bool) -> (String, Listed) {
+    let etag = object.e_tag.as_deref().and_then(listing::strong_etag);
+    let listed = Listed {
+        time_ms: object.last_modified.timestamp_millis().max(0),
+        time_counts: !is_cloud || etag.is_none(),
+        weak_etag: object.e_tag.clone().filter(|etag| etag.starts_with("W/")),
+    };
+    let modified = || format!("{MODIFIED}{}", object.last_modified.timestamp());
+    (etag.map_or_else(modified, Into::into), listed)
 }
 
 /// The directory in which every file that is pinned to a version has its path as its key: its URL, a space, and a digest of
 /// the endpoint. Two files with the same location, path, size, ETag and listed time have the same content.
-/// `None` if there is no such directory, or the store has no true ETags. Blocking.
+/// `None` if there is no such directory. Blocking.
 pub(crate) fn bucket_location(manifest: &Manifest, sources: &Sources, allow: &AllowList) -> Option<String> {
-    let constants = etag::constants(etag::versions(&manifest.files));
     let files = manifest
         .files
         .iter()
         .zip(&sources.0)
         .filter(|(file, _)| file.size_bytes > 0);
     let mut locations = files.filter_map(|(file, source)| {
-        let version = file.checksum.source_version()?;
+        file.checksum.source_version()?;
         let location = || {
             let Ok(Source::Bucket(key)) = Source::parse(source) else {
                 return None;
@@ -83,11 +81,10 @@ pub(crate) fn bucket_location(manifest: &Manifest, sources: &Sources, allow: &Al
             let object = Object::new(key);
             let directory = object.key.as_ref().strip_suffix(&file.path)?;
             let is_whole_component = directory.is_empty() || directory.ends_with('/');
-            let has_etag = !constants.contains(version) && !version.starts_with(MODIFIED);
             let endpoint = allow
                 .credentials()
                 .endpoint(&object.url)
-                .filter(|_| is_whole_component && has_etag)?;
+                .filter(|_| is_whole_component)?;
             Some((append(&object.bucket, directory.split('/')), endpoint))
         };
         Some(location())
@@ -160,21 +157,16 @@ impl Object {
             async move { store.get_opts(&self.key, options).await }
         };
         let result = self.call(fetcher, file, get).await?;
-        let etag = match file.checksum.source_version() {
-            // The time is compared by itself.
-            Some(listed) if listed.starts_with(MODIFIED) => listed.into(),
-            _ => result.meta.e_tag.clone().unwrap_or_default(),
+        let (etag, range, size) = (result.meta.e_tag.clone(), result.range.clone(), result.meta.size);
+        let stamp = Stamp {
+            time_s: result.meta.last_modified.timestamp(),
+            is_cloud: transport::is_from_cloud(&result.extensions),
         };
-        let (range, size) = (result.range.clone(), result.meta.size);
-        let time = Some(result.meta.last_modified).filter(|time| is_settled(time.timestamp()));
-        let time = time.map(|time| httpdate::fmt_http_date(time.into()));
-        let modified = Modified(result.meta.last_modified.timestamp());
         let body = result.into_stream().map_err(|e| failure::cause(&e));
         axum::http::Response::builder()
             .status(status)
-            .extension(modified)
-            .header(ETAG, etag)
-            .header(LAST_MODIFIED, time.unwrap_or_default())
+            .extension(stamp)
+            .header(ETAG, etag.unwrap_or_default())
             .header(
                 CONTENT_RANGE,
                 format!("bytes {}-{}/{size}", range.start, range.end.saturating_sub(1)),
@@ -184,7 +176,7 @@ impl Object {
             .map_err(|_| http::protocol(file, "sends an invalid ETag").into())
     }
 
-    async fn head(&self, lister: &Lister<'_>, key: &Path) -> Result<ObjectMeta, SourceFailure> {
+    async fn head(&self, lister: &Lister<'_>, key: &Path) -> Result<Described, SourceFailure> {
         let head = |store: store::Client| async move {
             let options = GetOptions {
                 head: true,
@@ -192,28 +184,91 @@ impl Object {
                 extensions: transport::to_bucket(),
                 ..GetOptions::default()
             };
-            Ok(store.get_opts(key, options).await?.meta)
+            let result = store.get_opts(key, options).await?;
+            Ok((result.meta, transport::is_from_cloud(&result.extensions)))
         };
         retrying(lister, || self.call(&lister.fetcher, &lister.subject, head)).await
     }
 
-    fn entry(&self, path: &str, object: &ObjectMeta) -> Entry {
+    async fn page(
+        &self,
+        fetcher: &Fetcher,
+        subject: &SourceFile,
+        prefix: &str,
+        page_token: Option<String>,
+    ) -> Result<Page, RequestError> {
+        let options = PaginatedListOptions {
+            page_token,
+            extensions: transport::to_bucket(),
+            ..Default::default()
+        };
+        let list = |store: store::Client| {
+            let (prefix, options) = (Some(prefix).filter(|prefix| !prefix.is_empty()), options.clone());
+            async move { store.list_paginated(prefix, options).await }
+        };
+        let page = self.call(fetcher, subject, list).await?;
+        Ok(Page {
+            is_cloud: transport::is_from_cloud(&page.result.extensions),
+            objects: page.result.objects,
+            token: page.page_token.filter(|token| !token.is_empty()),
+        })
+    }
+
+    /// Makes the entry of an object, and adds its other facts to `tree`.
+    fn entry(&self, path: &str, (object, is_cloud): (&ObjectMeta, bool), tree: &mut Tree) -> Entry {
         let mut url = append(&self.bucket, object.location.as_ref().split('/'));
         if let Some(version) = &self.version {
             url.query_pairs_mut().append_pair("versionId", version);
         }
-        let etag = object.e_tag.as_deref().and_then(listing::strong_etag);
-        let modified = format!("{MODIFIED}{}", object.last_modified.timestamp());
+        let (version, listed) = describe(object, is_cloud);
+        let has_etag = !version.starts_with(MODIFIED) || listed.weak_etag.is_some();
+        if object.size > 0 && (has_etag || listed.time_ms >= 1000) {
+            tree.listed.insert(path.into(), listed);
+        }
         Entry {
             path: path.into(),
             size_bytes: object.size,
-            checksum: Some(listing::pin(etag.unwrap_or(&modified))),
+            checksum: Some(listing::pin(&version)),
             url: url.into(),
         }
     }
 
+    /// The objects below the key.
+    async fn entries(
+        &self,
+        lister: &Lister<'_>,
+        filter: &mut Filter,
+        tree: &mut Tree,
+    ) -> Result<Vec<Entry>, SourceFailure> {
+        let prefix = self
+            .key
+            .filename()
+            .map(|_| format!("{}/", self.key))
+            .unwrap_or_default();
+        let (mut objects, mut token) = (Vec::new(), None);
+        for _ in 0..limits::MAX_PAGES {
+            let page = retrying(lister, || {
+                self.page(&lister.fetcher, &lister.subject, &prefix, token.clone())
+            })
+            .await?;
+            for object in page.objects {
+                let path = object.location.as_ref().strip_prefix(&prefix);
+                if let Some(path) = path.filter(|path| !path.is_empty())
+                    && filter.accept(path)?
+                {
+                    objects.push((self.entry(path, (&object, page.is_cloud), tree), object.location));
+                }
+            }
+            token = page.token;
+            if token.is_none() {
+                return self.without_directories(lister, objects).await;
+            }
+        }
+        Err(too_many_pages())
+    }
+
     /// The object with exactly this key, unless the key is to be listed as a prefix.
-    async fn single(&self, lister: &Lister<'_>) -> Result<Option<ObjectMeta>, SourceFailure> {
+    async fn single(&self, lister: &Lister<'_>) -> Result<Option<Described>, SourceFailure> {
         if self.version.is_some() {
             return self.head(lister, &self.key).await.map(Some);
         }
@@ -221,50 +276,10 @@ impl Object {
             return Ok(None);
         }
         match self.head(lister, &self.key).await {
-            Ok(object) => Ok(Some(object).filter(|object| object.size > 0)),
+            Ok(found) => Ok(Some(found).filter(|(object, _)| object.size > 0)),
             Err(failure) if is_absent(&failure) => Ok(None),
             Err(failure) => Err(failure),
         }
-    }
-
-    /// Adds each entry's modification time to `times`.
-    async fn entries(
-        &self,
-        lister: &Lister<'_>,
-        filter: &mut Filter,
-        times: &mut HashMap<String, i64>,
-    ) -> Result<Vec<Entry>, SourceFailure> {
-        let prefix = self.key.filename().map(|_| format!("{}/", self.key));
-        let (mut objects, mut page_token) = (Vec::new(), None);
-        for _ in 0..limits::MAX_PAGES {
-            let options = PaginatedListOptions {
-                page_token: page_token.take(),
-                extensions: transport::to_bucket(),
-                ..Default::default()
-            };
-            let list = |store: store::Client| {
-                let (prefix, options) = (prefix.as_deref(), options.clone());
-                async move { store.list_paginated(prefix, options).await }
-            };
-            let page = retrying(lister, || self.call(&lister.fetcher, &lister.subject, list)).await?;
-            for object in page.result.objects {
-                let path = object
-                    .location
-                    .as_ref()
-                    .strip_prefix(prefix.as_deref().unwrap_or_default());
-                if let Some(path) = path.filter(|path| !path.is_empty())
-                    && filter.accept(path)?
-                {
-                    times.insert(path.into(), object.last_modified.timestamp_millis());
-                    objects.push((self.entry(path, &object), object.location));
-                }
-            }
-            page_token = page.page_token.filter(|token| !token.is_empty());
-            if page_token.is_none() {
-                return self.without_directories(lister, objects).await;
-            }
-        }
-        Err(too_many_pages())
     }
 
     /// `object_store` drops the trailing slash of a directory's key, which then looks like a file.
@@ -293,6 +308,8 @@ impl Object {
                 Err(failure) if failure.is(Code::SourceRefused) && !parents.contains(&entry.path) => {
                     Err(failure)
                 }
+                // Some stores describe a directory without the headers of an object.
+                Err(failure) if failure.is(Code::SourceProtocol) && parents.contains(&entry.path) => Ok(None),
                 Err(failure) if is_absent(&failure) => Ok(None),
                 Err(failure) => Err(failure),
             }
@@ -304,70 +321,54 @@ impl Object {
 }
 
 /// Whether a HEAD request found no file. S3 responds with 403 if the credentials may list only a prefix, and stores with
-/// real directories respond with 400, 405 or 409, or without the headers of an object.
+/// real directories respond with 400, 405 or 409.
 fn is_absent(failure: &TaskFailure) -> bool {
-    failure.is_any(&[
-        Code::SourceNotFound,
-        Code::SourceForbidden,
-        Code::SourceRefused,
-        Code::SourceProtocol,
-    ])
+    failure.is_any(&[Code::SourceNotFound, Code::SourceForbidden, Code::SourceRefused])
 }
 
 #[async_trait]
 impl Backend for Object {
     async fn list(&self, lister: &Lister<'_>, mut filter: Filter) -> Result<Tree, SourceFailure> {
         let name = self.key.filename().unwrap_or(self.name());
-        let (single, mut times) = (self.single(lister).await?, HashMap::new());
-        let mut entries = match &single {
-            None => self.entries(lister, &mut filter, &mut times).await?,
-            Some(object) if object.size == DIRECTORY_BYTES && self.version.is_none() => {
-                match self.entries(lister, &mut filter, &mut times).await {
+        let mut tree = Tree {
+            provider: self.cloud.scheme(),
+            model_id: name.into(),
+            ..Tree::default()
+        };
+        let mut entries = Vec::new();
+        let single = match self.single(lister).await {
+            // Some stores describe a directory without the headers of an object. Only its content shows that it is one.
+            Err(failure) if failure.is(Code::SourceProtocol) && self.version.is_none() => {
+                entries = self.entries(lister, &mut filter, &mut tree).await?;
+                entries.first().map(|_| None).ok_or(failure)?
+            }
+            Ok(None) => {
+                entries = self.entries(lister, &mut filter, &mut tree).await?;
+                None
+            }
+            other => other?,
+        };
+        if let Some((object, is_cloud)) = single {
+            if object.size == DIRECTORY_BYTES && self.version.is_none() {
+                entries = match self.entries(lister, &mut filter, &mut tree).await {
                     Err(failure) if is_absent(&failure) => Vec::new(),
                     other => other?,
-                }
+                };
             }
-            Some(_) => Vec::new(),
-        };
-        let mut model_id = name.to_owned();
-        if let Some(object) = single.filter(|_| entries.is_empty()) {
-            filter.accept(name)?;
-            times.insert(name.into(), object.last_modified.timestamp_millis());
-            (model_id, entries) = (listing::stem(name), vec![self.entry(name, &object)]);
+            if entries.is_empty() {
+                filter.accept(name)?;
+                tree.model_id = listing::stem(name);
+                entries.push(self.entry(name, (&object, is_cloud), &mut tree));
+            }
         }
-        let mut warnings = listing::select(lister, filter, &mut entries).await?;
-        let versions = entries.iter().map(|entry| (version(entry), entry.size_bytes));
-        let constants = etag::constants(versions);
-        let times = HashMap::from_iter(entries.iter().filter_map(|entry| {
-            let pins = constants.contains(version(entry)) || version(entry).starts_with(MODIFIED);
-            let time = ListedTime {
-                millis: times[&entry.path],
-                pins,
-            };
-            (entry.size_bytes > 0 && time.millis >= 1000).then(|| (entry.path.clone(), time))
-        }));
-        if let Some(etag) = constants.first() {
-            let why = format!("the store's ETag {:?} may be a placeholder", cut(etag));
-            warnings.push(listing::unversioned(&why));
-        } else if entries.iter().any(is_unversioned) {
-            warnings.push(listing::unversioned(
-                "the store sends no usable ETag, and a modification time is missing or has only just passed",
-            ));
-        }
-        let mut discriminator = String::new();
-        if !entries.iter().all(is_unique_across_stores) {
-            let (allow, url) = (lister.allow.clone(), self.url.clone());
-            discriminator = blocking(move || allow.credentials().endpoint(&url).unwrap_or_default()).await?;
-        }
-        Ok(Tree {
-            discriminator,
-            provider: self.cloud.scheme(),
-            model_id,
-            entries,
-            times,
-            warnings,
-            ..Tree::default()
-        })
+        tree.warnings = listing::select(lister, filter, &mut entries).await?;
+        let is_unversioned = |entry: &Entry| entry.size_bytes > 0 && !tree.listed.contains_key(&entry.path);
+        let has_unversioned = entries.iter().any(is_unversioned);
+        tree.unversioned =
+            has_unversioned.then_some("the store lists an object with neither an ETag nor a time");
+        let (allow, url) = (lister.allow.clone(), self.url.clone());
+        tree.endpoint = blocking(move || allow.credentials().endpoint(&url).unwrap_or_default()).await?;
+        Ok(Tree { entries, ..tree })
     }
 
     async fn read(

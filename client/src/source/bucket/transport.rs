@@ -9,6 +9,7 @@ use crate::source::{
 };
 use async_trait::async_trait;
 use http_body_util::BodyExt;
+use mooncake_proto::listed::is_cloud_endpoint;
 use object_store::{
     ClientOptions, Extensions,
     client::{
@@ -18,8 +19,9 @@ use object_store::{
 };
 use reqwest::{
     Method,
-    header::{HeaderMap, RANGE},
+    header::{CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderMap, HeaderName, LAST_MODIFIED, RANGE},
 };
+use serde::{Deserialize, de::IgnoredAny};
 use std::time::Duration;
 
 /// Request headers of the instance metadata services of AWS, Google Cloud and Azure.
@@ -38,14 +40,8 @@ const DIRECTORY_TYPES: [&str; 3] = [
     "application/directory",
     "httpd/unix-directory",
 ];
-/// Content codings, and the extensions of files that are compressed in that way.
-const COMPRESSIONS: [(&str, &[&str]); 5] = [
-    ("gzip", &[".gz", ".tgz"]),
-    ("br", &[".br"]),
-    ("zstd", &[".zst"]),
-    ("deflate", &[]),
-    ("compress", &[".Z"]),
-];
+/// The headers of an object's response that concern a download. `object_store` refuses others that are not ASCII.
+const OBJECT_HEADERS: [HeaderName; 4] = [CONTENT_LENGTH, CONTENT_RANGE, ETAG, LAST_MODIFIED];
 
 #[derive(Clone, Debug)]
 pub(super) struct Transport {
@@ -61,6 +57,14 @@ pub(super) fn to_bucket() -> Extensions {
     let mut extensions = Extensions::new();
     extensions.insert(ToBucket);
     extensions
+}
+
+/// Marks a response of a cloud's own endpoint.
+#[derive(Clone)]
+struct FromCloud;
+
+pub(super) fn is_from_cloud(extensions: &Extensions) -> bool {
+    extensions.get::<FromCloud>().is_some()
 }
 
 impl From<Failure> for HttpError {
@@ -122,7 +126,7 @@ impl Transport {
         let request = request.try_into().map_err(network)?;
         let response = self.client.send(request, timeout).await;
         let response = response.map_err(Failure::Connection)?;
-        let (status, headers) = (response.status(), response.headers().clone());
+        let (status, mut headers) = (response.status(), response.headers().clone());
         if !status.is_success() {
             return Err(match is_for_bucket {
                 true => Failure::Refused(Refused::read(response, "the bucket").await.into()),
@@ -132,18 +136,30 @@ impl Transport {
         if is_head && is_directory(&headers) {
             return Err(Failure::Directory);
         }
-        if let Some(coding) = compression(response.url().path(), &headers).filter(|_| download || is_head) {
+        if let Some(coding) =
+            http::compression(response.url().path(), &headers).filter(|_| download || is_head)
+        {
             return Err(Failure::Compressed(coding));
         }
+        let is_cloud = response.url().host_str().is_some_and(is_cloud_endpoint);
         let mut response = HttpResponse::new(if download {
             HttpResponseBody::new(reqwest::Body::from(response).map_err(|e| network(e).into()))
         } else {
-            http::read_all(response, limits::MAX_PAGE_BYTES, timeout)
-                .await
-                .map_err(Failure::Network)?
-                .into()
+            let body = http::read_all(response, limits::MAX_PAGE_BYTES, timeout).await;
+            let body = body.map_err(Failure::Network)?;
+            if is_for_bucket && !is_head {
+                check_page(&body)?;
+            }
+            body.into()
         });
+        if download || is_head {
+            let kept = |name: HeaderName| headers.remove(&name).map(|value| (name, value));
+            headers = OBJECT_HEADERS.into_iter().filter_map(kept).collect();
+        }
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        if is_cloud {
+            response.extensions_mut().insert(FromCloud);
+        }
         Ok(response)
     }
 }
@@ -165,24 +181,33 @@ fn is_directory(headers: &HeaderMap) -> bool {
         || header(headers, "x-ms-meta-hdi_isfolder").eq_ignore_ascii_case("true")
 }
 
-/// The compression that keeps a download of this key from being the file that was uploaded.
-fn compression(key: &str, headers: &HeaderMap) -> Option<&'static str> {
-    let has = |name, coding: &str| {
-        let mut codings = header(headers, name)
-            .split(',')
-            .map(|word| word.trim().to_ascii_lowercase());
-        codings.any(|word| word.trim_start_matches("x-") == coding)
-    };
-    let is_in_the_way = |(coding, extensions): &(&str, &[&str])| match has("content-encoding", coding) {
-        // Some tools label a compressed file in this way. It arrives as it was uploaded.
-        true => !extensions.iter().any(|extension| key.ends_with(extension)),
-        // GCS then decompresses it, and serves neither ranges nor the listed size.
-        false => has("x-goog-stored-content-encoding", coding),
-    };
-    COMPRESSIONS
-        .into_iter()
-        .find(is_in_the_way)
-        .map(|(coding, _)| coding)
+/// Accepts a page of a listing only if it has a token or says that it is the last. `object_store` takes any other document,
+/// even an error page, for an empty last page.
+fn check_page(body: &[u8]) -> Result<(), Failure> {
+    #[derive(Default, Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Page {
+        is_truncated: Option<String>,
+        next_continuation_token: Option<String>,
+        /// Only Azure has this, and its last page is the one without a marker.
+        blobs: Option<IgnoredAny>,
+    }
+    let page: Page = quick_xml::de::from_reader(body).unwrap_or_default();
+    let has_token = page
+        .next_continuation_token
+        .is_some_and(|token| !token.is_empty());
+    match page
+        .is_truncated
+        .map(|text| text.trim().to_ascii_lowercase())
+        .as_deref()
+    {
+        _ if has_token || page.blobs.is_some() => Ok(()),
+        Some("false") => Ok(()),
+        Some("true") => Err(Failure::CutListing),
+        _ => Err(Failure::Network(
+            "it sent a page that is no listing, or that does not say whether it is the last".into(),
+        )),
+    }
 }
 
 #[cfg(test)]
@@ -190,19 +215,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_compression_that_changes_the_file_counts() {
-        for (key, name, value, expected) in [
-            ("a.json", "content-encoding", "gzip", Some("gzip")),
-            ("a.json", "content-encoding", "aws-chunked, X-GZIP", Some("gzip")),
-            ("a.gz", "content-encoding", "br", Some("br")),
-            ("a.gz", "x-goog-stored-content-encoding", "gzip", Some("gzip")),
-            ("a.gz", "content-encoding", "gzip", None),
-            ("a.json", "content-encoding", "aws-chunked", None),
-            ("a.json", "content-encoding", "UTF-8", None),
-            ("a.json", "x-goog-stored-content-encoding", "identity", None),
+    fn a_page_needs_a_token_or_must_say_that_it_is_the_last() {
+        let listing = |inner: &str| {
+            format!("<ListBucketResult xmlns=\"x\">{inner}<Contents/><Contents/></ListBucketResult>")
+        };
+        for (page, is_accepted) in [
+            (listing("<IsTruncated>false</IsTruncated>"), true),
+            (
+                listing("<IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken>"),
+                true,
+            ),
+            (
+                "<EnumerationResults><Blobs/><NextMarker/></EnumerationResults>".into(),
+                true,
+            ),
+            (
+                listing("<IsTruncated>true</IsTruncated><NextMarker>m</NextMarker>"),
+                false,
+            ),
+            (
+                listing("<IsTruncated>true</IsTruncated><NextContinuationToken/>"),
+                false,
+            ),
+            (listing(""), false),
+            (
+                "<ListBucketResult><IsTruncated>false</IsTruncated><Contents>".into(),
+                false,
+            ),
+            ("<Error><Code>InternalError</Code></Error>".into(), false),
+            (String::new(), false),
         ] {
-            let headers = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
-            assert_eq!(compression(key, &headers), expected, "{key} {value}");
+            assert_eq!(check_page(page.as_bytes()).is_ok(), is_accepted, "{page}");
         }
     }
 }

@@ -1,14 +1,8 @@
 //! Parsers for a response's headers.
 
-use crate::{
-    source::{context::SourceFile, listing::strong_etag},
-    task::TaskFailure,
-};
-use reqwest::header::{
-    CONTENT_LENGTH, CONTENT_RANGE, DATE, ETAG, HeaderMap, HeaderName, HeaderValue, LAST_MODIFIED,
-};
+use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap};
 use reqwest::{Response, ResponseBuilderExt, StatusCode};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 /// A `Content-Range: bytes …` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,121 +91,43 @@ pub(super) fn rate_limit_reset(headers: &HeaderMap) -> Option<Duration> {
     resets.max().map(Duration::from_secs)
 }
 
-/// An extension of an object's response: its modification time in seconds, even if that is too recent to be a validator.
-#[derive(Clone, Copy)]
-pub(in crate::source) struct Modified(pub(in crate::source) i64);
-
-/// The modification time in seconds, if the response has one.
-pub(super) fn modified(response: &Response) -> Option<i64> {
-    let header = || {
-        let time = httpdate::parse_http_date(response.headers().get(LAST_MODIFIED)?.to_str().ok()?).ok()?;
-        time.duration_since(UNIX_EPOCH).ok()?.as_secs().try_into().ok()
+/// The compression that keeps a download of this path from being the file that was uploaded. Stores also return labels that
+/// change nothing, such as `aws-chunked`.
+pub(in crate::source) fn compression(path: &str, headers: &HeaderMap) -> Option<&'static str> {
+    /// Content codings, and the extensions of files that are compressed in that way.
+    const COMPRESSIONS: [(&str, &[&str]); 5] = [
+        ("gzip", &[".gz", ".tgz"]),
+        ("br", &[".br"]),
+        ("zstd", &[".zst"]),
+        ("deflate", &[]),
+        ("compress", &[".Z"]),
+    ];
+    let has = |name, coding: &str| {
+        let values = headers
+            .get_all(name)
+            .into_iter()
+            .filter_map(|value| value.to_str().ok());
+        let mut codings = values
+            .flat_map(|value| value.split(','))
+            .map(|word| word.trim().to_ascii_lowercase());
+        codings.any(|word| word.trim_start_matches("x-") == coding)
     };
-    let extension = response.extensions().get().map(|Modified(seconds)| *seconds);
-    extension.or_else(header)
-}
-
-/// Fails if the response has content of another version than the one that was listed.
-pub(super) fn check_listed(file: &SourceFile, response: &Response) -> Result<(), TaskFailure> {
-    if !response.status().is_success() {
-        return Ok(());
-    }
-    file.check_listed_version(
-        &Version::of(response.headers())
-            .strong_validator()
-            .unwrap_or_default(),
-    )?;
-    // A listing has fractions of a second, which some servers round up in their headers and others down.
-    let is_shown = |listed_ms: i64| {
-        modified(response).is_some_and(|seconds| (seconds * 1000).abs_diff(listed_ms) < 1000)
+    let is_in_the_way = |(coding, extensions): &(&str, &[&str])| match has("content-encoding", coding) {
+        // Some tools label a compressed file in this way. It arrives as it was uploaded.
+        true => !extensions.iter().any(|extension| path.ends_with(extension)),
+        // GCS then decompresses it, and serves neither ranges nor the listed size.
+        false => has("x-goog-stored-content-encoding", coding),
     };
-    match file.pinned_time.is_none_or(is_shown) {
-        true => Ok(()),
-        false => Err(file.differs_from_listing("it has another modification time")),
-    }
-}
-
-/// An ETag without the mark of a weak one.
-fn opaque(tag: &HeaderValue) -> &[u8] {
-    tag.as_bytes().strip_prefix(b"W/").unwrap_or(tag.as_bytes())
-}
-
-/// The version of the source that a response belongs to.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Version {
-    etag: Option<HeaderValue>,
-    last_modified: Option<HeaderValue>,
-    date: Option<HeaderValue>,
-}
-
-impl Version {
-    pub(super) fn of(headers: &HeaderMap) -> Self {
-        Self {
-            etag: headers
-                .get(ETAG)
-                .filter(|tag| !matches!(tag.as_bytes(), b"" | b"\"\""))
-                .cloned(),
-            last_modified: headers.get(LAST_MODIFIED).cloned(),
-            date: headers.get(DATE).cloned(),
-        }
-    }
-
-    /// A value that changes whenever the content does (RFC 9110, 8.8.1). A modification time qualifies only once
-    /// its second has passed.
-    pub(super) fn strong_validator(&self) -> Option<String> {
-        if let Some(tag) = self.etag.as_ref().and_then(|tag| strong_etag(tag.to_str().ok()?)) {
-            return Some(tag.into());
-        }
-        let time =
-            |value: &Option<HeaderValue>| httpdate::parse_http_date(value.as_ref()?.to_str().ok()?).ok();
-        let modified = time(&self.last_modified)?;
-        (modified < time(&self.date).unwrap_or_else(SystemTime::now))
-            .then(|| httpdate::fmt_http_date(modified))
-    }
-
-    /// The ETag if it is weak, otherwise nothing. It cannot prove that the content is the same, but a change proves that it
-    /// is not.
-    pub(super) fn weak_etag(&self) -> String {
-        let tag = self.etag.as_ref().and_then(|tag| tag.to_str().ok());
-        tag.filter(|tag| tag.starts_with("W/")).unwrap_or_default().into()
-    }
-
-    /// The same version with a weak ETag, which can show a change but cannot rule one out.
-    pub(super) fn weakened(self) -> Self {
-        let weaken = |tag: HeaderValue| HeaderValue::from_bytes(&[b"W/", opaque(&tag)].concat()).ok();
-        Self {
-            etag: self.etag.and_then(weaken),
-            ..self
-        }
-    }
-
-    /// The precondition for further requests. Weak tags never match `If-Match`.
-    pub(super) fn condition(&self) -> Option<(HeaderName, HeaderValue)> {
-        use reqwest::header::{IF_MATCH, IF_UNMODIFIED_SINCE};
-        let strong = self.etag.as_ref().filter(|tag| tag.as_bytes().starts_with(b"\""));
-        let tag = strong.map(|tag| (IF_MATCH, tag.clone()));
-        tag.or_else(|| Some((IF_UNMODIFIED_SINCE, self.last_modified.clone()?)))
-    }
-
-    /// How `later` shows that the source changed: servers may ignore the condition. By the tags where both
-    /// have one, else by the dates where both have one.
-    pub(super) fn changed(&self, later: &Self) -> Option<String> {
-        let show = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
-        match (&self.etag, &later.etag, &self.last_modified, &later.last_modified) {
-            (Some(a), Some(b), ..) => {
-                (opaque(a) != opaque(b)).then(|| format!("its ETag was {} and is {} now", show(a), show(b)))
-            }
-            (.., Some(a), Some(b)) => {
-                (a != b).then(|| format!("its Last-Modified was {} and is {} now", show(a), show(b)))
-            }
-            _ => None,
-        }
-    }
+    COMPRESSIONS
+        .into_iter()
+        .find(is_in_the_way)
+        .map(|(coding, _)| coding)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use reqwest::header::HeaderName;
 
     fn headers(list: &[(&'static str, &str)]) -> HeaderMap {
         list.iter()
@@ -277,36 +193,22 @@ mod tests {
     }
 
     #[test]
-    fn versions() {
-        let v = |list: &[(&'static str, &str)]| Version::of(&headers(list));
-        let strong = v(&[("etag", "\"a\""), ("last-modified", "x")]);
-        assert_eq!(strong.condition().unwrap().0, "if-match");
-        assert_eq!(
-            v(&[("etag", "W/\"a\""), ("last-modified", "x")])
-                .condition()
-                .unwrap()
-                .0,
-            "if-unmodified-since"
-        );
-        assert_eq!(v(&[("etag", "W/\"a\"")]).condition(), None);
-        assert_eq!(v(&[]).condition(), None);
-        assert!(
-            strong
-                .changed(&v(&[("etag", "\"b\""), ("last-modified", "x")]))
-                .unwrap()
-                .contains("ETag")
-        );
-        assert_eq!(
-            strong.changed(&v(&[("etag", "W/\"a\""), ("last-modified", "y")])),
-            None,
-            "the tag decides"
-        );
-        assert!(
-            strong
-                .changed(&v(&[("last-modified", "y")]))
-                .unwrap()
-                .contains("Last-Modified")
-        );
-        assert_eq!(strong.changed(&v(&[])), None, "nothing to compare");
+    fn only_a_compression_that_changes_the_file_counts() {
+        for (path, name, value, expected) in [
+            ("a.json", "content-encoding", "gzip", Some("gzip")),
+            ("a.json", "content-encoding", "aws-chunked, X-GZIP", Some("gzip")),
+            ("a.gz", "content-encoding", "br", Some("br")),
+            ("a.gz", "x-goog-stored-content-encoding", "gzip", Some("gzip")),
+            ("a.gz", "content-encoding", "gzip", None),
+            ("a.json", "content-encoding", "aws-chunked", None),
+            ("a.json", "content-encoding", "", None),
+            ("a.json", "x-goog-stored-content-encoding", "identity", None),
+        ] {
+            assert_eq!(
+                compression(path, &headers(&[(name, value)])),
+                expected,
+                "{path} {value}"
+            );
+        }
     }
 }

@@ -7,7 +7,8 @@
 //! single stream; after a cut such a file begins anew, a bounded number of times.
 //!
 //! If a checksum or seal will verify the file, requests are unconditional: mirrors may disagree on the ETag. If
-//! nothing will and the server offers no strong validator, the whole file must come from one response.
+//! nothing will, every range must show the ETag and time of the first response. Where responses cannot show that, the whole
+//! file comes from one response.
 //!
 //! Redirects: at most ten; from https only to https; to other hosts (signed URLs of storage services are the
 //! norm), but never from a public server to an address of this machine or of a private network, and never to a
@@ -24,10 +25,11 @@ mod retry;
 mod scope;
 mod target;
 mod verifier;
+mod version;
 mod web;
 
 use super::{
-    bucket::Object,
+    bucket::{Object, Relisting},
     connections::ConnectionSlot,
     context::{Context, SourceFile, Writing},
     limits, oci, provenance,
@@ -38,12 +40,12 @@ use crate::{
 };
 use body::Body;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
-use head::{ContentRange, Version, content_length};
-use mooncake_proto::{etag, failure::Code};
+use head::{ContentRange, content_length};
+use mooncake_proto::failure::Code;
 use parking_lot::Mutex;
 use reqwest::{
     Response, StatusCode,
-    header::{CONTENT_ENCODING, HeaderMap, HeaderValue, RANGE, TRANSFER_ENCODING},
+    header::{HeaderMap, HeaderValue, RANGE, TRANSFER_ENCODING},
 };
 use std::{
     collections::VecDeque,
@@ -55,14 +57,16 @@ use std::{
     time::Instant,
 };
 use tokio::sync::watch;
+use version::Version;
 pub(super) use {
     body::read_all,
     client::{Client, ConnectionError},
     fetcher::{Fetcher, RequestError, is_content, protocol},
-    head::Modified,
+    head::compression,
     refusal::{PROXY_LOGIN, Refused},
     retry::{Retry, first_byte, read_body, read_range, retrying},
     target::{Login, Target, basic, bearer},
+    version::Stamp,
     web::Web,
 };
 
@@ -117,17 +121,24 @@ pub(super) async fn fetch(
         endpoint,
         version: Mutex::default(),
         refuses_conditions: AtomicBool::default(),
-        is_time_unstable: AtomicBool::default(),
+        is_unstable: AtomicBool::default(),
         queue: Mutex::default(),
     };
-    if file.carried_over && context.needs_provenance(file) {
+    if file.carried_over && !context.can_verify(file) && context.share.is_none() {
         transfer.revalidate().await?;
     }
-    fetch_missing(&transfer).await?;
-    if context.needs_last_check(file) {
-        transfer.revalidate().await?;
+    let in_ranges = async {
+        fetch_missing(&transfer).await?;
+        transfer.finish().await
+    };
+    let result = in_ranges.await;
+    if !transfer.is_unstable.load(Relaxed) {
+        return result;
     }
-    Ok(())
+    quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
+    *transfer.version.lock() = None;
+    transfer.whole(None).await?;
+    transfer.finish().await
 }
 
 async fn fetch_missing(transfer: &Transfer<'_>) -> Result<(), TaskFailure> {
@@ -141,14 +152,7 @@ async fn fetch_missing(transfer: &Transfer<'_>) -> Result<(), TaskFailure> {
     let (known, ranges) = watch::channel(false);
     let lead = transfer.lead(first, known);
     let help: FuturesUnordered<_> = (0..helpers).map(|_| transfer.help(ranges.clone())).collect();
-    let result = tokio::try_join!(lead, help.try_collect::<()>()).map(drop);
-    if !transfer.is_time_unstable.load(Relaxed) {
-        return result;
-    }
-    // No listing has pinned the time. Mirrors may disagree on it, so only a single response shows one version.
-    quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
-    *transfer.version.lock() = None;
-    transfer.whole(None).await
+    tokio::try_join!(lead, help.try_collect::<()>()).map(drop)
 }
 
 /// The runs of missing blocks, cut into parts for one connection each.
@@ -181,8 +185,8 @@ struct Transfer<'a> {
     version: Mutex<Option<(Version, Option<String>)>>,
     /// Some servers refuse their own ETag. Each response's validator still shows a change.
     refuses_conditions: AtomicBool,
-    /// The ETag may be a constant, and the modification time has differed between two responses.
-    is_time_unstable: AtomicBool,
+    /// Two responses have differed although the file may be the same, as those of mirrors do.
+    is_unstable: AtomicBool,
     /// What nobody has begun yet. A leaf lock.
     queue: Mutex<VecDeque<Range<u32>>>,
 }
@@ -241,10 +245,32 @@ impl Transfer<'_> {
             response = get(HeaderMap::new()).await?;
         }
         // A seal judges the bytes, which stay the same when an object is copied onto itself.
-        if !self.context.sealed {
-            head::check_listed(file, &response)?;
+        if !self.context.sealed && response.status().is_success() {
+            self.check_listing(&Version::of(&response)).await?;
         }
         Ok(response)
+    }
+
+    /// Fails if the file has changed since the manifest was made. For a listed object, only a new listing can show that.
+    async fn check_listing(&self, version: &Version) -> Result<(), TaskFailure> {
+        let Some(how) = version.differs_from_manifest(self.file) else {
+            return Ok(());
+        };
+        let first = self.version.lock().as_ref().map(|(first, _)| first.clone());
+        // Several seeds cannot compare their responses with each other, so the main seed takes such an object alone.
+        match Relisting::of([&**self.file]).filter(|_| self.context.share.is_none()) {
+            Some(_) if first.is_some_and(|first| first.difference(version).is_none()) => Ok(()),
+            Some(listing) => listing.confirm(self.context).await,
+            None => Err(self.file.differs_from_listing(how)),
+        }
+    }
+
+    /// Makes the request that follows the last byte, if the file needs one.
+    async fn finish(&self) -> Result<(), TaskFailure> {
+        match self.file.needs_last_request {
+            true => self.revalidate().await,
+            false => Ok(()),
+        }
     }
 
     async fn back_off(&self, retry: &mut Retry<'_>, error: RequestError) -> Result<(), TaskFailure> {
@@ -648,42 +674,22 @@ impl Transfer<'_> {
                 .is_none_or(|(_, validator)| validator.is_none())
     }
 
-    /// Whether the response's ETag may stay the same when the content changes, and no listed time makes up for that.
-    fn may_be_constant(&self, response: &Response) -> bool {
-        if self.file.pinned_time.is_some() {
-            return false;
-        }
-        if matches!(self.endpoint, Endpoint::Object(_)) && self.file.checksum.source_version().is_some() {
-            return !self.file.is_pinned_object;
-        }
-        let validator = Version::of(response.headers()).strong_validator();
-        validator.is_some_and(|tag| etag::is_placeholder(&tag))
-    }
-
     /// Binds the file to the first response's version, and refuses any other unless the content will be verified.
     /// The first response is never concurrent with another.
     async fn same_version(&self, answer: &Response) -> Result<(), TaskFailure> {
-        let mut version = Version::of(answer.headers());
-        if self.may_be_constant(answer) {
-            version = version.weakened();
-        }
-        let validator = version
-            .strong_validator()
-            .filter(|_| !self.is_time_unstable.load(Relaxed));
-        let pinned = self.version.lock().clone();
-        let Some((first, first_validator)) = pinned else {
+        let version = Version::of(answer);
+        let bound = self.version.lock().clone();
+        let Some((first, validator)) = bound else {
+            let validator = version.validator().filter(|_| !self.is_unstable.load(Relaxed));
             // A validator is specific to one resource, and a redirect may lead to another next time.
             let scoped = validator
                 .as_ref()
-                .map(|value| format!("{} {value}{}", answer.url().path(), version.weak_etag()));
+                .map(|value| format!("{} {value}", answer.url().path()));
+            let is_as_listed = validator.is_some() && version.differs_from_manifest(self.file).is_none();
             *self.version.lock() = Some((version, validator));
-            return provenance::bind(self.context, self.file, scoped).await;
+            return provenance::bind(self.context, self.file, scoped, is_as_listed).await;
         };
-        let lost = first_validator.is_some() && first_validator != validator;
-        let change = first
-            .changed(&version)
-            .or_else(|| lost.then(|| "its ETag or Last-Modified differs".to_owned()));
-        match change {
+        match first.difference(&version) {
             Some(how) if self.context.can_verify(self.file) => {
                 self.context
                     .validator_changes
@@ -691,25 +697,26 @@ impl Transfer<'_> {
                     .insert(self.file.blocks.start, how);
                 Ok(())
             }
-            Some(how) if lost => {
-                if self.may_be_constant(answer) && first.weak_etag() == version.weak_etag() {
-                    self.is_time_unstable.store(true, Relaxed);
-                }
+            Some(how) if validator.is_some() => {
+                // A listed object is known to be unchanged, because the response has passed `check_listing`.
+                let may_be_unchanged = self.file.is_listed_object || first.has_same_etag(&version);
+                self.is_unstable
+                    .fetch_or(may_be_unchanged && self.context.share.is_none(), Relaxed);
                 Err(self.file.changed(how))
             }
             _ => Ok(()),
         }
     }
 
-    /// Bytes in another encoding are not the file's.
+    /// Compressed bytes are not the file's.
     fn identity(&self, answer: &Response) -> Result<(), TaskFailure> {
-        match answer.headers().get(CONTENT_ENCODING) {
-            Some(encoding) if encoding != "identity" => {
+        match compression(&self.file.path, answer.headers()) {
+            Some(coding) => {
                 let what =
-                    format!("sends the file with Content-Encoding {encoding:?} although none was accepted");
+                    format!("sends the file with Content-Encoding {coding:?} although none was accepted");
                 Err(protocol(self.file, what))
             }
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 }

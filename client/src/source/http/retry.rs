@@ -1,10 +1,7 @@
 //! When to try again, and when to give up.
 
 use super::{
-    Endpoint, Fetcher, RequestError,
-    fetcher::rate_limited,
-    head::{ContentRange, check_listed},
-    protocol, read_all, size_of,
+    Endpoint, Fetcher, RequestError, fetcher::rate_limited, head::ContentRange, protocol, read_all, size_of,
 };
 use crate::{
     activity,
@@ -179,7 +176,6 @@ pub(in crate::source) async fn read_range(
         if let Some(size) = size_of(&response).filter(|size| *size != file.size_bytes) {
             return Err(file.changed(format!("it has {size} bytes now")).into());
         }
-        check_listed(file, &response)?;
         let start = match response.status() {
             StatusCode::OK => Some(0),
             _ => ContentRange::of(response.headers()).and_then(|sent| Some(sent.range?.0)),

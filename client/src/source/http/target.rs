@@ -69,7 +69,7 @@ impl Target {
         }
     }
 
-    pub(super) fn web(origin: &Url, allow: &AllowList) -> Self {
+    pub(in crate::source) fn web(origin: &Url, allow: &AllowList) -> Self {
         Self {
             credentials: allow.credentials().find(origin).cloned(),
             ..Self::new(origin.clone())

@@ -1,10 +1,6 @@
 //! A single file at an HTTP URL.
 
-use super::{
-    Endpoint, Target, first_byte,
-    head::{Version, modified},
-    protocol, read_range,
-};
+use super::{Endpoint, Target, first_byte, protocol, read_range, version::Version};
 use crate::{
     source::{
         backend::{Backend, Lister, Tree, invalid},
@@ -18,7 +14,6 @@ use bytes::Bytes;
 use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     api::{Warning, WarningCode},
-    etag::{self, ListedTime},
     source::decode,
 };
 use reqwest::header::CONTENT_TYPE;
@@ -35,7 +30,13 @@ impl Backend for Web {
         let path = decode(self.0.path())?;
         let name = path.rsplit('/').next().filter(|name| !name.is_empty());
         let name = name.ok_or_else(|| invalid(DIRECTORY))?;
-        let response = first_byte(lister, Endpoint::Web(&Target::web(&self.0, lister.allow))).await?;
+        let target = Target::web(&self.0, lister.allow);
+        let mut response = first_byte(lister, Endpoint::Web(&target)).await?;
+        // The file has just been written, or the server reports the time of each response.
+        if Version::of(&response).is_recent() && !lister.names_only {
+            tokio::time::sleep(listing::SETTLING_TIME).await;
+            response = first_byte(lister, Endpoint::Web(&target)).await?;
+        }
         let headers = response.headers();
         let is_html = headers
             .get(CONTENT_TYPE)
@@ -45,28 +46,19 @@ impl Backend for Web {
             return Err(invalid(DIRECTORY));
         }
         let size = super::size_of(&response);
-        let response_version = Version::of(headers);
-        let version = response_version.strong_validator();
+        let version = Version::of(&response);
         filter.accept(name)?;
         let mut entries = vec![Entry {
             path: name.into(),
             size_bytes: size.ok_or_else(|| protocol(&lister.subject, "does not report the file's size"))?,
-            checksum: version.as_deref().map(listing::pin),
+            checksum: version
+                .label()
+                .or(version.listed().map(|_| String::new()))
+                .as_deref()
+                .map(listing::pin),
             url: self.0.to_string(),
         }];
         let mut warnings = listing::select(lister, filter, &mut entries).await?;
-        let is_placeholder = version.as_deref().is_some_and(etag::is_placeholder);
-        let time = modified(&response).filter(|seconds| *seconds > 0 && is_placeholder && size > Some(0));
-        let time = time.map(|seconds| ListedTime {
-            millis: seconds * 1000,
-            pins: true,
-        });
-        if version.is_none() || is_placeholder {
-            warnings.push(listing::unversioned(match version {
-                Some(_) => "the server's ETag is a placeholder",
-                None => "the server sends no usable ETag or Last-Modified",
-            }));
-        }
         if is_html {
             warnings.push(Warning::new(
                 WarningCode::SourceIsHtml,
@@ -74,11 +66,18 @@ impl Backend for Web {
             ));
         }
         Ok(Tree {
-            discriminator: response_version.weak_etag(),
             provider: "http",
             model_id: listing::stem(name),
             entries,
-            times: time.map(|time| (name.into(), time)).into_iter().collect(),
+            listed: version
+                .listed()
+                .map(|listed| (name.into(), listed))
+                .into_iter()
+                .collect(),
+            unversioned: version
+                .listed()
+                .is_none()
+                .then_some("the server sends no ETag or Last-Modified that would show a change"),
             warnings,
             ..Tree::default()
         })

@@ -330,8 +330,9 @@ async fn corrupt_blocks_are_forgotten_despite_another_failure_or_a_cancellation(
         location: Location::Path("/gone".into()),
         blocks: 0..3,
         carried_over: false,
-        is_pinned_object: false,
-        pinned_time: None,
+        listed: None,
+        is_listed_object: false,
+        needs_last_request: false,
         writes: TaskTracker::new(),
         digest: Default::default(),
     });
@@ -460,8 +461,9 @@ fn a_file_at(path: &str, len: usize) -> Arc<SourceFile> {
         location: Location::Path(path.into()),
         blocks: 0..(len.div_ceil(BLOCK)) as u32,
         carried_over: false,
-        is_pinned_object: false,
-        pinned_time: None,
+        listed: None,
+        is_listed_object: false,
+        needs_last_request: false,
         writes: TaskTracker::new(),
         digest: Default::default(),
     })

@@ -19,6 +19,7 @@ use mooncake_model_files::{
 use mooncake_proto::{
     api::{ListRequest, ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode, SourceJob, Warning},
     manifest::{MAX_DETACHED_SIGNATURE_BYTES, MAX_URL_BYTES, Terms},
+    source::Source,
 };
 use mooncake_state::RefName;
 use std::sync::Arc;
@@ -130,5 +131,10 @@ pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError
         return Err(ApiError::invalid("/source", detail));
     }
     let is_staged = |source: &&str| source.starts_with(MODEL_SCHEME) || source.starts_with(PIN_SCHEME);
-    access.check_sources([source.trim()].into_iter().filter(|source| !is_staged(source)))
+    let checked = access.check_sources([source.trim()].into_iter().filter(|source| !is_staged(source)));
+    // No scope has a source that is mistyped, so a wider token would not help.
+    checked.map_err(|denied| match Source::parse(source.trim()) {
+        Ok(_) => denied,
+        Err(why) => ApiError::invalid("/source", why.to_string()),
+    })
 }

@@ -1,0 +1,106 @@
+//! Finds out whether a source still has the bytes of a sealed version, without storing them.
+
+use super::{
+    Location,
+    backend::Lister,
+    bucket::Object,
+    context::SourceFile,
+    http::{Endpoint, RequestError, Target, retrying},
+};
+use crate::task::{SourceFailure, TaskFailure, blocking};
+use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mooncake_model_files::Entry;
+use mooncake_proto::{
+    api::SealedVersion,
+    digest::Digest,
+    manifest::{Seal, root},
+    source::Source,
+    text::chain,
+};
+use reqwest::header::HeaderMap;
+
+/// Each needs memory for one block.
+const FILES_AT_ONCE: usize = 8;
+
+/// Reads every file once.
+pub(super) async fn has_sealed_bytes(
+    lister: &Lister<'_>,
+    entries: &[Entry],
+    SealedVersion { manifest, seal }: SealedVersion,
+) -> Result<bool, SourceFailure> {
+    let mut files = entries
+        .iter()
+        .filter(|entry| entry.size_bytes > 0)
+        .map(SourceFile::listed)
+        .collect::<Result<Vec<_>, _>>()?;
+    files.sort_by(|a, b| a.path.cmp(&b.path));
+    let digests = stream::iter(files).map(|file| block_digests(lister, file, seal));
+    let digests: Vec<_> = digests.buffered(FILES_AT_ONCE).try_concat().await?;
+    Ok(root(seal.algorithm, seal.block_size_bytes, &manifest, &digests) == seal.root)
+}
+
+async fn block_digests(
+    lister: &Lister<'_>,
+    file: SourceFile,
+    seal: Seal,
+) -> Result<Vec<Digest>, SourceFailure> {
+    let source = match &file.location {
+        Location::Url(url) => Some(Source::from_url(url)?),
+        Location::Path(_) => None,
+    };
+    match source {
+        Some(Source::Web(url)) => {
+            download(
+                lister,
+                &file,
+                Endpoint::Web(&Target::web(&url, lister.allow)),
+                seal,
+            )
+            .await
+        }
+        Some(Source::Bucket(key)) => download(lister, &file, Endpoint::Object(&Object::new(key)), seal).await,
+        _ => {
+            let (mut digests, block_bytes) = (Vec::new(), u64::from(seal.block_size_bytes));
+            for start in (0..file.size_bytes).step_by(block_bytes as usize) {
+                let block = lister.read(file.clone(), start..file.size_bytes.min(start + block_bytes));
+                digests.push(digest(block.await?, seal).await?);
+            }
+            Ok(digests)
+        }
+    }
+}
+
+/// Takes the file from one response, because a server may have no ranges.
+async fn download(
+    lister: &Lister<'_>,
+    file: &SourceFile,
+    endpoint: Endpoint<'_>,
+    seal: Seal,
+) -> Result<Vec<Digest>, SourceFailure> {
+    let block_bytes = u64::from(seal.block_size_bytes);
+    retrying(lister, || async {
+        let mut response = endpoint
+            .get(&lister.fetcher, file, None, HeaderMap::new())
+            .await?;
+        let (mut digests, mut buffer) = (Vec::new(), BytesMut::new());
+        for start in (0..file.size_bytes).step_by(block_bytes as usize) {
+            let len = block_bytes.min(file.size_bytes - start) as usize;
+            while buffer.len() < len {
+                match tokio::time::timeout(lister.config.no_progress_timeout, response.chunk()).await {
+                    Ok(Ok(Some(chunk))) => buffer.extend_from_slice(&chunk),
+                    Ok(Ok(None)) => return Err(RequestError::transient("the response ended early")),
+                    Ok(Err(error)) => return Err(RequestError::transient(chain(&error.without_url()))),
+                    Err(_) => return Err(RequestError::transient("the response has stalled")),
+                }
+            }
+            digests.push(digest(buffer.split_to(len).freeze(), seal).await?);
+        }
+        Ok(digests)
+    })
+    .await
+}
+
+async fn digest(block: Bytes, seal: Seal) -> Result<Digest, TaskFailure> {
+    blocking(move || seal.algorithm.digest(&block)).await
+}
