@@ -200,14 +200,12 @@ impl Rocks {
         })?;
         if !has_db {
             // The names of the folders must be as durable as what will be promised inside them.
-            let parent = path
-                .canonicalize()
-                .ok()
-                .and_then(|path| path.parent().map(Path::to_owned));
-            for folder in [Some(path.to_owned()), parent].into_iter().flatten() {
-                File::open(&folder)
-                    .and_then(|folder| folder.sync_all())
-                    .map_err(failed("syncing the new folder"))?;
+            let sync = |folder: &Path| File::open(folder)?.sync_all();
+            sync(path).map_err(failed("syncing the new folder"))?;
+            match sync(&path.join("..")) {
+                // A parent that may not be listed cannot be synced. Journaling file systems have stored the name with the folder.
+                Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+                result => result.map_err(failed("syncing the new folder's parent"))?,
             }
         }
         let found = db.latest_sequence_number();

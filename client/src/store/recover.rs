@@ -74,7 +74,13 @@ pub(super) fn open_root(
     sync_dir(&own)?;
     sync_dir(&root)?;
     if let Some(parent) = root.parent() {
-        sync_dir(parent)?;
+        match File::open(parent) {
+            // A directory that may not be listed cannot be synced. Journaling file systems have stored the name with the root.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
+            opened => opened
+                .and_then(|parent| parent.sync_all())
+                .map_err(io_error("sync folder", parent))?,
+        }
     }
     for entry in list(&own.join(TRASH))? {
         if let Err(error) = remove(&entry) {
