@@ -53,7 +53,9 @@ async fn pins_follow_labels_across_restarts() -> Result<()> {
 
     fleet.destroy(1).await?;
     fleet.join(1, "").await?;
-    fleet.until("nodes/n1:1", "/labels", json!({})).await
+    fleet
+        .until("nodes/n1:1", "/labels", json!({"rack": "rack-12"}))
+        .await
 }
 
 #[tokio::test]

@@ -83,6 +83,20 @@ impl Layers {
         all.map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
+    /// Labels describe the machine, so they outlive its disk, except the cordon and those that `configured` contradicts.
+    pub(crate) fn for_new_disk(mut self, configured: &Labels, version: u64) -> Self {
+        for layer in [&mut self.managed, &mut self.assigned] {
+            layer.retain(|key, value| {
+                key != labels::CORDONED && configured.get(key).is_none_or(|own| own == value)
+            });
+        }
+        Self {
+            configured: configured.clone(),
+            version,
+            ..self
+        }
+    }
+
     pub(crate) fn check_size(&self) -> Result<(), String> {
         for (kind, labels) in [("managed", &self.managed), ("assigned", &self.assigned)] {
             let bytes: usize = labels.iter().map(|(key, value)| key.len() + value.len()).sum();

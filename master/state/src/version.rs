@@ -8,7 +8,8 @@ use crate::{
 
 /// The version of 0.6.0. A leader raises an earlier one to this before it does anything else.
 pub const MIN_CLUSTER_VERSION: u32 = 21;
-/// The cluster version from which an unchecked digest is never called verified, and a pin can leave any number of nodes.
+/// The cluster version from which an unchecked digest is never called verified, a pin can leave any number of nodes,
+/// and labels outlive a disk.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = SAFE_DEFAULTS_CLUSTER_VERSION;

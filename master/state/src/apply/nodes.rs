@@ -30,7 +30,12 @@ impl Apply<'_> {
         };
         let is_new_disk = self.state.node(id).is_none_or(|n| n.incarnation != incarnation);
         if is_new_disk && self.state.node(id).is_some() {
+            let layers = self.node_record(id).labels.clone();
             self.forget_incarnation(id);
+            if self.state.has_safe_defaults() {
+                let kept = layers.map(|layers| layers.for_new_disk(&about.labels, self.index));
+                self.node_record(id).labels = kept;
+            }
         }
         let about = NodeAbout {
             labels: self.configure_labels(id, &about.labels),
