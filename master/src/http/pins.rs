@@ -216,8 +216,11 @@ async fn apply(
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let request = ResolvedPin::new(&ctx, &listings, &access, prepared.body.bytes.clone()).await?;
-    let (outcome, pin) = put(&ctx, &access, &request).await?;
+    let (outcome, mut pin) = put(&ctx, &access, &request).await?;
     let state = ctx.consensus.state();
+    if request.body.dry_run {
+        crate::placement::assume_placed(&state, &mut pin);
+    }
     let terms = match request.body.dry_run {
         true => request.terms(&state),
         false => state.rollout(&request.body.name).terms,

@@ -33,7 +33,7 @@ mod upkeep;
 mod wants;
 
 pub(crate) use pin_status::{
-    availability, preview as pin_preview, ready_pins, rollout as pin_rollout, view as pin_view,
+    assume_placed, availability, preview as pin_preview, ready_pins, rollout as pin_rollout, view as pin_view,
 };
 pub(crate) use pushes::copies as pushed_copies;
 pub(crate) use rank::{Download, Ranking, evictable_bytes, is_path, loads};

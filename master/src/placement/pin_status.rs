@@ -261,6 +261,29 @@ pub(crate) fn view(state: &State, access: &Access, name: &str, pin: &Pin) -> Pin
     preview(state, access, name, pin, state.rollout(name).terms)
 }
 
+/// Stands in for the planner in a dry run: gives a pin with a count as many of the matching nodes as it would get.
+pub(crate) fn assume_placed(state: &State, pin: &mut Pin) {
+    let Some(count) = pin.settings.count else { return };
+    let model = &pin.latest().content.model;
+    let is_open = |id: &NodeId| state.is_in_service(id) && state.admits(model, id);
+    let matching = state
+        .nodes()
+        .filter(|(id, node)| pin.settings.matches(id, &node.about.labels));
+    let mut nodes = Vec::from_iter(
+        matching
+            .map(|(id, _)| id)
+            .filter(|id| is_open(id) || pin.chosen.contains(*id)),
+    );
+    nodes.sort_by_key(|id| {
+        (
+            !is_open(id),
+            !pin.chosen.contains(*id),
+            !state.is_staged(model, id),
+        )
+    });
+    pin.chosen = nodes.into_iter().take(count as usize).cloned().collect();
+}
+
 /// The [`view`] of a pin and terms that need not be committed.
 pub(crate) fn preview(state: &State, access: &Access, name: &str, pin: &Pin, terms: PinTerms) -> PinView {
     let (targets, unavailable) = selected(state, name, pin);
