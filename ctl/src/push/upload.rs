@@ -17,6 +17,7 @@ use mooncake_proto::{
 };
 use reqwest::{Client, RequestBuilder, Response};
 use std::{
+    collections::VecDeque,
     fs::File,
     os::unix::fs::FileExt,
     sync::{
@@ -327,7 +328,7 @@ impl Uploader {
         Ok(())
     }
 
-    /// The missing blocks, in order.
+    /// The missing blocks. A node writes to each file serially, so consecutive batches belong to different files.
     fn batches(&self, plan: &UploadPlan) -> Result<Vec<Vec<Piece>>, Interruption> {
         let wrong = || {
             Interruption::Fatal(Failure::Job(
@@ -365,7 +366,14 @@ impl Uploader {
                 });
             }
         }
-        Ok(batches)
+        let mut files = Vec::<Vec<Vec<Piece>>>::new();
+        for batch in batches {
+            match files.last_mut() {
+                Some(file) if Arc::ptr_eq(&file[0][0].source, &batch[0].source) => file.push(batch),
+                _ => files.push(vec![batch]),
+            }
+        }
+        Ok(interleave(files, REQUESTS))
     }
 
     /// The body of one request. Blocking.
@@ -425,6 +433,21 @@ impl Uploader {
     }
 }
 
+/// Takes one item in turn from each of `width` groups, and begins the next group when one ends. Each keeps its order.
+fn interleave<T>(groups: Vec<Vec<T>>, width: usize) -> Vec<T> {
+    let mut waiting = groups.into_iter().map(Vec::into_iter);
+    let (mut active, mut all) = (VecDeque::from_iter(waiting.by_ref().take(width)), Vec::new());
+    while let Some(mut group) = active.pop_front() {
+        all.extend(group.next());
+        active.extend(if group.len() > 0 {
+            Some(group)
+        } else {
+            waiting.next()
+        });
+    }
+    all
+}
+
 fn network(error: reqwest::Error) -> Interruption {
     match http::is_untrusted(&error) {
         true => Interruption::Untrusted(http::describe(error)),
@@ -453,4 +476,13 @@ async fn send(request: RequestBuilder) -> Result<Response, Interruption> {
             chain(&error.without_url())
         )),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn batches_alternate_between_a_bounded_number_of_files() {
+        let files = vec![vec![10, 11, 12], vec![20], vec![30, 31], vec![40]];
+        assert_eq!(super::interleave(files, 2), [10, 20, 11, 30, 12, 31, 40]);
+    }
 }
