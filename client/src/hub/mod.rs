@@ -2,13 +2,14 @@
 //!
 //! No byte of a model is sent before the model is staged. Clients resume a broken download without checking its
 //! hash, so a byte that was sent early and failed its checksum later would stay in their file. A request that waits
-//! for a pull is kept alive instead, in a way that its client accepts.
+//! for a pull or a pin is kept alive instead, in a way that its client accepts.
 
 mod connection;
 mod file;
 mod hashes;
 mod listing;
 mod offer;
+mod pinned;
 mod pull;
 mod reply;
 mod route;
@@ -18,6 +19,7 @@ pub(crate) use connection::fuzz as fuzz_requests;
 use crate::{
     access_log::AccessLog,
     catalog::Publisher,
+    executor::Reports,
     policy::{Caller, Denial},
     session::Leader,
     store::Store,
@@ -65,6 +67,7 @@ pub(crate) struct Hub {
     store: Store,
     publisher: Arc<Publisher>,
     leader: Leader,
+    reports: Arc<Reports>,
     pull_through: bool,
     access_log: AccessLog,
     pulls: Mutex<pull::Pulls>,
@@ -78,6 +81,7 @@ impl Hub {
         store: Store,
         publisher: Arc<Publisher>,
         leader: Leader,
+        reports: Arc<Reports>,
         pull_through: bool,
         access_log: AccessLog,
     ) -> Arc<Self> {
@@ -86,6 +90,7 @@ impl Hub {
             store,
             publisher,
             leader,
+            reports,
             pull_through,
             access_log,
             pulls: Mutex::default(),
@@ -185,6 +190,7 @@ impl Hub {
             Pull::new(caller, repo, revision, PullKind::Tree, None),
             !offer.versions.is_empty(),
         );
+        let mut failed_pull = None;
         if offer.may_pull && (!is_here || (offer.is_fallback && self.is_promising(&pull))) {
             let catalog = self.publisher.catalog();
             let has_keys = self.publisher.verifier().is_some();
@@ -205,12 +211,20 @@ impl Hub {
                     offer.set_tree(tree.clone());
                     self.refresh(&mut offer, &tree.commit).await?;
                 }
-                Err(refusal) if !is_here => return Err(refusal),
+                Err(refusal) if !is_here => failed_pull = Some(refusal),
                 _ => self.refresh(&mut offer, revision).await?,
             }
         }
+        let catalog = self.publisher.catalog();
+        let resolves = || catalog.borrow().names(repo).resolve(revision).is_some();
+        if offer.commit.is_empty() && self.await_pin(caller, repo, revision, resolves).await? {
+            self.refresh(&mut offer, revision).await?;
+        }
         if !offer.commit.is_empty() {
             return Ok(offer);
+        }
+        if let Some(refusal) = failed_pull {
+            return Err(refusal);
         }
         let subject = format!("{repo:?} at {revision:?} is not staged on this node");
         if self.pull_through && !offer.may_pull {
@@ -374,6 +388,8 @@ impl Hub {
             if parts.len() < offer.versions.len() && offer.listed_tree().is_none() {
                 return Reply::unavailable("a copy was removed meanwhile. Try again");
             }
+            // A client that has the files in its own cache asks for nothing else.
+            parts.iter().for_each(|part| part.artifact.note_use());
             let mut listing = Listing::new(&offer, &parts, &hub.hashes);
             if needs_hashes && listing.lacks_hashes() {
                 return Reply::unavailable("this node's copy is damaged or has just changed. Try again");
@@ -468,7 +484,9 @@ impl Hub {
                 }
                 None => {
                     self.add_tree(&mut offer).await?;
-                    if let Some(reply) = self.fetch(&offer, path, request, is_staged).await? {
+                    let has_waited = matches!(offer.missing(path), Missing::NotStaged | Missing::Refused)
+                        && self.await_pin(&offer.caller, &repo, &commit, is_staged).await?;
+                    if !has_waited && let Some(reply) = self.fetch(&offer, path, request, is_staged).await? {
                         return Ok(reply);
                     }
                 }

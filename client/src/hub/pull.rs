@@ -19,7 +19,7 @@ use std::{
 };
 use tokio::sync::watch;
 
-const MAX_PULL_TIME: Duration = Duration::from_secs(24 * 3600);
+pub(super) const MAX_PULL_TIME: Duration = Duration::from_secs(24 * 3600);
 /// After a failure, requests that can do without a pull do not try it again for this long.
 const FAILURE_TTL: Duration = Duration::from_secs(30);
 /// The same after a refused signature, which stays refused.

@@ -64,10 +64,12 @@ impl Node {
             "location",
             peers.swarm.clone().follow_location(leader.policy.clone()),
         );
-        if let Some(listener) = hub_listener {
-            startup.start_hub(listener, &leader, &publisher).await?;
-        }
         let executor = startup.start_executor(&peers.swarm, &publisher, &leader.policy);
+        if let Some(listener) = hub_listener {
+            startup
+                .start_hub(listener, &leader, &publisher, &executor)
+                .await?;
+        }
         let session = startup.start_session(&peers, &executor, &leader)?;
         let metrics = metrics::Sources {
             store: startup.store.clone(),
@@ -255,6 +257,7 @@ impl Startup {
         listener: TcpListener,
         leader: &Leader,
         publisher: &Arc<Publisher>,
+        executor: &Executor,
     ) -> anyhow::Result<()> {
         tracing::info!(address = %listener.local_addr()?, "serving the hub endpoint");
         let (store, publisher, leader) = (self.store.clone(), publisher.clone(), leader.clone());
@@ -262,7 +265,8 @@ impl Startup {
             self.config.flags.serving.hub_pull_through,
             self.access_log.clone(),
         );
-        let open = move || Hub::new(store, publisher, leader, pull_through, access_log);
+        let reports = executor.reports().clone();
+        let open = move || Hub::new(store, publisher, leader, reports, pull_through, access_log);
         let hub = tokio::task::spawn_blocking(open).await?;
         self.tasks
             .spawn("hub endpoint", hub.serve(listener, self.config.tls().cloned()));

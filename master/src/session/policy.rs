@@ -45,6 +45,8 @@ const RESYNC_S: u64 = 60;
 const FRAME_OVERHEAD_BYTES: usize = 64;
 /// Of the ids of lagging nodes in one policy.
 const MAX_LAGGING_BYTES: usize = 32 << 10;
+/// What protobuf adds to the parts of a model reference, at most. Pending versions share the bytes of the lagging nodes.
+const MODEL_FRAMING_BYTES: usize = 16;
 
 /// Wakes the sessions whose policy may have changed, so that they need not watch every log entry. Runs for one term of
 /// leadership.
@@ -206,7 +208,13 @@ fn policy(
             .map(|(name, pin)| {
                 let good = state.linked_good_version(name, pin).map(|good| &good.content);
                 let content = good.or(fallbacks.get(name)).unwrap_or(&pin.current.content);
+                let pending = pin.pending.as_ref().and_then(|pending| {
+                    let model = &pending.content.model;
+                    spare_bytes = spare_bytes.checked_sub(model.to_string().len() + MODEL_FRAMING_BYTES)?;
+                    Some(model.clone().into())
+                });
                 pb::PinLink {
+                    pending,
                     name: name.clone(),
                     model: Some(content.model.clone().into()),
                     manifest_digest: content.manifest.as_bytes().to_vec().into(),

@@ -169,3 +169,28 @@ async fn only_clients_that_accept_interim_responses_get_them() -> Result<()> {
     assert_eq!([status(fetch).await?, status(unknown).await?], ["200", "200"]);
     Ok(())
 }
+
+#[tokio::test]
+async fn a_request_waits_for_a_version_that_a_pin_is_fetching() -> Result<()> {
+    let hubs = Hubs::start(1, &["--download-limit=1MiB/s"]).await?;
+    let root = &hubs.fleet.cluster.roots[0];
+    let is_fetching =
+        async || anyhow::Ok((!mooncake_testbed::model::staging_folders(root).is_empty()).then_some(()));
+    let commit = hubs.push("v1", MODEL);
+    hubs.fleet.ok("pin create chat hf://Org/m@v1 --all").await?;
+    eventually("the transfer has begun", is_fetching).await?;
+    assert_eq!(
+        hubs.get(0, "Org/other/resolve/main/config.json").await?.status(),
+        404
+    );
+    hubs.download(0, "v1", "model.safetensors", &commit).await?;
+
+    eventually("the transfer has ended", async || {
+        Ok(is_fetching().await?.is_none().then_some(()))
+    })
+    .await?;
+    let commit = hubs.push("v2", MODEL);
+    hubs.fleet.ok("pin update chat hf://Org/m@v2").await?;
+    eventually("the update has begun", is_fetching).await?;
+    hubs.download(0, "v2", "model.safetensors", &commit).await
+}

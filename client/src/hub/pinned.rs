@@ -1,0 +1,114 @@
+//! Holds a request for a version that one of the node's pins has yet to stage.
+
+use super::{Hub, OPTIONAL_WAIT, pull::MAX_PULL_TIME, reply::Reply};
+use crate::{executor::Outcome, policy::Caller};
+use mooncake_proto::{
+    catalog::{MAIN, is_commit},
+    ids::ModelRef,
+    names::{NodeCatalog, abbreviates, hub_commit, short_ref, target},
+};
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// How long a request waits while no transfer runs for it, as when the pin's jobs keep failing.
+const IDLE_WAIT: Duration = Duration::from_secs(60);
+/// How often a request renews its claim on the version's rank.
+const RENEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A version of a pin that a request may mean.
+struct Candidate {
+    pin: String,
+    model: ModelRef,
+    /// It belongs to an update, so its branch or tag refers to it only once that takes effect.
+    is_pending: bool,
+    is_staged: bool,
+    is_running: bool,
+}
+
+impl Hub {
+    /// Waits until `is_done`, or no pin can bring the revision any more. Returns whether there was anything to wait for.
+    pub(super) async fn await_pin(
+        &self,
+        caller: &Caller,
+        repo: &str,
+        revision: &str,
+        is_done: impl Fn() -> bool,
+    ) -> Result<bool, Reply> {
+        // A new node does not know its pins yet.
+        let mut policy = self.leader.policy.subscribe();
+        if self.leader.policy.current().is_none() {
+            let _ = timeout(OPTIONAL_WAIT, policy.changed()).await;
+        }
+        let mut catalog = self.publisher.catalog();
+        let is_coming =
+            |version: &Candidate| !version.is_staged && (version.is_running || !version.is_pending);
+        if !self.candidates(caller, repo, revision).iter().any(is_coming) {
+            return Ok(is_done());
+        }
+        let (start, mut last_active) = (Instant::now(), Instant::now());
+        while !is_done() {
+            let mut awaited = self.candidates(caller, repo, revision);
+            awaited.retain(|version| !version.is_staged || version.is_pending);
+            let Some(Candidate { pin, model, .. }) = awaited.first() else {
+                break;
+            };
+            if awaited.iter().any(|version| version.is_running) {
+                last_active = Instant::now();
+            }
+            if last_active.elapsed() > IDLE_WAIT || start.elapsed() > MAX_PULL_TIME {
+                return Err(Reply::unavailable(format!(
+                    "this node is still waiting for {model}. See `mooncakectl pin get {pin}`, and try again"
+                )));
+            }
+            self.leader.awaited.renew_name(pin, caller, &self.leader.policy);
+            let _ = timeout(RENEW_INTERVAL, catalog.changed()).await;
+        }
+        Ok(true)
+    }
+
+    fn candidates(&self, caller: &Caller, repo: &str, revision: &str) -> Vec<Candidate> {
+        let (policy, catalog) = (
+            self.leader.policy.current(),
+            self.publisher.catalog().borrow().clone(),
+        );
+        let mut found = Vec::new();
+        for pin in policy.iter().flat_map(|policy| &policy.pins) {
+            for (model, is_pending) in [(&pin.model, false), (&pin.pending, true)] {
+                let model = model.clone().map(ModelRef::from);
+                let model = model.filter(|model| {
+                    caller.sees(&model.model_id) && may_mean(&catalog, repo, revision, model)
+                });
+                found.extend(model.map(|model| Candidate {
+                    pin: pin.name.clone(),
+                    is_pending,
+                    is_staged: catalog.versions.iter().any(|version| version.model == model),
+                    is_running: self.reports.outcome(&model) == Some(Outcome::Running),
+                    model,
+                }));
+            }
+        }
+        found
+    }
+}
+
+/// Whether the revision can resolve to `model` once that is staged. A doubt counts as yes, because it only costs time.
+fn may_mean(catalog: &NodeCatalog, repo: &str, revision: &str, model: &ModelRef) -> bool {
+    let repository = catalog.repositories.iter().find(|known| known.is_called(repo));
+    if !repository.map_or(model.model_id.eq_ignore_ascii_case(repo), |known| {
+        known.is_called(&model.model_id)
+    }) {
+        return false;
+    }
+    if is_commit(revision) {
+        // The ids of other versions are derived from their seals.
+        return hub_commit(model).is_none_or(|commit| abbreviates(revision, commit));
+    }
+    let (name, record) = (
+        short_ref(revision),
+        repository.and_then(|known| known.revision(&target(model))),
+    );
+    name == MAIN
+        || revision == model.revision
+        || abbreviates(revision, &model.revision)
+        || record.is_none_or(|record| record.names.is_empty() || record.names.contains_key(name))
+}
