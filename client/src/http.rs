@@ -335,9 +335,31 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
 }
 
 async fn transfers(State(http): State<Http>, Extension(caller): Extension<Caller>, uri: Uri) -> Response {
-    let mut query = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
-    if let Some((_, name)) = query.find(|(key, _)| key == "awaited") {
+    let query = url::form_urlencoded::parse(uri.query().unwrap_or_default().as_bytes());
+    let parameter = |name: &str| {
+        query
+            .into_iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, value)| value)
+    };
+    if let Some(name) = parameter("awaited") {
         http.awaited.renew_name(&name, &caller, &http.policy);
+    }
+    if let Some(path) = parameter("used") {
+        let (catalog, store) = (http.catalog.borrow().clone(), http.store.clone());
+        let used = catalog
+            .versions
+            .iter()
+            .find(|version| version.path.as_os_str() == &*path);
+        if let Some(model) = used
+            .map(|version| version.model.clone())
+            .filter(|model| caller.sees(&model.model_id))
+        {
+            let _ = look(&http.limits.looks, move || {
+                store.find(&model).map(|copy| copy.note_use())
+            })
+            .await;
+        }
     }
     let mut all = crate::transfers::current(&http.metrics.reports, &http.policy);
     all.transfers

@@ -87,8 +87,13 @@ pub(crate) enum Source {
 }
 
 enum Lookup {
-    /// With what the model lacks.
-    Found(PathBuf, Option<String>),
+    Found {
+        path: PathBuf,
+        /// What the model lacks.
+        missing: Option<String>,
+        /// The directories of the versions that hold its files, relative to the root.
+        versions: Vec<PathBuf>,
+    },
     /// The node works, and a transfer may explain the delay. Has the reason to give otherwise.
     Missing(String),
     Failed(String),
@@ -139,10 +144,15 @@ async fn poll(
         let reason = match catalog.map_or_else(Lookup::Failed, |(catalog, root)| {
             locate(catalog, &root, name, is_pin)
         }) {
-            Lookup::Found(path, _) if matches!(source, Source::Root(_)) && !path.is_dir() => {
+            Lookup::Found { path, .. } if matches!(source, Source::Root(_)) && !path.is_dir() => {
                 transfer.get().unwrap_or_else(|| format!("{path:?} was removed"))
             }
-            Lookup::Found(path, missing) => {
+            Lookup::Found {
+                path,
+                missing,
+                versions,
+            } => {
+                let _ = tokio::time::timeout(MIN_REQUEST_TIME, source.record_use(&versions)).await;
                 if let Some(missing) = missing {
                     eprintln!("warning: this is not a whole model: {}", escape(&missing));
                 }
@@ -175,6 +185,16 @@ impl Source {
                 Self::Node(_, api) => drop(api.announce_wait(name).await),
             }
             tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+        }
+    }
+
+    /// Has the node evict these versions after those that nobody has asked for. Best effort.
+    async fn record_use(&self, versions: &[PathBuf]) {
+        for version in versions {
+            match self {
+                Self::Root(root) => mooncake_model_files::uses::record(root, version),
+                Self::Node(_, api) => drop(api.record_use(&version.to_string_lossy()).await),
+            }
         }
     }
 
@@ -283,6 +303,10 @@ fn locate(all: NodeCatalog, root: &Path, name: &ModelName, is_pin: bool) -> Look
     versions = commit.map_or(vec![first], |commit| commit.versions);
     match versions.iter().find(|version| !version.intact) {
         Some(version) => Lookup::Missing(format!("the copy of {} needs repair", version.model)),
-        None => Lookup::Found(root.join(joined.unwrap_or(&first.path)), first.missing.clone()),
+        None => Lookup::Found {
+            path: root.join(joined.unwrap_or(&first.path)),
+            missing: first.missing.clone(),
+            versions: versions.iter().map(|version| version.path.clone()).collect(),
+        },
     }
 }

@@ -9,6 +9,7 @@ mod links;
 mod pins;
 mod signed_links;
 mod trees;
+mod uses;
 
 pub(crate) use links::replace_via;
 pub(crate) use pins::is_reserved;
@@ -23,6 +24,7 @@ use crate::{
     },
 };
 use anyhow::Context;
+use mooncake_model_files::uses::marker;
 use mooncake_proto::{
     catalog::{self, MAIN, Version},
     digest::Algorithm,
@@ -40,8 +42,8 @@ use tokio::{
     time::sleep,
 };
 
-/// One update, one check of the pinned copies, and one write of the transfers.
-pub(crate) const BLOCKING_CALLS: usize = 3;
+/// One update, one check of the pinned copies, one record of uses, and one write of the transfers.
+pub(crate) const BLOCKING_CALLS: usize = 4;
 /// Changes within this time are handled together.
 const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Retries failed updates and restores links that someone removed.
@@ -71,6 +73,8 @@ pub(crate) struct Publisher {
     pub(crate) trees: Trees,
     signed_links: Option<SignedLinks>,
     may_link: Arc<Notify>,
+    /// Only a node that evicts has them.
+    markers: Option<uses::Markers>,
     /// Held for the whole of an update.
     state: Mutex<State>,
 }
@@ -122,6 +126,7 @@ impl Publisher {
         let publisher = Self {
             signed_links: verifier.map(|verifier| SignedLinks::new(verifier, may_link.clone())),
             may_link,
+            markers: store.evicts().then(uses::Markers::new).flatten(),
             trees: Trees::new(store.root()),
             store,
             policy,
@@ -173,7 +178,36 @@ impl Publisher {
                 let _ = spawn_blocking(move || this.check_pinned()).await;
             }
         };
-        tokio::join!(updates, checks);
+        let uses = async {
+            if let Err(error) = self.record_uses().await {
+                tracing::warn!(%error, "cannot watch for uses of models, so eviction relies on access times");
+            }
+        };
+        tokio::join!(updates, checks, uses);
+    }
+
+    /// Records a use of each version whose marker is opened.
+    async fn record_uses(self: &Arc<Self>) -> std::io::Result<()> {
+        let Some(markers) = &self.markers else {
+            return Ok(());
+        };
+        let events = markers.events()?;
+        loop {
+            let (opened, this) = (events.opened().await?, self.clone());
+            let record = move || {
+                // A reader of the catalog's file can be ahead of `self.catalog` until the update ends.
+                drop(this.state.lock());
+                let catalog = this.catalog.borrow().clone();
+                let used = catalog
+                    .versions
+                    .iter()
+                    .filter(|version| opened.contains(&marker(&version.path)));
+                used.filter_map(|version| this.store.find(&version.model))
+                    .for_each(|copy| copy.note_use());
+            };
+            let _ = spawn_blocking(record).await;
+            sleep(BATCH_INTERVAL).await;
+        }
     }
 
     /// Finds lost and edited copies sooner than the scrub does. The inventory then tells the leader.
@@ -295,6 +329,10 @@ impl Publisher {
                 .update(&self.store, self.hub_cache.then_some(&catalog)),
         );
         self.trees.retain(&catalog);
+        if let Some(markers) = &self.markers {
+            let updated = markers.update(root, &catalog.versions);
+            errors.extend(updated.context(mooncake_model_files::uses::DIR).err());
+        }
         let json = serde_json::to_vec(&catalog).expect("plain data");
         // On a full disk no catalog is better than one that names the wrong version.
         let write = || links::write(&root.join(catalog::FILE), &json);

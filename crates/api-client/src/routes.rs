@@ -458,6 +458,13 @@ impl Client {
             .map(|IgnoredAny| ())
     }
 
+    /// Tells a node that the version in this directory, relative to its root, was asked for. Eviction takes it later.
+    pub async fn record_use(&self, path: &str) -> Result<()> {
+        self.get(&["transfers"], &[("used", path.to_owned())])
+            .await
+            .map(|IgnoredAny| ())
+    }
+
     /// The version that this engine last reported to a node, within the last minutes.
     pub async fn engine_version(&self, pin: &str, name: &str) -> Result<Option<ModelRef>> {
         self.get(

@@ -59,6 +59,7 @@ impl<'a> Leases<'a> {
         let _ = std::os::unix::fs::fchown(&leases, Some(own.metadata()?.uid()), None);
         self.release(id)?;
         sys::symlinkat(Path::new(TO_ROOT).join(version), leases, id)?;
+        crate::uses::record(self.root, version);
         Ok(directory)
     }
 
@@ -116,7 +117,7 @@ impl<'a> Leases<'a> {
 }
 
 /// Opens a directory without following links.
-fn open_below(base: &File, path: &Path) -> io::Result<File> {
+pub(crate) fn open_below(base: &File, path: &Path) -> io::Result<File> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let mut directory = base.try_clone()?;
     for component in path.components() {

@@ -13,6 +13,7 @@ pub mod lease;
 mod local;
 pub mod signature;
 mod spec;
+pub mod uses;
 
 pub use filter::{Filter, METADATA_SKIPPED};
 pub use layout::{

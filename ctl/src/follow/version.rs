@@ -77,9 +77,10 @@ impl Store {
     /// Takes a shared lock on the directory, which also works on a read-only mount.
     pub(super) async fn hold(&self, entry: &Entry) -> Version {
         let path = self.root.join(&entry.path);
-        let directory = path.clone();
+        let (root, version) = (self.root.clone(), entry.path.clone());
         let lock = move || {
-            File::open(directory)
+            mooncake_model_files::uses::record(&root, &version);
+            File::open(root.join(version))
                 .ok()
                 .filter(|file| file.lock_shared().is_ok())
         };
