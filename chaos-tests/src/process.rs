@@ -109,6 +109,17 @@ impl Process {
         self.program = program;
     }
 
+    /// Makes permission bits apply to the process even if the tests run as root.
+    pub fn obey_permissions(&mut self) {
+        if rustix::process::geteuid().is_root() {
+            let program = std::mem::replace(&mut self.program, "setpriv".into());
+            let limits =
+                ["--bounding-set", "--inh-caps"].map(|set| format!("{set}=-dac_override,-dac_read_search"));
+            self.args
+                .splice(..0, limits.into_iter().chain([program.display().to_string()]));
+        }
+    }
+
     /// Its arguments, from its next start on.
     pub fn args_mut(&mut self) -> &mut Vec<String> {
         &mut self.args

@@ -13,6 +13,7 @@ mod failures;
 mod fleet;
 mod follow;
 mod guesses;
+mod hosts;
 mod http;
 mod hub;
 mod integrity;
