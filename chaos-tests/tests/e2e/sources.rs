@@ -18,6 +18,7 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
+use mooncake_proto::{api::ModelSpec, digest::Digest};
 use mooncake_testbed::{Cluster, ClusterOptions, Model, source::Behaviour};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -122,6 +123,47 @@ async fn run(program: &str, args: &[&str], dir: &Path) -> Result<String> {
 
 fn request(source: &str) -> Value {
     json!({"source": source, "selector": {}})
+}
+
+/// The request with the manifest that an earlier release made of a bucket's directory, under the default revision of that release
+/// unless `model` has one. Each object is given as its name, its size, its version and, from 0.6.0 on, its listed time.
+fn earlier_request<const N: usize>(
+    source: &str,
+    model: Value,
+    objects: [(&str, usize, String, Option<String>); N],
+) -> Result<Value> {
+    let entries =
+        Vec::from_iter(
+            objects
+                .iter()
+                .map(|(name, size, version, _)| mooncake_model_files::Entry {
+                    path: name.to_string(),
+                    size_bytes: *size as u64,
+                    checksum: Some(format!("source-version:{version}")),
+                    url: format!("{source}{name}"),
+                }),
+        );
+    let location = Digest::sha256(format!("{}?", source.trim_end_matches('/')).as_bytes());
+    let derived = ModelSpec {
+        revision: Some(mooncake_model_files::fingerprint(&location.to_string(), &entries)),
+        provider: Some("s3".into()),
+        ..ModelSpec::default()
+    };
+    let mut manifest = json!(mooncake_model_files::manifest(
+        &serde_json::from_value(model)?,
+        derived,
+        entries,
+        None
+    ));
+    for (index, (.., time)) in objects.iter().enumerate() {
+        if let Some(time) = time {
+            manifest["files"][index]["artifact"] = json!({"artifact_key": time});
+        }
+    }
+    let model = Value::from_iter(
+        ["model_id", "revision", "format", "provider"].map(|key| (key, manifest[key].clone())),
+    );
+    Ok(json!({"model": model, "manifest": manifest, "selector": {}}))
 }
 
 /// Completes a job and compares all three copies with `expected`.

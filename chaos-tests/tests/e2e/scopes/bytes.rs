@@ -49,6 +49,13 @@ async fn no_source_digest_link_redirect_or_base_leads_to_foreign_bytes() -> Resu
         }
     }
 
+    // No wider token would help with a typo.
+    for source in ["hf://gpt2", "s3://models/team//chat/"] {
+        let body = json!({"source": source, "selector": {}, "model": {"model_id": "own/a"}});
+        let (status, text) = teams.send(&teams.token, &format!("POST {JOBS}"), &body).await?;
+        assert_eq!(status, 400, "{source}: {text}");
+    }
+
     let link = teams.folder("own/link");
     std::os::unix::fs::symlink(teams.folder("secret/m"), &link)?;
     let listed = json!({"source": link, "selector": {}, "model": {"model_id": "own/a"}, "dry_run": true});

@@ -18,6 +18,12 @@ struct Gateway {
     objects: Vec<(&'static str, usize, &'static str)>,
     /// Every byte of every object, and the second of its modification.
     step: u8,
+    /// The hour of each modification, which an upload of the same bytes changes.
+    upload: u8,
+    /// The ETag of every response, if that is not the listed one.
+    served_etag: Option<&'static str>,
+    /// Further headers of every object.
+    headers: Vec<(&'static str, &'static [u8])>,
     /// The objects are overwritten after each read of more than a byte.
     keeps_changing: bool,
     /// Each response has another modification time, as from mirrors.
@@ -38,6 +44,7 @@ async fn respond(State(gateway): State<Shared>, request: Request) -> Response {
     let Gateway {
         objects,
         step,
+        upload,
         keeps_changing,
         ..
     } = gateway.lock().clone();
@@ -48,13 +55,14 @@ async fn respond(State(gateway): State<Shared>, request: Request) -> Response {
         let contents = String::from_iter(objects.iter().map(|(name, size, etag)| {
             format!(
                 "<Contents><Key>m/{name}</Key><Size>{size}</Size><ETag>\"{etag}\"</ETag>\
-                 <LastModified>2024-01-01T00:00:{step:02}Z</LastModified></Contents>"
+                 <LastModified>2024-01-01T{upload:02}:00:{step:02}Z</LastModified></Contents>"
             )
         }));
-        return format!("<ListBucketResult>{contents}</ListBucketResult>").into_response();
+        return format!("<ListBucketResult><IsTruncated>false</IsTruncated>{contents}</ListBucketResult>")
+            .into_response();
     };
     let mut gateway = gateway.lock();
-    let (step, response) = (
+    let (step, mut response) = (
         gateway.step,
         ranged(&request, &gateway.content(*size)).into_response(),
     );
@@ -67,11 +75,15 @@ async fn respond(State(gateway): State<Shared>, request: Request) -> Response {
     } else {
         0
     };
+    for (name, value) in &gateway.headers {
+        let value = axum::http::HeaderValue::from_bytes(value).unwrap();
+        response.headers_mut().insert(*name, value);
+    }
     let headers = [
-        ("etag", format!("\"{etag}\"")),
+        ("etag", format!("\"{}\"", gateway.served_etag.unwrap_or(etag))),
         (
             "last-modified",
-            format!("Mon, 01 Jan 2024 00:{minute:02}:{step:02} GMT"),
+            format!("Mon, 01 Jan 2024 {upload:02}:{minute:02}:{step:02} GMT"),
         ),
     ];
     (headers, response).into_response()
@@ -86,54 +98,42 @@ async fn start() -> Result<(Shared, String, Cluster, impl Sized)> {
     Ok((gateway, url, cluster, server))
 }
 
-/// Checks that the nodes get what the gateway has now. Returns whether the job warns that changes may go unnoticed.
-async fn stage(cluster: &mut Cluster, gateway: &Shared, source: &str, revision: &str) -> Result<bool> {
+/// Checks that the nodes get what the gateway has now, and returns the job. An empty revision stands for the default.
+async fn stage(cluster: &mut Cluster, gateway: &Shared, source: &str, revision: &str) -> Result<Value> {
     let (now, expected) = (gateway.lock().clone(), tempfile::tempdir()?);
     for (name, size, _) in &now.objects {
         std::fs::write(expected.path().join(name), now.content(*size))?;
     }
     let mut body = request(source);
     body["model"] = model(revision);
-    let job = distribute(cluster, &body, expected.path()).await?;
-    Ok(job["warnings"].to_string().contains("source_unversioned"))
+    distribute(cluster, &body, expected.path()).await
 }
 
 fn model(revision: &str) -> Value {
+    let revision = Some(revision).filter(|revision| !revision.is_empty());
     json!({"model_id": "m", "revision": revision, "format": "files", "provider": "test"})
 }
 
 #[tokio::test]
-async fn a_new_revision_gets_new_bytes_despite_a_constant_etag() -> Result<()> {
-    let (gateway, _, mut cluster, _server) = start().await?;
-    for (bucket, objects, is_evident) in [
-        ("zeros", vec![("a.dat", SIZE, ZEROS), ("b.dat", 2, ZEROS)], true),
-        (
-            "word",
-            vec![("a.dat", SIZE, "default"), ("b.dat", 0, OTHER_MD5)],
-            true,
-        ),
-        ("digest", vec![("a.dat", SIZE, MD5), ("b.dat", 2, MD5)], true),
-        (
-            "by-path",
-            vec![("a.dat", SIZE, MD5), ("b.dat", 2, OTHER_MD5)],
-            false,
-        ),
-        ("single", vec![("a.dat", SIZE, MD5)], false),
-        (
-            "marker",
-            vec![("a.dat", SIZE, MD5), ("b.dat", 0, OTHER_MD5)],
-            false,
-        ),
-        ("shards", vec![("a.dat", SIZE, MD5), ("b.dat", SIZE, MD5)], false),
-    ] {
-        gateway.lock().objects = objects;
-        for step in [1, 2] {
-            gateway.lock().step = step;
-            let (source, revision) = (format!("s3://{bucket}/m/"), format!("{bucket}-{step}"));
-            let warns = stage(&mut cluster, &gateway, &source, &revision)
-                .await
-                .context(bucket)?;
-            assert_eq!(warns, is_evident, "{bucket}");
+async fn new_bytes_arrive_whatever_the_etag_looks_like() -> Result<()> {
+    let (gateway, url, mut cluster, _server) = start().await?;
+    for (index, etag) in [ZEROS, MD5, "default", "", "CNjK4q+/mYQDEAE="]
+        .into_iter()
+        .enumerate()
+    {
+        gateway.lock().objects = vec![("a.dat", SIZE, etag)];
+        for (source, is_named) in [
+            (format!("s3://named-{index}/m/"), true),
+            (format!("s3://default-{index}/m/"), false),
+            (format!("{url}/web-{index}/m/a.dat"), false),
+        ] {
+            for step in [1, 2] {
+                gateway.lock().step = step;
+                let revision = is_named.then(|| format!("{index}-{step}")).unwrap_or_default();
+                let job = stage(&mut cluster, &gateway, &source, &revision).await;
+                let job = job.with_context(|| format!("{source} with {etag:?}"))?;
+                assert!(!job.to_string().contains("source_unversioned"), "{job:#}");
+            }
         }
     }
     Ok(())
@@ -156,7 +156,7 @@ async fn object_is_reused_only_if_its_time_is_unchanged_too() -> Result<()> {
 }
 
 #[tokio::test]
-async fn new_time_makes_a_new_version_only_under_a_placeholder() -> Result<()> {
+async fn a_pin_gets_a_new_version_exactly_when_an_object_was_written() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     let web = format!("{url}/bucket/m/a.dat");
     for (pin, source, etag) in [
@@ -173,42 +173,90 @@ async fn new_time_makes_a_new_version_only_under_a_placeholder() -> Result<()> {
             let (code, out, errors) = cluster
                 .ctl(&[0], &["pin", "update", pin, source, "--watch"])
                 .await?;
-            let (said, is_new) = (out + &errors, is_written && etag == ZEROS);
-            assert!(code == 0 && said.contains("unchanged") != is_new, "{pin}: {said}");
+            let said = out + &errors;
+            assert!(
+                code == 0 && said.contains("unchanged") != is_written,
+                "{pin}: {said}"
+            );
         }
     }
     Ok(())
 }
 
 #[tokio::test]
-async fn default_revision_that_was_stored_without_times_keeps_its_name() -> Result<()> {
+async fn a_default_revision_keeps_an_earlier_releases_name_only_if_that_recorded_the_time() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
-    gateway.lock().objects = vec![("a.dat", SIZE, ZEROS)];
-    gateway.lock().time_varies = true;
-    cluster
-        .operate(&["pin", "create", "p", "s3://b/m/", "--all", "--watch"])
-        .await?;
-    gateway.lock().time_varies = false;
-    let (code, out, errors) = cluster.ctl(&[0], &["pin", "update", "p", "s3://b/m/"]).await?;
-    let said = out + &errors;
-    assert!(code == 0 && said.contains("unchanged"), "{said}");
+    gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
+    for (source, key) in [
+        ("s3://timed/m/", Some("listed-time:1704067200000")),
+        ("s3://untimed/m/", None),
+    ] {
+        let objects = [("a.dat", SIZE, MD5.to_owned(), key.map(Into::into))];
+        let stored = earlier_request(source, model(""), objects)?;
+        cluster.complete(&stored, JOB).await?;
+        let job = stage(&mut cluster, &gateway, source, "").await?;
+        assert_eq!(
+            job["model"] == stored["model"],
+            key.is_some(),
+            "{job:#} {stored:#}"
+        );
+    }
     Ok(())
 }
 
 #[tokio::test]
-async fn revision_of_the_callers_choice_conflicts_with_a_new_time_under_a_placeholder() -> Result<()> {
+async fn the_bytes_decide_about_a_repeated_revision_if_only_times_differ() -> Result<()> {
+    let (gateway, url, mut cluster, _server) = start().await?;
+    for (source, revision) in [("s3://b/m/", "bucket"), (&format!("{url}/b/m/a.dat"), "web")] {
+        gateway.lock().objects = vec![("a.dat", SIZE, ZEROS)];
+        stage(&mut cluster, &gateway, source, revision).await?;
+        gateway.lock().upload += 1;
+        for is_downloaded in [true, false] {
+            gateway.lock().bytes_sent = 0;
+            stage(&mut cluster, &gateway, source, revision).await?;
+            assert_eq!(
+                gateway.lock().bytes_sent >= SIZE as u64,
+                is_downloaded,
+                "{source}"
+            );
+        }
+
+        let mut body = request(source);
+        body["model"] = model(revision);
+        for (step, object) in [(1, (SIZE, ZEROS)), (0, (SIZE, MD5)), (0, (SIZE + 1, ZEROS))] {
+            (gateway.lock().step) = step;
+            gateway.lock().objects = vec![("a.dat", object.0, object.1)];
+            let (status, problem) = cluster.post_job(&body).await?;
+            assert_eq!(status, 409, "{source} {step} {object:?}: {problem:#}");
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn responses_may_have_another_etag_than_the_listing() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
-    gateway.lock().objects = vec![("a.dat", SIZE, ZEROS)];
-    stage(&mut cluster, &gateway, "s3://zeros/m/", "r").await?;
-    gateway.lock().step += 1;
-    let mut body = request("s3://zeros/m/");
-    body["model"] = model("r");
-    let (status, problem) = cluster.post_job(&body).await?;
-    assert_eq!(status, 409);
-    assert!(
-        problem["detail"].to_string().contains("(modification time)"),
-        "{problem:#}"
-    );
+    gateway.lock().objects = vec![("a.dat", 20 << 20, MD5), ("b.dat", 2, OTHER_MD5)];
+    gateway.lock().served_etag = Some(ZEROS);
+    stage(&mut cluster, &gateway, "s3://b/m/", "").await.map(drop)
+}
+
+#[tokio::test]
+async fn headers_that_do_not_change_the_file_fail_no_download() -> Result<()> {
+    let (gateway, url, mut cluster, _server) = start().await?;
+    let headers: [(_, &[u8]); 4] = [
+        ("x-amz-meta-author", "Ren\u{e9}e".as_bytes()),
+        ("content-disposition", b"attachment; filename=caf\xe9"),
+        ("content-encoding", b"aws-chunked"),
+        ("content-encoding", b""),
+    ];
+    for (index, header) in headers.into_iter().enumerate() {
+        gateway.lock().headers = vec![header];
+        gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
+        stage(&mut cluster, &gateway, &format!("{url}/b{index}/m/a.dat"), "").await?;
+        gateway.lock().objects.push(("empty.dat", 0, OTHER_MD5));
+        stage(&mut cluster, &gateway, &format!("s3://b{index}/m/"), "").await?;
+    }
     Ok(())
 }
 
@@ -216,17 +264,10 @@ async fn revision_of_the_callers_choice_conflicts_with_a_new_time_under_a_placeh
 async fn node_keeps_its_copy_when_masters_that_never_saw_it_list_it_with_other_times() -> Result<()> {
     let (gateway, _, mut cluster, _server) = start().await?;
     gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
-    let (source, name) = ("s3://bucket/m/", serde_json::from_value(model("r"))?);
-    // The manifest that 0.5.0 made of this source.
-    let entry = Entry {
-        path: "a.dat".into(),
-        size_bytes: SIZE as u64,
-        checksum: Some(format!("source-version:{MD5}")),
-        url: format!("{source}a.dat"),
-    };
-    let manifest = mooncake_model_files::manifest(&name, Default::default(), vec![entry], None);
-    let node = cluster.nodes[0].clone();
-    let stored = json!({"model": name, "manifest": manifest, "seed_node_id": node, "target_nodes": [node]});
+    let (source, node) = ("s3://bucket/m/", cluster.nodes[0].clone());
+    let mut stored = earlier_request(source, model("r"), [("a.dat", SIZE, MD5.into(), None)])?;
+    (stored["seed_node_id"], stored["target_nodes"]) = (json!(node), json!([node]));
+    stored.as_object_mut().context("an object")?.remove("selector");
     let first = cluster.complete(&stored, JOB).await?;
     let file = Path::new(first["placements"][0]["local_path"].as_str().context("a path")?).join("a.dat");
     let created = std::fs::metadata(&file)?.modified()?;
@@ -253,7 +294,7 @@ async fn a_placeholder_does_not_hide_a_change_during_the_download() -> Result<()
         gateway.lock().objects = vec![("a.dat", 40 << 20, etag), ("b.dat", 2, etag)];
         let mut body = request(source);
         (body["seeds"], body["policy"]) = (3.into(), json!({"max_attempts": 1}));
-        fails(&mut cluster, &body, "it has another modification time").await?;
+        fails(&mut cluster, &body, "source_changed").await?;
     }
     Ok(())
 }
@@ -273,19 +314,15 @@ async fn object_that_hangs_does_not_hold_up_its_listing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn mirrors_with_a_placeholder_may_disagree_on_the_time() -> Result<()> {
+async fn mirrors_may_disagree_on_the_time() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     gateway.lock().time_varies = true;
     gateway.lock().objects = vec![("a.dat", 20 << 20, ZEROS)];
     stage(&mut cluster, &gateway, &format!("{url}/bucket/m/a.dat"), "web").await?;
     stage(&mut cluster, &gateway, "s3://bucket/m/", "bucket").await?;
-    let mut body = request("s3://bucket/m/");
+    let mut body = request("s3://other/m/");
     body["seeds"] = 3.into();
-    let job = cluster.complete(&body, JOB).await?;
-    assert!(
-        job["warnings"].to_string().contains("one seed downloads"),
-        "{job}"
-    );
+    cluster.complete(&body, JOB).await?;
     Ok(())
 }
 
@@ -312,10 +349,7 @@ async fn a_revision_that_was_stored_without_an_etag_keeps_its_identity() -> Resu
         let stored =
             json!({"model": name, "manifest": manifest, "seed_node_id": seed, "target_nodes": [seed]});
         cluster.complete(&stored, JOB).await?;
-        assert!(
-            stage(&mut cluster, &gateway, source, revision).await?,
-            "{revision}"
-        );
+        stage(&mut cluster, &gateway, source, revision).await?;
 
         gateway.lock().objects = vec![("a.dat", SIZE + 1, "")];
         let grown = json!({"source": source, "selector": {}, "model": name});

@@ -10,7 +10,7 @@ use rand::{RngExt, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
-const SEEDS: u64 = 24;
+const SEEDS: u64 = 32;
 const NAMES: [&str; 3] = ["a.dat", "b.dat", "c.dat"];
 /// Each object takes several requests.
 const SIZE: usize = 3 << 20;
@@ -35,11 +35,43 @@ enum Fault {
     SeedLeaves,
 }
 
+/// What the modification times show.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum Times {
+    #[default]
+    True,
+    /// Only those of listings are true. Responses are an hour ahead.
+    Shifted,
+    /// Only those of listings are true. Every response has another.
+    Unstable,
+    Constant,
+}
+
+/// How a listing breaks off after its first page.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Cut {
+    NoToken,
+    ErrorPage,
+    EmptyBody,
+}
+
+/// The release that stored the version of step 0.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Earlier {
+    None,
+    This,
+    WithTimes,
+    WithoutTimes,
+}
+
 #[derive(Debug, Default)]
 struct Store {
     etags: Etags,
-    /// Every response has another modification time.
-    has_unstable_times: bool,
+    times: Times,
+    /// Responses have other ETags than listings.
+    serves_other_etags: bool,
+    /// This happens to the next listing.
+    cut: Option<Cut>,
     /// Headers have the next whole second, as from Swift.
     rounds_up: bool,
     steps: Steps,
@@ -67,43 +99,91 @@ impl Store {
         }
     }
 
-    /// The time of day, on 1 January 2024.
-    fn time(&self, index: usize, rounds_up: bool) -> String {
-        let noise = if self.has_unstable_times {
-            self.responses
-        } else {
+    fn minute(&self, index: usize) -> u8 {
+        if self.times == Times::Constant {
             0
-        };
-        format!(
-            "{:02}:{:02}:{:02}",
-            noise / 60 % 24,
-            noise % 60,
-            10 * self.steps[index] + u8::from(rounds_up)
-        )
+        } else {
+            self.steps[index]
+        }
     }
 
-    fn list(&mut self) -> Response {
-        self.listings.push(self.steps);
-        let contents = String::from_iter(NAMES.iter().enumerate().map(|(index, name)| {
+    /// A listing has two pages. The token of the second is its index in `listings`.
+    fn list(&mut self, query: &str) -> Response {
+        let token = query
+            .split('&')
+            .find_map(|pair| pair.strip_prefix("continuation-token="));
+        let (indices, end) = match (token, self.cut) {
+            (None, Some(Cut::NoToken)) => (0..1, "<IsTruncated>true</IsTruncated>".into()),
+            (None, _) => (
+                0..1,
+                format!(
+                    "<IsTruncated>true</IsTruncated><NextContinuationToken>{}</NextContinuationToken>",
+                    self.listings.len()
+                ),
+            ),
+            (Some(_), Some(cut)) => {
+                self.cut = None;
+                let error = "<Error><Code>InternalError</Code></Error>";
+                return if cut == Cut::ErrorPage { error } else { "" }.into_response();
+            }
+            (Some(_), None) => (1..NAMES.len(), "<IsTruncated>false</IsTruncated>".into()),
+        };
+        self.cut.take_if(|cut| *cut == Cut::NoToken);
+        let listed = Store {
+            etags: self.etags,
+            times: self.times,
+            steps: token.map_or(self.steps, |token| self.listings[token.parse::<usize>().unwrap()]),
+            ..Store::default()
+        };
+        let contents = String::from_iter(indices.map(|index| {
             format!(
-                "<Contents><Key>m/{name}</Key><Size>{SIZE}</Size><ETag>\"{}\"</ETag>\
-                 <LastModified>2024-01-01T{}.250Z</LastModified></Contents>",
-                self.etag(index),
-                self.time(index, false)
+                "<Contents><Key>m/{}</Key><Size>{SIZE}</Size><ETag>\"{}\"</ETag>\
+                 <LastModified>2024-01-01T00:{:02}:00.250Z</LastModified></Contents>",
+                NAMES[index],
+                listed.etag(index),
+                listed.minute(index)
             )
         }));
-        self.steps[self.listings.len() % NAMES.len()] += u8::from(self.has_writer);
-        format!("<ListBucketResult>{contents}</ListBucketResult>").into_response()
+        if token.is_none() {
+            self.listings.push(self.steps);
+            self.steps[self.listings.len() % NAMES.len()] += u8::from(self.has_writer);
+        }
+        format!("<ListBucketResult>{end}{contents}</ListBucketResult>").into_response()
     }
 
     fn headers(&self, index: usize) -> [(&'static str, String); 2] {
+        let prefix = if self.serves_other_etags { "served-" } else { "" };
+        let (hour, second) = match self.times {
+            Times::Shifted => (1, 0),
+            Times::Unstable => (1 + self.responses / 60, self.responses % 60),
+            Times::True | Times::Constant => (0, self.rounds_up.into()),
+        };
         [
-            ("etag", format!("\"{}\"", self.etag(index))),
+            ("etag", format!("\"{prefix}{}\"", self.etag(index))),
             (
                 "last-modified",
-                format!("Mon, 01 Jan 2024 {} GMT", self.time(index, self.rounds_up)),
+                format!(
+                    "Mon, 01 Jan 2024 {hour:02}:{:02}:{second:02} GMT",
+                    self.minute(index)
+                ),
             ),
         ]
+    }
+
+    /// What an earlier release recorded about each object of step 0.
+    fn recorded(&self, has_times: bool) -> [(&'static str, usize, String, Option<String>); NAMES.len()] {
+        std::array::from_fn(|index| {
+            let (version, label) = match self.etags {
+                Etags::Empty => ("modified-1704067200".into(), "pinned-time"),
+                _ => (self.etag(index), "listed-time"),
+            };
+            (
+                NAMES[index],
+                SIZE,
+                version,
+                has_times.then(|| format!("{label}:1704067200250")),
+            )
+        })
     }
 
     fn get(&self, index: usize, request: &Request) -> Response {
@@ -154,7 +234,7 @@ async fn respond(State(store): State<Shared>, request: Request) -> Response {
         }
         // A gateway's file changes after the headers have been sent.
         Some((index, earlier)) => (earlier, store.get(index, &request)).into_response(),
-        None => store.list(),
+        None => store.list(request.uri().query().unwrap_or_default()),
     }
 }
 
@@ -170,37 +250,52 @@ fn staged_steps(directory: &str) -> Option<Steps> {
 async fn run_seed(cluster: &mut Cluster, store: &Shared, seed: u64) -> Result<()> {
     let rng = &mut StdRng::seed_from_u64(seed);
     let etags = [Etags::True, Etags::Empty, Etags::Placeholder, Etags::Stale][seed as usize % 4];
-    let (has_unstable_times, names_revisions) = (rng.random_ratio(1, 5), rng.random_ratio(4, 5));
+    let times = [
+        Times::True,
+        Times::True,
+        Times::Shifted,
+        Times::Unstable,
+        Times::Constant,
+    ];
+    let (times, names_revisions) = (*times.choose(rng).expect("not empty"), rng.random_ratio(1, 3));
+    let earlier = [
+        Earlier::None,
+        Earlier::This,
+        Earlier::WithTimes,
+        Earlier::WithoutTimes,
+    ][seed as usize / 4 % 4];
     *store.lock() = Store {
         etags,
-        has_unstable_times,
         ..Store::default()
     };
+    let source = format!("s3://bucket-{seed}/m/");
     let body = |revision: u8| {
-        let mut body = request(&format!("s3://bucket-{seed}/m/"));
+        let mut body = request(&source);
         body["model"] = json!({"model_id": format!("m{seed}"), "revision": names_revisions.then(|| format!("r{revision}"))});
         body
     };
-    if rng.random_ratio(3, 4) {
-        let (_, job) = cluster.post_job(&body(0)).await?;
-        cluster
-            .wait_ended(job["job_id"].as_str().context("an id")?, JOB)
-            .await?;
+    let recorded = store.lock().recorded(earlier == Earlier::WithTimes);
+    match earlier {
+        Earlier::None => {}
+        Earlier::This => drop(cluster.complete(&body(0), JOB).await?),
+        Earlier::WithTimes | Earlier::WithoutTimes => {
+            let stored = earlier_request(&source, body(0)["model"].take(), recorded)?;
+            cluster.complete(&stored, JOB).await?;
+        }
     }
 
     let fault = *[Fault::None, Fault::Restart, Fault::SeedLeaves]
         .choose(rng)
         .expect("not empty");
-    // A listing that pins times makes 16 more requests.
-    let responses = if matches!(etags, Etags::Empty | Etags::Placeholder) {
-        28
-    } else {
-        12
-    };
+    let responses = 16;
+    let cuts = [Cut::NoToken, Cut::ErrorPage, Cut::EmptyBody];
+    let cut = cuts.get(rng.random_range(0..8)).copied();
     let overwrite_at = rng.random_ratio(1, 2).then(|| rng.random_range(2..responses));
     *store.lock() = Store {
         etags,
-        has_unstable_times,
+        times,
+        serves_other_etags: rng.random_ratio(1, 4),
+        cut,
         steps: rng.random::<[bool; 3]>().map(u8::from),
         rounds_up: rng.random(),
         overwrite_at,
@@ -210,7 +305,11 @@ async fn run_seed(cluster: &mut Cluster, store: &Shared, seed: u64) -> Result<()
         ..Store::default()
     };
     let (status, created) = cluster.post_job(&body(1)).await?;
+    if cut == Some(Cut::NoToken) && status == 422 {
+        return Ok(());
+    }
     ensure!(status == 201, "{created:#}");
+    let listings = store.lock().listings.clone();
     let id = created["job_id"].as_str().context("an id")?;
     let url = format!(
         "{}/api/v1/model-distribution/jobs?job_id={id}",
@@ -245,22 +344,17 @@ async fn run_seed(cluster: &mut Cluster, store: &Shared, seed: u64) -> Result<()
     let store = store.lock();
     let context = format!("{fault:?}, overwritten at {overwrite_at:?}: {store:?} {job:#}");
     let is_overwritten = overwrite_at.is_some() || store.has_writer;
-    let has_neither = has_unstable_times && matches!(etags, Etags::Empty | Etags::Placeholder);
-    let is_hidden = etags == Etags::Stale
-        && (is_overwritten
-            || job["warnings"]
-                .to_string()
-                .contains("has a new modification time"));
+    let is_hidden = times == Times::Constant && etags != Etags::True;
     let placements = (0..3).map(|node| cluster.placement(&job, node));
     let staged = Vec::from_iter(placements.filter(|placement| placement["state"] == "staged"));
-    for placement in staged.iter().filter(|_| !has_neither && !is_hidden) {
+    for placement in staged.iter().filter(|_| !is_hidden) {
         let found = staged_steps(placement["local_path"].as_str().context("a path")?);
         ensure!(
-            found.is_some_and(|steps| store.listings.contains(&steps)),
+            found.is_some_and(|steps| listings.contains(&steps)),
             "{found:?} was not listed. {context}"
         );
     }
-    let names_an_object = job.to_string().contains(".dat changed after it was listed");
+    let names_an_object = job.to_string().contains(".dat changed ");
     ensure!(
         staged.len() >= 2 || (is_overwritten && names_an_object),
         "{context}"
