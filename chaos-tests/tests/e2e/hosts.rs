@@ -57,13 +57,15 @@ async fn labels_outlive_an_empty_disk_from_cluster_version_22() -> Result<()> {
 async fn a_model_that_was_asked_for_is_evicted_last() -> Result<()> {
     let fleet = Fleet::start(&["", "--max-store-size=1280KiB --evict"]).await?;
     let used = fleet.stage("used@r1", &[0, 1]).await?;
-    let mut idle = fleet.stage("idle@r1", &[0, 1]).await?;
+    let mut idle = fleet.stage("idle0@r1", &[0, 1]).await?;
     let root = fleet.cluster.roots[1].display();
     let node = &fleet.cluster.client_endpoints[1];
     for (round, place) in [format!("--root={root}"), format!("--node-url={node}")]
         .iter()
         .enumerate()
     {
+        // Afterwards the node has listed the idle model, which can change its access time.
+        fleet.ok(&format!("wait idle{round} --node-url={node}")).await?;
         let last_use = || fs::metadata(fleet.copy(1, &used))?.accessed();
         let before = last_use()?;
         fleet.ok(&format!("wait used {place}")).await?;
@@ -71,7 +73,7 @@ async fn a_model_that_was_asked_for_is_evicted_last() -> Result<()> {
             Ok((last_use()? > before).then_some(()))
         })
         .await?;
-        let new = fleet.stage(&format!("new@r{round}"), &[0, 1]).await?;
+        let new = fleet.stage(&format!("idle{}@r1", round + 1), &[0, 1]).await?;
         assert!(fleet.has(1, &used) && !fleet.has(1, &idle), "{place}");
         idle = new;
     }

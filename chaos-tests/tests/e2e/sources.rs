@@ -33,13 +33,21 @@ async fn cluster(allow: &[&str], environment: &[(&str, &str)]) -> Result<Cluster
 }
 
 async fn cluster_of(clients: usize, allow: &[&str], environment: &[(&str, &str)]) -> Result<Cluster> {
-    let allow_sources = allow.iter().map(|prefix| prefix.to_string()).collect();
-    let mut cluster = Cluster::start(ClusterOptions {
-        allow_sources,
+    let options = ClusterOptions {
         clients,
         ..ClusterOptions::calm()
-    })
-    .await?;
+    };
+    cluster_with(options, allow, environment).await
+}
+
+async fn cluster_with(
+    mut options: ClusterOptions,
+    allow: &[&str],
+    environment: &[(&str, &str)],
+) -> Result<Cluster> {
+    options.allow_sources = allow.iter().map(|prefix| prefix.to_string()).collect();
+    let clients = options.clients;
+    let mut cluster = Cluster::start(options).await?;
     let inherited = std::env::vars().map(|(name, _)| name).filter(|name| {
         [
             "AWS_",
@@ -128,6 +136,7 @@ fn request(source: &str) -> Value {
 /// The request with the manifest that an earlier release made of a bucket's directory, under the default revision of that release
 /// unless `model` has one. Each object is given as its name, its size, its version and, from 0.6.0 on, its listed time.
 fn earlier_request<const N: usize>(
+    nodes: &[String],
     source: &str,
     model: Value,
     objects: [(&str, usize, String, Option<String>); N],
@@ -163,7 +172,7 @@ fn earlier_request<const N: usize>(
     let model = Value::from_iter(
         ["model_id", "revision", "format", "provider"].map(|key| (key, manifest[key].clone())),
     );
-    Ok(json!({"model": model, "manifest": manifest, "selector": {}}))
+    Ok(json!({"model": model, "manifest": manifest, "seed_node_id": nodes[0], "target_nodes": nodes}))
 }
 
 /// Completes a job and compares all three copies with `expected`.

@@ -192,11 +192,11 @@ async fn a_default_revision_keeps_an_earlier_releases_name_only_if_that_recorded
         ("s3://untimed/m/", None),
     ] {
         let objects = [("a.dat", SIZE, MD5.to_owned(), key.map(Into::into))];
-        let stored = earlier_request(source, model(""), objects)?;
+        let stored = earlier_request(&cluster.nodes, source, model(""), objects)?;
         cluster.complete(&stored, JOB).await?;
         let job = stage(&mut cluster, &gateway, source, "").await?;
         assert_eq!(
-            job["model"] == stored["model"],
+            job["model_ref"] == stored["model"],
             key.is_some(),
             "{job:#} {stored:#}"
         );
@@ -265,9 +265,8 @@ async fn node_keeps_its_copy_when_masters_that_never_saw_it_list_it_with_other_t
     let (gateway, _, mut cluster, _server) = start().await?;
     gateway.lock().objects = vec![("a.dat", SIZE, MD5)];
     let (source, node) = ("s3://bucket/m/", cluster.nodes[0].clone());
-    let mut stored = earlier_request(source, model("r"), [("a.dat", SIZE, MD5.into(), None)])?;
-    (stored["seed_node_id"], stored["target_nodes"]) = (json!(node), json!([node]));
-    stored.as_object_mut().context("an object")?.remove("selector");
+    let objects = [("a.dat", SIZE, MD5.into(), None)];
+    let stored = earlier_request(&cluster.nodes[..1], source, model("r"), objects)?;
     let first = cluster.complete(&stored, JOB).await?;
     let file = Path::new(first["placements"][0]["local_path"].as_str().context("a path")?).join("a.dat");
     let created = std::fs::metadata(&file)?.modified()?;
@@ -294,7 +293,7 @@ async fn a_placeholder_does_not_hide_a_change_during_the_download() -> Result<()
         gateway.lock().objects = vec![("a.dat", 40 << 20, etag), ("b.dat", 2, etag)];
         let mut body = request(source);
         (body["seeds"], body["policy"]) = (3.into(), json!({"max_attempts": 1}));
-        fails(&mut cluster, &body, "source_changed").await?;
+        fails(&mut cluster, &body, "changed after it was listed").await?;
     }
     Ok(())
 }
@@ -314,11 +313,13 @@ async fn object_that_hangs_does_not_hold_up_its_listing() -> Result<()> {
 }
 
 #[tokio::test]
-async fn mirrors_may_disagree_on_the_time() -> Result<()> {
+async fn a_buckets_responses_may_disagree_on_the_time() -> Result<()> {
     let (gateway, url, mut cluster, _server) = start().await?;
     gateway.lock().time_varies = true;
     gateway.lock().objects = vec![("a.dat", 20 << 20, ZEROS)];
-    stage(&mut cluster, &gateway, &format!("{url}/bucket/m/a.dat"), "web").await?;
+    // A URL has no listing but its responses.
+    let web = request(&format!("{url}/bucket/m/a.dat"));
+    fails(&mut cluster, &web, "it has another modification time").await?;
     stage(&mut cluster, &gateway, "s3://bucket/m/", "bucket").await?;
     let mut body = request("s3://other/m/");
     body["seeds"] = 3.into();

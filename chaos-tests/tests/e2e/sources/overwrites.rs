@@ -279,7 +279,7 @@ async fn run_seed(cluster: &mut Cluster, store: &Shared, seed: u64) -> Result<()
         Earlier::None => {}
         Earlier::This => drop(cluster.complete(&body(0), JOB).await?),
         Earlier::WithTimes | Earlier::WithoutTimes => {
-            let stored = earlier_request(&source, body(0)["model"].take(), recorded)?;
+            let stored = earlier_request(&cluster.nodes, &source, body(0)["model"].take(), recorded)?;
             cluster.complete(&stored, JOB).await?;
         }
     }
@@ -367,7 +367,11 @@ async fn staged_copy_has_exactly_the_listed_objects() -> Result<()> {
     let store = Shared::default();
     let (url, _server) = serve(Router::new().fallback(respond).with_state(store.clone())).await?;
     let environment = [("AWS_ENDPOINT_URL", &*url), ("AWS_SKIP_SIGNATURE", "true")];
-    let mut cluster = cluster(&["s3://"], &environment).await?;
+    let options = ClusterOptions {
+        master_args: vec!["--node-grace-s=8".into()],
+        ..ClusterOptions::calm()
+    };
+    let mut cluster = cluster_with(options, &["s3://"], &environment).await?;
     let first = std::env::var("MOONCAKE_SEED").map_or(Ok(0), |text| text.parse())?;
     for seed in first..first + SEEDS {
         run_seed(&mut cluster, &store, seed)
