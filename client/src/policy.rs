@@ -134,11 +134,8 @@ impl Policy {
         let policy = self
             .current()
             .filter(|policy| policy.configured_masters == configured);
-        let addresses = policy.iter().flat_map(|policy| {
-            let current = policy.masters.iter().map(|master| &master.rpc_address);
-            current.chain(&policy.former_masters)
-        });
-        addresses.cloned().collect()
+        let masters = policy.iter().flat_map(|policy| &policy.masters);
+        masters.map(|master| master.rpc_address.clone()).collect()
     }
 
     /// The disk ids of the masters that this node last obeyed.

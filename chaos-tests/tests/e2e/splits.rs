@@ -70,7 +70,7 @@ async fn a_restored_master_serves_only_once_the_former_quorum_has_stopped() -> R
 async fn earlier_masters_do_not_stop_a_recovered_one_and_the_split_is_named() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     recover_first_master(&mut fleet).await?;
-    fleet.cluster.wait_node_status(0, "up").await?;
+    wait_sessions(&fleet, 0, 1).await?;
     fleet.stage("recovered@1", &[0]).await?;
 
     for master in &mut fleet.cluster.masters[1..] {
@@ -118,11 +118,71 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
 }
 
 #[tokio::test]
-async fn earlier_masters_are_superseded_without_any_node_and_can_be_chosen_again() -> Result<()> {
+async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> Result<()> {
+    let mut fleet = Fleet::launch(3, "", &[""]).await?;
+    fleet.cluster.clients[0].kill();
+    recover_first_master(&mut fleet).await?;
+    for master in &mut fleet.cluster.masters[1..] {
+        master.start()?;
+    }
+    assert_gives_way(&mut fleet, "serving would split it").await?;
+    fleet.cluster.clients[0].start()?;
+    fleet.stage("m@1", &[0]).await.map(drop)
+}
+
+#[tokio::test]
+async fn two_epochs_with_nodes_both_go_on_and_say_so() -> Result<()> {
+    let mut fleet = Fleet::launch(3, "", &["", ""]).await?;
+    fleet.cluster.clients[1].kill();
+    recover_first_master(&mut fleet).await?;
+    wait_sessions(&fleet, 0, 1).await?;
+    fleet.cluster.masters[0].kill();
+    for master in &mut fleet.cluster.masters[1..] {
+        master.start()?;
+    }
+    fleet.cluster.clients[1].start()?;
+    let earlier_sessions = async |fleet: &Fleet| {
+        let of = async |master| {
+            fleet
+                .cluster
+                .master_metric(master, "master_node_sessions")
+                .await
+                .unwrap_or(0)
+        };
+        of(1).await + of(2).await
+    };
+    eventually("a node joins the earlier masters", async || {
+        Ok(earlier_sessions(&fleet).await == 1)
+    })
+    .await?;
+    fleet.cluster.masters[0].start()?;
+
+    for endpoints in [&[0][..], &[1, 2]] {
+        for command in [&["cluster", "status"][..], &["doctor"]] {
+            eventually("the split is named", async || {
+                let (_, out, _) = fleet.cluster.ctl(endpoints, command).await?;
+                Ok(out.contains("some nodes are with this cluster"))
+            })
+            .await?;
+        }
+    }
+    assert_eq!(earlier_sessions(&fleet).await, 1);
+    wait_readiness(&fleet, 1, "ok\n").await?;
+
+    // The operator keeps the later one.
+    fleet.cluster.masters[1..]
+        .iter_mut()
+        .for_each(|master| master.kill());
+    wait_sessions(&fleet, 0, 2).await
+}
+
+#[tokio::test]
+async fn earlier_masters_without_nodes_are_superseded_and_can_be_chosen_again() -> Result<()> {
     for flags in ["", "--max-cluster-version=21"] {
         let mut fleet = Fleet::launch(3, flags, &[""]).await?;
-        fleet.cluster.clients[0].kill();
         recover_first_master(&mut fleet).await?;
+        wait_sessions(&fleet, 0, 1).await?;
+        fleet.cluster.clients[0].kill();
         for master in [1, 2] {
             fleet.cluster.masters[master].start()?;
             wait_readiness(&fleet, master, "is superseded").await?;

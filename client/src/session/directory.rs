@@ -1,7 +1,8 @@
 //! Which cluster a node belongs to, and where its masters are. Pure.
 //!
-//! A node follows its own cluster at any address, in the highest recovery epoch. While that cluster is silent, it accepts
-//! another at a member's address or a newly configured one, and returns when its own does.
+//! A node knows only its configured addresses and the current members, and stays with its cluster while that gives it a session.
+//! Otherwise it accepts a later recovery epoch at any of them, or another cluster at a member's address or a newly configured
+//! one. It leaves such a stand-in when its own cluster returns.
 //!
 //! Clusters are the same if their identities or members have a disk id in common.
 
@@ -11,8 +12,7 @@ use mooncake_proto::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How many addresses and disk ids of former masters a node remembers.
-const MAX_FORMER_ADDRESSES: usize = 16;
+/// How many disk ids of former masters a node remembers.
 const MAX_FORMER_DISKS: usize = 64;
 
 /// What a master's cluster is to this node.
@@ -38,14 +38,10 @@ pub(super) struct Directory {
     added: BTreeSet<String>,
     /// The configured addresses of removed members. Only clusters without an identity are judged by this.
     vacated: BTreeSet<String>,
-    /// Where the masters were before a restore, recovery or rebuild.
-    former_addresses: Vec<String>,
     /// Of the clusters that the node has left because they were silent, oldest first.
     former_disks: Vec<String>,
     /// The disk ids of the cluster that the node is joining, whose leader may be at any address.
     joining: Vec<String>,
-    /// It has found that cluster at a newly configured address.
-    is_moving: bool,
 }
 
 pub(super) fn disk_ids(found: &MasterIdentity) -> Vec<String> {
@@ -54,10 +50,6 @@ pub(super) fn disk_ids(found: &MasterIdentity) -> Vec<String> {
 
 pub(super) fn overlap(a: &[String], b: &[String]) -> bool {
     a.iter().any(|id| b.contains(id))
-}
-
-fn keep_last(list: &mut Vec<String>, count: usize) {
-    list.drain(..list.len().saturating_sub(count));
 }
 
 impl Directory {
@@ -86,11 +78,7 @@ impl Directory {
             former_disks: stored.former_disk_ids.clone(),
             ..Self::default()
         };
-        if configured == stored.configured_masters {
-            directory.former_addresses = addresses(AddressRole::Superseded)
-                .chain(stored.former_masters.clone())
-                .collect();
-        } else if !directory.is_new() {
+        if configured != stored.configured_masters && !directory.is_new() {
             let mut added = configured.to_vec();
             added.retain(|address| !stored.configured_masters.contains(address));
             // Taking every member out of the list chooses the addresses that remain.
@@ -125,10 +113,6 @@ impl Directory {
 
     pub(super) fn members(&self) -> &[Master] {
         &self.members
-    }
-
-    pub(super) fn former_addresses(&self) -> &[String] {
-        &self.former_addresses
     }
 
     /// Whether the node has no cluster yet.
@@ -170,10 +154,11 @@ impl Directory {
         !self.is_new() && self.member_at(address).is_none() && self.unreachable.contains(address)
     }
 
-    /// The configured and former addresses that are no member's.
+    /// The configured addresses that are no member's.
     pub(super) fn outside_addresses(&self) -> BTreeSet<String> {
-        let all = self.configured.iter().chain(&self.former_addresses);
-        all.filter(|address| self.member_at(address).is_none())
+        self.configured
+            .iter()
+            .filter(|address| self.member_at(address).is_none())
             .cloned()
             .collect()
     }
@@ -228,28 +213,31 @@ impl Directory {
             true => found.knows_node || is_later,
             false => found.knows_node && is_later,
         };
-        if overlap(&disks, &self.own_disks()) || overlap(&disks, &self.former_disks) {
+        let is_related = overlap(&disks, &self.own_disks());
+        if (is_related && !is_later) || overlap(&disks, &self.former_disks) {
             Relation::Own
-        } else if is_open || may_be_own || overlap(&disks, &self.joining) {
+        } else if is_related || is_open || may_be_own || overlap(&disks, &self.joining) {
             Relation::Successor
         } else {
             Relation::Foreign
         }
     }
 
-    /// Whether the node must leave its session for this master's cluster, once that has a leader.
-    pub(super) fn prefers(&self, found: &MasterIdentity) -> bool {
-        let disks = disk_ids(found);
-        let is_later = overlap(&disks, &self.own_disks()) && found.recovery_epoch > self.epoch;
-        let has_returned = overlap(&disks, &self.former_disks) && found.recovery_epoch >= self.epoch;
-        (is_later || has_returned) && !found.is_superseded
+    /// Whether the node is with a stand-in, and this master belongs to the cluster that it stands in for.
+    pub(super) fn has_returned(&self, found: &MasterIdentity) -> bool {
+        overlap(&disk_ids(found), &self.former_disks)
+            && found.recovery_epoch >= self.epoch
+            && !found.is_superseded
+    }
+
+    /// Whether this master belongs to the node's cluster, but in another recovery epoch.
+    pub(super) fn is_other_epoch(&self, found: &MasterIdentity) -> bool {
+        overlap(&disk_ids(found), &self.own_disks()) && found.recovery_epoch != self.epoch
     }
 
     /// Records that the node has chosen this master's cluster.
-    pub(super) fn join(&mut self, address: &str, found: &MasterIdentity) {
-        if !overlap(&disk_ids(found), &self.joining) {
-            (self.joining, self.is_moving) = (disk_ids(found), self.added.contains(address));
-        }
+    pub(super) fn join(&mut self, found: &MasterIdentity) {
+        self.joining = disk_ids(found);
     }
 
     /// Takes the cluster from the policy of a leader in this epoch, and adds what [`Self::new`] needs to the policy.
@@ -262,30 +250,18 @@ impl Directory {
         (self.epoch, policy.recovery_epoch) = (epoch, epoch);
         policy.configured_masters.clone_from(&self.configured);
         policy.known_addresses = self.known_addresses();
-        policy.former_masters.clone_from(&self.former_addresses);
         policy.former_disk_ids.clone_from(&self.former_disks);
     }
 
     fn set_cluster(&mut self, policy: &Policy) {
         let members = Vec::from_iter(policy.masters.iter().map(|member| member.disk_id.clone()));
         let disks = [&policy.identity[..], &members].concat();
-        let has_moved = overlap(&std::mem::take(&mut self.joining), &disks) && self.is_moving;
-        if has_moved && !self.lists_a_member() {
-            self.former_disks.clear();
-        } else if let Some(at) = self.former_disks.iter().position(|id| disks.contains(id)) {
+        self.joining.clear();
+        if let Some(at) = self.former_disks.iter().position(|id| disks.contains(id)) {
             // The node has returned, and must not go back to the clusters that stood in meanwhile.
             self.former_disks.truncate(at);
         } else if !overlap(&disks, &self.own_disks()) {
             self.former_disks.extend(self.own_disks());
-        }
-        let mut former = std::mem::take(&mut self.former_addresses);
-        if !has_moved
-            && !self
-                .members
-                .iter()
-                .any(|member| members.contains(&member.disk_id))
-        {
-            former.extend(self.members.iter().flat_map(|member| self.addresses_of(member)));
         }
         // This covers a member that has moved. Its aliases count again once it responds there.
         for gone in self
@@ -299,10 +275,8 @@ impl Directory {
         (self.identity, self.members) = (policy.identity.clone(), policy.masters.clone());
         self.vacated = &self.vacated & &self.outside_addresses();
         self.added = &self.added & &self.outside_addresses();
-        former.retain(|address| self.member_at(address).is_none());
-        self.former_addresses = former;
-        keep_last(&mut self.former_addresses, MAX_FORMER_ADDRESSES);
-        keep_last(&mut self.former_disks, MAX_FORMER_DISKS);
+        let excess = self.former_disks.len().saturating_sub(MAX_FORMER_DISKS);
+        self.former_disks.drain(..excess);
     }
 }
 

@@ -1,4 +1,4 @@
-//! A new node joins the cluster that most of its addresses lead to, in that cluster's highest recovery epoch.
+//! A new node joins the cluster that most of its addresses lead to, in the recovery epoch that most of those lead to.
 
 use super::{
     directory::{Directory, disk_ids, overlap},
@@ -26,7 +26,7 @@ pub(super) async fn ask_all(directory: &watch::Sender<Directory>, hello: &Arc<He
     let configured = directory.borrow().configured().to_vec();
     let mut calls = FuturesUnordered::from_iter(configured.into_iter().map(|address| async move {
         let channel = hello::channel(&address, hello.clone(), Purpose::Session);
-        let found = identify(directory, &address, channel, 0).await.ok()?;
+        let found = identify(directory, &address, channel, None).await.ok()?;
         Some((address, found))
     }))
     .filter_map(std::future::ready);
@@ -42,7 +42,26 @@ pub(super) async fn ask_all(directory: &watch::Sender<Directory>, hello: &Arc<He
 /// The masters to try first, or why no cluster can be chosen.
 pub(super) fn choose(mut all: Vec<Found>) -> Result<Vec<Found>, String> {
     all.sort_by(|a, b| a.0.cmp(&b.0));
-    let is_same = |a: &Found, b: &Found| overlap(&disk_ids(&a.1), &disk_ids(&b.1));
+    let mut all = largest_group(all, |a, b| overlap(&disk_ids(a), &disk_ids(b)))?;
+    // If all are superseded, their refusal says why the node waits.
+    keep_best(&mut all, |master| !master.is_superseded);
+    let mut all = largest_group(all, |a, b| a.recovery_epoch == b.recovery_epoch)?;
+    keep_best(&mut all, |master| master.is_leader);
+    Ok(all)
+}
+
+fn keep_best(all: &mut Vec<Found>, is_good: fn(&MasterIdentity) -> bool) {
+    if all.iter().any(|(_, master)| is_good(master)) {
+        all.retain(|(_, master)| is_good(master));
+    }
+}
+
+/// Fails in a tie.
+fn largest_group(
+    mut all: Vec<Found>,
+    belong_together: fn(&MasterIdentity, &MasterIdentity) -> bool,
+) -> Result<Vec<Found>, String> {
+    let is_same = |a: &Found, b: &Found| belong_together(&a.1, &b.1);
     let votes = |one: &Found| all.iter().filter(|other| is_same(one, other)).count();
     let Some(best) = all.iter().max_by_key(|found| votes(found)).cloned() else {
         return Ok(all);
@@ -58,14 +77,6 @@ pub(super) fn choose(mut all: Vec<Found>) -> Result<Vec<Found>, String> {
         ));
     }
     all.retain(|other| is_same(&best, other));
-    // A restored master that has no leader may never serve.
-    let rank = |(_, master): &Found| {
-        let serving =
-            (!master.leader_address.is_empty()).then_some((master.recovery_epoch, master.is_leader));
-        (!master.is_superseded, serving)
-    };
-    let highest = all.iter().map(rank).max();
-    all.retain(|found| Some(rank(found)) == highest);
     Ok(all)
 }
 
@@ -73,13 +84,13 @@ pub(super) fn choose(mut all: Vec<Found>) -> Result<Vec<Found>, String> {
 mod tests {
     use super::*;
 
-    /// `ap5` is the cluster `p` at the address `a`, in epoch 5. With `?` it has no leader, and with `!` it is superseded.
+    /// `ap5` is the cluster `p` at the address `a`, in epoch 5. With `*` it is the leader, and with `!` it is superseded.
     fn chosen(words: &str) -> Result<String, String> {
         let found = words.split_whitespace().map(|word| {
             let master = MasterIdentity {
                 identity: vec![word[1..2].into()],
                 recovery_epoch: word[2..3].parse().unwrap(),
-                leader_address: if word.ends_with('?') { "" } else { "leader" }.into(),
+                is_leader: word.ends_with('*'),
                 is_superseded: word.ends_with('!'),
                 ..Default::default()
             };
@@ -92,23 +103,24 @@ mod tests {
     }
 
     #[test]
-    fn most_addresses_choose_the_cluster_and_the_highest_serving_epoch_its_masters() {
+    fn most_addresses_choose_the_cluster_and_then_its_epoch() {
         for (found, expected) in [
             ("", ""),
             ("ct0", "c"),
-            ("ap0! bp5? ct0", "b"),
-            ("ap0 bp0 ct9", "ab"),
-            ("ap0? bp0? ct0", "ab"),
-            ("ap0 bp0 cp5", "c"),
-            ("ap0 bp5 ct9", "b"),
-            ("ap0 bp0 cp5?", "ab"),
+            ("ap0! bp5 ct0*", "b"),
+            ("ap0! bp0! cp5", "c"),
+            ("ap0! bp0! ct0*", "ab"),
+            ("ap0 bp0* ct9*", "b"),
+            ("ap0 bp0 cp5*", "ab"),
         ] {
             assert_eq!(chosen(found).unwrap(), expected, "{found}");
         }
-        assert!(
-            chosen("ap0 ct9")
-                .unwrap_err()
-                .starts_with("a and c belong to different clusters")
-        );
+        for tie in ["ap0 ct9", "ap0 cp5*"] {
+            assert!(
+                chosen(tie)
+                    .unwrap_err()
+                    .starts_with("a and c belong to different clusters")
+            );
+        }
     }
 }

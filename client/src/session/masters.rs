@@ -60,8 +60,7 @@ impl Masters {
             let choice = first_contact::choose(first_contact::ask_all(&self.directory, &self.hello).await);
             self.undecided = choice.as_ref().err().cloned();
             if let Some((address, found)) = choice.unwrap_or_default().choose(&mut rand::rng()) {
-                self.directory
-                    .send_modify(|directory| directory.join(address, found));
+                self.directory.send_modify(|directory| directory.join(found));
                 return address.clone();
             }
         }
@@ -86,9 +85,11 @@ impl Masters {
             return Err(Status::unavailable("it did not respond to the last attempt"));
         }
         let channel = hello::channel(address, self.hello.clone(), Purpose::Session);
-        let found = identify(&self.directory, address, channel.clone(), 0).await?;
+        let found = identify(&self.directory, address, channel.clone(), None).await?;
         let relation = self.directory.borrow().relation(address, &found);
         match relation {
+            // It refuses the node, and its response says why.
+            Relation::Own if found.is_superseded => {}
             Relation::Own => self.dialer.met_member(),
             // It accepts no node, and its response says why.
             _ if is_new && found.member_disk_ids.is_empty() => {}
@@ -108,9 +109,7 @@ impl Masters {
                      to --masters, and restart the node",
                 ));
             }
-            Relation::Successor => self
-                .directory
-                .send_modify(|directory| directory.join(address, &found)),
+            Relation::Successor => self.directory.send_modify(|directory| directory.join(&found)),
         }
         Ok(channel)
     }
@@ -149,13 +148,13 @@ pub(super) async fn identify(
     directory: &watch::Sender<Directory>,
     address: &str,
     channel: Channel,
-    successor_epoch: u64,
+    session_epoch: Option<u64>,
 ) -> Result<MasterIdentity, Status> {
     if let Err(error) = dns::prepare(address).await {
         directory.send_modify(|directory| directory.record(address, None));
         return Err(Status::unavailable(error.to_string()));
     }
-    let request = IdentifyRequest { successor_epoch };
+    let request = IdentifyRequest { session_epoch };
     let found = match tokio::time::timeout(OPEN_TIMEOUT, IdentityClient::new(channel).identify(request)).await
     {
         Ok(Ok(response)) => Ok(response.into_inner()),

@@ -1,8 +1,8 @@
 //! Waits at the other masters for one of them to take over. A frozen or partitioned leader closes no connection, so
 //! without this a node would stay with it until its heartbeats time out.
 //!
-//! Meanwhile the node looks at its other addresses for a cluster that it [prefers](Directory::prefers), and tells its former
-//! masters its recovery epoch.
+//! Meanwhile the node looks at its other addresses. It tells masters of another recovery epoch where it has its session, and
+//! leaves a stand-in for its own cluster if that [has returned](Directory::has_returned).
 
 use super::{
     directory::{Directory, Relation},
@@ -92,7 +92,7 @@ impl Standby {
                         // Another master is at the member's address.
                         if matches!(result, Ok(Err(status)) if status.code() == tonic::Code::FailedPrecondition)
                             && let Some(found) = self.identify(&address).await
-                            && let Some(leader) = self.preferred_leader(&address, &found).await
+                            && let Some(leader) = self.returned_leader(&address, &found).await
                         {
                             return leader;
                         }
@@ -105,13 +105,13 @@ impl Standby {
         }
     }
 
-    /// Calls an address for as long as it is no member's. Returns the leader of a preferred cluster there.
+    /// Calls an address for as long as it is no member's. Returns the leader of a cluster that has returned there.
     async fn survey(&self, address: &String) -> String {
         self.pause(START_DELAY).await;
         while self.directory.borrow().outside_addresses().contains(address) {
             let mut delay = SURVEY_DELAY;
             if let Some(found) = self.identify(address).await {
-                if let Some(leader) = self.preferred_leader(address, &found).await {
+                if let Some(leader) = self.returned_leader(address, &found).await {
                     return leader;
                 }
                 if self.directory.borrow().relation(address, &found) == Relation::Foreign {
@@ -124,9 +124,9 @@ impl Standby {
     }
 
     /// The node gives up its session only for a leader that it has reached.
-    async fn preferred_leader(&self, address: &str, found: &MasterIdentity) -> Option<String> {
-        let prefers = |found: &MasterIdentity| self.directory.borrow().prefers(found);
-        if !prefers(found) {
+    async fn returned_leader(&self, address: &str, found: &MasterIdentity) -> Option<String> {
+        let has_returned = |found: &MasterIdentity| self.directory.borrow().has_returned(found);
+        if !has_returned(found) {
             return None;
         }
         let address = if found.is_leader {
@@ -135,18 +135,17 @@ impl Standby {
             &found.leader_address
         };
         let leader = self.identify(address).await?;
-        (leader.is_leader && prefers(&leader)).then(|| address.into())
+        (leader.is_leader && has_returned(&leader)).then(|| address.into())
     }
 
     async fn identify(&self, address: &str) -> Option<MasterIdentity> {
         NodeId::parse(address).ok()?;
-        let is_former = self
-            .directory
-            .borrow()
-            .former_addresses()
-            .contains(&address.into());
-        let epoch = if is_former { self.welcome.recovery_epoch } else { 0 };
         let channel = hello::channel(address, self.hello.clone(), Purpose::Session);
-        identify(&self.directory, address, channel, epoch).await.ok()
+        let ask = |epoch| identify(&self.directory, address, channel.clone(), epoch);
+        let found = ask(None).await.ok()?;
+        if self.directory.borrow().is_other_epoch(&found) {
+            let _ = ask(Some(self.welcome.recovery_epoch)).await;
+        }
+        Some(found)
     }
 }

@@ -34,6 +34,7 @@ mod rivals;
 mod service;
 mod shared;
 mod stats;
+mod succession;
 mod transfer;
 mod upkeep;
 mod version;
@@ -72,6 +73,7 @@ pub use membership::{ChangeError, Changed};
 pub use mooncake_raft_store::Identity;
 pub(crate) use removal::check_note as check_removal_note;
 pub(crate) use rivals::FormerMembers;
+use succession::{Succession, Trial};
 pub use transfer::TransferError;
 
 use crate::{
@@ -391,6 +393,7 @@ async fn start_on_runtime(
         what: "reading the identity in the data directory",
         error,
     })?);
+    let was_restored_or_recovered = !lineage.identity().is_empty();
     let (mut machine, changes) = Machine::new(resources.versions);
     machine.lineage = lineage.clone();
     let cluster_version = machine.cluster_version.clone();
@@ -459,6 +462,11 @@ async fn start_on_runtime(
         clock: Clock::new(identity.node_id),
         health: health::Health::default(),
         lineage,
+        succession: Succession::new(match was_restored_or_recovered && former.is_none() {
+            true => Trial::Passed,
+            false => Trial::Open,
+        }),
+        tested_members: watch::Sender::default(),
         newest_leader: watch::Sender::default(),
         dismissed: watch::Sender::default(),
         is_store_missing: false.into(),

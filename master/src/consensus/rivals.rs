@@ -1,25 +1,30 @@
 //! Keeps a wiped or restored master from serving beside its former cluster.
 //!
-//! A **rival** is a cluster that has a quorum and does not know this master's disk. A restored or recovered master looks
-//! for one before its first election, and stops if it finds one. After that no rival stops it, because the operator may have
-//! replaced that cluster on purpose. A master that has created a cluster of its own on an empty disk stops whenever a rival
-//! appears. Either keeps its data.
+//! A **rival** is a cluster that has a quorum and does not know this master's disk. A restored or recovered master stops if it
+//! finds one during its [trial](super::succession). After that no rival stops it, because it has had nodes. A master that has
+//! created a cluster of its own on an empty disk stops whenever a rival appears. Either keeps its data.
 
-use super::{Handle, Identity, QUORUM_WITHIN, health::new_links};
-use futures_util::future::join_all;
+use super::{Handle, Identity, QUORUM_WITHIN, Trial, health::new_links};
+use futures_util::{FutureExt, StreamExt, future::join_all, stream};
 use mooncake_proto::pb::raft as pb;
 use mooncake_raft_store::{FORMER_MEMBERS_FILE, Membership, NodeId};
 use std::{
     collections::BTreeSet,
     io,
     path::{Path, PathBuf},
+    pin::pin,
     sync::atomic::Ordering,
     time::{Duration, Instant},
 };
+use tokio::time::{sleep, timeout};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A leader retries a member that does not respond more often than this.
 const LISTEN_TIME: Duration = Duration::from_secs(1);
+
+/// How often the result of a trial is checked, and how often the former members are asked during it.
+const TRIAL_TICK: Duration = Duration::from_millis(100);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The latest call from a rival's leader.
 #[derive(Clone, Copy, Debug)]
@@ -60,7 +65,7 @@ impl RivalCall {
 }
 
 /// The masters of the cluster that a data directory was restored or recovered from. Their file has one RPC address per line,
-/// and is deleted when the check has passed.
+/// and is deleted when the trial has passed.
 pub(crate) struct FormerMembers {
     path: PathBuf,
     addresses: BTreeSet<String>,
@@ -100,28 +105,19 @@ impl Handle {
 
 /// Dismisses this master if it must give way to a rival. With `former`, Raft must have been started without elections.
 pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
-    let (shared, started) = (&handle.inner.shared, Instant::now());
+    let shared = &handle.inner.shared;
     let dismiss = |reason: String| drop(shared.dismissed.send_replace(Some(reason)));
     if let Some(FormerMembers { path, addresses }) = former {
-        let (quorum, ()) = tokio::join!(find_quorum(&handle, addresses), tokio::time::sleep(LISTEN_TIME));
-        let call = shared
-            .rival
-            .borrow()
-            .filter(|call| call.has_quorum_since(started));
-        let rival = quorum.or(call.map(|call| call.leader));
-        let serves = handle.leadership().borrow().leader.is_some();
-        if let Some(id) = rival.filter(|_| !serves) {
+        if let Err(rival) = stand_trial(&handle, addresses).await {
             return dismiss(format!(
-                "this master was restored or recovered, but master {id} belongs to a cluster that still has a quorum, so \
-                 serving would split it. To replace a lost master, use `mooncakectl cluster replace`. To replace the whole \
-                 cluster, stop all its masters, delete the file `removed` in the data directory, and start this master again"
+                "this master was restored or recovered, but {rival}, so serving would split it. To replace a lost master, use \
+                 `mooncakectl cluster replace`. To replace the whole cluster, stop all its masters, delete the file `removed` in \
+                 the data directory, and start this master again"
             ));
         }
         if let Err(error) = std::fs::remove_file(&path) {
             tracing::warn!(%error, file = %path.display(), "cannot delete the list of former members");
         }
-        shared.may_have_rival.store(false, Ordering::Release);
-        handle.inner.raft.runtime_config().elect(true);
     }
     let mut calls = shared.rival.subscribe();
     while calls.changed().await.is_ok() {
@@ -138,6 +134,41 @@ pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
                  another disk. A wiped master must come back as a new id, without --bootstrap"
             ));
         }
+    }
+}
+
+/// Returns once a node has joined, or says what shows that the former cluster works. Elections begin after the first search.
+async fn stand_trial(handle: &Handle, addresses: BTreeSet<String>) -> Result<(), String> {
+    let (shared, started) = (&handle.inner.shared, Instant::now());
+    let search = || find_quorum(handle, addresses.clone());
+    let (mut quorum, ..) = tokio::join!(search(), new_links::first_round(handle), sleep(LISTEN_TIME));
+    let mut searches = pin!(stream::repeat(()).then(|()| sleep(SEARCH_INTERVAL).then(|()| search())));
+    loop {
+        let call = shared
+            .rival
+            .borrow()
+            .filter(|call| call.has_quorum_since(started));
+        let rival = match quorum.or(call.map(|call| call.leader)) {
+            Some(id) => Some(format!(
+                "master {id} belongs to a cluster that still has a quorum"
+            )),
+            None => (shared.succession.has_working_predecessor())
+                .then(|| "nodes still have sessions with its former cluster".into()),
+        };
+        if let Some(rival) = rival.filter(|_| shared.succession.fail_trial()) {
+            return Err(rival);
+        }
+        if shared.may_have_rival.swap(false, Ordering::AcqRel) {
+            handle.inner.raft.runtime_config().elect(true);
+        }
+        if shared.succession.trial() == Trial::Passed {
+            return Ok(());
+        }
+        quorum = timeout(TRIAL_TICK, searches.next())
+            .await
+            .ok()
+            .flatten()
+            .flatten();
     }
 }
 
@@ -172,7 +203,7 @@ async fn find_quorum(handle: &Handle, mut addresses: BTreeSet<String>) -> Option
 async fn ask_unless_unrelated(handle: &Handle, address: &str) -> Option<pb::ProbeResponse> {
     let (response, link) = tokio::join!(
         handle.inner.peers.ask(address, PROBE_TIMEOUT),
-        tokio::time::timeout(PROBE_TIMEOUT, new_links::test(handle, address))
+        timeout(PROBE_TIMEOUT, new_links::test(handle, address))
     );
     let (state, other) = (handle.state(), link.ok().flatten().unwrap_or_default().identity);
     let own = state.identity();

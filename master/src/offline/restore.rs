@@ -71,7 +71,10 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
         let former = decode_snapshot_meta(&backup.meta).map_err(|error| error.to_string())?;
         create_private_dir(&flags.data_dir)
             .map_err(|error| format!("cannot create {}: {error}", flags.data_dir.display()))?;
-        FormerMembers::write(&flags.data_dir, former.last_membership.membership())?;
+        // Under another cluster id it is no rival of the former members, and they would refuse its calls.
+        if cluster_id == info.cluster_id {
+            FormerMembers::write(&flags.data_dir, former.last_membership.membership())?;
+        }
         Lineage::inherit(&flags.data_dir, former.last_membership.membership())?;
     }
     create_folder_on(&flags.data_dir, resources.engine, &cluster_id, id, &disk_id, &new)
@@ -93,7 +96,7 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
     };
     let effect = match cluster_id == info.cluster_id {
         true => {
-            "nodes obey it and refuse masters of the old one\n  old masters     must never start again: delete their data folders"
+            "nodes join it once the old masters have stopped, and then refuse those\n  old masters     must never start again: delete their data folders"
         }
         false => "the original cluster and its nodes are not affected, because their cluster id differs",
     };

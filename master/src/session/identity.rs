@@ -16,13 +16,15 @@ impl identity_server::Identity for Identity {
     async fn identify(&self, request: Request<IdentifyRequest>) -> Result<Response<MasterIdentity>, Status> {
         let consensus = &self.0.consensus;
         let (state, membership) = (consensus.state(), consensus.stored_membership());
-        let known = request.extensions().get::<PeerInfo>().and_then(|peer| {
-            let id = NodeId::parse(&peer.node_id).ok()?;
-            (state.node(&id)?.store_id == peer.instance_id).then_some(id)
+        let knows_node = request.extensions().get::<PeerInfo>().is_some_and(|peer| {
+            let node = NodeId::parse(&peer.node_id).ok().and_then(|id| state.node(&id));
+            node.is_some_and(|node| node.store_id == peer.instance_id)
         });
-        let epoch = request.get_ref().successor_epoch;
-        if let Some(node) = known.clone().filter(|_| epoch > state.recovery_epoch()) {
-            consensus.lineage().record_departure(node, epoch, &state);
+        if let Some(other) = request.get_ref().session_epoch {
+            let afterlife = 2 * self.0.options.session_timeout;
+            consensus
+                .succession()
+                .record_session(state.recovery_epoch(), other, afterlife);
         }
         let leader = consensus.leadership().borrow().leader.clone();
         let leader = leader.filter(|_| consensus.has_quorum());
@@ -30,7 +32,7 @@ impl identity_server::Identity for Identity {
             disk_id: consensus.identity().disk_id.clone(),
             member_disk_ids: membership.nodes().map(|(_, node)| node.disk_id.clone()).collect(),
             recovery_epoch: state.recovery_epoch(),
-            knows_node: known.is_some(),
+            knows_node,
             identity: consensus.lineage().identity(),
             is_leader: leader
                 .as_ref()

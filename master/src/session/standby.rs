@@ -37,6 +37,7 @@ impl standby_server::Standby for Standby {
         if let Some(peer) = request.extensions().get::<PeerInfo>() {
             consensus.health().heard_node(&peer.node_id, Contact::Standby);
         }
+        consensus.succession().record_node();
         let mut leadership = consensus.leadership();
         let takeover = async {
             let leads = leadership

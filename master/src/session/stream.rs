@@ -359,6 +359,7 @@ impl Opening {
                     Ok(Some(frame)) => {
                         heard = Instant::now();
                         health.heard_node(&self.peer.node_id, Contact::Session);
+                        ctx.consensus.succession().record_node();
                         if let Some(node_frame::Body::Heartbeat(beat)) = &frame.body && !health.is_in_doubt() {
                             // The node measures the round trip. If the queue is full, it gets a heartbeat anyway.
                             let _ = self.heartbeats.try_send(Body::Heartbeat(pb::Heartbeat {

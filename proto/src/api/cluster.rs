@@ -166,11 +166,11 @@ pub enum MasterProblemCode {
     MasterHttpUnreachable,
     /// There are two voters, and both are needed.
     TooFewVoters,
-    /// The leader of another cluster, which has a quorum, takes it for one of its own members.
+    /// Another recovery epoch of its cluster has nodes too, or another cluster's leader takes it for a member.
     ClusterSplit = 8,
     /// It cannot connect to another master, although both respond to the leader.
     MasterLinkDown = 9,
-    /// Its cluster serves in a later recovery epoch, so it refuses requests and nodes.
+    /// It has no nodes, and nodes have joined a later recovery epoch, so it refuses requests and nodes.
     MasterSuperseded = 10,
     /// A code from a later release.
     #[serde(other)]
@@ -229,8 +229,8 @@ impl MasterProblemCode {
             }
             Self::TooFewVoters => "Add a third with `mooncakectl cluster add RPC_ADDRESS --promote`",
             Self::ClusterSplit => {
-                "Two clusters are running. Nodes obey the one with the higher recovery epoch, so stop the masters of \
-                 the other. First back up both with --stale: each has writes that the other lacks"
+                "Two clusters are running, and each keeps its nodes. Back up both with --stale, and stop the masters of \
+                 one. If you keep the lower recovery epoch, then run `mooncake_master recover` there to regain all nodes"
             }
             Self::MasterLinkDown => {
                 "Check the firewall, routes and MTU between their RPC ports, and their certificates and CA files. An \

@@ -55,7 +55,7 @@ fn restart(mut directory: Directory, configured: &str) -> Directory {
 }
 
 #[test]
-fn own_cluster_is_accepted_anywhere_and_another_only_at_the_address_of_a_member() {
+fn a_later_epoch_is_accepted_anywhere_and_another_only_at_the_address_of_a_member() {
     let running = || after_replacement("a c B C s");
     for mut directory in [restart(running(), "a c B C s"), running()] {
         for (addresses, if_unrelated) in [("a d B", Successor), ("c C s", Foreign)] {
@@ -69,7 +69,11 @@ fn own_cluster_is_accepted_anywhere_and_another_only_at_the_address_of_a_member(
                     cluster("0 3", "9", 5),
                 ];
                 let relations = clusters.map(|found| directory.relation(&address, &found));
-                assert_eq!(relations, [if_unrelated, if_unrelated, Own, Own], "{address}");
+                assert_eq!(
+                    relations,
+                    [if_unrelated, if_unrelated, Successor, Successor],
+                    "{address}"
+                );
             }
         }
     }
@@ -118,33 +122,31 @@ fn operator_moves_a_node_by_changing_its_masters() {
 }
 
 #[test]
-fn moved_node_forgets_its_former_cluster() {
+fn moved_node_forgets_its_former_addresses() {
     let mut directory = restart(after_replacement("a"), "x");
-    directory.join("x", &unrelated());
+    directory.join(&unrelated());
     adopt(&mut directory, "9", "x9", 0);
     assert!(directory.outside_addresses().is_empty());
-    assert!(!directory.prefers(&cluster("1 2 3", "1", 5)));
+    assert!(!directory.is_other_epoch(&cluster("1 2 3", "1", 5)));
 }
 
 #[test]
 fn leader_of_an_accepted_cluster_may_be_at_a_removed_address() {
     let mut directory = after_replacement("a c");
-    directory.join("a", &unrelated());
+    directory.join(&unrelated());
     assert_eq!(directory.relation("c", &unrelated()), Successor);
     assert_eq!(directory.relation("c", &cluster("6", "6", 0)), Foreign);
 }
 
 #[test]
-fn node_leaves_a_session_only_for_its_own_cluster_in_a_later_epoch() {
+fn node_leaves_no_session_for_another_epoch() {
     let mut directory = after_replacement("a");
     adopt(&mut directory, "1 2 3", "a7", 5);
-    assert_eq!(directory.former_addresses(), list("b d"));
-    for (identity, epoch, expected) in [("1", 6, true), ("1", 5, false), ("1", 0, false), ("9", 6, false)] {
-        assert_eq!(
-            directory.prefers(&cluster(identity, "8", epoch)),
-            expected,
-            "{identity} {epoch}"
-        );
+    assert!(directory.outside_addresses().is_empty());
+    for (identity, epoch, is_other) in [("1", 6, true), ("1", 5, false), ("1", 0, true), ("9", 6, false)] {
+        let found = cluster(identity, "8", epoch);
+        assert!(!directory.has_returned(&found));
+        assert_eq!(directory.is_other_epoch(&found), is_other, "{identity} {epoch}");
     }
 }
 
@@ -153,17 +155,16 @@ fn node_returns_from_a_rebuilt_cluster_unless_that_has_a_later_epoch() {
     let own = cluster("1 2 3", "1 2 4", 0);
     for (epoch, returns) in [(0, true), (5, false)] {
         let mut directory = after_replacement("a");
-        directory.join("a", &unrelated());
+        directory.join(&unrelated());
         adopt(&mut directory, "9", "a9", epoch);
         let mut directory = restart(directory, "a");
-        assert_eq!(Vec::from_iter(directory.outside_addresses()), list("b d"));
-        assert_eq!(directory.prefers(&own), returns);
+        assert_eq!(directory.has_returned(&own), returns);
         let restored_from_old_backup = cluster("1 2 3", "8", 6);
-        assert_eq!(directory.prefers(&restored_from_old_backup), returns);
+        assert_eq!(directory.has_returned(&restored_from_old_backup), returns);
 
         // Only a recovery gets the node back from a later epoch.
         adopt(&mut directory, "1 2 3", "a1 b2 d4", if returns { 0 } else { 6 });
-        assert!(!directory.prefers(&own) && !directory.prefers(&cluster("9", "9", epoch)));
+        assert!(!directory.has_returned(&own) && !directory.has_returned(&cluster("9", "9", epoch)));
     }
 }
 

@@ -12,7 +12,7 @@ pub(super) mod watchdog;
 
 pub(crate) use reach::Contact;
 
-use super::{Handle, Lineage, Member};
+use super::{Handle, Lineage, Member, Succession, succession::Standing};
 use mooncake_proto::{
     api::{ALIVE_WITHIN, MasterProblem, MasterProblemCode as Code, VersionHold},
     ids,
@@ -422,6 +422,10 @@ impl Handle {
         &self.inner.shared.lineage
     }
 
+    pub(crate) fn succession(&self) -> &Succession {
+        &self.inner.shared.succession
+    }
+
     /// Calls `probe` for each master that this one exchanges health reports with, or gets heartbeats from.
     pub(crate) async fn probe_http<F: Future<Output = Probe>>(&self, probe: impl Fn(Node) -> F) {
         let (term, members) = (
@@ -457,19 +461,40 @@ impl Handle {
             .or_else(|| self.health().0.lock().inability_to_serve(self.identity().node_id))
     }
 
-    /// Set while this master, or a member that it reaches, knows of a successor.
+    fn standing(&self) -> Standing {
+        let epoch = self.lineage().epoch();
+        let (own, state) = (self.succession().report(epoch), self.health().0.lock());
+        Standing::of(
+            epoch,
+            &Vec::from_iter(state.new_links.values().flatten().chain([&own])),
+        )
+    }
+
+    /// Set while this cluster has no nodes, and a later epoch has replaced it.
     pub(crate) fn superseded(&self) -> Option<MasterProblem> {
-        let (me, lineage, state) = (self.identity().node_id, self.lineage(), self.health().0.lock());
-        let reported = state
-            .new_links
-            .values()
-            .flatten()
-            .map(|link| link.successor_epoch);
-        let epoch = reported.fold(lineage.successor_epoch(), u64::max);
-        (epoch > lineage.epoch()).then(|| {
-            let cause = format!("master {me} is superseded: its cluster was restored or recovered later, with recovery epoch {epoch}");
-            MasterProblem::new(me, Code::MasterSuperseded, cause)
-        })
+        let (me, Standing::Superseded(epoch)) = (self.identity().node_id, self.standing()) else {
+            return None;
+        };
+        let cause = format!(
+            "master {me} is superseded: its cluster was restored or recovered later, with recovery epoch {epoch}"
+        );
+        Some(MasterProblem::new(me, Code::MasterSuperseded, cause))
+    }
+
+    /// Set while another epoch has nodes too, or another cluster's leader takes this master for a member.
+    fn split(&self) -> Option<MasterProblem> {
+        let (me, rival) = (self.identity().node_id, *self.inner.shared.rival.borrow());
+        let cause = match self.standing() {
+            Standing::Split(other) => format!(
+                "split: some nodes are with this cluster, which has recovery epoch {}, and others with masters of epoch {other}",
+                self.lineage().epoch()
+            ),
+            _ => format!(
+                "split: master {me} is called by master {}, which leads another cluster that has a quorum",
+                rival.filter(|call| call.at.elapsed() < ALIVE_WITHIN)?.leader
+            ),
+        };
+        Some(MasterProblem::new(me, Code::ClusterSplit, cause))
     }
 
     /// For how long the leader's RPC port has responded while no write could succeed here, because its HTTP port is
@@ -497,14 +522,7 @@ impl Handle {
             return vec![problem];
         }
         let mut problems = Vec::from_iter(self.health().own_sickness(self.identity().node_id));
-        let rival = *self.inner.shared.rival.borrow();
-        if let Some(call) = rival.filter(|call| call.at.elapsed() < ALIVE_WITHIN) {
-            let (me, leader) = (self.identity().node_id, call.leader);
-            let cause = format!(
-                "split: master {me} is called by master {leader}, which leads another cluster that has a quorum"
-            );
-            problems.push(MasterProblem::new(me, Code::ClusterSplit, cause));
-        }
+        problems.extend(self.split());
         if !self.inner.leadership.borrow().is_leader {
             return problems;
         }

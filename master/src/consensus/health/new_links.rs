@@ -6,9 +6,10 @@
 use crate::consensus::{
     Handle,
     service::{Service, purpose_is_raft},
+    shared::Shared,
 };
 use mooncake_proto::pb::raft::{LinkRequest, LinkResponse, link_client::LinkClient, link_server};
-use mooncake_raft_store::{Node, NodeId, sabotage};
+use mooncake_raft_store::{Membership, Node, NodeId, sabotage};
 use mooncake_runtime::backoff;
 use openraft::async_runtime::watch::WatchReceiver as _;
 use std::time::Duration;
@@ -47,7 +48,7 @@ pub(crate) async fn run(handle: Handle) {
 }
 
 async fn watch(handle: Handle, id: NodeId, node: Node) {
-    let ignores_epochs = sabotage::is_broken("ignore_epochs");
+    let shared = &handle.inner.shared;
     let trusts_open_links = sabotage::is_broken("trust_open_links");
     let mut failures = 0u32;
     loop {
@@ -55,15 +56,12 @@ async fn watch(handle: Handle, id: NodeId, node: Node) {
             .await
             .ok()
             .flatten();
-        if let Some(other) = found.take_if(|found| found.disk_id != node.disk_id)
-            && !ignores_epochs
-        {
-            handle
-                .lineage()
-                .record_replacement(&other, handle.stored_membership().membership());
+        if let Some(other) = found.take_if(|found| found.disk_id != node.disk_id) {
+            record_outsider(shared, &other, handle.stored_membership().membership());
         }
         if let Some(member) = &found {
-            handle.lineage().record_member(member);
+            shared.lineage.record_member(member);
+            shared.succession.record_member(shared.lineage.epoch(), member);
         }
         failures = if found.is_some() {
             0
@@ -73,6 +71,7 @@ async fn watch(handle: Handle, id: NodeId, node: Node) {
         if let Some(link) = handle.health().0.lock().new_links.get_mut(&id) {
             *link = found.or(trusts_open_links.then(LinkResponse::default));
         }
+        shared.tested_members.send_if_modified(|tested| tested.insert(id));
         sleep(match failures {
             0 => INTERVAL,
             _ => backoff::delay(failures, FIRST_RETRY, INTERVAL),
@@ -81,23 +80,50 @@ async fn watch(handle: Handle, id: NodeId, node: Node) {
     }
 }
 
+/// Waits until this master has looked at every member's address once, where it may find a successor.
+pub(crate) async fn first_round(handle: &Handle) {
+    let (membership, me) = (handle.stored_membership(), handle.identity().node_id);
+    let mut tested = handle.inner.shared.tested_members.subscribe();
+    let all = tested.wait_for(|tested| membership.nodes().all(|(id, _)| *id == me || tested.contains(id)));
+    let _ = timeout(TIMEOUT, all).await;
+}
+
 pub(crate) async fn test(handle: &Handle, address: &str) -> Option<LinkResponse> {
     let mut client = LinkClient::new(handle.inner.peers.connect(address).await.ok()?);
-    let padding = vec![0; PADDING_BYTES].into();
-    Some(client.test(LinkRequest { padding }).await.ok()?.into_inner())
+    let request = LinkRequest {
+        padding: vec![0; PADDING_BYTES].into(),
+        caller: Some(describe(&handle.inner.shared)),
+    };
+    Some(client.test(request).await.ok()?.into_inner())
+}
+
+fn describe(shared: &Shared) -> LinkResponse {
+    LinkResponse {
+        disk_id: shared.identity.disk_id.clone(),
+        identity: shared.lineage.identity(),
+        ..shared.succession.report(shared.lineage.epoch())
+    }
+}
+
+/// Records a master that is no member, if it belongs to another epoch of this cluster.
+fn record_outsider(shared: &Shared, other: &LinkResponse, membership: &Membership) {
+    let is_member = membership.nodes().any(|(_, node)| node.disk_id == other.disk_id);
+    if !is_member && shared.lineage.is_relative(other, membership) && !sabotage::is_broken("ignore_epochs") {
+        let epoch = shared.lineage.epoch();
+        shared
+            .succession
+            .record_epoch(epoch, other.served_epoch, other.has_nodes);
+    }
 }
 
 #[tonic::async_trait]
 impl link_server::Link for Service {
     async fn test(&self, request: Request<LinkRequest>) -> Result<Response<LinkResponse>, Status> {
         purpose_is_raft(&request)?;
-        let lineage = &self.shared.lineage;
-        let has_served = self.raft.metrics().borrow_watched().vote.committed;
-        Ok(Response::new(LinkResponse {
-            disk_id: self.shared.identity.disk_id.clone(),
-            identity: lineage.identity(),
-            served_epoch: if has_served { lineage.epoch() } else { 0 },
-            successor_epoch: lineage.successor_epoch(),
-        }))
+        if let Some(caller) = &request.get_ref().caller {
+            let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+            record_outsider(&self.shared, caller, membership.membership());
+        }
+        Ok(Response::new(describe(&self.shared)))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Opening;
 use crate::{
-    consensus::{Leadership, ProposeError},
+    consensus::{Leadership, ProposeError, health::new_links},
     leader::{Claim, Violation, convert},
     scheduler::{Order, Space, Summary},
 };
@@ -35,15 +35,13 @@ impl Opening {
         about: NodeAbout,
         orders: mpsc::Sender<Order>,
     ) -> Result<(u64, Leadership, u64), NoSession> {
-        let (consensus, in_epoch) = (&self.ctx.consensus, self.check_epoch(node, register));
-        if in_epoch.is_ok() {
-            consensus.lineage().record_search(node, &consensus.state());
-        }
+        let consensus = &self.ctx.consensus;
         let leadership = consensus.leadership().borrow().clone();
         if !leadership.is_serving {
             return Err(NoSession::Redirect);
         }
-        in_epoch?;
+        self.check_epoch(node, register)?;
+        new_links::first_round(consensus).await;
         if let Some(problem) = self.ctx.consensus.superseded() {
             let message = format!("{}. Give this node the addresses of those masters", problem.cause);
             return Err(refused("old_recovery_epoch", message));
@@ -103,7 +101,10 @@ impl Opening {
             free_bytes: about.free_bytes,
             measured_ms: self.ctx.now_ms(),
         };
-        let committed = self.commit(node, &register.store_id, about).await;
+        let committed = match self.commit(node, &register.store_id, about).await {
+            Ok(_) if !consensus.succession().record_node() => Err(NoSession::Redirect),
+            result => result,
+        };
         let mut facts = self.ctx.sessions.facts_mut();
         let incarnation = match committed {
             Ok(incarnation) => incarnation,

@@ -99,10 +99,10 @@ impl Api {
         join_all(reads).await.into_iter().flatten().collect()
     }
 
-    /// The leader's view of the cluster, through the load balancer. `Null` if that fails.
-    pub async fn status(self) -> Value {
+    /// The leader's view of the cluster, through a master or the load balancer. `Null` if that fails.
+    pub async fn status(self, host: Host) -> Value {
         let status = async {
-            self.request(Method::GET, CALLERS, "cluster/members")
+            self.request(Method::GET, host, "cluster/members")
                 .send()
                 .await?
                 .json()

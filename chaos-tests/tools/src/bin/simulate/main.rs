@@ -11,8 +11,11 @@
 //! - `nodes_stay`: No node joins the unrelated cluster, even while all masters are down.
 //! - `tolerance_holds`: A write passes the load balancer after as many masters are killed as the failure tolerance
 //!   allows.
-//! - `one_cluster`: After a restore or recovery, only the new master is ready and takes writes, and it has every running
-//!   node.
+//! - `one_cluster`: After a restore or recovery that a node has joined, only the new master is ready and takes writes, and
+//!   it has every running node. A copy that no node has joined stops serving once it finds the working cluster.
+//! - `copy_harmless`: A mistaken recovery or stray restore stops no master of a working cluster, and takes no node that
+//!   reaches that cluster.
+//! - `split_named`: If two recovery epochs have nodes, both report it.
 //! - `keeps_running`, `panic`: No master exits unless it was stopped or removed, and no task panics.
 //! - `linear`: Besides jobs, no master shows an older pin, accepts a revoked token, or refuses a new one.
 //! - `download_stays`, `pause_holds`: No log entry moves a download from a source that is merely slow, or reads a source

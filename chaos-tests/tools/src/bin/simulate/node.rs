@@ -64,8 +64,8 @@ impl Stored {
     /// The addresses from its policy, unless its configuration has changed since.
     pub fn learned(&self) -> Vec<String> {
         let members = self.policy.masters.iter().map(|master| &master.rpc_address);
-        let all = members.chain(&self.policy.former_masters);
-        all.filter(|_| self.policy.configured_masters == self.configured)
+        members
+            .filter(|_| self.policy.configured_masters == self.configured)
             .cloned()
             .collect()
     }

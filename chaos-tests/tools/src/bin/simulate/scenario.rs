@@ -1,6 +1,7 @@
 //! One seed: draws a cluster and its faults, runs them, and checks the result.
 
 mod disaster;
+mod stray;
 
 use crate::{
     callers::{self, Api},
@@ -92,8 +93,11 @@ pub fn run(seed: u64, log_filter: Option<&str>) -> Result<Outcome> {
             scenario.check_rollout();
             scenario.check_history()?;
         }
-        if timeline::failure().is_none() && scenario.rng.random_bool(0.4) {
-            disaster::run(&mut scenario)?;
+        match scenario.rng.random_range(0..10) {
+            _ if timeline::failure().is_some() => {}
+            0..4 => disaster::run(&mut scenario)?,
+            4..7 => stray::run(&mut scenario)?,
+            _ => {}
         }
         Ok(Outcome {
             simulated: now(),
@@ -486,7 +490,7 @@ impl Scenario {
 
     /// Stops as many masters as the cluster says that it can spare.
     fn check_tolerance(&mut self) -> Result<()> {
-        let status = self.cluster.audit(self.api()?.status());
+        let status = self.cluster.audit(self.api()?.status(CALLERS));
         let tolerance = status["failure_tolerance"].as_u64().unwrap_or(0) as usize;
         if tolerance == 0 || matches!(self.replacement, Replacement::Running(_)) {
             return Ok(());
@@ -542,7 +546,7 @@ impl Scenario {
         {
             timeline::fail("convergence", format!("the node on host {host} has no session"));
         }
-        let status = self.cluster.audit(self.api()?.status());
+        let status = self.cluster.audit(self.api()?.status(CALLERS));
         if status["failure_tolerance"] != self.cluster.setup.masters / 2 {
             timeline::fail(
                 "convergence",

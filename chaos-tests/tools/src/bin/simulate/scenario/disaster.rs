@@ -11,6 +11,7 @@ use crate::{
     interpose::now,
     liveness::{SETTLE, WINDOW},
     network::Host,
+    node::Stored,
     timeline,
 };
 use anyhow::Result;
@@ -22,7 +23,8 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     std::fs::write("backup", scenario.cluster.audit(scenario.api()?.backup())?)?;
 
     let mut earlier = scenario.masters();
-    let off = Vec::from_iter(NODES.filter(|_| scenario.rng.random()));
+    // The first node stays on, because the earlier masters win unless one joins the successor.
+    let off = Vec::from_iter(NODES.skip(1).filter(|_| scenario.rng.random()));
     scenario.inject(Fault::PowerLoss(earlier.clone()))?;
     scenario.note("NodesOff", &off);
     scenario.cluster.processes.retain(|host, _| !off.contains(host));
@@ -33,10 +35,14 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     earlier.retain(|host| *host != successor);
     (scenario.successor, scenario.active) = (Some(successor), vec![Fault::PowerLoss(earlier.clone())]);
     let start = now();
-    if !scenario.run_until(SETTLE, |scenario| {
-        scenario.probes.has_served_since(successor, start)
+    if !scenario.run_until(2 * SETTLE, |scenario| {
+        let has_node = scenario.nodes.values().any(|node| node.lock().epoch > 0);
+        has_node && scenario.probes.has_served_since(successor, start)
     }) {
-        timeline::fail("one_cluster", "the restored or recovered master does not serve");
+        timeline::fail(
+            "one_cluster",
+            "the restored or recovered master does not serve, or gets no node",
+        );
     }
 
     timeline::note("power returns");
@@ -47,16 +53,25 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
             scenario.inject(fault)?;
         }
     }
+    // Otherwise a returning node can join the earlier masters before they learn of the successor.
+    let must_yield = replaces_member && scenario.active.is_empty();
     scenario.pause();
-    // Only most of the nodes can tell the earlier masters of a successor on another host.
     for host in off {
-        if !replaces_member || scenario.rng.random() {
+        if scenario.rng.random() {
             scenario.start_node(host);
         }
     }
     scenario.pause();
     timeline::note("heal everything");
     scenario.active.clear();
+    scenario.run_for(SETTLE + WINDOW);
+    let start = now();
+    scenario.run_for(WINDOW);
+    let has_stayed = |node: &Stored| node.epoch == 0 && node.heard > start;
+    if !must_yield && scenario.nodes.values().any(|node| has_stayed(&node.lock())) {
+        check_split(scenario, [earlier[0], successor])?;
+        scenario.inject(Fault::Kill(std::mem::take(&mut earlier)))?;
+    }
     check_one_cluster(scenario, successor, &earlier);
 
     let host = scenario.rng.random_range(NODES);
@@ -73,41 +88,58 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
 
 /// Returns the host of the new master, which has yet to start.
 fn restore_or_recover(scenario: &mut Scenario) -> Result<Host> {
-    let (setup, members) = (scenario.cluster.setup, scenario.masters());
-    let member = *members.choose(&mut scenario.rng).expect("a cluster has a master");
+    let member = *scenario
+        .masters()
+        .choose(&mut scenario.rng)
+        .expect("a cluster has a master");
     if scenario.rng.random() {
-        scenario.note("Recover", member);
-        let disk = scenario.cluster.disks[&member].fork();
-        scenario
-            .cluster
-            .offline(member, disk, "recover --force-new-cluster")?;
-        return Ok(member);
+        return recover(scenario, member, "Recover").map(|()| member);
     }
-    // The host of a former master, or a standby, will do if every node has its address.
-    let is_listed = |host: &Host| {
-        scenario
-            .nodes
-            .values()
-            .all(|node| node.lock().configured.contains(&address(*host)))
-    };
-    let other = setup
-        .master_hosts()
-        .find(|host| !members.contains(host) && !scenario.cluster.processes.contains_key(host));
-    let host = other.filter(is_listed).unwrap_or(member);
-    scenario.note(
-        if host == member {
-            "Restore"
-        } else {
-            "RestoreElsewhere"
-        },
-        host,
-    );
+    let (host, name) = unused_host(scenario).map_or((member, "Restore"), |host| (host, "RestoreElsewhere"));
     scenario.cluster.leaving = None;
+    restore(scenario, host, name).map(|()| host)
+}
+
+/// The host of a former master, or a standby, if every node has its address.
+pub(super) fn unused_host(scenario: &Scenario) -> Option<Host> {
+    let (members, mut hosts) = (scenario.masters(), scenario.cluster.setup.master_hosts());
+    let host =
+        hosts.find(|host| !members.contains(host) && !scenario.cluster.processes.contains_key(host))?;
+    let mut nodes = scenario.nodes.values();
+    nodes
+        .all(|node| node.lock().configured.contains(&address(host)))
+        .then_some(host)
+}
+
+pub(super) fn recover(scenario: &mut Scenario, host: Host, name: &str) -> Result<()> {
+    scenario.note(name, host);
+    let disk = scenario.cluster.disks[&host].fork();
+    scenario
+        .cluster
+        .offline(host, disk, "recover --force-new-cluster")
+}
+
+pub(super) fn restore(scenario: &mut Scenario, host: Host, name: &str) -> Result<()> {
+    scenario.note(name, host);
     let _ = std::fs::remove_dir_all(format!("master-{host}"));
-    let [rpc, http] = [RPC_PORT, HTTP_PORT].map(|port| setup.address(host, port));
+    let [rpc, http] = [RPC_PORT, HTTP_PORT].map(|port| scenario.cluster.setup.address(host, port));
     let command = format!("restore --snapshot backup --initial-cluster {host}={rpc}/{http}");
-    scenario.cluster.offline(host, Disk::default(), &command)?;
-    Ok(host)
+    scenario.cluster.offline(host, Disk::default(), &command)
+}
+
+/// Both of these masters belong to a cluster with nodes, and must say so.
+pub(super) fn check_split(scenario: &mut Scenario, masters: [Host; 2]) -> Result<()> {
+    scenario.note("Split", masters);
+    for host in masters {
+        let status = scenario.cluster.audit(scenario.api()?.status(host));
+        if !status["problems"]
+            .to_string()
+            .contains("some nodes are with this cluster")
+        {
+            timeline::fail("split_named", format!("master {host} reports no split: {status}"));
+        }
+    }
+    Ok(())
 }
 
 /// Only the successor takes writes, and it has every running node.

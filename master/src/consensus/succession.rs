@@ -1,0 +1,201 @@
+//! Whether a restore or recovery has replaced this master's cluster.
+//!
+//! A restored or recovered cluster is **on trial** until a node joins it, and replaces nobody meanwhile. Once it has passed, it
+//! **supersedes** the masters of earlier recovery epochs that have no nodes. If those have nodes too, the cluster is **split**:
+//! both sides go on and report it, because a mistaken recovery then looks the same as a deliberate one.
+//!
+//! Only the end of the trial is stored. So restarting superseded masters makes them serve again if their successor has stopped.
+
+use mooncake_proto::pb::raft::LinkResponse;
+use parking_lot::Mutex;
+use std::time::{Duration, Instant};
+
+/// For this long after a node's last contact, its cluster counts as having nodes. That outlasts a failover.
+const NODE_MEMORY: Duration = Duration::from_secs(15);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Trial {
+    /// This master does not know of any node that has joined its epoch.
+    Open,
+    Passed,
+    /// The former cluster still works, so this master is stopping.
+    Failed,
+}
+
+/// What other epochs of the same cluster mean for this master.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Standing {
+    Alone,
+    /// By this epoch.
+    Superseded(u64),
+    /// This epoch has nodes too.
+    Split(u64),
+}
+
+impl Standing {
+    /// Judges by the reports of this master and of the members that it reaches.
+    pub(super) fn of(epoch: u64, reports: &[&LinkResponse]) -> Self {
+        let each = || reports.iter();
+        if each().any(|report| report.has_nodes) {
+            let mut others = each().filter_map(|report| report.other_epoch);
+            return others
+                .find(|other| *other != epoch)
+                .map_or(Self::Alone, Self::Split);
+        }
+        let successor = each().map(|report| report.successor_epoch).max();
+        successor
+            .filter(|later| *later > epoch)
+            .map_or(Self::Alone, Self::Superseded)
+    }
+}
+
+pub(crate) struct Succession {
+    started: Instant,
+    known: Mutex<Known>,
+}
+
+struct Known {
+    trial: Trial,
+    /// When a node last had a session here, or waited here for a takeover.
+    node_contact: Option<Instant>,
+    /// The highest epoch that has passed its trial, of those found since this cluster last had nodes.
+    successor_epoch: u64,
+    /// The other epoch that was last found to have nodes, and when.
+    other_epoch: Option<(u64, Instant)>,
+    /// A node's session has outlasted this master's start, in an earlier epoch.
+    has_working_predecessor: bool,
+}
+
+impl Succession {
+    pub(super) fn new(trial: Trial) -> Self {
+        Self {
+            started: Instant::now(),
+            known: Mutex::new(Known {
+                trial,
+                node_contact: None,
+                successor_epoch: 0,
+                other_epoch: None,
+                has_working_predecessor: false,
+            }),
+        }
+    }
+
+    pub(super) fn trial(&self) -> Trial {
+        self.known.lock().trial
+    }
+
+    /// Returns false if a node has joined first.
+    pub(super) fn fail_trial(&self) -> bool {
+        self.known.lock().end_trial(Trial::Failed)
+    }
+
+    pub(super) fn has_working_predecessor(&self) -> bool {
+        self.known.lock().has_working_predecessor
+    }
+
+    /// Records that a node is with this cluster. Returns false if the trial has failed, so that the node must not join.
+    pub(crate) fn record_node(&self) -> bool {
+        let mut known = self.known.lock();
+        (known.node_contact, known.successor_epoch) = (Some(Instant::now()), 0);
+        known.end_trial(Trial::Passed)
+    }
+
+    /// Records another member's report. `epoch` is this master's, here and below.
+    pub(super) fn record_member(&self, epoch: u64, member: &LinkResponse) {
+        let mut known = self.known.lock();
+        if member.served_epoch == epoch && epoch > 0 {
+            known.end_trial(Trial::Passed);
+        }
+        if member.has_nodes {
+            known.successor_epoch = 0;
+        }
+    }
+
+    /// Records that a node has joined the epoch `other` of this cluster, and whether that has nodes now.
+    pub(super) fn record_epoch(&self, epoch: u64, other: u64, has_nodes: bool) {
+        let mut known = self.known.lock();
+        known.successor_epoch = known.successor_epoch.max(other);
+        if has_nodes && other != epoch {
+            known.other_epoch = Some((other, Instant::now()));
+        }
+    }
+
+    /// Records a node's word that it has a session in the epoch `other`. A session can last for `afterlife` without a quorum.
+    pub(crate) fn record_session(&self, epoch: u64, other: u64, afterlife: Duration) {
+        self.record_epoch(epoch, other, true);
+        self.known.lock().has_working_predecessor |= other < epoch && self.started.elapsed() > afterlife;
+    }
+
+    /// What this master has found itself. It passes on nothing that other members have reported.
+    pub(super) fn report(&self, epoch: u64) -> LinkResponse {
+        let known = self.known.lock();
+        let is_recent = |at: Instant| at.elapsed() < NODE_MEMORY;
+        LinkResponse {
+            served_epoch: if known.trial == Trial::Passed { epoch } else { 0 },
+            successor_epoch: known.successor_epoch,
+            has_nodes: known.node_contact.is_some_and(is_recent),
+            other_epoch: known
+                .other_epoch
+                .and_then(|(other, at)| is_recent(at).then_some(other)),
+            ..LinkResponse::default()
+        }
+    }
+}
+
+impl Known {
+    /// The first result stands. Returns whether that is this one.
+    fn end_trial(&mut self, result: Trial) -> bool {
+        if self.trial == Trial::Open {
+            self.trial = result;
+        }
+        self.trial == result
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Standing::*, *};
+
+    fn standing(epoch: u64, masters: &[&Succession]) -> Standing {
+        let reports = Vec::from_iter(masters.iter().map(|master| master.report(epoch)));
+        Standing::of(epoch, &Vec::from_iter(&reports))
+    }
+
+    #[test]
+    fn a_later_epoch_supersedes_only_a_cluster_without_nodes() {
+        let [witness, other] = [(); 2].map(|()| Succession::new(Trial::Open));
+        witness.record_epoch(3, 0, false);
+        assert_eq!(standing(3, &[&witness, &other]), Alone);
+        witness.record_epoch(3, 7, true);
+        assert_eq!(standing(3, &[&witness, &other]), Superseded(7));
+        other.record_node();
+        assert_eq!(standing(3, &[&witness, &other]), Split(7));
+
+        // If the nodes leave later, the successor must be found again.
+        witness.record_member(3, &other.report(3));
+        assert_eq!(standing(3, &[&witness]), Alone);
+    }
+
+    #[test]
+    fn an_earlier_epoch_with_nodes_is_a_split_and_supersedes_nobody() {
+        let master = Succession::new(Trial::Open);
+        master.record_session(7, 0, Duration::MAX);
+        assert_eq!(standing(7, &[&master]), Alone);
+        assert!(!master.has_working_predecessor());
+        master.record_node();
+        assert_eq!(standing(7, &[&master]), Split(0));
+    }
+
+    #[test]
+    fn only_a_node_passes_the_trial_and_only_before_it_has_failed() {
+        let [first, added, late] = [(); 3].map(|()| Succession::new(Trial::Open));
+        added.record_member(7, &first.report(7));
+        assert_eq!(added.report(7).served_epoch, 0);
+        assert!(first.record_node() && !first.fail_trial());
+        added.record_member(7, &first.report(7));
+        assert_eq!(added.report(7).served_epoch, 7);
+
+        assert!(late.fail_trial() && !late.record_node());
+        assert_eq!(late.report(7).served_epoch, 0);
+    }
+}
