@@ -32,6 +32,7 @@ DEPLOYED = [
     "teams",
     "tls",
     "operations",
+    "recovery",
     "upgrades",
     "failover",
     "monitoring",

@@ -29,7 +29,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: The masters have split into two clusters
-          description: Run mooncakectl doctor with every master as an endpoint. It names the masters to stop.
+          description: Run mooncakectl doctor with every master as an endpoint. It says how to keep either cluster.
 
       # A cluster of one never had any tolerance.
       - alert: MooncakeNoFailureTolerance

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/operations.md on the packaged cluster, with TLS and tokens, behind each load balancer."""
+"""Runs the commands of docs/operations.md and docs/recovery.md on the packaged cluster, behind each load balancer."""
 
 import json
 import re
@@ -21,7 +21,8 @@ NOT_RUN = {
 
 class Runbook:
     def __init__(self, endpoint: str) -> None:
-        text = (REPO / "docs/operations.md").read_text()
+        pages = [REPO / "docs/operations.md", REPO / "docs/recovery.md"]
+        text = "".join(page.read_text() for page in pages)
         self.examples: dict[str, list[str]] = {}
         self.mentioned: set[str] = set()
         fence = re.compile(r"^ *```\w*\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
@@ -30,7 +31,7 @@ class Runbook:
             for code in re.findall(r"`([^`]+)`", fence.sub("", section)):
                 if re.match(r"(mooncakectl|mooncake_\w+|systemctl|curl|sudo)\s", code):
                     self.mentioned.add(" ".join(code.split()))
-        (environment,) = self.examples.pop("# Operations")
+        (environment,) = self.examples.pop("# Maintenance")
         self.environment = re.sub(r"(?<=ENDPOINTS=)\S+", endpoint, environment)
         self.not_run = {script for group in self.examples.values() for script in group}
 

@@ -1,5 +1,5 @@
 //! What an operator does to the masters: members, leadership, backup, restore, recovery, upgrade. Every command is that
-//! of `docs/operations.md`.
+//! of `docs/operations.md` and `docs/recovery.md`.
 
 use crate::{JOB, bed::Bed};
 use anyhow::{Context, Result, ensure};

@@ -127,7 +127,7 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
          \x20 cluster id      {}\n\
          \x20 kept            every log entry up to index {} (term {}): {held}\n\
          \x20 members before  {before:?}, now [{id}] at {rpc} / {http}\n\
-         \x20 recovery epoch  {old_epoch} -> {epoch}: nodes obey it and refuse masters of the old one\n\
+         \x20 recovery epoch  {old_epoch} -> {epoch}: nodes join it once the old masters have stopped, and then refuse those\n\
          \x20 disk id         {} -> {}: old masters refuse this one, and are refused\n\
          Next:\n\
          \x20 1. The other old masters ({others}) must never start again: delete their data folders.\n\
