@@ -103,6 +103,17 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
     for _ in 0..2 {
         crate::lost_masters::grow(&mut fleet).await?;
     }
+    // A node returns from a stand-in only through its own settings.
+    let (first, all) = (
+        fleet.cluster.rpc_addresses[0].clone(),
+        fleet.cluster.rpc_addresses.join(","),
+    );
+    let node = &mut fleet.cluster.clients[0];
+    node.kill();
+    node.args_mut()
+        .iter_mut()
+        .for_each(|arg| *arg = arg.replace(&first, &all));
+    node.start()?;
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
     fleet.cluster.masters[0].start()?;
@@ -127,6 +138,7 @@ async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> 
     }
     assert_gives_way(&mut fleet, "serving would split it").await?;
     fleet.cluster.clients[0].start()?;
+    fleet.cluster.wait_node_status(0, "up").await?;
     fleet.stage("m@1", &[0]).await.map(drop)
 }
 
@@ -209,6 +221,12 @@ async fn backup_from_before_the_identity_gets_its_nodes_back_on_a_removed_master
     let mut fleet = crate::upgrade::unpack("a31f5c9").await?;
     let backup = fleet.cluster.dir().join("backup.mcb");
     fleet.start_masters().await?;
+    let (rpc, http) = (&fleet.cluster.rpc_addresses[0], &fleet.cluster.endpoints[0]);
+    let moved = format!(
+        "cluster set-address 1 {rpc} {}",
+        http.trim_start_matches("http://")
+    );
+    fleet.ok(&moved).await?;
     let second = fleet.cluster.add_master()?;
     fleet.cluster.masters[second].start()?;
     let address = fleet.cluster.rpc_addresses[second].clone();

@@ -411,6 +411,10 @@ async fn start_on_runtime(
         what: "reading the former members in the data directory",
         error,
     })?;
+    let trial = match was_restored_or_recovered && former.is_none() {
+        true => Trial::Passed,
+        false => Trial::Open,
+    };
     let config = raft_config(&options, former.is_none())?;
     let stats = stats::Stats::load(&options.data_dir);
     let syncs = stats.sync_seconds.clone();
@@ -462,10 +466,7 @@ async fn start_on_runtime(
         clock: Clock::new(identity.node_id),
         health: health::Health::default(),
         lineage,
-        succession: Succession::new(match was_restored_or_recovered && former.is_none() {
-            true => Trial::Passed,
-            false => Trial::Open,
-        }),
+        succession: Succession::new(trial, former.as_ref().map(|former| former.path.clone())),
         tested_members: watch::Sender::default(),
         newest_leader: watch::Sender::default(),
         dismissed: watch::Sender::default(),

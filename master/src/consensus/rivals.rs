@@ -67,7 +67,7 @@ impl RivalCall {
 /// The masters of the cluster that a data directory was restored or recovered from. Their file has one RPC address per line,
 /// and is deleted when the trial has passed.
 pub(crate) struct FormerMembers {
-    path: PathBuf,
+    pub(super) path: PathBuf,
     addresses: BTreeSet<String>,
 }
 
@@ -107,17 +107,14 @@ impl Handle {
 pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
     let shared = &handle.inner.shared;
     let dismiss = |reason: String| drop(shared.dismissed.send_replace(Some(reason)));
-    if let Some(FormerMembers { path, addresses }) = former {
-        if let Err(rival) = stand_trial(&handle, addresses).await {
-            return dismiss(format!(
-                "this master was restored or recovered, but {rival}, so serving would split it. To replace a lost master, use \
-                 `mooncakectl cluster replace`. To replace the whole cluster, stop all its masters, delete the file `removed` in \
-                 the data directory, and start this master again"
-            ));
-        }
-        if let Err(error) = std::fs::remove_file(&path) {
-            tracing::warn!(%error, file = %path.display(), "cannot delete the list of former members");
-        }
+    if let Some(former) = former
+        && let Err(rival) = stand_trial(&handle, former.addresses).await
+    {
+        return dismiss(format!(
+            "this master was restored or recovered, but {rival}, so serving would split it. To replace a lost master, use \
+             `mooncakectl cluster replace`. To replace the whole cluster, stop all its masters, delete the file `removed` in \
+             the data directory, and start this master again"
+        ));
     }
     let mut calls = shared.rival.subscribe();
     while calls.changed().await.is_ok() {

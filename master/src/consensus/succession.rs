@@ -8,7 +8,11 @@
 
 use mooncake_proto::pb::raft::LinkResponse;
 use parking_lot::Mutex;
-use std::time::{Duration, Instant};
+use std::{
+    fs::{self, File},
+    path::PathBuf,
+    time::{Duration, Instant},
+};
 
 /// For this long after a node's last contact, its cluster counts as having nodes. That outlasts a failover.
 const NODE_MEMORY: Duration = Duration::from_secs(15);
@@ -51,6 +55,8 @@ impl Standing {
 
 pub(crate) struct Succession {
     started: Instant,
+    /// The file that keeps this master on trial across a restart.
+    trial_file: Option<PathBuf>,
     known: Mutex<Known>,
 }
 
@@ -67,9 +73,10 @@ struct Known {
 }
 
 impl Succession {
-    pub(super) fn new(trial: Trial) -> Self {
+    pub(super) fn new(trial: Trial, trial_file: Option<PathBuf>) -> Self {
         Self {
             started: Instant::now(),
+            trial_file,
             known: Mutex::new(Known {
                 trial,
                 node_contact: None,
@@ -86,7 +93,23 @@ impl Succession {
 
     /// Returns false if a node has joined first.
     pub(super) fn fail_trial(&self) -> bool {
-        self.known.lock().end_trial(Trial::Failed)
+        self.end_trial(Trial::Failed)
+    }
+
+    /// The first result stands. Returns whether that is this one.
+    fn end_trial(&self, result: Trial) -> bool {
+        match &mut self.known.lock().trial {
+            open @ Trial::Open => *open = result,
+            earlier => return *earlier == result,
+        }
+        // A node that has joined refuses the earlier masters for good, so this must be stored before it is welcomed.
+        if let Some(file) = self.trial_file.as_ref().filter(|_| result == Trial::Passed) {
+            let sync = |()| File::open(file.with_file_name("."))?.sync_all();
+            if let Err(error) = fs::remove_file(file).and_then(sync) {
+                tracing::warn!(%error, file = %file.display(), "cannot delete the list of former members");
+            }
+        }
+        true
     }
 
     pub(super) fn has_working_predecessor(&self) -> bool {
@@ -95,19 +118,20 @@ impl Succession {
 
     /// Records that a node is with this cluster. Returns false if the trial has failed, so that the node must not join.
     pub(crate) fn record_node(&self) -> bool {
-        let mut known = self.known.lock();
-        (known.node_contact, known.successor_epoch) = (Some(Instant::now()), 0);
-        known.end_trial(Trial::Passed)
+        {
+            let mut known = self.known.lock();
+            (known.node_contact, known.successor_epoch) = (Some(Instant::now()), 0);
+        }
+        self.end_trial(Trial::Passed)
     }
 
     /// Records another member's report. `epoch` is this master's, here and below.
     pub(super) fn record_member(&self, epoch: u64, member: &LinkResponse) {
-        let mut known = self.known.lock();
         if member.served_epoch == epoch && epoch > 0 {
-            known.end_trial(Trial::Passed);
+            self.end_trial(Trial::Passed);
         }
         if member.has_nodes {
-            known.successor_epoch = 0;
+            self.known.lock().successor_epoch = 0;
         }
     }
 
@@ -142,16 +166,6 @@ impl Succession {
     }
 }
 
-impl Known {
-    /// The first result stands. Returns whether that is this one.
-    fn end_trial(&mut self, result: Trial) -> bool {
-        if self.trial == Trial::Open {
-            self.trial = result;
-        }
-        self.trial == result
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::{Standing::*, *};
@@ -163,7 +177,7 @@ mod tests {
 
     #[test]
     fn a_later_epoch_supersedes_only_a_cluster_without_nodes() {
-        let [witness, other] = [(); 2].map(|()| Succession::new(Trial::Open));
+        let [witness, other] = [(); 2].map(|()| Succession::new(Trial::Open, None));
         witness.record_epoch(3, 0, false);
         assert_eq!(standing(3, &[&witness, &other]), Alone);
         witness.record_epoch(3, 7, true);
@@ -178,7 +192,7 @@ mod tests {
 
     #[test]
     fn an_earlier_epoch_with_nodes_is_a_split_and_supersedes_nobody() {
-        let master = Succession::new(Trial::Open);
+        let master = Succession::new(Trial::Open, None);
         master.record_session(7, 0, Duration::MAX);
         assert_eq!(standing(7, &[&master]), Alone);
         assert!(!master.has_working_predecessor());
@@ -188,7 +202,7 @@ mod tests {
 
     #[test]
     fn only_a_node_passes_the_trial_and_only_before_it_has_failed() {
-        let [first, added, late] = [(); 3].map(|()| Succession::new(Trial::Open));
+        let [first, added, late] = [(); 3].map(|()| Succession::new(Trial::Open, None));
         added.record_member(7, &first.report(7));
         assert_eq!(added.report(7).served_epoch, 0);
         assert!(first.record_node() && !first.fail_trial());
