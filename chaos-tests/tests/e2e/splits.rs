@@ -133,11 +133,30 @@ async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> 
     let mut fleet = Fleet::launch(3, "", &[""]).await?;
     fleet.cluster.clients[0].kill();
     recover_first_master(&mut fleet).await?;
-    for master in &mut fleet.cluster.masters[1..] {
+    let added = fleet.cluster.add_master()?;
+    fleet.cluster.masters[added].start()?;
+    let address = fleet.cluster.rpc_addresses[added].clone();
+    eventually("a master is added", async || {
+        Ok(fleet
+            .cluster
+            .ctl(&[0], &["cluster", "add", &address, "--promote"])
+            .await?
+            .0
+            == 0)
+    })
+    .await?;
+    for master in &mut fleet.cluster.masters[1..added] {
         master.start()?;
     }
     assert_gives_way(&mut fleet, "serving would split it").await?;
-    fleet.cluster.clients[0].start()?;
+
+    // The added master knows no former member, so only a node can tell it.
+    let (first, node) = (&fleet.cluster.rpc_addresses[0], &mut fleet.cluster.clients[0]);
+    node.args_mut()
+        .iter_mut()
+        .for_each(|arg| *arg = arg.replace(first, &address));
+    node.start()?;
+    assert_eq!(fleet.cluster.masters[added].wait_exit(JOB).await?.code(), Some(3));
     fleet.cluster.wait_node_status(0, "up").await?;
     fleet.stage("m@1", &[0]).await.map(drop)
 }

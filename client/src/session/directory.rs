@@ -235,6 +235,12 @@ impl Directory {
         overlap(&disk_ids(found), &self.own_disks()) && found.recovery_epoch != self.epoch
     }
 
+    /// Whether this master shows that the node's cluster has a quorum, and would give it a session.
+    pub(super) fn is_working(&self, found: &MasterIdentity) -> bool {
+        let is_own = overlap(&disk_ids(found), &self.own_disks()) && found.recovery_epoch == self.epoch;
+        is_own && !found.leader_address.is_empty() && !found.is_superseded
+    }
+
     /// Records that the node has chosen this master's cluster.
     pub(super) fn join(&mut self, found: &MasterIdentity) {
         self.joining = disk_ids(found);
@@ -261,7 +267,11 @@ impl Directory {
             // The node has returned, and must not go back to the clusters that stood in meanwhile.
             self.former_disks.truncate(at);
         } else if !overlap(&disks, &self.own_disks()) {
-            self.former_disks.extend(self.own_disks());
+            match self.lists_a_member() {
+                true => self.former_disks.extend(self.own_disks()),
+                // The node has moved, so this is no stand-in.
+                false => self.former_disks.clear(),
+            }
         }
         // This covers a member that has moved. Its aliases count again once it responds there.
         for gone in self

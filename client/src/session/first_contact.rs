@@ -21,10 +21,13 @@ const GRACE: Duration = Duration::from_millis(750);
 /// A master that has responded, and its address.
 pub(super) type Found = (String, MasterIdentity);
 
-/// Asks every configured address concurrently. Returns the masters that belong to a cluster.
-pub(super) async fn ask_all(directory: &watch::Sender<Directory>, hello: &Arc<HelloConfig>) -> Vec<Found> {
-    let configured = directory.borrow().configured().to_vec();
-    let mut calls = FuturesUnordered::from_iter(configured.into_iter().map(|address| async move {
+/// Asks the addresses concurrently. Returns the masters that belong to a cluster.
+pub(super) async fn ask_all(
+    directory: &watch::Sender<Directory>,
+    hello: &Arc<HelloConfig>,
+    addresses: Vec<String>,
+) -> Vec<Found> {
+    let mut calls = FuturesUnordered::from_iter(addresses.into_iter().map(|address| async move {
         let channel = hello::channel(&address, hello.clone(), Purpose::Session);
         let found = identify(directory, &address, channel, None).await.ok()?;
         Some((address, found))

@@ -3,7 +3,7 @@
 use super::{
     dialer::{Dialer, Ended},
     directory::{Directory, Relation},
-    first_contact,
+    first_contact::{self, ask_all},
     standby::Standby,
 };
 use mooncake_proto::{
@@ -57,7 +57,8 @@ impl Masters {
         tokio::time::sleep(pause).await;
         self.dialed = Instant::now();
         if !self.is_redirected && self.directory.borrow().is_new() {
-            let choice = first_contact::choose(first_contact::ask_all(&self.directory, &self.hello).await);
+            let configured = self.directory.borrow().configured().to_vec();
+            let choice = first_contact::choose(ask_all(&self.directory, &self.hello, configured).await);
             self.undecided = choice.as_ref().err().cloned();
             if let Some((address, found)) = choice.unwrap_or_default().choose(&mut rand::rng()) {
                 self.directory.send_modify(|directory| directory.join(found));
@@ -93,7 +94,7 @@ impl Masters {
             Relation::Own => self.dialer.met_member(),
             // It accepts no node, and its response says why.
             _ if is_new && found.member_disk_ids.is_empty() => {}
-            _ if expects_members => {
+            _ if expects_members || (!is_new && !self.is_redirected && self.has_working_cluster().await) => {
                 return Err(Status::unavailable(
                     "it is no member of this node's cluster, whose masters are tried first",
                 ));
@@ -112,6 +113,13 @@ impl Masters {
             Relation::Successor => self.directory.send_modify(|directory| directory.join(&found)),
         }
         Ok(channel)
+    }
+
+    /// Asks all masters at once, because a round of failed attempts may only have shown an outage of this node's network.
+    async fn has_working_cluster(&self) -> bool {
+        let all = ask_all(&self.directory, &self.hello, self.dialer.addresses()).await;
+        all.iter()
+            .any(|(_, found)| self.directory.borrow().is_working(found))
     }
 
     /// Records the start of a session. The future returns the address of the master that replaces this leader.

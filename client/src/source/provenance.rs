@@ -93,13 +93,15 @@ pub(super) async fn bind(
     }
     let needs_record = !(file.is_listed_object && is_as_listed);
     let small = SMALL_FILE_BYTES.max(context.artifact.manifest().total_size_bytes / MAX_RECORDS);
-    let record = validator
-        .filter(|_| needs_record && file.size_bytes > small)
-        .map(|validator| Record {
-            identity: identity(&file.location),
-            validator: Digest::sha256(validator.as_bytes()),
-        });
-    let is_unresumable = needs_record && record.is_none();
+    let validator = validator.filter(|_| file.size_bytes > small);
+    let is_unresumable = needs_record && validator.is_none();
+    // Without a record, a listed object's blocks would later pass for those of the listed version.
+    let needs_marker = file.is_listed_object && file.blocks.len() > 1;
+    let validator = validator.or(needs_marker.then(String::new));
+    let record = validator.filter(|_| needs_record).map(|validator| Record {
+        identity: identity(&file.location),
+        validator: Digest::sha256(validator.as_bytes()),
+    });
     if is_unresumable {
         context.artifact.activity.unresumable(file.size_bytes);
     }

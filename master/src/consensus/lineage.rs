@@ -49,7 +49,7 @@ impl Lineage {
         self.0.lock().identity.clone()
     }
 
-    pub(super) fn epoch(&self) -> u64 {
+    pub(crate) fn epoch(&self) -> u64 {
         self.0.lock().epoch
     }
 

@@ -105,37 +105,42 @@ impl Handle {
 
 /// Dismisses this master if it must give way to a rival. With `former`, Raft must have been started without elections.
 pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
-    let shared = &handle.inner.shared;
-    let dismiss = |reason: String| drop(shared.dismissed.send_replace(Some(reason)));
-    if let Some(former) = former
-        && let Err(rival) = stand_trial(&handle, former.addresses).await
-    {
-        return dismiss(format!(
-            "this master was restored or recovered, but {rival}, so serving would split it. To replace a lost master, use \
+    let reason = tokio::select! {
+        Err(rival) = stand_trial(&handle, former) => format!(
+            "this master's cluster was restored or recovered, but {rival}, so serving would split it. To replace a lost master, use \
              `mooncakectl cluster replace`. To replace the whole cluster, stop all its masters, delete the file `removed` in \
              the data directory, and start this master again"
-        ));
-    }
-    let mut calls = shared.rival.subscribe();
-    while calls.changed().await.is_ok() {
-        let Some(RivalCall { leader, .. }) = *calls.borrow_and_update() else {
-            continue;
-        };
+        ),
+        leader = call_to_wiped_master(&handle) => format!(
+            "--bootstrap created a new cluster, but master {leader} leads one that has a quorum and knows this master with \
+             another disk. A wiped master must come back as a new id, without --bootstrap"
+        ),
+    };
+    handle.inner.shared.dismissed.send_replace(Some(reason));
+}
+
+/// Returns the leader of a rival that calls this master while it is a new cluster of its own.
+async fn call_to_wiped_master(handle: &Handle) -> NodeId {
+    let mut calls = handle.inner.shared.rival.subscribe();
+    loop {
+        calls.changed().await.expect("the handle has the sender");
         let is_alone = handle
             .stored_membership()
             .voter_ids()
-            .eq([shared.identity.node_id]);
-        if is_alone && handle.state().recovery_epoch() == 0 {
-            return dismiss(format!(
-                "--bootstrap created a new cluster, but master {leader} leads one that has a quorum and knows this master with \
-                 another disk. A wiped master must come back as a new id, without --bootstrap"
-            ));
+            .eq([handle.identity().node_id]);
+        let call = *calls.borrow_and_update();
+        if let Some(call) = call.filter(|_| is_alone && handle.state().recovery_epoch() == 0) {
+            return call.leader;
         }
     }
 }
 
 /// Returns once a node has joined, or says what shows that the former cluster works. Elections begin after the first search.
-async fn stand_trial(handle: &Handle, addresses: BTreeSet<String>) -> Result<(), String> {
+async fn stand_trial(handle: &Handle, former: Option<FormerMembers>) -> Result<(), String> {
+    if former.is_none() {
+        handle.succession().member_on_trial.notified().await;
+    }
+    let addresses = former.map(|former| former.addresses).unwrap_or_default();
     let (shared, started) = (&handle.inner.shared, Instant::now());
     let search = || find_quorum(handle, addresses.clone());
     let (mut quorum, ..) = tokio::join!(search(), new_links::first_round(handle), sleep(LISTEN_TIME));

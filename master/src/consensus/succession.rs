@@ -13,6 +13,7 @@ use std::{
     path::PathBuf,
     time::{Duration, Instant},
 };
+use tokio::sync::Notify;
 
 /// For this long after a node's last contact, its cluster counts as having nodes. That outlasts a failover.
 const NODE_MEMORY: Duration = Duration::from_secs(15);
@@ -57,6 +58,8 @@ pub(crate) struct Succession {
     started: Instant,
     /// The file that keeps this master on trial across a restart.
     trial_file: Option<PathBuf>,
+    /// Tells a master that was added to a restored or recovered cluster that it is on trial too.
+    pub(super) member_on_trial: Notify,
     known: Mutex<Known>,
 }
 
@@ -77,6 +80,7 @@ impl Succession {
         Self {
             started: Instant::now(),
             trial_file,
+            member_on_trial: Notify::new(),
             known: Mutex::new(Known {
                 trial,
                 node_contact: None,
@@ -130,6 +134,9 @@ impl Succession {
         if member.served_epoch == epoch && epoch > 0 {
             self.end_trial(Trial::Passed);
         }
+        if member.is_on_trial {
+            self.member_on_trial.notify_one();
+        }
         if member.has_nodes {
             self.known.lock().successor_epoch = 0;
         }
@@ -154,10 +161,12 @@ impl Succession {
     pub(super) fn report(&self, epoch: u64) -> LinkResponse {
         let known = self.known.lock();
         let is_recent = |at: Instant| at.elapsed() < NODE_MEMORY;
+        let has_nodes = known.node_contact.is_some_and(is_recent);
         LinkResponse {
+            is_on_trial: known.trial == Trial::Open && self.trial_file.is_some(),
             served_epoch: if known.trial == Trial::Passed { epoch } else { 0 },
-            successor_epoch: known.successor_epoch,
-            has_nodes: known.node_contact.is_some_and(is_recent),
+            successor_epoch: if has_nodes { 0 } else { known.successor_epoch },
+            has_nodes,
             other_epoch: known
                 .other_epoch
                 .and_then(|(other, at)| is_recent(at).then_some(other)),

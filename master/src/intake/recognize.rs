@@ -62,7 +62,7 @@ pub(super) fn recognize(state: &State, listing: &mut SourceListing, is_named: bo
     }
     let decode = |model: &ModelRef| state.manifest(&stored_manifest(state, model)?);
     let mut stored = decode(&model);
-    if stored.is_none() && !is_named && bases.is_some() {
+    if stored.is_none() && !is_named && (bases.is_some() || !facts.is_empty()) {
         let bases = [portable, at_endpoint];
         let candidates = candidates(state, &model, &bases, spec.total_size_bytes.unwrap_or(0));
         let mut manifests = candidates.iter().filter_map(decode);

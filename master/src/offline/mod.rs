@@ -2,7 +2,7 @@
 //!
 //! Guaranteed: a folder that is in use is refused; nothing is changed before everything was checked; a run that was cut
 //! off leaves a folder that no master starts on until the command has run to its end; both new lives have a recovery
-//! epoch above every older one (by default the time in seconds), so that nodes obey them and refuse the old one.
+//! epoch above every older one (by default the time in seconds), so that nodes which have joined them refuse the old one.
 //!
 //! The master then serves only if no quorum of the former members responds when it starts. If they return later, they are
 //! superseded as soon as they reach it.

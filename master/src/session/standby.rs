@@ -37,7 +37,10 @@ impl standby_server::Standby for Standby {
         if let Some(peer) = request.extensions().get::<PeerInfo>() {
             consensus.health().heard_node(&peer.node_id, Contact::Standby);
         }
-        consensus.succession().record_node();
+        // Until its first policy, a node that has changed epochs calls its earlier masters.
+        if session.recovery_epoch == consensus.lineage().epoch() {
+            consensus.succession().record_node();
+        }
         let mut leadership = consensus.leadership();
         let takeover = async {
             let leads = leadership

@@ -373,9 +373,6 @@ impl Opening {
                     Err(status) => closed = Some(format!("the stream broke: {}", status.message())),
                 },
                 () = &mut check => {
-                    if ctx.consensus.superseded().is_some() {
-                        return End::NotLeader;
-                    }
                     if !health.is_in_doubt() || check.deadline().elapsed() > OWN_STALL {
                         confirmed = Instant::now();
                     } else if confirmed.elapsed() > timeout {

@@ -122,12 +122,12 @@ fn operator_moves_a_node_by_changing_its_masters() {
 }
 
 #[test]
-fn moved_node_forgets_its_former_addresses() {
+fn moved_node_forgets_its_former_cluster() {
     let mut directory = restart(after_replacement("a"), "x");
     directory.join(&unrelated());
     adopt(&mut directory, "9", "x9", 0);
     assert!(directory.outside_addresses().is_empty());
-    assert!(!directory.is_other_epoch(&cluster("1 2 3", "1", 5)));
+    assert!(!directory.has_returned(&cluster("1 2 3", "1", 5)));
 }
 
 #[test]

@@ -265,11 +265,14 @@ impl Transfer<'_> {
         }
     }
 
-    /// Makes the request that follows the last byte, if the file needs one.
+    /// Checks for a change after the last byte, if the file needs that. Responses that differ from the listing may hide one.
     async fn finish(&self) -> Result<(), TaskFailure> {
-        match self.file.needs_last_request {
-            true => self.revalidate().await,
-            false => Ok(()),
+        let first = self.version.lock().as_ref().map(|(first, _)| first.clone());
+        let differs = first.is_some_and(|first| first.differs_from_manifest(self.file).is_some());
+        match Relisting::of([&**self.file]).filter(|_| differs) {
+            _ if !self.file.needs_last_request => Ok(()),
+            Some(listing) => listing.confirm(self.context).await,
+            None => self.revalidate().await,
         }
     }
 
@@ -698,7 +701,7 @@ impl Transfer<'_> {
                 Ok(())
             }
             Some(how) if validator.is_some() => {
-                // A listed object is known to be unchanged, because the response has passed `check_listing`.
+                // The listing of a listed object is unchanged, because the response has passed `check_listing`.
                 let may_be_unchanged = self.file.is_listed_object || first.has_same_etag(&version);
                 self.is_unstable
                     .fetch_or(may_be_unchanged && self.context.share.is_none(), Relaxed);

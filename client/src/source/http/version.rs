@@ -78,7 +78,7 @@ impl Version {
     pub(super) fn listed(&self) -> Option<Listed> {
         ((self.etag.is_some() || self.is_settled) && !self.is_recent()).then(|| Listed {
             time_ms: self.time_s * 1000,
-            time_counts: self.time_counts,
+            time_counts: self.time_counts && (self.time_s > 0 || self.label().is_none()),
             weak_etag: self.etag.clone().filter(|tag| tag.starts_with("W/")),
         })
     }
