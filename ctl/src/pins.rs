@@ -25,12 +25,12 @@ use crate::{
 };
 use args::{ChangeArgs, PinCommand};
 use engines::Engines;
-use mooncake_model_files::{check_model, is_incomplete};
+use mooncake_model_files::{check_model, files_lock, is_incomplete};
 use mooncake_proto::{
     api::{
         ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec, PinStatus,
-        PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin, Wait,
-        Warning,
+        PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin,
+        VersionRequest, Wait, Warning,
     },
     ids::ModelRef,
     names::typed_name,
@@ -493,12 +493,36 @@ async fn content(
             models::note_pending_source(api, url).await;
         }
         listed.typed_source = Some(what.to_string_lossy().into()).filter(|typed| typed != url);
+        listed.typed_request = signature.map(|_| typed_request(what, args));
         return Ok((listed, Vec::new()));
     }
     bare.typed_source = Some(absolute(what));
     let warnings;
     (bare.manifest, warnings) = input.manifest(api).await?;
+    bare.typed_request = Some(VersionRequest {
+        lock: bare.manifest.as_ref().map(files_lock),
+        ..typed_request(what, args)
+    });
     Ok((bare, warnings))
+}
+
+/// The source and the options that select or name its files, as the masters store them.
+fn typed_request(source: &Path, args: &PinArgs) -> VersionRequest {
+    let url = source.to_str().filter(|text| text.contains("://"));
+    let request = VersionRequest {
+        source: url.map_or_else(|| absolute(source), Into::into),
+        include: args.filter.include.clone(),
+        exclude: args.filter.exclude.clone(),
+        weights: args.weights.as_ref().map(ToString::to_string),
+        keep_metadata: args.filter.keep_metadata,
+        allow_incomplete: args.allow_incomplete,
+        model: args.model.name(),
+        url_prefix: args.model.url_prefix.as_ref().map(ToString::to_string),
+        chunk_size: args.model.chunk_size,
+        signature: args.signature.as_deref().map(absolute),
+        ..VersionRequest::default()
+    };
+    request.without_secrets()
 }
 
 /// A path as others can understand it.
@@ -524,6 +548,16 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
                     return Err(error.into());
                 }
                 (request.pin.if_generation, tries) = (Some(pin.generation), tries + 1);
+            }
+            // Masters of 0.6.0 neither store requests nor know locks.
+            Err(error)
+                if error.has_fault("unknown_member")
+                    && (request.pin.typed_request.is_some() || request.pin.lock.is_some()) =>
+            {
+                request.pin.typed_request = None;
+                if let Some(lock) = request.pin.lock.take() {
+                    apply::check_lock_by_dry_run(api, request.pin.clone(), &lock).await?;
+                }
             }
             other => break other?,
         }

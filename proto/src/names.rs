@@ -88,7 +88,8 @@ fn artifact_digest(revision: &str) -> Option<&str> {
         .filter(|_| fingerprint.is_none_or(is_fingerprint))
 }
 
-fn is_fingerprint(text: &str) -> bool {
+/// Whether `text` has the form of a revision that is derived from files.
+pub fn is_fingerprint(text: &str) -> bool {
     text.len() == FINGERPRINT_DIGITS && text.bytes().all(|b| b.is_ascii_hexdigit())
 }
 

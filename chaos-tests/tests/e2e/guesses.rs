@@ -46,60 +46,6 @@ async fn health_backups_and_returning_a_node_need_no_manual() -> Result<()> {
 }
 
 #[tokio::test]
-async fn exported_pins_are_unchanged_by_apply_and_keep_the_sources_that_still_give_their_version()
--> Result<()> {
-    let fleet = Fleet::start(&["--allow-source=push://"]).await?;
-    let mut urls = Vec::new();
-    for name in ["a", "b"] {
-        let directory = fleet.sources.join(name);
-        fs::create_dir(&directory)?;
-        for file in ["w.bin", "notes.txt"] {
-            fs::write(directory.join(file), name)?;
-        }
-        urls.push(format!("file://{}", directory.display()));
-    }
-    let (a, b) = (&urls[0], &urls[1]);
-    for command in [
-        format!("create plain {a} --all --watch"),
-        format!("update plain {b} --hold --watch"),
-        format!(
-            "create named {a} --to=n0:1 --exclude=*.txt --model-id=m --revision=007 --keep=3 --priority=-2 --watch"
-        ),
-        format!(
-            "create tuned {b} -l pool=007,x=true --count=2 --min-ready=90% --max-reloading=1 --deadline=1h --max-attempts=5 --seeds=2 --keep-last-copy"
-        ),
-        format!("create changed {a} --all --watch"),
-        "create promoted pin://named --all --watch".into(),
-        format!(
-            "create local {} --all --provider=acme --watch",
-            &b["file://".len()..]
-        ),
-    ] {
-        fleet.ok(&format!("pin {command}")).await?;
-    }
-    fleet
-        .ok(&format!(
-            "push {} --pin=pushed --all --watch",
-            &b["file://".len()..]
-        ))
-        .await?;
-    fs::write(fleet.sources.join("a/notes.txt"), "other")?;
-    let file = fleet.cluster.dir().join("pins.yaml");
-    for command in ["pin export --json", "pin export"] {
-        fs::write(&file, fleet.ok(command).await?)?;
-        let applied = fleet.ok(&format!("apply -f {} --prune", file.display())).await?;
-        assert_eq!(applied.matches(" unchanged\n").count(), 7, "{applied}");
-    }
-    let text = fs::read_to_string(&file)?;
-    assert_eq!(
-        Vec::from_iter(text.lines().filter(|line| line.contains("pin://"))),
-        ["    source: \"pin://changed\"", "    source: \"pin://pushed\""],
-        "{text}"
-    );
-    Ok(())
-}
-
-#[tokio::test]
 async fn every_name_of_a_version_works_in_commands_that_read() -> Result<()> {
     let fleet = Fleet::start(&[""]).await?;
     let old = fleet.pin("create --all", "m@10000", &[0]).await?;

@@ -9,6 +9,7 @@ mod direct_io;
 mod doctor;
 mod drains;
 mod eviction;
+mod exports;
 mod failures;
 mod fleet;
 mod follow;

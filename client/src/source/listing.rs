@@ -101,6 +101,7 @@ pub(crate) async fn list_source(
     let lacks_digests = tree.whole.is_none() && tree.entries.iter().any(|entry| !has_digest(&entry.checksum));
     let mut listing = SourceListing {
         has_sealed_bytes,
+        commit: tree.whole.as_ref().map(|(id, _)| id.clone()),
         ..SourceListing::default()
     };
     // ETags and times identify content only within one location.

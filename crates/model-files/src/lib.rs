@@ -28,7 +28,7 @@ pub use layout::{
     update::lost_in_update,
 };
 pub use local::{LocalFile, Tree, times_show_changes, walk};
-pub use spec::{Entry, derive_revision, fingerprint, guess_format, hub_revision, manifest};
+pub use spec::{Entry, derive_revision, files_lock, fingerprint, guess_format, hub_revision, manifest};
 
 use mooncake_proto::{
     api::{Warning, WarningCode},

@@ -79,6 +79,21 @@ pub fn derive_revision<'a>(files: impl IntoIterator<Item = (&'a str, impl AsRef<
     hasher.finish().to_string()[..REVISION_DIGITS].to_owned()
 }
 
+/// A short digest of a manifest's paths, sizes and checksums, which does not depend on its name or URLs.
+pub fn files_lock(manifest: &ManifestSpec) -> String {
+    let files = manifest.files.iter().flatten().map(|file| {
+        let (size, checksum) = (
+            file.size_bytes.unwrap_or(0),
+            file.checksum.as_deref().unwrap_or_default(),
+        );
+        (
+            file.path.as_deref().unwrap_or_default(),
+            format!("{size} {checksum}"),
+        )
+    });
+    derive_revision(std::collections::BTreeMap::from_iter(files))
+}
+
 /// The format of the largest weights file among `files` (path and size), or `files` if there is none.
 pub fn guess_format<'a>(files: impl IntoIterator<Item = (&'a str, u64)>) -> &'static str {
     let known = files

@@ -1,11 +1,11 @@
 //! `apply`: makes the cluster's pins match a file.
 
 use super::{
-    Change,
+    Change, Request,
     args::{ChangeArgs, PruneArgs},
-    delete,
+    delete, export,
     file::{self, Entry, MAX_PINS},
-    output, poll, request, send,
+    output, poll, request, request_for, send, typed_request,
 };
 use crate::{
     api::Api,
@@ -13,10 +13,12 @@ use crate::{
     manifest,
     output::{Format, names, note, print},
 };
+use mooncake_model_files::files_lock;
 use mooncake_proto::{
-    api::{PinApplied, PinOutcome, PinSpec, PinTeam, PinView},
+    api::{MODEL_SCHEME, PinApplied, PinOutcome, PinRequest, PinSpec, PinTeam, PinView, VersionRequest},
     digest::Digest,
     ids::ModelRef,
+    text::cut,
 };
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::Path};
@@ -90,8 +92,7 @@ async fn apply(
     planned: &mut Planned,
 ) -> Result<(PinApplied, Change), Failure> {
     let settings = entry.args.settings(PinSpec::default())?;
-    let (mut request, earlier) =
-        request(api, &entry.name, Some(&entry.source), &entry.args, change.dry_run).await?;
+    let (mut request, earlier) = entry_request(api, entry, change.dry_run).await?;
     request.pin.settings = settings;
     let spec = request.pin.manifest.as_ref().filter(|_| change.dry_run);
     let digest = spec.and_then(|spec| manifest::check(spec).ok());
@@ -127,6 +128,88 @@ async fn apply(
         planned.pins += usize::from(is_new);
     }
     Ok((applied, did))
+}
+
+/// The entry's request without its settings, and the pin as it is now. If the pin keeps its version, no source is read.
+async fn entry_request(
+    api: &Api,
+    entry: &Entry,
+    dry_run: bool,
+) -> Result<(Request, Option<PinView>), Failure> {
+    let Entry {
+        name,
+        source,
+        lock,
+        args,
+    } = entry;
+    let wanted = VersionRequest {
+        lock: lock.clone(),
+        ..typed_request(source, args)
+    };
+    let kept = api.find_pin(name).await?.filter(|details| {
+        let step = export::latest(details).and_then(|it| it.step);
+        keeps_version(export::request_of(details), wanted) && args.step.is_none_or(|new| Some(new) == step)
+    });
+    if let Some(details) = kept {
+        let (mut bare, is_held) = (PinRequest::default(), details.rollout.held);
+        bare.name.clone_from(name);
+        let (mut request, pin) =
+            request_for(api, (bare, Vec::new()), Some(details), None, args, None).await?;
+        (request.pin.base, request.pin.step) = (None, None);
+        // As with a source, a file without `hold` promotes the update.
+        request.pin.hold = (is_held || args.hold).then_some(args.hold);
+        return Ok((request, pin));
+    }
+    let (mut request, pin) = request(api, name, Some(source), args, dry_run).await?;
+    match (lock, &request.pin.manifest) {
+        (Some(lock), Some(manifest)) => {
+            let actual = files_lock(manifest);
+            // A pin without a stored request is locked to its revision.
+            if *lock != actual && manifest.revision.as_ref() != Some(lock) {
+                return Err(lock_mismatch(&source.to_string_lossy(), &actual, lock));
+            }
+        }
+        _ => request.pin.lock.clone_from(lock),
+    }
+    Ok((request, pin))
+}
+
+/// Whether a file asks for the stored request again, and reading the source either must not or could not confirm the version.
+fn keeps_version(stored: VersionRequest, mut wanted: VersionRequest) -> bool {
+    if wanted.lock.is_some() {
+        // An export lacks these.
+        wanted.omitted = wanted.omitted.or(stored.omitted.clone());
+        wanted.lacks_signature = stored.lacks_signature;
+    } else if stored.is_unversioned {
+        wanted.lock.clone_from(&stored.lock);
+    } else if !stored.source.starts_with(MODEL_SCHEME) {
+        return false;
+    }
+    wanted.is_unversioned = stored.is_unversioned;
+    wanted == stored
+}
+
+/// Fails unless the request, which has no lock, gives the locked revision.
+pub(super) async fn check_lock_by_dry_run(
+    api: &Api,
+    mut request: PinRequest,
+    lock: &str,
+) -> Result<(), Failure> {
+    request.dry_run = true;
+    let pin = api.apply_pin(&request).await?.pin;
+    let revision = &pin.wanted().model_ref.revision;
+    // A subset of a commit has the revision COMMIT-DIGEST.
+    match revision == lock || revision.split('-').next() == Some(lock) {
+        true => Ok(()),
+        false => Err(lock_mismatch("the source", revision, lock)),
+    }
+}
+
+fn lock_mismatch(source: &str, actual: &str, lock: &str) -> Failure {
+    Failure::usage(format!(
+        "{source} now resolves to {actual}, not to the lock {}. To take the files that it has now, remove `lock`",
+        cut(lock)
+    ))
 }
 
 /// What an update changes. `options` has the new values of the settings that a [`PinView`] lacks.
@@ -212,4 +295,39 @@ fn show(results: &[(PinApplied, Change)], deleted: &[PinView], dry_run: bool, fo
         let deleted = deleted.iter().map(|pin| output::change(pin, "deleted", dry_run));
         applied.map(output::outcome).chain(deleted).collect()
     });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_version_is_kept_only_for_the_same_request_with_its_lock_or_an_unversioned_source() {
+        let request = |source: &str, lock: Option<&str>, is_unversioned| {
+            let request = VersionRequest {
+                source: source.into(),
+                lock: lock.map(Into::into),
+                is_unversioned,
+                ..VersionRequest::default()
+            };
+            request.without_secrets()
+        };
+        for (is_unversioned, source, lock, is_kept) in [
+            (false, "https://h/m?a", Some("1"), true),
+            (false, "https://h/m", Some("1"), true),
+            (false, "https://h/m?b", Some("1"), false),
+            (false, "https://h/m?a", Some("2"), false),
+            (false, "https://h/m?a", None, false),
+            (true, "https://h/m?a", None, true),
+            (true, "https://h/m?b", None, false),
+            (true, "https://h/m", None, false),
+        ] {
+            let stored = request("https://h/m?a", Some("1"), is_unversioned);
+            assert_eq!(
+                keeps_version(stored, request(source, lock, false)),
+                is_kept,
+                "{source} {lock:?}"
+            );
+        }
+    }
 }

@@ -42,7 +42,8 @@ Example file:
       source: hf://org/name@v1
       selector: {pool: a}
 
-The other keys are the options of `pin create`, with underscores. Pins that the file does not list are left alone, \
+The other keys are the options of `pin create`, with underscores, and `lock`, which `pin export` adds to hold a pin at a commit. Remove it to follow the source again. \
+Pins that the file does not list are left alone, \
 unless you pass --prune.")]
     Apply {
         /// The file, or - for standard input
@@ -77,7 +78,7 @@ pub(crate) enum PinCommand {
         #[arg(value_parser = pin_name)]
         name: String,
     },
-    /// Print the pins as a file that `apply` leaves unchanged
+    /// Print the pins as a file from which `apply` creates the same versions
     Export,
     /// Create a pin
     Create {

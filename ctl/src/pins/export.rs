@@ -1,37 +1,60 @@
-//! `pin export`: prints the pins as a file for `apply`.
+//! `pin export`: prints each pin's stored request as a file for `apply`.
 
-use super::{file, request};
+use super::output::label;
 use crate::{
     api::Api,
     error::Failure,
+    models,
     output::{Format, note},
 };
 use mooncake_proto::{
-    api::{MODEL_SCHEME, MinReady, PIN_SCHEME, PinDetails, PinOutcome, PinSpec, PinTeam, ProblemCode},
+    api::{
+        MODEL_SCHEME, MinReady, ModelSpec, PIN_SCHEME, PUSH_SOURCE, PinDetails, PinTeam, VersionKind,
+        VersionOrigin, VersionRequest, listed_source,
+    },
+    digest::Digest,
     manifest::DEFAULT_MAX_ATTEMPTS,
-    text::escape_json,
+    names::{hub_commit, is_fingerprint},
+    text::{escape, escape_json},
 };
 use serde_json::{Map, Value, json};
-use std::path::Path;
+
+const LOCK_ADVICE: &str = "# `lock` holds a pin at the files that its source had. Remove it to follow the branch, tag or source again.\n";
 
 /// Keys of the file and their values, in the order in which they are printed.
 type Fields = Vec<(&'static str, Value)>;
 
 pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {
-    let mut pins = Vec::new();
-    for listed in api.pins().await?.pins {
-        let name = &listed.pin.name;
-        match api.find_pin(name).await? {
-            Some(details) if details.owner.is_none() && details.team != Some(PinTeam::Other) => {
-                pins.push(entry(api, &details).await?)
-            }
-            _ => note(format!(
-                "pin {name} is left out, because a controller or another team manages it"
-            )),
-        }
+    // `apply` can neither change nor prune the others.
+    let (own, others): (Vec<_>, Vec<_>) = { api.pins().await?.pins.into_iter() }
+        .partition(|details| details.owner.is_none() && details.team != Some(PinTeam::Other));
+    if let Some(held) = own.iter().find(|details| details.rollout.held) {
+        let (name, update) = (
+            &held.pin.name,
+            label(&held.versions, &held.pin.wanted().model_ref),
+        );
+        return Err(Failure::usage(format!(
+            "pin {name} holds an update to {}, which a file would either put live or cancel. Run `mooncakectl pin promote {name}` \
+             or `mooncakectl pin rollback {name}` first",
+            escape(&update)
+        )));
     }
-    if pins.is_empty() {
+    for details in others {
+        note(format!(
+            "pin {} is left out, because a controller or another team manages it",
+            details.pin.name
+        ));
+    }
+    if own.is_empty() {
         return Err(Failure::usage("there are no pins to export"));
+    }
+    let mut pins = Vec::new();
+    for details in &own {
+        let request = request_of(details);
+        for gap in gaps(details, &request) {
+            note(format!("warning: pin {} {gap}", details.pin.name));
+        }
+        pins.push(fields(details, request));
     }
     let document = match format {
         Format::Json => json!({"pins": Vec::from_iter(pins.iter().map(object))}).to_string() + "\n",
@@ -43,47 +66,27 @@ pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The pin with the first source that still gives its version. `pin://NAME` always does, but cannot create the pin again.
-async fn entry(api: &Api, details: &PinDetails) -> Result<Fields, Failure> {
-    let name = &details.pin.name;
-    let with = |source: Fields| [vec![("name", json!(name))], source, settings(details)].concat();
-    for fields in sources(details).into_iter().map(with) {
-        match is_unchanged_by(api, &fields).await {
-            Ok(true) => return Ok(fields),
-            Err(error @ Failure::Unreachable(_)) => return Err(error),
-            Ok(false) => {}
-            Err(error) if error.is(ProblemCode::Forbidden) => {
-                note(format!(
-                    "warning: this token may not check whether the source of pin {name} still gives its version"
-                ));
-                return Ok(fields);
-            }
-            Err(error) => {
-                note(format!("pin {name}: cannot check its source: {error}"));
-                break;
-            }
-        }
-    }
-    note(format!(
-        "pin {name} names itself as its source, because no URL or path is known to give its version now. The file has only its settings"
-    ));
-    Ok(with(vec![("source", json!(format!("{PIN_SCHEME}{name}")))]))
+pub(super) fn latest(details: &PinDetails) -> Option<&VersionOrigin> {
+    let model = &details.pin.wanted().model_ref;
+    details.versions.iter().find(|it| it.model_ref == *model)
 }
 
-/// The ways in which the latest version may have been requested. A local path counts only if it is here to be checked.
-fn sources(details: &PinDetails) -> Vec<Fields> {
-    let model = &details.pin.wanted().model_ref;
-    let origin = details.versions.iter().find(|it| it.model_ref == *model);
-    let Some(url) = origin
-        .and_then(|origin| origin.source.as_ref())
-        .filter(|url| url.contains("://") || Path::new(url).is_dir() || Path::new(url).is_file())
-    else {
-        return Vec::new();
+/// The request for the pin's latest version. If the masters have not stored it whole, the parts that they have.
+pub(super) fn request_of(details: &PinDetails) -> VersionRequest {
+    if let Some(request) = &details.request {
+        return request.clone();
+    }
+    let (model, mut request) = (&details.pin.wanted().model_ref, VersionRequest::default());
+    let origin = latest(details).and_then(|origin| Some((origin.source.as_deref()?, origin.kind)));
+    let Some((source, kind)) = origin.filter(|(source, _)| !source.starts_with(PUSH_SOURCE)) else {
+        request.source = format!("{PIN_SCHEME}{}", details.pin.name);
+        return request;
     };
     // Another pin's version changes, so each `apply` would follow it.
-    if url.starts_with(PIN_SCHEME) || url.starts_with(MODEL_SCHEME) {
-        let source = format!("{MODEL_SCHEME}{}@{}", model.model_id, model.revision);
-        return vec![vec![("source", json!(source))]];
+    let is_staged = source.starts_with(PIN_SCHEME) || source.starts_with(MODEL_SCHEME);
+    if is_staged || !(source.contains("://") || source.starts_with('/')) {
+        request.source = models::source_of(model);
+        return request;
     }
     let values = |key: &str| {
         let texts = details
@@ -92,48 +95,93 @@ fn sources(details: &PinDetails) -> Vec<Fields> {
             .filter_map(|filter| filter.strip_prefix(&format!("--{key} ")));
         Vec::from_iter(texts.map(|text| serde_json::from_str(text).unwrap_or(text.to_owned())))
     };
-    let mut fields = vec![("source", json!(url))];
-    fields.extend(values("weights").pop().map(|weights| ("weights", json!(weights))));
-    let patterns = ["include", "exclude"].map(|key| (key, json!(values(key))));
-    fields.extend(
-        patterns
-            .into_iter()
-            .filter(|(_, patterns)| *patterns != json!([])),
-    );
-    let names = [
-        ("model_id", json!(model.model_id)),
-        ("format", json!(model.format)),
-        ("provider", json!(model.provider)),
-        ("revision", json!(model.revision)),
-    ];
-    Vec::from_iter((0..=names.len()).map(|count| [&fields, &names[..count]].concat()))
+    let start = model.revision.split('-').next();
+    let digest = start.filter(|start| source.starts_with("oci:") && start.parse::<Digest>().is_ok());
+    let commit = hub_commit(model).or(digest);
+    let is_named = commit.is_none() && !is_fingerprint(&model.revision);
+    VersionRequest {
+        source: match kind {
+            VersionKind::Source => listed_source(source),
+            _ => source.into(),
+        },
+        lock: Some(commit.unwrap_or(&model.revision).into()),
+        include: values("include"),
+        exclude: values("exclude"),
+        weights: values("weights").pop(),
+        model: ModelSpec {
+            model_id: Some(model.model_id.clone()),
+            revision: is_named.then(|| model.revision.clone()),
+            format: Some(model.format.clone()),
+            provider: Some(model.provider.clone()),
+        },
+        ..request
+    }
 }
 
-/// The settings that differ from their defaults.
-fn settings(
-    PinDetails {
-        pin,
-        rollout,
-        keep_last_copy,
-        ..
-    }: &PinDetails,
-) -> Fields {
+/// Why the file may not create the pin's version on an empty cluster.
+fn gaps(details: &PinDetails, request: &VersionRequest) -> Vec<&'static str> {
+    let gap = match &request.source {
+        source if source.starts_with(PIN_SCHEME) => Some(
+            "names itself as its source, because its version was pushed or its source is unknown. The file has only its \
+             settings, and cannot create it again",
+        ),
+        source if source.starts_with(MODEL_SCHEME) => Some(
+            "names a staged version, whose source is unknown. The file creates it only on a cluster that has that version",
+        ),
+        _ => details.request.is_none().then_some(
+            "has no whole request stored, so options may be missing. Update it with its source and options to store them",
+        ),
+    };
+    let others = [
+        request.omitted.is_some().then_some(
+            "had a URL with a query or credentials, which are not stored. Add them to the file to create it again",
+        ),
+        request.lacks_signature.then_some(
+            "had a detached signature, whose path is unknown. Add `signature` to the file to create it again",
+        ),
+        request.is_unversioned.then_some(
+            "has a source without ETags or times, so nothing shows that it still has the same files. To create it again, remove its `lock`",
+        ),
+    ];
+    gap.into_iter().chain(others.into_iter().flatten()).collect()
+}
+
+/// The keys that differ from their defaults.
+fn fields(details: &PinDetails, request: VersionRequest) -> Fields {
+    let PinDetails { pin, rollout, .. } = details;
     let (spec, policy) = (&pin.settings, pin.settings.policy.clone().unwrap_or_default());
     let is_all = spec.count.is_none() && spec.selector.as_ref().is_some_and(|labels| labels.is_empty());
+    // With a step, a pin that names itself would request a version.
+    let step = latest(details).and_then(|it| it.step.filter(|_| !request.source.starts_with(PIN_SCHEME)));
     let fields = [
+        ("name", json!(pin.name), Value::Null),
+        ("source", json!(request.source), Value::Null),
+        ("lock", json!(request.lock), Value::Null),
+        ("weights", json!(request.weights), Value::Null),
+        ("include", json!(request.include), json!([])),
+        ("exclude", json!(request.exclude), json!([])),
+        ("keep_metadata", json!(request.keep_metadata), json!(false)),
+        ("allow_incomplete", json!(request.allow_incomplete), json!(false)),
+        ("model_id", json!(request.model.model_id), Value::Null),
+        ("revision", json!(request.model.revision), Value::Null),
+        ("format", json!(request.model.format), Value::Null),
+        ("provider", json!(request.model.provider), Value::Null),
+        ("url_prefix", json!(request.url_prefix), Value::Null),
+        ("chunk_size", json!(request.chunk_size), Value::Null),
+        ("signature", json!(request.signature), Value::Null),
+        ("step", json!(step), Value::Null),
         ("to", json!(spec.target_nodes), Value::Null),
         ("all", json!(is_all), json!(false)),
         ("selector", json!(spec.selector), json!({})),
         ("count", json!(spec.count), Value::Null),
         ("keep", json!(spec.keep), json!(2)),
-        ("keep_last_copy", json!(keep_last_copy), json!(false)),
+        ("keep_last_copy", json!(details.keep_last_copy), json!(false)),
         ("min_ready", json!(rollout.min_ready), json!(MinReady::ALL)),
         (
             "max_reloading",
             json!(rollout.max_reloading),
             json!(MinReady::ALL),
         ),
-        ("hold", json!(rollout.held), json!(false)),
         ("seed", json!(spec.seed_node_id), Value::Null),
         ("seeds", json!(spec.seeds), json!(1)),
         (
@@ -150,16 +198,6 @@ fn settings(
     changed.map(|(key, value, _)| (key, value)).collect()
 }
 
-async fn is_unchanged_by(api: &Api, fields: &Fields) -> Result<bool, Failure> {
-    let text = json!({"pins": [object(fields)]}).to_string();
-    let entry = file::parse(&text, Path::new(""))
-        .map_err(Failure::usage)?
-        .remove(0);
-    let (mut request, _) = request(api, &entry.name, Some(&entry.source), &entry.args, true).await?;
-    (request.pin.settings, request.pin.dry_run) = (entry.args.settings(PinSpec::default())?, true);
-    Ok(api.apply_pin(&request.pin).await?.outcome == PinOutcome::Unchanged)
-}
-
 fn object(fields: &Fields) -> Map<String, Value> {
     fields
         .iter()
@@ -173,5 +211,7 @@ fn yaml(pins: &[Fields]) -> String {
         let lines = Vec::from_iter(fields.iter().map(|(key, value)| format!("{key}: {value}\n")));
         format!("  - {}", lines.join("    "))
     };
-    format!("pins:\n{}", String::from_iter(pins.iter().map(pin)))
+    let has_lock = pins.iter().flatten().any(|(key, _)| *key == "lock");
+    let advice = if has_lock { LOCK_ADVICE } else { "" };
+    format!("{advice}pins:\n{}", String::from_iter(pins.iter().map(pin)))
 }

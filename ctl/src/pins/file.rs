@@ -34,6 +34,8 @@ static OPTIONS: LazyLock<Command> = LazyLock::new(|| {
 pub(crate) struct Entry {
     pub name: String,
     pub source: PathBuf,
+    /// What the source must resolve to.
+    pub lock: Option<String>,
     pub args: PinArgs,
 }
 
@@ -49,7 +51,7 @@ pub(crate) fn read(path: &Path) -> Result<Vec<Entry>, Failure> {
     entries.map_err(|why| Failure::usage(format!("cannot apply {}: {why}", path.display())))
 }
 
-pub(super) fn parse(text: &str, directory: &Path) -> Result<Vec<Entry>, String> {
+fn parse(text: &str, directory: &Path) -> Result<Vec<Entry>, String> {
     let (mut entries, mut names) = (Vec::new(), BTreeSet::new());
     for document in yaml::documents(text)? {
         for pin in pins(&document)? {
@@ -95,7 +97,7 @@ fn known_key(given: &str) -> Result<&'static str, String> {
     let letters = |key: &'_ str| key.replace(['_', '-', ' '], "");
     let wanted = letters(given);
     let options = OPTIONS.get_arguments().map(|arg| arg.get_id().as_str());
-    let keys = Vec::from_iter(["name", "source"].into_iter().chain(options));
+    let keys = Vec::from_iter(["name", "source", "lock"].into_iter().chain(options));
     let known = keys
         .iter()
         .copied()
@@ -197,7 +199,7 @@ fn path(value: &Node, directory: &Path) -> Result<PathBuf, String> {
 }
 
 impl Entry {
-    /// Sets the name or the source, or else checks an option and returns it as it would be typed.
+    /// Sets the name, the source or the lock, or else checks an option and returns it as it would be typed.
     fn set(&mut self, key: &str, value: &Node, directory: &Path) -> Result<Vec<OsString>, String> {
         if let Some(option) = OPTIONS.get_arguments().find(|arg| arg.get_id() == key) {
             let words = typed(option, value, directory)?;
@@ -205,6 +207,8 @@ impl Entry {
         }
         match values::text(value)?.trim() {
             name if key == "name" => self.name = parse_pin_name(name)?,
+            "" if key == "lock" => return Err("it is empty. Remove the key to follow the source".into()),
+            lock if key == "lock" => self.lock = Some(lock.into()),
             url if url.is_empty() || url.contains("://") => self.source = url.into(),
             _ => self.source = path(value, directory)?,
         }

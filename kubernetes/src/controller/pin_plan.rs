@@ -4,7 +4,7 @@ use super::{message, nodes::node_id, sources};
 use crate::pin::{self, Applied, Pin, Spec, digest};
 use kube::ResourceExt;
 use mooncake_model_files::Weights;
-use mooncake_proto::source::{HubPath, Source};
+use mooncake_proto::source::at_commit;
 use mooncake_proto::{
     api::{JobPolicy, MODEL_SCHEME, MinReady, ModelSpec, PIN_SCHEME, PinDetails, PinRequest, PinSpec},
     catalog::is_commit,
@@ -242,22 +242,6 @@ fn source_digest(spec: &Spec) -> String {
     let signature = spec.signature.iter().map(|text| ("signature", json!(text)));
     let content = Vec::from_iter(content.into_iter().chain(signature));
     digest(&(&content, &spec.refresh))
-}
-
-/// A hub's source at this commit, or a registry's at this digest. Other sources have neither.
-fn at_commit(source: &str, commit: &str) -> Option<String> {
-    let hub = match Source::parse(source).ok()? {
-        Source::Hub(hub) => hub,
-        Source::Web(url) => HubPath::from_website(&url)?,
-        Source::Registry(_) => {
-            let name = source.trim_end_matches('/').split('@').next()?;
-            return Some(format!("{name}@sha256:{commit}"));
-        }
-        Source::Path(_) | Source::Bucket(_) | Source::Inline(_) | Source::Push | Source::Staged(_) => {
-            return None;
-        }
-    };
-    Some(hub.file(commit, &hub.path).url().into())
 }
 
 fn settings(spec: &Spec) -> Result<PinSpec, Refusal> {

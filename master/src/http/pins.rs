@@ -26,7 +26,7 @@ use mooncake_proto::{
     api::{
         Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
         PinList, PinOutcome, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
-        RollbackPin, UpdateBegun, Warning, WarningCode, parse_pin_name,
+        RollbackPin, UpdateBegun, VersionRequest, Warning, WarningCode, parse_pin_name,
     },
     catalog::MAIN,
     ids::ModelRef,
@@ -68,6 +68,7 @@ async fn list(State(ctx): Context, Extension(access): Extension<Access>) -> Resu
             let mut details =
                 with_engines(details(&state, &access, name, pin), &access, engines.remove(name));
             details.engines.clear();
+            details.request = latest_request(&state, &access, name, pin);
             page.pins.push(with_progress(&ctx, &access, details));
         }
         json_at(state.applied_index, &page)
@@ -288,7 +289,16 @@ async fn put(
                     .as_ref()
                     .zip(change.step)
                     .is_some_and(|(content, step)| state.pin_step(name, &content.model) != Some(step));
-                if !(is_renamed || has_new_step || change.unless_superseded || change.resume_reloads) {
+                let request = change.request.clone().map(|request| (*request).into());
+                let has_new_request = content
+                    .as_ref()
+                    .is_some_and(|content| state.version_request(name, &content.model) != request);
+                if !(is_renamed
+                    || has_new_step
+                    || has_new_request
+                    || change.unless_superseded
+                    || change.resume_reloads)
+                {
                     return Ok((PinOutcome::Unchanged, pin.clone()));
                 }
                 // The versions and settings stay, but something else is recorded, such as another tag of the same commit.
@@ -462,6 +472,7 @@ fn show(
     let state = ctx.consensus.state();
     let pin = find(&state, access, name).map_err(|error| error.at(state.applied_index))?;
     let mut details = details(&state, access, name, pin);
+    details.request = latest_request(&state, access, name, pin);
     let facts = ctx.sessions.facts();
     let unreported = state.nodes().filter(|(id, _)| {
         !facts.knows_engines_of(id) && state.takes_new_work(id) && state.is_selected(pin, id)
@@ -511,6 +522,16 @@ fn with_progress(ctx: &MasterContext, access: &Access, mut details: PinDetails) 
         .filter_map(|entry| entry.wait)
         .min_by_key(|wait| wait.reason);
     details
+}
+
+/// The request for the pin's latest version, unless its files come from outside the caller's scope.
+fn latest_request(state: &Replicated, access: &Access, name: &str, pin: &Pin) -> Option<VersionRequest> {
+    let request = state.version_request(name, &pin.latest().content.model)?;
+    let source = request.url_prefix.as_ref().unwrap_or(&request.source);
+    access
+        .scope()
+        .is_none_or(|scope| scope.has_source(source))
+        .then_some(request)
 }
 
 /// The branch or tag by which the pin asked for a version that it keeps.

@@ -38,6 +38,7 @@ const MAX_LISTERS: usize = 256;
 const RETRY_AFTER_S: u64 = 10;
 
 /// Which nodes should list the source.
+#[derive(Clone)]
 pub(crate) struct Seeding<'a> {
     /// If set, the only node that may list it.
     pub named: Option<NodeId>,

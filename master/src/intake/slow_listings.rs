@@ -163,6 +163,15 @@ fn settle(
     Ok(listed)
 }
 
+/// Whether the error only asks the caller to send the request again.
+pub(super) fn is_still_listing(error: &ApiError) -> bool {
+    error
+        .problem
+        .errors
+        .iter()
+        .any(|fault| fault.code == STILL_LISTING)
+}
+
 async fn wait_for_listing(
     ctx: &Arc<MasterContext>,
     listings: &SlowListings,

@@ -3,9 +3,10 @@
 use super::{Origin, Resolved};
 use crate::{caller::Access, problem::ApiError};
 use mooncake_proto::{
-    api::{ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode, SourceOptions},
+    api::{ListSource, MODEL_SCHEME, PIN_SCHEME, ProblemCode, SourceOptions, VersionRequest},
     ids::{ModelRef, NodeId},
     names::hub_commit,
+    source::at_commit,
     text::cut,
 };
 use mooncake_state::{RefName, State};
@@ -19,6 +20,8 @@ pub(crate) struct Staged {
     pub version: Resolved,
     /// The options that selected its files.
     pub options: SourceOptions,
+    /// The stored request of a pin that has it, so that an export does not depend on that pin.
+    pub request: Option<VersionRequest>,
     pub listed_by: Option<NodeId>,
 }
 
@@ -78,9 +81,29 @@ impl Staged {
         Ok(Some(Self {
             version,
             options: options.unwrap_or_default(),
+            request: inherited_request(state, access, model, pin.map(|(name, _)| name)),
             listed_by: pin.and_then(|(_, content)| content.listed_by.clone()),
         }))
     }
+}
+
+/// The request of the named pin for this version, or without a name that of any pin which the caller sees.
+fn inherited_request(
+    state: &State,
+    access: &Access,
+    model: &ModelRef,
+    pin: Option<&str>,
+) -> Option<VersionRequest> {
+    let pins = state.pins_of(model).map(|(name, _)| name.as_str());
+    let mut request = pins
+        .filter(|name| pin.is_none_or(|pin| pin == *name) && access.sees_pin(state, name))
+        .find_map(|name| state.version_request(name, model))?;
+    // Only a pin passes on its branch or tag.
+    let commit = hub_commit(model).filter(|_| pin.is_none());
+    if let Some(source) = commit.and_then(|commit| at_commit(&request.source, commit)) {
+        request.source = source;
+    }
+    Some(request)
 }
 
 /// The version that `ID@REVISION?format=FORMAT&provider=PROVIDER` names. Each part may be percent-encoded.

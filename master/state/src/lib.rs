@@ -53,6 +53,7 @@ mod state;
 mod team;
 mod token;
 mod version;
+mod version_request;
 pub mod views;
 
 /// The parts of jobs, models and nodes. They are also exported from the crate's root.
@@ -84,6 +85,7 @@ pub use team::{Member, Membership};
 pub use token::{Author, MAX_TOKENS, Restriction, Role, Token};
 pub use types::*;
 pub use version::{MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION};
+pub use version_request::StoredRequest;
 pub use views::{Live, LiveProgress, NodeTransports, Transfers};
 
 #[cfg(test)]

@@ -427,6 +427,8 @@ record! {
             16 => resume_reloads: bool,
             /// Drops the good version if it is beyond `keep`.
             17 => release_good_version: bool,
+            /// The whole request for `content`, which replaces an earlier one. `None` before cluster version 22.
+            18 => request: Option<Box<crate::StoredRequest>>,
         }
     }
 }

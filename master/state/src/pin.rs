@@ -1,7 +1,7 @@
 //! Pins: models that the leader keeps staged on a set of nodes.
 
 use crate::{
-    Author, RefName, Reloads, Rollout, State,
+    Author, RefName, Reloads, Rollout, State, StoredRequest,
     bytes::{Shared, map},
 };
 use imbl::OrdMap;
@@ -58,6 +58,8 @@ record! {
             4 => author: Option<Author>,
             /// See [`VersionOrigin::source`].
             5 => source: Option<String>,
+            /// `None` if the version predates cluster version 22, was pushed, or its request is unknown or too large.
+            6 => request: Option<Box<StoredRequest>>,
         }
     }
 }

@@ -151,6 +151,13 @@ pub struct PinRequest {
     /// What the user typed, if the caller has turned it into `manifest` or another `source`. It is only shown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub typed_source: Option<String>,
+    /// How the caller made `manifest`, or with a `source` only the path of `signature`. It is only stored, for `pin export`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub typed_request: Option<super::VersionRequest>,
+    /// The `lock` of an earlier request for `source`. A branch or tag is read at that commit, and any other source that has
+    /// changed is refused.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lock: Option<String>,
     /// Keep the source's `.git` and `.cache/huggingface`.
     #[serde(default)]
     pub keep_metadata: bool,

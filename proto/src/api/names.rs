@@ -96,6 +96,9 @@ pub struct SourceListing {
     pub name: Option<String>,
     /// The commit of a hub source.
     pub tree: Option<CommitTree>,
+    /// The id of a hub's commit, or the digest of a registry's manifest. A node of 0.6.0 gives none.
+    #[serde(default)]
+    pub commit: Option<String>,
     /// A file has no digest, ETag or time, so nothing shows whether it has changed since another listing.
     #[serde(default)]
     pub is_unversioned: bool,

@@ -69,6 +69,9 @@ pub struct PinDetails {
     /// The options that selected the files of the latest version, such as `--weights auto`.
     #[serde(default)]
     pub filters: Vec<String>,
+    /// The request for the latest version. Absent in `fleet`, outside the caller's scope, for a push, and before cluster version 22.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request: Option<super::VersionRequest>,
     /// The program that manages the pin. Only it can update the pin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<String>,
@@ -132,6 +135,7 @@ impl PinDetails {
             pin,
             keep_last_copy,
             filters: Vec::new(),
+            request: None,
             owner: None,
             versions: Vec::new(),
             team: None,

@@ -197,3 +197,19 @@ pub fn append<'a>(base: &Url, segments: impl IntoIterator<Item = &'a str>) -> Ur
         .extend(segments);
     url
 }
+
+/// A hub's source at this commit, or a registry's at this digest. Other sources have neither.
+pub fn at_commit(source: &str, commit: &str) -> Option<String> {
+    let hub = match Source::parse(source).ok()? {
+        Source::Hub(hub) => hub,
+        Source::Web(url) => HubPath::from_website(&url)?,
+        Source::Registry(_) => {
+            let name = source.trim_end_matches('/').split('@').next()?;
+            return Some(format!("{name}@sha256:{commit}"));
+        }
+        Source::Path(_) | Source::Bucket(_) | Source::Inline(_) | Source::Push | Source::Staged(_) => {
+            return None;
+        }
+    };
+    Some(hub.file(commit, &hub.path).url().into())
+}

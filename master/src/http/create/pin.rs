@@ -12,8 +12,8 @@ use bytes::Bytes;
 use mooncake_model_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        ListRequest, MODEL_SCHEME, OptionKind, PIN_SCHEME, PinRequest, PinSpec, SourceOptions, Warning,
-        WarningCode, parse_pin_name,
+        ListRequest, OptionKind, PIN_SCHEME, PUSH_SOURCE, PinRequest, PinSpec, SourceOptions, VersionRequest,
+        Warning, WarningCode, listed_source, parse_pin_name, without_secrets,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
@@ -40,6 +40,7 @@ pub(in crate::http) struct ResolvedPin {
     version: Option<Authorized>,
     options: SourceOptions,
     source: Option<String>,
+    request: Option<VersionRequest>,
     began: u64,
 }
 
@@ -63,7 +64,8 @@ impl ResolvedPin {
             warnings,
             version: None,
             options: SourceOptions::default(),
-            source: typed.map(|source| without_secrets(source)),
+            source: typed.map(|source| cut(&without_secrets(source)).into()),
+            request: None,
             began: body.began.unwrap_or(ctx.consensus.state().applied_index),
             body,
         };
@@ -79,6 +81,8 @@ impl ResolvedPin {
             .await?;
             pin.set_version(ctx, version, listed_by).await?;
         }
+        let request = pin.request.take().map(VersionRequest::without_secrets);
+        pin.request = request.filter(VersionRequest::is_storable);
         // The warnings describe the pin as it is now, and it may have been created during the listing.
         pin.check_access(&ctx.consensus.state(), access)?;
         if !pin.body.allow_incomplete && pin.supersession(&ctx.consensus.state()).is_none() {
@@ -115,6 +119,7 @@ impl ResolvedPin {
         let has_only_settings = |pin: &Pin| body.step.is_none() || pin.pending.is_some();
         if names_itself
             && body.manifest.is_none()
+            && body.lock.is_none()
             && !intake::has_options(&list)
             && state.pin(&body.name).is_some_and(has_only_settings)
         {
@@ -127,7 +132,19 @@ impl ResolvedPin {
             Staged::find(&state, access, &list)?,
         ) {
             (Some(_), Some(_), _) => invalid("give either a source or a manifest"),
+            (None, ..) | (_, _, Some(_)) if body.lock.is_some() => Err(ApiError::invalid(
+                "/lock",
+                "a lock applies only to a source that is listed. Remove it",
+            )),
             (_, _, Some(staged)) => {
+                let is_push = self
+                    .source
+                    .as_ref()
+                    .is_some_and(|typed| typed.starts_with(PUSH_SOURCE));
+                self.request = staged.request.filter(|_| !is_push).map(|mut request| {
+                    request.allow_incomplete |= body.allow_incomplete;
+                    request
+                });
                 let model = &staged.version.model;
                 let others = state
                     .pins_of(model)
@@ -158,9 +175,28 @@ impl ResolvedPin {
                     targets: &matching,
                 };
                 drop(state);
-                let listed =
-                    intake::list_or_join(ctx, listings, Caller::Pin(&body.name), list, seeding).await;
+                let signature = body.typed_request.take().and_then(|typed| typed.signature);
+                let mut request = VersionRequest {
+                    source: listed_source(source),
+                    include: files.include.clone(),
+                    exclude: files.exclude.clone(),
+                    weights: list.weights.clone(),
+                    keep_metadata: files.keep_metadata,
+                    allow_incomplete: body.allow_incomplete,
+                    model: files.model.clone(),
+                    lacks_signature: list.signature.is_some() && signature.is_none(),
+                    signature,
+                    ..VersionRequest::default()
+                };
+                let listed = match &body.lock {
+                    Some(lock) => {
+                        intake::list_locked(ctx, listings, access, (&body.name, lock), list, seeding).await
+                    }
+                    None => intake::list_or_join(ctx, listings, Caller::Pin(&body.name), list, seeding).await,
+                };
                 let (listing, seeds, _permit) = listed.map_err(|error| access.explain(error))?;
+                (request.lock, request.is_unversioned) = (intake::lock_of(&listing), listing.is_unversioned);
+                self.request = Some(request);
                 let version = Resolved::from_listing(ctx, listing).await?;
                 Ok(Some((version, seeds.into_iter().next())))
             }
@@ -179,6 +215,7 @@ impl ResolvedPin {
                     version.origin = Origin::Push(None);
                 }
                 self.options = SourceOptions::parse(take(&mut body.filters));
+                self.request = body.typed_request.take();
                 Ok(Some((version, None)))
             }
             _ if body.base.is_some() => invalid("base requires a source or a manifest"),
@@ -352,6 +389,7 @@ impl ResolvedPin {
             .as_ref()
             .filter(|_| source_pin == Some(&self.body.name));
         let recorded = own.and_then(|content| state.pin_source(&self.body.name, &content.model));
+        let request = self.request.clone().filter(|_| state.stores_requests());
         PinChange {
             name: self.body.name.clone(),
             generation: state.pin(&self.body.name).map_or(0, |pin| pin.generation),
@@ -374,6 +412,7 @@ impl ResolvedPin {
             step: self.body.step,
             began: self.content.as_ref().map(|_| self.began),
             unless_superseded: self.body.unless_superseded,
+            request: request.map(|request| Box::new(request.into())),
         }
     }
 }
@@ -403,23 +442,6 @@ async fn lost_files(ctx: &MasterContext, name: &str, new: &Resolved) -> Result<O
         Some(Warning::new(WarningCode::MissingShard, detail))
     };
     ctx.slots.parse(bytes, check).await
-}
-
-/// The source without the parts of a URL that can hold a password or a signature, and of bounded length.
-fn without_secrets(source: &str) -> String {
-    let source = source.trim();
-    if source.starts_with('/') || source.starts_with(MODEL_SCHEME) {
-        return cut(source).into();
-    }
-    let source = source.split(['?', '#']).next().unwrap_or_default();
-    // In `hf://NAME@REVISION`, the name only looks like a user.
-    match url::Url::parse(source) {
-        Ok(mut url) if url.scheme() != "hf" && (!url.username().is_empty() || url.password().is_some()) => {
-            let _ = (url.set_username(""), url.set_password(None));
-            cut(url.as_str()).into()
-        }
-        _ => cut(source).into(),
-    }
 }
 
 fn check_owner(owner: String) -> Result<String, ApiError> {
@@ -567,33 +589,5 @@ fn settings(spec: PinSpec) -> Result<PinSettings, ApiError> {
     match faults.is_empty() {
         true => Ok(settings),
         false => Err(ApiError::faults(faults)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::without_secrets;
-
-    #[test]
-    fn recorded_source_loses_only_its_secrets() {
-        for kept in [
-            "hf://org/name@v3/onnx",
-            "hf://gpt2@v1",
-            "oci://host:5000/m@sha256:ab",
-            "/models/a?b#c",
-            "model://m@r?format=bin",
-        ] {
-            assert_eq!(without_secrets(&format!(" {kept}\n")), kept);
-        }
-        for source in [
-            "https://host/m?X-Amz-Signature=s",
-            "https://host/m#s",
-            "https://user:s@x@host/m",
-        ] {
-            assert_eq!(without_secrets(source), "https://host/m");
-        }
-        // Nodes accept these spellings too.
-        assert_eq!(without_secrets("https:/host/m?signature=s"), "https:/host/m");
-        assert_eq!(without_secrets("https:user:s@host/m"), "https://host/m");
     }
 }

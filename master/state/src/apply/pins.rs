@@ -110,6 +110,16 @@ impl Apply<'_> {
                 );
             }
         }
+        if let Some(content) = content
+            && record
+                .versions
+                .get(&content.model)
+                .and_then(|it| it.request.as_ref())
+                != change.request.as_ref()
+        {
+            let version = record.versions.entry(content.model.clone()).or_default();
+            (version.request, version.source) = (change.request.clone(), change.source.clone());
+        }
         if unchanged.is_some() {
             self.replace_record(name, record);
             return Ok(());

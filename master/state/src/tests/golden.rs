@@ -518,6 +518,38 @@ fn entries_of_cluster_version_21_are_frozen() {
 }
 
 #[test]
+fn pin_request_of_cluster_version_22_is_frozen() {
+    let text = |text: &str| Some(text.to_owned());
+    let request = crate::StoredRequest {
+        source: "hf://org/m@v1".into(),
+        lock: text("lock"),
+        include: vec!["*.bin".into()],
+        exclude: vec!["*.txt".into()],
+        weights: text("auto"),
+        keep_metadata: true,
+        allow_incomplete: true,
+        url_prefix: text("https://host/m"),
+        chunk_size: Some(1 << 20),
+        signature: text("/m.sig"),
+        omitted: text("0123abcd"),
+        lacks_signature: true,
+        is_unversioned: true,
+        model_id: text("id"),
+        revision: text("revision"),
+        format: text("format"),
+        provider: text("provider"),
+    };
+    let change = Box::new(log::PinChange {
+        request: Some(Box::new(request)),
+        ..log::PinChange::new("chat".into(), 0, Default::default())
+    });
+    let entry = log::Mutation::PutPin { change }.at(1_000);
+    let bytes = entry.encode().unwrap();
+    check_file(&format!("{NUMBERED}/27_put_pin_with_request.hex"), &bytes);
+    assert_eq!(log::Entry::decode(&bytes), Ok(entry));
+}
+
+#[test]
 fn entries_of_cluster_version_15_are_frozen() {
     use log::ExtraDigests::{Matched, Unmatched};
     let sealed = |extra_digests| {

@@ -1,0 +1,128 @@
+//! Locks: what a source resolved to, so that an exported pin gets the same files again.
+
+use super::{Caller, Seeding, SlowListings, list_or_join, listing::Listed, slow_listings::is_still_listing};
+use crate::{caller::Access, context::MasterContext, problem::ApiError};
+use mooncake_model_files::files_lock;
+use mooncake_proto::{
+    api::{ListSource, ProblemCode, SourceListing, Warning, WarningCode, listed_source, without_secrets},
+    catalog::is_commit,
+    digest::Digest,
+    names::short_ref,
+    source::{HubPath, Reference, Source, at_commit, registry::Object},
+    text::cut,
+};
+use std::sync::Arc;
+
+/// The values that identify the listing's files, the best first. A pin without a stored request has only its revision.
+fn locks(listing: &SourceListing) -> impl Iterator<Item = String> {
+    let commit = listing.tree.as_ref().map(|tree| &tree.commit);
+    let known = [listing.commit.as_ref().or(commit), listing.fingerprint.as_ref()];
+    let has_digests = listing.base_revisions.is_none();
+    let files = has_digests
+        .then_some(&listing.manifest)
+        .into_iter()
+        .map(files_lock);
+    let known = known.into_iter().flatten().cloned();
+    known.chain(files).chain(listing.manifest.revision.clone())
+}
+
+/// The lock to store with the request.
+pub(crate) fn lock_of(listing: &SourceListing) -> Option<String> {
+    locks(listing).next()
+}
+
+/// If the source names a branch or tag: the same source at the locked commit, and the name that a hub's listing then lacks.
+fn behind_name(source: &str, lock: &str) -> Option<(String, Option<String>)> {
+    let hub_name = |hub: HubPath| {
+        (is_commit(lock) && !is_commit(&hub.revision)).then(|| short_ref(&hub.revision).to_owned())
+    };
+    let name = match Source::parse(source).ok()? {
+        Source::Hub(hub) => Some(hub_name(hub)?),
+        Source::Web(url) => Some(hub_name(HubPath::from_website(&url)?)?),
+        Source::Registry(Reference {
+            object: Object::Tag(_),
+            ..
+        }) if lock.parse::<Digest>().is_ok() => None,
+        _ => return None,
+    };
+    Some((at_commit(source, lock)?, name))
+}
+
+/// Lists a pin's source as it was when it had this lock, or fails.
+pub(crate) async fn list_locked(
+    ctx: &Arc<MasterContext>,
+    listings: &SlowListings,
+    access: &Access,
+    (pin, lock): (&str, &str),
+    mut request: ListSource,
+    seeding: Seeding<'_>,
+) -> Result<Listed, ApiError> {
+    let source = request.request.source.trim().to_owned();
+    let has_lock = |listed: &Listed| locks(&listed.0).any(|other| other == lock);
+    let mismatch = |(listing, ..): Listed| {
+        let detail = format!(
+            "{} now resolves to {}, not to the lock {}. To take the files that it has now, remove `lock`",
+            cut(&without_secrets(&source)),
+            lock_of(&listing).unwrap_or_default(),
+            cut(lock)
+        );
+        ApiError::new(ProblemCode::ArtifactConflict, detail)
+    };
+    let error = match list_or_join(ctx, listings, Caller::Pin(pin), request.clone(), seeding.clone()).await {
+        Ok(listed) if has_lock(&listed) => return Ok(listed),
+        Ok(listed) => mismatch(listed),
+        Err(error) if is_still_listing(&error) => return Err(error),
+        // The branch may have been deleted.
+        Err(error) => error,
+    };
+    let state = ctx.consensus.state().state;
+    // Somebody has edited the source and overlooked the lock, which would give the new tag to the old files.
+    let latest = state.pin(pin).map(|it| &it.latest().content.model);
+    let is_edited = latest
+        .and_then(|model| state.version_request(pin, model))
+        .is_some_and(|stored| {
+            stored.lock.as_deref() == Some(lock) && stored.source != without_secrets(&listed_source(&source))
+        });
+    let Some((locked, name)) = behind_name(&source, lock).filter(|_| !is_edited) else {
+        return Err(error);
+    };
+    access.check_sources([&*locked].into_iter())?;
+    request.request.source = locked;
+    let mut listed = list_or_join(ctx, listings, Caller::Pin(pin), request, seeding).await?;
+    if !has_lock(&listed) {
+        return Err(mismatch(listed));
+    }
+    let listing = &mut listed.0;
+    // Only the caller says that the name once meant this commit, which must not change it for other teams.
+    if access.only_uses(&state, listing.manifest.model_id.as_deref().unwrap_or_default()) {
+        let detail = "the branch or tag has left the locked commit, and this token may not move it back. Ask for the version by its commit or a pin";
+        listing
+            .warnings
+            .push(Warning::new(WarningCode::NameNotMoved, detail));
+    } else if name.is_some() {
+        listing.name = name;
+    }
+    Ok(listed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_branch_or_tag_can_be_listed_at_its_lock() {
+        let (commit, digest) = ("a".repeat(40), "b".repeat(64));
+        let name = |source: &str, lock: &str| behind_name(source, lock).map(|(_, name)| name);
+        assert_eq!(name("hf://org/m", &commit), Some(Some("main".into())));
+        assert_eq!(name("hf://org/m@v1/onnx", &commit), Some(Some("v1".into())));
+        assert_eq!(name("oci://host/m:v1", &digest), Some(None));
+        for (source, lock) in [
+            (&*format!("hf://org/m@{}", "c".repeat(40)), &*commit),
+            (&*format!("oci://host/m@sha256:{}", "c".repeat(64)), &*digest),
+            ("hf://org/m", "v2"),
+            ("s3://bucket/m", &*commit),
+        ] {
+            assert_eq!(name(source, lock), None, "{source}");
+        }
+    }
+}
