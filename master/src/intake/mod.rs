@@ -23,6 +23,7 @@ pub(crate) mod pull;
 mod read;
 mod recognize;
 mod resolve;
+mod reupload;
 mod slow_listings;
 mod staged;
 

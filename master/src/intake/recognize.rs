@@ -146,6 +146,11 @@ fn has_earlier_name(stored: &Manifest, bases: &[String]) -> bool {
         .any(|base| with_facts(base, &facts) == stored.model.revision)
 }
 
+/// Whether no path, size or ETag shows that the listing differs from the stored version.
+pub(super) fn may_be_same(stored: &Manifest, listed: &ManifestSpec) -> bool {
+    compare(stored, listed) != Comparison::Different
+}
+
 fn compare(stored: &Manifest, listed: &ManifestSpec) -> Comparison {
     let known = HashMap::<_, _>::from_iter(stored.files.iter().map(|file| (&file.path, file)));
     let files = listed.files.as_deref().unwrap_or_default();

@@ -5,6 +5,7 @@
 use super::{
     listing::{self, Listed, Seeding, Unparsed},
     recognize::{Doubt, recognize, take_facts},
+    reupload::keep_current,
 };
 use crate::{context::MasterContext, problem::ApiError, work::at_most};
 use futures_util::{
@@ -13,7 +14,7 @@ use futures_util::{
 };
 use mooncake_proto::{
     LISTING_TIMEOUT,
-    api::{ListSource, ProblemCode, STILL_LISTING, Warning, WarningCode},
+    api::{ListSource, ProblemCode, STILL_LISTING, SealedVersion, SourceListing, Warning, WarningCode},
     digest::Digest,
     ids::JobId,
     manifest::Faults,
@@ -47,6 +48,24 @@ pub(crate) struct SlowListings {
     running: Mutex<HashMap<Digest, Weak<Running>>>,
     /// The latest listings whose bytes proved to be those of a stored version, so that a repeated request downloads nothing.
     proven: Mutex<VecDeque<Digest>>,
+}
+
+impl SlowListings {
+    pub(super) fn is_proven(&self, proof: &Digest) -> bool {
+        self.proven.lock().contains(proof)
+    }
+
+    pub(super) fn remember(&self, proof: Digest) {
+        let mut proven = self.proven.lock();
+        proven.retain(|other| *other != proof);
+        proven.truncate(MAX_LISTINGS - 1);
+        proven.push_front(proof);
+    }
+}
+
+/// Identifies the claim that the listed files have the bytes of the sealed version.
+pub(super) fn proof(sealed: Option<SealedVersion>, listing: &SourceListing) -> Digest {
+    Digest::sha256(&serde_json::to_vec(&(sealed, &listing.manifest)).expect("plain data"))
 }
 
 /// A listing in progress. It stops when the last reference is dropped.
@@ -87,6 +106,9 @@ pub(crate) async fn list_or_join(
     );
     let find = move || (recognize(&state, &mut listing, is_named), listing);
     let (doubt, mut listing) = at_most(ctx.slots.large_parses.clone(), "manifest comparison", find).await?;
+    if let (Caller::Pin(pin), false, None) = (caller, is_named, &doubt) {
+        return keep_current(ctx, listings, pin, request, targets, (listing, seeds, permit)).await;
+    }
     // A model outside the caller's scope is refused later, without a word about its content.
     let is_in_scope = |doubt: &Doubt| {
         request
@@ -98,10 +120,10 @@ pub(crate) async fn list_or_join(
         return Ok((listing, seeds, permit));
     };
     let (model, is_dry_run) = (&doubt.stored.model, request.is_detailed);
-    let proof = Digest::sha256(&serde_json::to_vec(&(doubt.sealed, &listing.manifest)).expect("plain data"));
+    let proof = proof(doubt.sealed, &listing);
     let has_sealed_bytes = match doubt.sealed {
         None => None,
-        Some(_) if listings.proven.lock().contains(&proof) => Some(true),
+        Some(_) if listings.is_proven(&proof) => Some(true),
         Some(_) if is_dry_run => {
             let detail = format!(
                 "the modification times leave open whether this is still {model}. The real request downloads the files to compare them"
@@ -150,12 +172,7 @@ fn settle(
             );
             return Err(ApiError::new(ProblemCode::ArtifactConflict, detail));
         }
-        Some(true) => {
-            let mut proven = listings.proven.lock();
-            proven.retain(|other| *other != proof);
-            proven.truncate(MAX_LISTINGS - 1);
-            proven.push_front(proof);
-        }
+        Some(true) => listings.remember(proof),
         None if doubt.is_rewritten => return Ok(listed),
         None => {}
     }
@@ -172,7 +189,7 @@ pub(super) fn is_still_listing(error: &ApiError) -> bool {
         .any(|fault| fault.code == STILL_LISTING)
 }
 
-async fn wait_for_listing(
+pub(super) async fn wait_for_listing(
     ctx: &Arc<MasterContext>,
     listings: &SlowListings,
     caller: Caller<'_>,
