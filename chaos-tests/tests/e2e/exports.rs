@@ -1,11 +1,12 @@
-//! `pin export` prints what was asked, and `apply` keeps a version where its source cannot confirm it.
+//! `pin export` prints what was asked, and a repeated request keeps its version.
 
 use crate::fleet::Fleet;
 use anyhow::Result;
 use axum::Router;
+use mooncake_testing::eventually;
 use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
-use std::{fs, path::PathBuf};
+use std::{fs, path::PathBuf, time::Duration};
 
 const PINS: usize = 8;
 const COMMANDS: usize = 30;
@@ -17,7 +18,7 @@ fn model(fleet: &Fleet, name: &str) -> Result<PathBuf> {
     for file in ["config.json", "w.bin", "notes.txt", ".git/HEAD"] {
         fs::write(directory.join(file), json!({"name": name}).to_string())?;
         let file = fs::File::options().write(true).open(directory.join(file))?;
-        file.set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_secs(1_000_000))?;
+        file.set_modified(std::time::UNIX_EPOCH + Duration::from_secs(1_000_000))?;
     }
     Ok(directory)
 }
@@ -63,28 +64,21 @@ fn random_version(fleet: &Fleet, rng: &mut StdRng, number: usize) -> Result<Stri
         "--provider=acme".into(),
         "--allow-incomplete".into(),
     ];
-    let kind = rng.random_range(0..3);
-    if kind < 2 {
-        let long = format!("--exclude={}*", "x".repeat(220));
-        let filters = [
-            "--include=*.bin --include=*.json",
-            "--exclude=*.txt",
-            "--keep-metadata",
-            "--weights=auto",
-            &long,
-        ];
-        options.extend(filters.map(String::from));
-    }
-    if kind == 0 {
+    let long = format!("--exclude={}*", "x".repeat(220));
+    let filters = [
+        "--include=*.bin --include=*.json",
+        "--exclude=*.txt",
+        "--keep-metadata",
+        "--weights=auto",
+        &long,
+    ];
+    options.extend(filters.map(String::from));
+    let scheme = if rng.random_bool(0.5) { "file://" } else { "" };
+    if scheme.is_empty() {
         options.extend([format!("--url-prefix={url}/{name}"), "--chunk-size=2MiB".into()]);
     }
     options.retain(|_| rng.random_bool(0.4));
-    let sources = [
-        path.clone(),
-        format!("file://{path}"),
-        format!("file://{path}/w.bin"),
-    ];
-    Ok(format!("{} {}", sources[kind], options.join(" ")))
+    Ok(format!("{scheme}{path} {}", options.join(" ")))
 }
 
 fn random_settings(rng: &mut StdRng) -> String {
@@ -236,4 +230,30 @@ async fn apply_keeps_the_version_of_a_source_without_etags_or_times() -> Result<
     assert!(warnings.contains("a query or credentials"), "{warnings}");
     assert!(!fleet.ok("pin export").await?.contains("secret"));
     fleet.fails(&apply, 0, "pin chat unchanged").await
+}
+
+#[tokio::test]
+async fn the_same_bytes_with_a_new_time_start_no_rollout() -> Result<()> {
+    let fleet = Fleet::start(&[""]).await?;
+    let file = fleet.sources.join("w.bin");
+    let write = |content: &str, time_s| {
+        fs::write(&file, content)?;
+        let time = std::time::UNIX_EPOCH + Duration::from_secs(time_s);
+        fs::File::options().write(true).open(&file)?.set_modified(time)
+    };
+    let update = format!("pin update chat file://{} --watch", file.display());
+    write("old", 1_000)?;
+    fleet
+        .ok(&(update.replacen("update", "create", 1) + " --all"))
+        .await?;
+    write("old", 2_000)?;
+    fleet.fails(&update, 0, "pin chat unchanged").await?;
+    // A dry run reads no files, so it shows that the result is remembered.
+    fleet
+        .fails(&update.replace("--watch", "--dry-run"), 0, "unchanged")
+        .await?;
+    write("new", 3_000)?;
+    fleet.fails(&update, 0, "pin chat updated").await?;
+    let is_new = || fs::read(fleet.link(0).join("w.bin")).is_ok_and(|bytes| bytes == b"new");
+    eventually("the link has the new bytes", async || Ok(is_new().then_some(()))).await
 }

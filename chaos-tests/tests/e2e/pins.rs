@@ -3,7 +3,6 @@
 use crate::{
     JOB,
     bed::Bed,
-    fleet::Fleet,
     lifecycle::{fetched_bytes, flip},
 };
 use anyhow::{Result, ensure};
@@ -361,30 +360,4 @@ async fn repeating_an_update_retries_now_and_a_moved_store_shows_its_new_path() 
     fleet
         .until("models?model_id=m", "/models/0/placements/0/local_path", path)
         .await
-}
-
-#[tokio::test]
-async fn the_same_bytes_with_a_new_time_start_no_rollout() -> Result<()> {
-    let fleet = Fleet::start(&[""]).await?;
-    let file = fleet.sources.join("w.bin");
-    let write = |content: &str, time_s| {
-        fs::write(&file, content)?;
-        let time = std::time::UNIX_EPOCH + Duration::from_secs(time_s);
-        fs::File::options().write(true).open(&file)?.set_modified(time)
-    };
-    let update = format!("pin update chat file://{} --watch", file.display());
-    write("old", 1_000)?;
-    fleet
-        .ok(&(update.replacen("update", "create", 1) + " --all"))
-        .await?;
-    write("old", 2_000)?;
-    fleet.fails(&update, 0, "pin chat unchanged").await?;
-    // A dry run reads no files, so it shows that the result is remembered.
-    fleet
-        .fails(&update.replace("--watch", "--dry-run"), 0, "unchanged")
-        .await?;
-    write("new", 3_000)?;
-    fleet.fails(&update, 0, "pin chat updated").await?;
-    let is_new = || fs::read(fleet.link(0).join("w.bin")).is_ok_and(|bytes| bytes == b"new");
-    eventually("the link has the new bytes", async || Ok(is_new().then_some(()))).await
 }
