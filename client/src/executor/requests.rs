@@ -6,9 +6,17 @@ use crate::{
     store::{Depth, Fence, LocalCopy, StoreError},
     task::{SourceFailure, TaskFailure, blocking},
 };
-use mooncake_proto::{failure::Code, ids::ModelRef, pb::session as pb, pb::session::request::Body};
+use mooncake_proto::{
+    api::{ListSource, SealedVersion},
+    digest::Digest,
+    failure::Code,
+    ids::ModelRef,
+    manifest::root,
+    pb::session as pb,
+    pb::session::request::Body,
+};
 use prost::Message;
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::sync::watch;
 
 /// Concurrent starts of checks, concurrent inspections and concurrent deletions. Each occupies a thread.
@@ -39,12 +47,32 @@ impl Executor {
             Some(Body::Access(source)) => transfer.check_access(source).await?,
             Some(Body::Dial(peer)) => transfer.dial(peer.into()).await?,
             Some(Body::List(json)) => {
-                let request = serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
+                let mut request: ListSource =
+                    serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
+                if let Some(version) = request.compare_with {
+                    request.sealed_blocks = self.sealed_blocks(version).await?;
+                }
                 return Ok(serde_json::to_vec(&transfer.list(request).await?).expect("plain data"));
             }
             Some(Body::Cancel(_)) | None => return Err(undecodable("request").into()),
         }
         Ok(Vec::new())
+    }
+
+    /// The digests of the version's blocks, if this node has published it.
+    async fn sealed_blocks(&self, version: SealedVersion) -> Result<Option<BTreeSet<Digest>>, TaskFailure> {
+        let copies = self.shared.store.artifacts();
+        blocking(move || {
+            let copy = copies
+                .iter()
+                .find(|copy| copy.manifest_digest() == version.manifest)?;
+            let digests = Vec::from_iter((0..).map_while(|block| copy.sealed_digest(block)));
+            let seal = version.seal;
+            let is_sealed =
+                root(seal.algorithm, seal.block_size_bytes, &version.manifest, &digests) == seal.root;
+            is_sealed.then(|| BTreeSet::from_iter(digests))
+        })
+        .await
     }
 
     /// Text to append to the failure's message for callers without a scope.

@@ -19,15 +19,27 @@ use mooncake_proto::{
     text::chain,
 };
 use reqwest::header::HeaderMap;
+use std::collections::BTreeSet;
 
 /// Each needs memory for one block.
 const FILES_AT_ONCE: usize = 8;
 
-/// Reads every file once.
+/// The digests of the version's blocks, if the node knows them.
+type Known<'a> = Option<&'a BTreeSet<Digest>>;
+
+/// Whether the latest block shows that the file differs.
+fn ends_with_other_block(digests: &[Digest], known: Known<'_>) -> bool {
+    known
+        .zip(digests.last())
+        .is_some_and(|(known, last)| !known.contains(last))
+}
+
+/// Reads every file once, or until a block is not among the known ones.
 pub(super) async fn has_sealed_bytes(
     lister: &Lister<'_>,
     entries: &[Entry],
     SealedVersion { manifest, seal }: SealedVersion,
+    known: Known<'_>,
 ) -> Result<bool, SourceFailure> {
     let mut files = entries
         .iter()
@@ -35,8 +47,14 @@ pub(super) async fn has_sealed_bytes(
         .map(SourceFile::listed)
         .collect::<Result<Vec<_>, _>>()?;
     files.sort_by(|a, b| a.path.cmp(&b.path));
-    let digests = stream::iter(files).map(|file| block_digests(lister, file, seal));
-    let digests: Vec<_> = digests.buffered(FILES_AT_ONCE).try_concat().await?;
+    let files = stream::iter(files).map(|file| block_digests(lister, file, seal, known));
+    let (mut files, mut digests) = (files.buffered(FILES_AT_ONCE), Vec::new());
+    while let Some(of_file) = files.try_next().await? {
+        if ends_with_other_block(&of_file, known) {
+            return Ok(false);
+        }
+        digests.extend(of_file);
+    }
     Ok(root(seal.algorithm, seal.block_size_bytes, &manifest, &digests) == seal.root)
 }
 
@@ -44,6 +62,7 @@ async fn block_digests(
     lister: &Lister<'_>,
     file: SourceFile,
     seal: Seal,
+    known: Known<'_>,
 ) -> Result<Vec<Digest>, SourceFailure> {
     let source = match &file.location {
         Location::Url(url) => Some(Source::from_url(url)?),
@@ -56,15 +75,21 @@ async fn block_digests(
                 &file,
                 Endpoint::Web(&Target::web(&url, lister.allow)),
                 seal,
+                known,
             )
             .await
         }
-        Some(Source::Bucket(key)) => download(lister, &file, Endpoint::Object(&Object::new(key)), seal).await,
+        Some(Source::Bucket(key)) => {
+            download(lister, &file, Endpoint::Object(&Object::new(key)), seal, known).await
+        }
         _ => {
             let (mut digests, block_bytes) = (Vec::new(), u64::from(seal.block_size_bytes));
             for start in (0..file.size_bytes).step_by(block_bytes as usize) {
                 let block = lister.read(file.clone(), start..file.size_bytes.min(start + block_bytes));
                 digests.push(digest(block.await?, seal).await?);
+                if ends_with_other_block(&digests, known) {
+                    break;
+                }
             }
             Ok(digests)
         }
@@ -77,6 +102,7 @@ async fn download(
     file: &SourceFile,
     endpoint: Endpoint<'_>,
     seal: Seal,
+    known: Known<'_>,
 ) -> Result<Vec<Digest>, SourceFailure> {
     let block_bytes = u64::from(seal.block_size_bytes);
     retrying(lister, || async {
@@ -95,6 +121,9 @@ async fn download(
                 }
             }
             digests.push(digest(buffer.split_to(len).freeze(), seal).await?);
+            if ends_with_other_block(&digests, known) {
+                break;
+            }
         }
         Ok(digests)
     })

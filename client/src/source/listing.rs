@@ -52,6 +52,7 @@ pub(crate) async fn list_source(
         names_only,
         is_detailed,
         compare_with,
+        sealed_blocks,
         ..
     }: ListSource,
     allow: &AllowList,
@@ -83,7 +84,9 @@ pub(crate) async fn list_source(
             tokio::time::sleep(SETTLING_TIME).await;
         }
         let has_sealed_bytes = match compare_with {
-            Some(version) => Some(compare::has_sealed_bytes(&lister, &tree.entries, version).await?),
+            Some(version) => Some(
+                compare::has_sealed_bytes(&lister, &tree.entries, version, sealed_blocks.as_ref()).await?,
+            ),
             None => None,
         };
         Ok::<_, SourceFailure>((tree, has_sealed_bytes))

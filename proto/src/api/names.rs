@@ -66,6 +66,9 @@ pub struct ListSource {
     /// Also download the files, and compare them with a stored version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compare_with: Option<SealedVersion>,
+    /// Set by a node that has that version: its block digests, so that the comparison ends at the first other block.
+    #[serde(skip)]
+    pub sealed_blocks: Option<std::collections::BTreeSet<crate::digest::Digest>>,
     /// Masters always set this, because a node of 0.6.0 otherwise records no modification times.
     #[serde(default)]
     pub wants_times: bool,
