@@ -176,7 +176,7 @@ start crash nextest crash 1
 step shellcheck shellcheck -x scripts/test-{deploy,docker,engines,monitoring,openapi,portable,replay,sources,tiers,ui,upgrade}.sh \
     scripts/{bench-hub,bench-push,bench-sources,build,env,fuzz,lint,prerequisites,release-bin,rocksdb,training-tools}.sh \
     .cargo/rustc.sh .ci/{directory,run,test-directory} scripts/clients/test.sh chaos-tests/fuzz/instrument.sh \
-    deploy/{build-portable.sh,helm/mooncake/upgrade-check.sh,package.sh,quickstart*.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
+    deploy/{build-portable.sh,package.sh,quickstart*.sh,wheel.sh,compose/init.sh,tests/node.sh,debian/p*}
 step lint scripts/lint.sh
 step deny cargo deny --locked check licenses sources
 step reuse .ci/test-directory

@@ -35,7 +35,7 @@ controller:
   replicas: 2
   resources:
     requests: {cpu: 50m, memory: 128Mi}
-  # Of the container that fetches a master's key, and of the check before an upgrade.
+  # Of the container that fetches a master's key.
   keyResources:
     requests: {cpu: 5m, memory: 16Mi}
   nodeSelector: {}
@@ -104,7 +104,10 @@ master:
   restoreEpoch: 0
   # Holds the cluster version, so that `helm rollback` can return to the previous release. 0 is no hold. See docs/upgrades.md.
   maxClusterVersion: 0
-  # Lets an upgrade restart masters even if that costs the quorum. Turn it off again afterwards.
+  # Whether to create the admission policy that makes a rollout wait for a missing master. It is cluster-wide, and needs
+  # Kubernetes 1.30. Default: true if controller, csi or priorityClass creates cluster-wide objects too.
+  rolloutPolicy: null
+  # Lets a rollout restart masters even if that costs the quorum. Turn it off again afterwards.
   forceRestart: false
   # "preferred" lets masters share a node, which can then take the quorum down with it.
   antiAffinity: required

@@ -15,9 +15,6 @@ volumeMounts:
   - {name: tls, mountPath: /etc/mooncake/tls}
   - {{ include "mooncake.apiMount" . }}
 {{- end }}
-{{- define "mooncake.masterPodKey" -}}
-pod-{{ include "mooncake.masterPod" . | sha256sum | trunc 32 }}
-{{- end }}
 {{- define "mooncake.masterPod" -}}
 {{- $self := list . "master" }}
 {{- $master := .Values.master }}
@@ -112,10 +109,21 @@ spec:
 {{- if not (regexMatch "^[a-z][a-z0-9-]{0,44}$" .Release.Name) }}
 {{- fail "the release name is part of host names: use at most 45 lowercase letters, digits and hyphens, starting with a letter" }}
 {{- end }}
-{{- /* The charts before 0.6.0 did not record their pod in an annotation. */}}
+{{- /* The pod's checksum is an annotation's key, because a changed value would conflict with an earlier `kubectl apply`. */}}
+{{- $podKey := print "pod-" (include "mooncake.masterPod" . | sha256sum | trunc 32) }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace (print .Release.Name "-master") }}
-{{- if and .status.replicas (not (regexMatch "(^| )pod-" (keys (.metadata.annotations | default dict) | join " "))) }}
+{{- $podKeys := list }}
+{{- range $key, $_ := .metadata.annotations }}
+{{- if regexMatch "^pod-[0-9a-f]{32}$" $key }}{{ $podKeys = append $podKeys $key }}{{ end }}
+{{- end }}
+{{- /* The charts before 0.6.0 wrote no such key. */}}
+{{- if and .status.replicas (not $podKeys) }}
 {{- fail (printf "these masters are older than 0.6.0, and cannot form a quorum with this release. Upgrade to 0.6.0 first, or stop them with `kubectl -n %s scale statefulset %s --replicas=0` and upgrade when their pods are gone" .metadata.namespace .metadata.name) }}
+{{- end }}
+{{- /* A failed upgrade can leave a second key behind, and then either may be the current one. */}}
+{{- $keepsPods := deepEqual $podKeys (list $podKey) }}
+{{- if not (or $keepsPods $.Values.master.forceRestart (include "mooncake.beginsRestore" (list $ .)) (include "mooncake.isRolloutGuarded" $)) }}
+{{- include "mooncake.requireSpareMaster" (list $ .) }}
 {{- end }}
 {{- end }}
 {{- $self := list . "master" }}
@@ -129,9 +137,6 @@ apiVersion: v1
 kind: ConfigMap
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
 data:
-  # For the next upgrade's check. They are keys, since a changed value would conflict with an earlier `kubectl apply`.
-  {{ include "mooncake.masterPodKey" . }}: installed
-  restore-epoch-{{ $master.restoreEpoch | default 0 | int64 }}: installed
   {{- range $ordinal, $id := $master.ids }}
   {{- $host := include "mooncake.masterHost" (list $ $ordinal) }}
   {{- $settings := dict
@@ -181,12 +186,17 @@ data:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
-  annotations: { {{- include "mooncake.masterPodKey" . }}: installed}
+  annotations:
+    {{ $podKey }}: installed
+    # A change makes the StatefulSet retry a denied restart immediately.
+    mooncake.distribution/force-restart: {{ $master.forceRestart | default false | quote }}
 spec:
   serviceName: {{ .Release.Name }}-master
   replicas: {{ len $master.ids }}
   # No master is ready without a quorum, so an ordered start would never get past the first pod.
   podManagementPolicy: Parallel
+  # Also makes the StatefulSet retry a denied restart once the budget counts a returned master. Its backoff reaches 16 minutes.
+  minReadySeconds: 5
   selector:
     matchLabels: {{- include "mooncake.selector" $self | nindent 6 }}
   template:
@@ -207,6 +217,9 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "mooncake.metadata" $self | nindent 2 }}
+  annotations:
+    # The rollout policy reads it. It is always written, because Helm can leave behind what a failed upgrade added.
+    mooncake.distribution/force-restart: {{ $master.forceRestart | default false | quote }}
 spec:
   maxUnavailable: 1
   selector:
