@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Builds a release, and tests it in private namespaces. Needs root and micromamba.
 # Usage: [MOONCAKE_BIN=DIR] scripts/test-deploy.sh [kubernetes] [PYTEST ARGUMENT...]
-#   kubernetes     test the Helm chart instead of the packages, the compose file and the runbook
-#   MOONCAKE_BIN   a directory with the programs to package [default: the portable release build, which needs x86-64]
-#   OLD_RELEASE    a directory with the programs of 493085f [default: build them, once]
+#   kubernetes         test the Helm chart instead of the packages, the compose file and the runbook
+#   MOONCAKE_BIN       a directory with the programs to package [default: the portable release build, which needs x86-64]
+#   OLD_RELEASE        a directory with the programs of 493085f [default: build them, once]
+#   PREVIOUS_RELEASE   the same for 2a01fce
 # docs/results.md says what is real and what is simulated.
 set -euo pipefail
 [ -z "${MOONCAKE_BIN:-}" ] || MOONCAKE_BIN=$(realpath -- "$MOONCAKE_BIN")
@@ -63,25 +64,32 @@ ln -s "$(buildah mount "$container")" "$work/image"
 tests=(deploy/tests/test_{release,containers,package,guides,runbook}.py) model=
 if [ "${1:-}" = kubernetes ]; then
     shift
-    tests=(deploy/tests/test_{chart,kubernetes,rollouts}.py)
+    tests=(deploy/tests/test_{chart,kubernetes,master_restarts,rollouts}.py)
     model=$(scripts/real-model.sh | tail -n 1)
     old_bin=$(scripts/release-bin.sh "${OLD_RELEASE:-493085f}")
+    previous_bin=$(scripts/release-bin.sh "${PREVIOUS_RELEASE:-2a01fce}")
     mkdir "$work/old" "$work/previous"
     git archive 2a01fce deploy/helm | tar -x -C "$work/previous"
     git archive 493085f deploy/helm | tar -x -C "$work/old"
 
-    # For the kubelets: the image under the chart's default name, the same with the old programs, and a pause image.
+    # For the kubelets: the image under the chart's default name, the same with earlier programs, and a pause image.
     push() { buildah push --quiet --disable-compression "$1" "oci:$work/images:$2"; }
     push localhost/mooncake "docker.io/library/mooncake-distribution:$(sed -n 's/^version: //p' deploy/helm/mooncake/Chart.yaml)"
-    old=$(buildah from --pull-never localhost/mooncake)
-    programs=$(buildah mount "$old")/usr/bin
-    rm "$programs/mooncake_kubernetes"
-    for program in mooncake_master mooncake_client mooncakectl; do
-        strip -o "$programs/$program" "$old_bin/$program"
-        patchelf --set-rpath /usr/lib/mooncake "$programs/$program"
-    done
-    buildah commit --quiet --rm "$old" localhost/old >/dev/null
-    push localhost/old docker.io/library/mooncake-distribution:493085f-old
+    # Takes a tag, a directory of programs, and the programs that the release did not have.
+    push_release() {
+        local container programs program
+        container=$(buildah from --pull-never localhost/mooncake)
+        programs=$(buildah mount "$container")/usr/bin
+        for program in "${@:3}"; do rm "$programs/$program"; done
+        for program in mooncake_master mooncake_client mooncakectl; do
+            strip -o "$programs/$program" "$2/$program"
+            patchelf --set-rpath /usr/lib/mooncake "$programs/$program"
+        done
+        buildah commit --quiet --rm "$container" "localhost/$1" >/dev/null
+        push "localhost/$1" "docker.io/library/mooncake-distribution:$1"
+    }
+    push_release 493085f-old "$old_bin" mooncake_kubernetes
+    push_release previous "$previous_bin"
     pause=$(buildah from --pull-never localhost/base)
     buildah config --cmd 'sleep infinity' "$pause"
     buildah commit --quiet --rm "$pause" localhost/pause >/dev/null

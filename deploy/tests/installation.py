@@ -13,6 +13,8 @@ DRIVER = "mooncake.distribution"
 STORE, SOURCE = "/var/lib/mooncake-models", "/var/lib/source"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
 IDLE = "trap exit TERM; sleep infinity & wait"
+# With these settings, the chart creates nothing outside its namespace.
+NAMESPACED = "controller.enabled=false,csi.enabled=false,priorityClass.create=false"
 # Nodes read sources from /models. The test machine's disk may be nearly full.
 CLIENT = {
     "allowSource": ["/models"],

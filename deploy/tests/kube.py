@@ -194,6 +194,7 @@ class Cluster:
             "kube-controller-manager",
             *common,
             f"--controllers={CONTROLLERS}",
+            "--use-service-account-credentials",
             f"--root-ca-file={certificate}",
             f"--flex-volume-plugin-dir={directory}/plugins",
         )

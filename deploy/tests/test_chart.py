@@ -5,8 +5,6 @@ import os
 import re
 import shutil
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from urllib.error import HTTPError
 
@@ -18,6 +16,7 @@ from installation import (
     DOMAIN,
     DRIVER,
     IMAGE,
+    NAMESPACED,
     SOURCE,
     STORE,
     Installation,
@@ -29,7 +28,6 @@ from manual import Reader, examples
 from sandbox import (
     REPO,
     VERSION,
-    WORK,
     Sandbox,
     assert_closed,
     assert_staged,
@@ -217,6 +215,24 @@ def test_the_engine_rolls_out_on_a_full_gpu_pool() -> None:
     assert spec["template"]["spec"]["runtimeClassName"] == "nvidia"
 
 
+@pytest.mark.parametrize(
+    ("options", "has_policy"),
+    [
+        ("--kube-version=1.30.0-gke.1", True),
+        ("--kube-version=1.29.0", False),
+        ("--api-versions=apps/v1/StatefulSet", False),
+        ("--set=master.forceRestart=true", True),
+        ("--set=master.rolloutPolicy=false", False),
+        ("--set=controller.enabled=false", True),
+        (f"--set={NAMESPACED}", False),
+        (f"--set={NAMESPACED},master.rolloutPolicy=true", True),
+    ],
+)
+def test_where_the_rollout_policy_is_created(options: str, has_policy: bool) -> None:
+    kinds = [name for name in render(options) if "AdmissionPolicy" in name]
+    assert len(kinds) == (2 if has_policy else 0)
+
+
 def test_a_cluster_domain_may_end_with_a_dot() -> None:
     assert render("--set=clusterDomain=a.b.") == render("--set=clusterDomain=a.b")
 
@@ -349,11 +365,7 @@ def test_chart(sandbox: Sandbox) -> None:
     audit_log(chart)
     full_restart(chart)
     disruption_budget(chart)
-    with without_first_master(chart):
-        refuse_restart()
-        chart.upgrade("master.serviceAnnotations.restarts=nothing")
     rolling_upgrade_to_rdma(chart)
-    way_back_from_a_bad_setting(chart)
     replace_master(chart)
     second_release(chart)
     engine_with_a_pin(chart)
@@ -437,39 +449,6 @@ def disruption_budget(chart: Installation) -> None:
     chart.wait()
 
 
-@contextmanager
-def without_first_master(chart: Installation) -> Iterator[None]:
-    """The other two must keep running and serving."""
-    cluster = chart.cluster
-    node = cluster.pods()["mooncake-master-0"].node
-    run("kubectl", "cordon", node)
-    run("kubectl", "delete", "pod/mooncake-master-0")
-    survivors = set(cluster.ready("master"))
-    assert len(survivors) == 2
-    yield
-    assert set(cluster.ready("master")) == survivors
-    cluster.pods()["mooncake-master-1"].exec("mooncakectl", "token", "list")
-    run("kubectl", "uncordon", node)
-    chart.wait()
-
-
-def refuse_restart() -> None:
-    upgrade = ("helm", "upgrade", "mooncake", CHART, "--reuse-values", "--set")
-    refusal = run(*upgrade, "master.podAnnotations.restart=now", fails=True)
-    assert "master.forceRestart=true" in refusal
-
-
-def way_back_from_a_bad_setting(chart: Installation) -> None:
-    """The last master cannot start, as with a bad image."""
-    cluster = chart.cluster
-    others = set(cluster.ready("master")[:2])
-    chart.upgrade("master.resources.requests.cpu=1000")
-    cluster.until("its restart", lambda: set(cluster.ready("master")) == others)
-    chart.upgrade("master.resources.requests.cpu=500m")
-    chart.wait()
-    assert others < set(cluster.ready("master"))
-
-
 def rolling_upgrade_to_rdma(chart: Installation) -> None:
     cluster = chart.cluster
     old = {*cluster.ready("master"), *cluster.ready("client")}
@@ -537,26 +516,6 @@ def replace_authority(chart: Installation) -> None:
         lambda: all(pod.exec("cat", "/etc/mooncake/tls/ca.crt") != old for pod in pods),
     )
     distribute(chart, "after-rotation")
-
-
-def test_upgrade_from_the_previous_chart(sandbox: Sandbox) -> None:
-    client = {**CLIENT, "config": {**CLIENT["config"], "label": {"pool": "a"}}}
-    values = {"image": {"tag": VERSION}, "client": client}
-    previous = WORK / "previous/deploy/helm/mooncake"
-    chart = Installation(Cluster(sandbox), values, previous)
-    chart.wait()
-    # This fails half way, because a StatefulSet's volumes cannot change.
-    change = "--set=master.podAnnotations.restart=now,master.storage=20Gi"
-    run("helm", "upgrade", "mooncake", CHART, "--reuse-values", change, fails=True)
-    with without_first_master(chart):
-        refuse_restart()
-    old = set(chart.cluster.ready("master"))
-    chart.upgrade("master.podAnnotations.restart=now")
-    chart.cluster.until(
-        "new masters", lambda: old.isdisjoint(chart.cluster.pods().values())
-    )
-    chart.wait()
-    distribute(chart, "after-upgrade")
 
 
 def test_own_certificates(sandbox: Sandbox, release: Path) -> None:
