@@ -19,6 +19,7 @@ use mooncake_proto::{
 };
 use mooncake_state::State;
 use std::sync::Arc;
+use tokio::time::Instant;
 
 /// The pin's current version, if the listing may have its bytes under a revision that is new to the pin. Blocking.
 fn candidate(state: &State, pin: &str, listing: &SourceListing) -> Option<(Manifest, SealedVersion)> {
@@ -49,6 +50,7 @@ pub(super) async fn keep_current(
     pin: &str,
     mut request: ListSource,
     targets: &[NodeId],
+    deadline: Instant,
     (listing, seeds, mut permit): Listed,
 ) -> Result<Listed, ApiError> {
     let (state, name, slots) = (
@@ -85,13 +87,14 @@ pub(super) async fn keep_current(
             targets,
         };
         let caller = Caller::Pin(pin);
-        let compared = match wait_for_listing(ctx, listings, caller, &request, seeding.clone()).await {
-            Err(error) if !is_still_listing(&error) => {
-                request.compare_with = None;
-                wait_for_listing(ctx, listings, caller, &request, seeding).await
-            }
-            other => other,
-        };
+        let compared =
+            match wait_for_listing(ctx, listings, caller, &request, seeding.clone(), deadline).await {
+                Err(error) if !is_still_listing(&error) => {
+                    request.compare_with = None;
+                    wait_for_listing(ctx, listings, caller, &request, seeding, deadline).await
+                }
+                other => other,
+            };
         let mut compared = compared.map(|(listing, _, permit)| (listing, permit))?;
         let again = move || {
             recognize(&state, &mut compared.0, false);

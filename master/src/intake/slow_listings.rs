@@ -25,7 +25,7 @@ use std::{
     sync::{Arc, Weak},
     time::Duration,
 };
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// How long one request waits; below the read timeout of the shipped load balancers.
@@ -98,8 +98,9 @@ pub(crate) async fn list_or_join(
     mut request: ListSource,
     seeding: Seeding<'_>,
 ) -> Result<Listed, ApiError> {
-    let targets = seeding.targets;
-    let (mut listing, seeds, permit) = wait_for_listing(ctx, listings, caller, &request, seeding).await?;
+    let (targets, deadline) = (seeding.targets, Instant::now() + REQUEST_WAIT);
+    let (mut listing, seeds, permit) =
+        wait_for_listing(ctx, listings, caller, &request, seeding, deadline).await?;
     let (state, is_named) = (
         ctx.consensus.state().state,
         request.request.model.revision.is_some(),
@@ -107,7 +108,16 @@ pub(crate) async fn list_or_join(
     let find = move || (recognize(&state, &mut listing, is_named), listing);
     let (doubt, mut listing) = at_most(ctx.slots.large_parses.clone(), "manifest comparison", find).await?;
     if let (Caller::Pin(pin), false, None) = (caller, is_named, &doubt) {
-        return keep_current(ctx, listings, pin, request, targets, (listing, seeds, permit)).await;
+        return keep_current(
+            ctx,
+            listings,
+            pin,
+            request,
+            targets,
+            deadline,
+            (listing, seeds, permit),
+        )
+        .await;
     }
     // A model outside the caller's scope is refused later, without a word about its content.
     let is_in_scope = |doubt: &Doubt| {
@@ -143,7 +153,12 @@ pub(crate) async fn list_or_join(
                 preferred: None,
                 targets,
             };
-            let (compared, _, permit) = wait_for_listing(ctx, listings, caller, &request, seeding).await?;
+            let (compared, _, permit) =
+                wait_for_listing(ctx, listings, caller, &request, seeding, deadline).await?;
+            // A retry may have joined a comparison that began before the source changed again.
+            if compared.manifest.files != listing.manifest.files && !listing.is_unversioned {
+                return Err(still_listing());
+            }
             return settle(
                 listings,
                 doubt,
@@ -180,6 +195,13 @@ fn settle(
     Ok(listed)
 }
 
+fn still_listing() -> ApiError {
+    let detail = "the source is still being listed. Send the same request again to join that listing";
+    let mut faults = Faults::default();
+    faults.push("/source", STILL_LISTING, detail);
+    ApiError::new(ProblemCode::Overloaded, detail).with_errors(faults.into_vec())
+}
+
 /// Whether the error only asks the caller to send the request again.
 pub(super) fn is_still_listing(error: &ApiError) -> bool {
     error
@@ -195,16 +217,14 @@ pub(super) async fn wait_for_listing(
     caller: Caller<'_>,
     request: &ListSource,
     seeding: Seeding<'_>,
+    deadline: Instant,
 ) -> Result<Listed, ApiError> {
     let running = join(ctx, listings, caller, request, seeding)?;
     // Without a job id, a caller that disconnects and retries may have changed the source in between.
     let _keep = matches!(caller, Caller::Job(_)).then(|| KeepForRetry(running.clone()));
-    let Ok(response) = timeout(REQUEST_WAIT, running.response.clone()).await else {
+    let Ok(response) = timeout_at(deadline, running.response.clone()).await else {
         drop(KeepForRetry(running));
-        let detail = "the source is still being listed. Send the same request again to join that listing";
-        let mut faults = Faults::default();
-        faults.push("/source", STILL_LISTING, detail);
-        return Err(ApiError::new(ProblemCode::Overloaded, detail).with_errors(faults.into_vec()));
+        return Err(still_listing());
     };
     running.delivered.cancel();
     listing::parse(ctx, response?, request).await
@@ -222,7 +242,9 @@ fn join(
         Caller::Unnamed(digest) => format!("request {digest}"),
         Caller::Pin(name) => format!("pin {name}"),
     };
-    let key = Digest::sha256(&serde_json::to_vec(&(caller, &seeding.named, request)).expect("plain data"));
+    // Any node's comparison will do, and a retry's listing may have come from another.
+    let seed = seeding.named.as_ref().filter(|_| request.compare_with.is_none());
+    let key = Digest::sha256(&serde_json::to_vec(&(caller, seed, request)).expect("plain data"));
     let mut all = listings.running.lock();
     all.retain(|_, running| {
         running

@@ -4,8 +4,7 @@
 //! off leaves a folder that no master starts on until the command has run to its end; both new lives have a recovery
 //! epoch above every older one (by default the time in seconds), so that nodes which have joined them refuse the old one.
 //!
-//! The master then serves only if no quorum of the former members responds when it starts. If they return later, they are
-//! superseded as soon as they reach it.
+//! The master is then on trial until a node joins it, and stops if it finds that its former cluster works.
 
 mod cli;
 mod recover;

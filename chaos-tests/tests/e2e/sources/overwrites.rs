@@ -44,6 +44,8 @@ enum Times {
     Shifted,
     /// Only those of listings are true. Every response has another.
     Unstable,
+    /// Only those of listings are true. Responses always have the same.
+    Frozen,
     Constant,
 }
 
@@ -152,9 +154,14 @@ impl Store {
     }
 
     fn headers(&self, index: usize) -> [(&'static str, String); 2] {
+        let minute = if self.times == Times::Frozen {
+            0
+        } else {
+            self.minute(index)
+        };
         let prefix = if self.serves_other_etags { "served-" } else { "" };
         let (hour, second) = match self.times {
-            Times::Shifted => (1, 0),
+            Times::Shifted | Times::Frozen => (1, 0),
             Times::Unstable => (1 + self.responses / 60, self.responses % 60),
             Times::True | Times::Constant => (0, self.rounds_up.into()),
         };
@@ -162,10 +169,7 @@ impl Store {
             ("etag", format!("\"{prefix}{}\"", self.etag(index))),
             (
                 "last-modified",
-                format!(
-                    "Mon, 01 Jan 2024 {hour:02}:{:02}:{second:02} GMT",
-                    self.minute(index)
-                ),
+                format!("Mon, 01 Jan 2024 {hour:02}:{minute:02}:{second:02} GMT"),
             ),
         ]
     }
@@ -255,6 +259,7 @@ async fn run_seed(cluster: &mut Cluster, store: &Shared, seed: u64) -> Result<()
         Times::True,
         Times::Shifted,
         Times::Unstable,
+        Times::Frozen,
         Times::Constant,
     ];
     let (times, names_revisions) = (*times.choose(rng).expect("not empty"), rng.random_ratio(1, 3));
