@@ -167,10 +167,12 @@ async fn from_path(
     if request.model.is_none() {
         request.model = request.manifest.as_ref().map(manifest::model_of);
     }
-    let mut chosen_by = ChosenBy::default();
-    chosen_by.selector = targets::selector(args)?;
-    chosen_by.count = args.count;
-    chosen_by.any_seed = args.seed.is_none() && request.seed_node_id.is_none();
+    let chosen_by = ChosenBy {
+        selector: targets::selector(args)?,
+        count: args.count,
+        any_seed: args.seed.is_none() && request.seed_node_id.is_none(),
+        ..Default::default()
+    };
     targets.apply(api, args, &mut request).await?;
     let id = id.unwrap_or_else(JobId::generate);
     request.job_id = Some(id.to_string());

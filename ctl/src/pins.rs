@@ -459,8 +459,10 @@ async fn content(
     dry_run: bool,
 ) -> Result<(PinRequest, Vec<Warning>), Failure> {
     let PinArgs { model, filter, .. } = args;
-    let mut bare = PinRequest::default();
-    bare.name = name.to_owned();
+    let mut bare = PinRequest {
+        name: name.to_owned(),
+        ..Default::default()
+    };
     let mut listed = bare.clone();
     (listed.include, listed.exclude) = (filter.include.clone(), filter.exclude.clone());
     (listed.keep_metadata, listed.model) = (filter.keep_metadata, model.name());

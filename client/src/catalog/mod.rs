@@ -299,13 +299,15 @@ impl Publisher {
                     .ok(),
             )
         });
-        let mut catalog = NodeCatalog::default();
-        catalog.root = root.to_string_lossy().into_owned();
-        catalog.versions = artifacts.iter().filter_map(|a| self.version(a, &state)).collect();
-        catalog.repositories = state
-            .policy
-            .as_ref()
-            .map_or(Vec::new(), |policy| policy.repositories.clone());
+        let mut catalog = NodeCatalog {
+            root: root.to_string_lossy().into_owned(),
+            versions: artifacts.iter().filter_map(|a| self.version(a, &state)).collect(),
+            repositories: state
+                .policy
+                .as_ref()
+                .map_or(Vec::new(), |policy| policy.repositories.clone()),
+            ..Default::default()
+        };
         catalog
             .reload_gates
             .extend(state.policy.iter().flat_map(|policy| policy.reload_gates.clone()));

@@ -530,12 +530,14 @@ impl Task {
 
     /// Fails if the source certainly refuses this node or lacks the file. Other problems are left to the download.
     async fn probe(&self, source: &str) -> Result<(), TaskFailure> {
-        let mut request = ListSource::default();
-        request.names_only = true;
-        request.request = ListRequest {
-            source: source.to_owned(),
-            keep_metadata: true,
-            ..ListRequest::default()
+        let request = ListSource {
+            names_only: true,
+            request: ListRequest {
+                source: source.to_owned(),
+                keep_metadata: true,
+                ..ListRequest::default()
+            },
+            ..Default::default()
         };
         let unreadable = [
             Code::SourceNotFound,

@@ -218,7 +218,7 @@ impl Startup {
         let (config, serving) = (&self.config, &self.config.flags.serving);
         let admission = Admission {
             require_token: serving.require_token,
-            anonymous: serving.anonymous.clone(),
+            anonymous: serving.anonymous,
             own_addresses: config.own_addresses.clone(),
         };
         let (store, hub_cache) = (self.store.clone(), serving.hub_cache);

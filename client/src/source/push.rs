@@ -205,8 +205,10 @@ impl Inbox {
             }
         }
         let base: Arc<[_]> = base_files.iter().map(|digest| found[digest].clone()).collect();
-        let mut plan = UploadPlan::default();
-        plan.has_base = base.iter().map(Option::is_some).collect();
+        let mut plan = UploadPlan {
+            has_base: base.iter().map(Option::is_some).collect(),
+            ..Default::default()
+        };
         (plan.block_size_bytes, plan.files) = (self.artifact.blocks().block_size(), self.missing());
         *self.base.lock() = base;
         Ok(plan)

@@ -105,9 +105,7 @@ impl<'a> Registers<'a> {
 }
 
 fn quota(bytes: Option<u64>) -> SetQuota {
-    let mut request = SetQuota::default();
-    request.quota_bytes = bytes;
-    request
+    SetQuota { quota_bytes: bytes }
 }
 
 /// Sends each request once, without the retries of [`Api`], which would hide faults.

@@ -65,8 +65,10 @@ impl<'a> PushedPin<'a> {
 
     /// Fails if the pin would refuse the version. Gives the job the pin's options.
     pub(crate) async fn check(&mut self, api: &Api, push: &mut PushRequest) -> Result<(), Failure> {
-        let mut content = PinRequest::default();
-        content.manifest = Some(ManifestSpec::clone(&push.manifest));
+        let content = PinRequest {
+            manifest: Some(ManifestSpec::clone(&push.manifest)),
+            ..Default::default()
+        };
         let mut request = self.request(api, Some(self.path), content).await?;
         let (settings, is_new) = (request.pin.settings.clone(), request.earlier.is_none());
         (self.allow_incomplete, self.step) = (request.pin.allow_incomplete, request.pin.step);
@@ -98,9 +100,11 @@ impl<'a> PushedPin<'a> {
     ) -> Result<Option<Updated>, Failure> {
         let (engines, mut tries) = (Engines::if_awaited(api, self.name, until_loaded).await?, 1);
         let (applied, did) = loop {
-            let mut content = PinRequest::default();
-            content.source = Some(models::source_of(model));
-            content.typed_source = Some(format!("{PUSH_SOURCE}{}", absolute(self.path)));
+            let content = PinRequest {
+                source: Some(models::source_of(model)),
+                typed_source: Some(format!("{PUSH_SOURCE}{}", absolute(self.path))),
+                ..Default::default()
+            };
             let mut request = self.request(api, None, content).await?;
             let pin = &mut request.pin;
             (pin.weights, pin.base, pin.allow_incomplete) = (None, None, self.allow_incomplete);

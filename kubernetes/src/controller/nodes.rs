@@ -219,8 +219,10 @@ async fn mark(ctx: Context, name: String, patch: Value) -> anyhow::Result<()> {
 async fn copy(masters: Arc<Masters>, id: String, managed: Labels) -> anyhow::Result<()> {
     let node = NodeId(id.clone());
     if masters.labels(&node).await?.managed != managed {
-        let mut request = LabelNode::default();
-        request.managed = Some(managed);
+        let request = LabelNode {
+            managed: Some(managed),
+            ..Default::default()
+        };
         masters.label_node(&node, &request).await?;
         tracing::info!(node = id, "copied the Node's labels");
     }

@@ -20,7 +20,7 @@ pub(crate) async fn member_digests(handle: &Handle) -> Vec<MemberDigest> {
             ..Default::default()
         };
         let found = client.probe(request).await.ok()?.into_inner();
-        (found.disk_id == node.disk_id).then(|| MemberDigest {
+        (found.disk_id == node.disk_id).then_some(MemberDigest {
             id,
             applied_index: found.applied_index,
             state_digest: found.state_digest,

@@ -90,8 +90,10 @@ async fn fleet(
     let (state, with_evictable) = (ctx.consensus.state(), params.flag("evictable")?);
     at_most(ctx.slots.pin_lists.clone(), "fleet summary", move || {
         let evictable = with_evictable.then(|| evictable_bytes(&state));
-        let mut fleet = Fleet::default();
-        fleet.requires_signatures = ctx.sessions.requires_signatures(state.nodes().map(|(id, _)| id));
+        let mut fleet = Fleet {
+            requires_signatures: ctx.sessions.requires_signatures(state.nodes().map(|(id, _)| id)),
+            ..Default::default()
+        };
         let mut engines = PinEngines::collect(&ctx, &state, |_| true);
         fleet.pins.extend(
             state

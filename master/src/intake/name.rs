@@ -96,11 +96,13 @@ impl Name {
         let mut hub = HubFacts::default();
         (hub.repo, hub.tree) = (bounded(&tree.repo), blob.as_ref().map(|blob| blob.digest));
         (hub.pipeline_tag, hub.library_name) = (bounded(&tree.pipeline_tag), bounded(&tree.library_name));
-        let mut naming = Naming::default();
-        naming.name = name
-            .filter(fits)
-            .map_or(RefName::Commit, |name| RefName::Named(name.into()));
-        naming.hub = Some(hub);
+        let naming = Naming {
+            name: name
+                .filter(fits)
+                .map_or(RefName::Commit, |name| RefName::Named(name.into())),
+            hub: Some(hub),
+            ..Default::default()
+        };
         Self { naming, tree: blob }
     }
 }

@@ -152,7 +152,7 @@ impl Sim {
         self.index += 1;
         let applied = self.state.apply_entry(self.index, entry.clone());
         invariants::check(&self.state).unwrap();
-        invariants::check_command(&before, &entry.into(), &applied.reply, &self.state).unwrap();
+        invariants::check_command(&before, &entry, &applied.reply, &self.state).unwrap();
         applied.reply
     }
 
@@ -277,7 +277,7 @@ impl Sim {
             self.obey(node, order);
             self.observed
                 .sessions
-                .get_mut(&node)
+                .get_mut(node)
                 .unwrap()
                 .sent(order, self.now);
         }

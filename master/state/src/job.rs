@@ -518,8 +518,10 @@ impl State {
 
     /// The job's kind and creator.
     pub fn job_origin(&self, id: &JobId) -> JobOrigin {
-        let mut origin = JobOrigin::default();
-        origin.kind = Some(self.job_kind(id));
+        let mut origin = JobOrigin {
+            kind: Some(self.job_kind(id)),
+            ..Default::default()
+        };
         if let Some(record) = self.creator(id) {
             (origin.created_by, origin.pin) = (record.by.clone(), record.pin.clone());
         }

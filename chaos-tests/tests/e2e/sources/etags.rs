@@ -129,7 +129,11 @@ async fn new_bytes_arrive_whatever_the_etag_looks_like() -> Result<()> {
         ] {
             for step in [1, 2] {
                 gateway.lock().step = step;
-                let revision = is_named.then(|| format!("{index}-{step}")).unwrap_or_default();
+                let revision = if is_named {
+                    format!("{index}-{step}")
+                } else {
+                    String::new()
+                };
                 let job = stage(&mut cluster, &gateway, &source, &revision).await;
                 let job = job.with_context(|| format!("{source} with {etag:?}"))?;
                 assert!(!job.to_string().contains("source_unversioned"), "{job:#}");

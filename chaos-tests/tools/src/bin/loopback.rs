@@ -107,12 +107,14 @@ impl Arguments {
         } else {
             DirectIo::Auto
         };
-        let mut options = Options::default();
-        options.direct_io = self.direct_io.unwrap_or(default_direct_io);
-        options.tls = self.tls;
-        options.disk_bytes_per_s = self.disk_limit;
-        options.write_delay = self.write_delay.unwrap_or_default();
-        options.sync_delay = self.sync_delay.unwrap_or_default();
+        let mut options = Options {
+            direct_io: self.direct_io.unwrap_or(default_direct_io),
+            tls: self.tls,
+            disk_bytes_per_s: self.disk_limit,
+            write_delay: self.write_delay.unwrap_or_default(),
+            sync_delay: self.sync_delay.unwrap_or_default(),
+            ..Default::default()
+        };
         if let Some(release) = &self.first_read {
             let program = release.join("mooncake_client");
             let found = program.canonicalize();

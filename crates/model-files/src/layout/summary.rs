@@ -63,10 +63,12 @@ pub fn summarize(files: &[(&str, u64)], declared: &Declarations) -> ModelSummary
         .chain(main_files);
     summary.architecture = naming.find_map(|path| declared.architectures.get(path).cloned());
     for part in parts.into_iter().take(MAX_COMPONENTS) {
-        let mut component = ModelComponent::default();
-        component.name = Some(cut(&place(part)).into_owned())
-            .filter(|name| !name.is_empty())
-            .unwrap_or("model".into());
+        let mut component = ModelComponent {
+            name: Some(cut(&place(part)).into_owned())
+                .filter(|name| !name.is_empty())
+                .unwrap_or("model".into()),
+            ..Default::default()
+        };
         (component.format, component.size_bytes) = (part.name.format.into(), part.size_bytes.unwrap_or(0));
         if let Some(numbers) = numbers(part, files, declared) {
             let all = numbers.values().copied().fold(0, u64::saturating_add);

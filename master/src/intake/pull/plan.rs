@@ -143,8 +143,10 @@ impl Found {
             .map(|record| record.target.as_str())
             .filter(|target| is_commit(target));
         let staged = names.resolve(hub_id.unwrap_or(revision));
-        let mut tree = CommitTree::default();
-        tree.commit = hub_id.or(staged.as_ref().map(|commit| commit.id))?.to_owned();
+        let mut tree = CommitTree {
+            commit: hub_id.or(staged.as_ref().map(|commit| commit.id))?.to_owned(),
+            ..Default::default()
+        };
         let staged_versions = staged.iter().flat_map(|commit| &commit.versions);
         let mut models = BTreeSet::from_iter(staged_versions.map(|entry| &entry.model));
         let id = names

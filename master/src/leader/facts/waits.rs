@@ -305,7 +305,7 @@ fn running<'a>(
     let sent = sent.filter(|_| cause.reason == Reason::Peers);
     let is_yielding = |peer: &&NodeId| {
         let task = facts
-            .session(*peer)
+            .session(peer)
             .and_then(|session| session.sent.get(&job.model));
         task.is_some_and(|task| task.standstill.is_yielding())
     };

@@ -110,8 +110,10 @@ fn histories_and_scopes_are_bounded() {
 fn a_token_expires_soon_in_its_last_quarter_or_week() {
     const DAY: u64 = 24 * 3_600_000;
     for (lifetime, warning) in [(4, 1), (365, 7)] {
-        let mut restriction = Restriction::default();
-        restriction.expires_ms = Some(lifetime * DAY);
+        let restriction = Restriction {
+            expires_ms: Some(lifetime * DAY),
+            ..Default::default()
+        };
         let times = [
             (lifetime - warning) * DAY,
             (lifetime - warning) * DAY + 1,

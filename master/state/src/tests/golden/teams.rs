@@ -16,8 +16,10 @@ fn scope(patterns: &str) -> Scope {
 /// `NAME=PATTERN,...`, or `TEAM/NAME=OWN,...+SHARED,...`.
 fn token(text: &str) -> Command {
     let (name, patterns) = text.split_once('=').unwrap();
-    let mut restriction = Restriction::default();
-    restriction.scope = Some(scope(&patterns.replace('+', ",")));
+    let restriction = Restriction {
+        scope: Some(scope(&patterns.replace('+', ","))),
+        ..Default::default()
+    };
     let (role, sha256) = (Role::Operate, Digest::sha256(name.as_bytes()));
     let Some((team, name)) = name.split_once('/') else {
         return AccessChange::CreateToken {
