@@ -171,7 +171,6 @@ async fn from_path(
         selector: targets::selector(args)?,
         count: args.count,
         any_seed: args.seed.is_none() && request.seed_node_id.is_none(),
-        ..Default::default()
     };
     targets.apply(api, args, &mut request).await?;
     let id = id.unwrap_or_else(JobId::generate);

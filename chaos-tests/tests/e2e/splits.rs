@@ -113,7 +113,7 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
     node.args_mut()
         .iter_mut()
         .for_each(|arg| *arg = arg.replace(&first, &all));
-    node.start()?;
+    fleet.spawn(0, "")?;
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
     fleet.cluster.masters[0].start()?;
@@ -155,7 +155,7 @@ async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> 
     node.args_mut()
         .iter_mut()
         .for_each(|arg| *arg = arg.replace(first, &address));
-    node.start()?;
+    fleet.spawn(0, "")?;
     assert_eq!(fleet.cluster.masters[added].wait_exit(JOB).await?.code(), Some(3));
     fleet.cluster.wait_node_status(0, "up").await?;
     fleet.stage("m@1", &[0]).await.map(drop)
@@ -256,6 +256,7 @@ async fn backup_from_before_the_identity_gets_its_nodes_back_on_a_removed_master
     // The backup does not know this disk.
     std::fs::remove_dir_all(&fleet.cluster.roots[0])?;
     fleet.join(0, "").await?;
+    fleet.stage("m@0", &[0]).await?;
     fleet.cluster.operate(&["cluster", "remove", "1"]).await?;
     fleet.cluster.masters[0].kill();
     fleet.stage("m@1", &[0]).await?;

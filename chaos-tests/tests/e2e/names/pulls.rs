@@ -172,7 +172,7 @@ async fn only_clients_that_accept_interim_responses_get_them() -> Result<()> {
 
 #[tokio::test]
 async fn a_request_waits_for_a_version_that_a_pin_is_fetching() -> Result<()> {
-    let hubs = Hubs::start(1, &["--download-limit=1MiB/s"]).await?;
+    let hubs = Hubs::start(1, &["--download-limit=2MiB/s"]).await?;
     let root = &hubs.fleet.cluster.roots[0];
     let is_fetching =
         async || anyhow::Ok((!mooncake_testbed::model::staging_folders(root).is_empty()).then_some(()));
