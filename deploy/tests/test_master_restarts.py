@@ -92,11 +92,9 @@ def assert_refused(*command: str | Path) -> None:
 
 def forced_restart(chart: Installation, *upgrade: str | Path) -> None:
     """Needs the first master to be down."""
-    old = chart.cluster.ready("master")
+    last = chart.cluster.ready("master")[-1]
     run(*upgrade, "--set=master.forceRestart=true")
-    chart.cluster.until(
-        "new masters", lambda: set(old).isdisjoint(chart.cluster.of("master"))
-    )
+    chart.cluster.until("its restart", lambda: last not in chart.cluster.of("master"))
     run(*upgrade, "--set=master.forceRestart=false")
 
 
@@ -144,9 +142,8 @@ def test_the_policy_allows_deliberate_stops(sandbox: Sandbox) -> None:
         forced_restart(chart, *UPGRADE)
     await_masters(chart)
 
-    with without_first_master(chart):
-        run("kubectl", "scale", MASTERS, "--replicas=0")
-        cluster.until("no masters", lambda: not cluster.of("master"))
+    run("kubectl", "scale", MASTERS, "--replicas=0")
+    cluster.until("no masters", lambda: not cluster.of("master"))
     run("kubectl", "scale", MASTERS, "--replicas=3")
     await_masters(chart)
 
