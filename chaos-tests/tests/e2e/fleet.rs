@@ -131,7 +131,7 @@ impl Fleet {
         self.until("cluster", "/cluster_version", version).await
     }
 
-    fn spawn(&mut self, node: usize, flags: &str) -> Result<()> {
+    pub(crate) fn spawn(&mut self, node: usize, flags: &str) -> Result<()> {
         let mut args = split(flags);
         if !flags.contains(NO_ACCESS) {
             args.push(format!("--allow-source={}", self.sources.display()));
