@@ -170,6 +170,8 @@ async fn a_source_that_has_left_its_lock_is_refused_until_the_lock_is_removed() 
 
     let file = fleet.cluster.dir().join("pins.yaml");
     let text = fs::read_to_string(&file)?;
+    fs::write(&file, text.replace("lock: ", "lock: # "))?;
+    empty.fails(&apply, 2, "lock: it is empty").await?;
     fs::write(
         &file,
         Vec::from_iter(text.lines().filter(|line| !line.contains("lock:"))).join("\n"),
@@ -192,6 +194,8 @@ async fn export_warns_of_pushes_and_of_older_pins_and_refuses_a_held_update() ->
     let (apply, warnings) = export(&fleet).await?;
     assert_eq!(warnings.matches("warning: pin ").count(), 4, "{warnings}");
     assert!(fleet.ok("pin export --json").await?.contains("pin://pushed"));
+    let empty = Fleet::start(&[""]).await?;
+    empty.fails(&apply, 2, "the lock v1 is only a name").await?;
     fs::remove_dir_all(a)?;
     assert_eq!(fleet.ok(&apply).await?.matches(" unchanged\n").count(), 4);
 

@@ -16,8 +16,10 @@ use crate::{
 use mooncake_model_files::files_lock;
 use mooncake_proto::{
     api::{MODEL_SCHEME, PinApplied, PinOutcome, PinRequest, PinSpec, PinTeam, PinView, VersionRequest},
+    catalog::is_commit,
     digest::Digest,
     ids::ModelRef,
+    names::is_fingerprint,
     text::cut,
 };
 use serde_json::{Value, json};
@@ -159,6 +161,17 @@ async fn entry_request(
         // As with a source, a file without `hold` promotes the update.
         request.pin.hold = (is_held || args.hold).then_some(args.hold);
         return Ok((request, pin));
+    }
+    // An export without a stored request has the revision as its lock. One that the user has chosen fits any files.
+    let is_derived = |lock: &str| is_commit(lock) || is_fingerprint(lock) || lock.parse::<Digest>().is_ok();
+    if let Some(lock) = lock
+        .as_ref()
+        .filter(|lock| args.model.revision.as_ref() == Some(lock) && !is_derived(lock))
+    {
+        return Err(Failure::usage(format!(
+            "the lock {} is only a name, so nothing shows that the source still has the exported files. If you know that it has, remove `lock`",
+            cut(lock)
+        )));
     }
     let (mut request, pin) = request(api, name, Some(source), args, dry_run).await?;
     match (lock, &request.pin.manifest) {

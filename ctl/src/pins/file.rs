@@ -92,6 +92,8 @@ fn pins(document: &Node) -> Result<&[Node], String> {
     }
 }
 
+const EMPTY_LOCK: &str = "it is empty. Remove the key to follow the source";
+
 /// The key that `given` spells, in any case and with or without separators.
 fn known_key(given: &str) -> Result<&'static str, String> {
     let letters = |key: &'_ str| key.replace(['_', '-', ' '], "");
@@ -129,6 +131,10 @@ fn entry(pin: &Node, directory: &Path, number: usize) -> Result<Entry, String> {
         let key = known_key(key).map_err(|why| at(value, why))?;
         if keys.insert(key, value).is_some() {
             return Err(at(value, format!("duplicate key `{key}`")));
+        }
+        // An unset variable in a template must not unlock a pin.
+        if value.is_null() && key == "lock" {
+            return Err(at(value, format!("lock: {EMPTY_LOCK}")));
         }
         if !value.is_null() {
             let set = entry.set(key, value, directory);
@@ -207,7 +213,7 @@ impl Entry {
         }
         match values::text(value)?.trim() {
             name if key == "name" => self.name = parse_pin_name(name)?,
-            "" if key == "lock" => return Err("it is empty. Remove the key to follow the source".into()),
+            "" if key == "lock" => return Err(EMPTY_LOCK.into()),
             lock if key == "lock" => self.lock = Some(lock.into()),
             url if url.is_empty() || url.contains("://") => self.source = url.into(),
             _ => self.source = path(value, directory)?,
