@@ -519,10 +519,12 @@ async fn a_source_that_changes_is_left() {
     );
     assert_eq!(node.held(), [0; 0]);
 
-    // … or has only a date.
-    let d = data.clone();
+    // … or has only dates, which may be those of two mirrors. The file then comes from one response.
+    let (d, later) = (data.clone(), noise(8 * BLOCK, 2));
     let server = Server::start(move |r| {
-        let (a, b) = r.range().unwrap();
+        let Some((a, b)) = r.range() else {
+            return Reply::sized("200 OK\nLast-Modified: Mon, 07 Nov 1994 08:49:37 GMT", &later);
+        };
         let date = if r.number == 0 {
             "Sun, 06 Nov 1994 08:49:37 GMT"
         } else {
@@ -541,12 +543,8 @@ async fn a_source_that_changes_is_left() {
         Reply::sized(&head, &d[a..=b])
     })
     .await;
-    failed(
-        node.acquire_from(&server.url("f")).await,
-        "source_changed",
-        true,
-        &["Last-Modified"],
-    );
+    node.acquire_from(&server.url("f")).await.unwrap();
+    assert_eq!(node.bytes(), noise(8 * BLOCK, 2));
 }
 
 #[tokio::test]

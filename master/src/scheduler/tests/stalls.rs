@@ -103,7 +103,8 @@ fn a_node_that_has_every_byte_and_does_not_publish_fails_too() {
     sim.fake(1).paused = true;
     sim.settle();
     let total = sim.state.artifact(&model(0)).unwrap().total_size_bytes;
-    for _ in 0..2 {
+    // The first attempt has made progress, so two more must fail.
+    for _ in 0..3 {
         let fence = sim.observed.sessions[&node(1)].sent[&model(0)].fence;
         let now = sim.now;
         let session = sim.observed.sessions.get_mut(&node(1)).unwrap();
