@@ -38,8 +38,7 @@ function targets(settings) {
 export const isDegraded = (pin) => Boolean(pin.engine_health?.degraded || pin.reloads_stopped);
 
 /** @param {PinDetails} pin */
-export const statusBadge = (pin) =>
-  badge(pin.summary, isDegraded(pin) ? "bad" : TONES[pin.status]);
+export const statusBadge = (pin) => badge(pin.summary, isDegraded(pin) ? "bad" : TONES[pin.status]);
 
 /** @param {PinDetails} pin */
 const serving = ({ engine_health: health }) =>

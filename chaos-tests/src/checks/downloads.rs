@@ -155,7 +155,7 @@ mod tests {
         }]
     }
 
-    /// Two attempts by node 0, the first one from index 5 to 6, the second one from 7 on; reads at some times.
+    /// Two attempts by node 0, the first one from index 6 to 7, the second one from 8 on; reads at some times.
     fn run(times: u64) -> Run {
         let mut run = Run::new();
         let mut log = Log::new(2);
@@ -164,13 +164,13 @@ mod tests {
         log.fail(&report);
         log.acquire("a");
         for (at, index) in [
-            (50, 4),
-            (100, 5),
-            (200, 5),
-            (300, 6),
-            (400, 6),
-            (500, 7),
-            (600, 7),
+            (50, 5),
+            (100, 6),
+            (200, 6),
+            (300, 7),
+            (400, 7),
+            (500, 8),
+            (600, 8),
         ] {
             run.read("a", at, at + 10, index);
         }
