@@ -44,6 +44,29 @@ impl<T: PartialEq> Stall<T> {
     }
 }
 
+/// A leader's stall, which outlasts an election until something is committed. The same leader may well win it.
+#[derive(Default)]
+pub(super) struct Outage {
+    term: u64,
+    committed: Option<u64>,
+    /// The latest result, and its value when the term began.
+    ms: u64,
+    inherited_ms: u64,
+}
+
+impl Outage {
+    /// `stall_ms` is that of the current leader.
+    pub fn sample(&mut self, term: u64, committed: Option<u64>, stall_ms: u64) -> u64 {
+        if committed != self.committed {
+            self.inherited_ms = 0;
+        } else if term != self.term {
+            self.inherited_ms = self.ms;
+        }
+        (self.term, self.committed, self.ms) = (term, committed, stall_ms.max(self.inherited_ms));
+        self.ms
+    }
+}
+
 /// The longest of the stalls that a master has at this moment.
 pub(super) fn longest_stall_ms(report: &HealthReport) -> u64 {
     report
@@ -163,6 +186,26 @@ impl LeaderView<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leaders_stall_outlasts_an_election_but_not_a_commit() {
+        let mut outage = Outage::default();
+        for (term, committed, stall_ms, expected) in [
+            (1, 7, 6000, 6000),
+            (1, 7, 0, 0),
+            (1, 7, 6000, 6000),
+            (2, 7, 0, 6000),
+            (3, 7, 0, 6000),
+            (3, 8, 6000, 6000),
+            (4, 9, 0, 0),
+        ] {
+            assert_eq!(
+                outage.sample(term, Some(committed), stall_ms),
+                expected,
+                "{term} {committed}"
+            );
+        }
+    }
 
     #[test]
     fn the_time_without_commits_counts_once_the_others_disks_work_again() {

@@ -90,6 +90,7 @@ struct Watchdog {
     replication: Stall<(u64, u64, u64)>,
     /// For how long the other voters could have done without this leader.
     replaceable: Stall<u64>,
+    outage: rules::Outage,
     /// An injected bug.
     ignores_commits: bool,
 }
@@ -143,7 +144,9 @@ impl Watchdog {
         let reported_ms = state
             .commit_stall_ms
             .max(leader.map_or(0, |leader| leader.commit_stall_ms));
-        state.leader_stall = Duration::from_millis(commit_stall_ms.min(leader_stall_ms).max(reported_ms));
+        let stall_ms = commit_stall_ms.min(leader_stall_ms).max(reported_ms);
+        state.leader_stall =
+            Duration::from_millis(self.outage.sample(metrics.current_term, committed, stall_ms));
         let limit = QUORUM_WITHIN.max(inner.election_timeout);
         state.is_in_doubt = leadership.is_serving && silence.is_none_or(|silence| silence > limit);
         if state.is_in_doubt {
