@@ -131,8 +131,9 @@ impl Masters {
             hello: self.hello.clone(),
             directory: self.directory.clone(),
             welcome: welcome.clone(),
+            leader: address.into(),
         };
-        standby.await_takeover(address.into())
+        standby.await_takeover()
     }
 
     /// Takes the membership from a leader's policy, and adds what the node must store with it.

@@ -38,17 +38,20 @@ pub(super) struct Standby {
     pub hello: Arc<HelloConfig>,
     pub directory: watch::Sender<Directory>,
     pub welcome: Welcome,
+    /// The address of the master that has the session.
+    pub leader: String,
 }
 
 impl Standby {
-    /// Returns the address of the master that has replaced the one at `leader`.
-    pub(super) async fn await_takeover(self, leader: String) -> String {
+    /// Returns the address of the master that has replaced the leader.
+    pub(super) async fn await_takeover(self) -> String {
         let mut changes = self.directory.subscribe();
         loop {
             let members = changes.borrow().members().to_vec();
             let outside = changes.borrow().outside_addresses();
-            let is_other =
-                |master: &&Master| master.rpc_address != leader && NodeId::parse(&master.rpc_address).is_ok();
+            let is_other = |master: &&Master| {
+                master.rpc_address != self.leader && NodeId::parse(&master.rpc_address).is_ok()
+            };
             let others = members.iter().take(MAX_MASTERS).filter(is_other);
             let mut calls = FuturesUnordered::from_iter(others.map(|master| self.await_at(master)));
             let outside = outside.iter().filter(|_| !members.is_empty());
@@ -140,12 +143,23 @@ impl Standby {
 
     async fn identify(&self, address: &str) -> Option<MasterIdentity> {
         NodeId::parse(address).ok()?;
-        let channel = hello::channel(address, self.hello.clone(), Purpose::Session);
-        let ask = |epoch| identify(&self.directory, address, channel.clone(), epoch);
-        let found = ask(None).await.ok()?;
-        if self.directory.borrow().is_other_epoch(&found) {
-            let _ = ask(Some(self.welcome.recovery_epoch)).await;
+        let found = self.ask(address, None).await?;
+        let epoch = self.welcome.recovery_epoch;
+        if self.directory.borrow().is_other_epoch(&found)
+            && let Some(told) = self.ask(address, Some(epoch)).await
+            // It has nodes, or it would have given way. None of them may know this cluster's addresses.
+            && told.recovery_epoch < epoch
+            && !told.is_superseded
+        {
+            self.ask(&self.leader, Some(told.recovery_epoch)).await;
         }
         Some(found)
+    }
+
+    async fn ask(&self, address: &str, session_epoch: Option<u64>) -> Option<MasterIdentity> {
+        let channel = hello::channel(address, self.hello.clone(), Purpose::Session);
+        identify(&self.directory, address, channel, session_epoch)
+            .await
+            .ok()
     }
 }

@@ -61,8 +61,8 @@ pub(crate) async fn list_locked(
     let has_lock = |listed: &Listed| locks(&listed.0).any(|other| other == lock);
     let mismatch = |(listing, ..): Listed| {
         let detail = format!(
-            "{} resolves to {}, not to the lock {}. Its files or only their times have changed, or the lock is shortened or from \
-             before cluster version 22. To take the files that it has now, remove `lock`",
+            "{} resolves to {}, not to the lock {}. Its files or only their times have changed, or the lock is another \
+             source's, shortened, or from before cluster version 22. To take the files that it has now, remove `lock`",
             cut(&without_secrets(&source)),
             lock_of(&listing).unwrap_or_default(),
             cut(lock)

@@ -55,6 +55,8 @@ enum Cut {
     NoToken,
     ErrorPage,
     EmptyBody,
+    /// Every later page has the same token.
+    Loop,
 }
 
 /// The release that stored the version of step 0.
@@ -122,6 +124,10 @@ impl Store {
                     "<IsTruncated>true</IsTruncated><NextContinuationToken>{}</NextContinuationToken>",
                     self.listings.len()
                 ),
+            ),
+            (Some(token), Some(Cut::Loop)) => (
+                1..1,
+                format!("<NextContinuationToken>{token}</NextContinuationToken>"),
             ),
             (Some(_), Some(cut)) => {
                 self.cut = None;
@@ -293,7 +299,7 @@ async fn run_seed(cluster: &mut Cluster, store: &Shared, seed: u64) -> Result<()
         .choose(rng)
         .expect("not empty");
     let responses = 16;
-    let cuts = [Cut::NoToken, Cut::ErrorPage, Cut::EmptyBody];
+    let cuts = [Cut::NoToken, Cut::ErrorPage, Cut::EmptyBody, Cut::Loop];
     let cut = cuts.get(rng.random_range(0..8)).copied();
     let overwrite_at = rng.random_ratio(1, 2).then(|| rng.random_range(2..responses));
     *store.lock() = Store {
@@ -310,7 +316,7 @@ async fn run_seed(cluster: &mut Cluster, store: &Shared, seed: u64) -> Result<()
         ..Store::default()
     };
     let (status, created) = cluster.post_job(&body(1)).await?;
-    if cut == Some(Cut::NoToken) && status == 422 {
+    if matches!(cut, Some(Cut::NoToken | Cut::Loop)) && status == 422 {
         return Ok(());
     }
     ensure!(status == 201, "{created:#}");

@@ -207,6 +207,9 @@ impl Object {
             async move { store.list_paginated(prefix, options).await }
         };
         let page = self.call(fetcher, subject, list).await?;
+        if page.page_token.is_some() && page.page_token == options.page_token {
+            return Err(http::protocol(subject, "repeats the continuation token of its listing").into());
+        }
         Ok(Page {
             is_cloud: transport::is_from_cloud(&page.result.extensions),
             objects: page.result.objects,

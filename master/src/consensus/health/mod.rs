@@ -490,7 +490,7 @@ impl Handle {
                 self.lineage().epoch()
             ),
             _ => format!(
-                "split: master {me} is called by master {}, which leads another cluster that has a quorum",
+                "split: master {me} is called by master {}, which leads another cluster that has a quorum. If that one is superseded, stop it",
                 rival.filter(|call| call.at.elapsed() < ALIVE_WITHIN)?.leader
             ),
         };
