@@ -115,7 +115,7 @@ fn a_node_that_has_every_byte_and_does_not_publish_fails_too() {
         sim.now += 1;
         sim.settle();
         assert!(!is_running(&sim, 1, fence));
-        sim.pass(1_000);
+        sim.pass(10_000); // longer than the pause before another attempt
     }
     let error = sim.job(0).last_error.clone().unwrap();
     assert!(error.contains("has not published"), "{error}");
