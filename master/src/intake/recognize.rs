@@ -79,13 +79,7 @@ pub(super) fn recognize(state: &State, listing: &mut SourceListing, is_named: bo
         Comparison::Unchanged => take_facts(spec, &stored),
         Comparison::Different => {}
         doubt => {
-            let version = state.artifact(&stored.model);
-            let sealed = version.and_then(|version| {
-                Some(SealedVersion {
-                    manifest: version.manifest,
-                    seal: version.seal?,
-                })
-            });
+            let sealed = sealed_version(state, &stored.model);
             return Some(Doubt {
                 stored,
                 sealed,
@@ -94,6 +88,15 @@ pub(super) fn recognize(state: &State, listing: &mut SourceListing, is_named: bo
         }
     }
     None
+}
+
+/// `None` until the version is sealed.
+pub(super) fn sealed_version(state: &State, model: &ModelRef) -> Option<SealedVersion> {
+    let version = state.artifact(model)?;
+    Some(SealedVersion {
+        manifest: version.manifest,
+        seal: version.seal?,
+    })
 }
 
 /// The revision `base`, extended by what was listed about each of these paths.

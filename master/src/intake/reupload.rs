@@ -8,7 +8,7 @@ use super::{
     Caller, Seeding, SlowListings,
     listing::Listed,
     model_of,
-    recognize::{may_be_same, recognize, take_facts},
+    recognize::{may_be_same, recognize, sealed_version, take_facts},
     slow_listings::{is_still_listing, proof, wait_for_listing},
 };
 use crate::{context::MasterContext, problem::ApiError, work::at_most};
@@ -34,12 +34,8 @@ fn candidate(state: &State, pin: &str, listing: &SourceListing) -> Option<(Manif
     if renamed != current.model || pin.version(&listed).is_some() {
         return None;
     }
-    let version = state.artifact(&current.model)?;
-    let sealed = SealedVersion {
-        manifest: version.manifest,
-        seal: version.seal?,
-    };
-    let stored = state.manifest(&version.manifest)?;
+    let sealed = sealed_version(state, &current.model)?;
+    let stored = state.manifest(&sealed.manifest)?;
     may_be_same(&stored, &listing.manifest).then_some((stored, sealed))
 }
 

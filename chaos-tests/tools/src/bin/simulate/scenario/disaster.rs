@@ -18,9 +18,7 @@ use anyhow::Result;
 use rand::{RngExt, seq::IndexedRandom};
 
 pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
-    scenario.cluster.spawn(CALLERS, callers::balance(scenario.api()?));
-    scenario.run_for(WARM_UP / 2);
-    std::fs::write("backup", scenario.cluster.audit(scenario.api()?.backup())?)?;
+    back_up(scenario)?;
 
     let mut earlier = scenario.masters();
     // The first node stays on, because the earlier masters win unless one joins the successor.
@@ -83,6 +81,14 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
         scenario.inject(Fault::NewDisk(host))?;
         check_one_cluster(scenario, successor, &earlier);
     }
+    Ok(())
+}
+
+/// Starts the load balancer again, and saves the backup that [`restore`] reads.
+pub(super) fn back_up(scenario: &mut Scenario) -> Result<()> {
+    scenario.cluster.spawn(CALLERS, callers::balance(scenario.api()?));
+    scenario.run_for(WARM_UP / 2);
+    std::fs::write("backup", scenario.cluster.audit(scenario.api()?.backup())?)?;
     Ok(())
 }
 

@@ -2,8 +2,7 @@
 
 use super::{Scenario, WARM_UP, disaster};
 use crate::{
-    callers,
-    cluster::{CALLERS, NODES},
+    cluster::NODES,
     faults::{self, Fault},
     interpose::now,
     liveness::{SETTLE, WINDOW},
@@ -14,9 +13,7 @@ use anyhow::Result;
 use rand::{RngExt, seq::IndexedRandom};
 
 pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
-    scenario.cluster.spawn(CALLERS, callers::balance(scenario.api()?));
-    scenario.run_for(WARM_UP / 2);
-    std::fs::write("backup", scenario.cluster.audit(scenario.api()?.backup())?)?;
+    disaster::back_up(scenario)?;
 
     let mut others = scenario.masters();
     let member = *others.choose(&mut scenario.rng).expect("a cluster has a master");
