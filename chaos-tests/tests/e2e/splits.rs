@@ -32,6 +32,19 @@ async fn wait_readiness(fleet: &Fleet, master: usize, says: &str) -> Result<()> 
     .await
 }
 
+/// The sessions that these masters have in all. One that does not respond has none.
+async fn sessions(fleet: &Fleet, masters: &[usize]) -> u64 {
+    let mut count = 0;
+    for &master in masters {
+        count += fleet
+            .cluster
+            .master_metric(master, "master_node_sessions")
+            .await
+            .unwrap_or(0);
+    }
+    count
+}
+
 async fn wait_sessions(fleet: &Fleet, master: usize, count: u64) -> Result<()> {
     eventually("the nodes have sessions", async || {
         Ok(fleet
@@ -42,6 +55,29 @@ async fn wait_sessions(fleet: &Fleet, master: usize, count: u64) -> Result<()> {
             == Some(count))
     })
     .await
+}
+
+/// Restarts a node with these masters in place of the first one.
+fn replace_first_master(fleet: &mut Fleet, node: usize, masters: &[usize]) -> Result<()> {
+    let addresses = &fleet.cluster.rpc_addresses;
+    let list = Vec::from_iter(masters.iter().map(|&master| &*addresses[master])).join(",");
+    let client = &mut fleet.cluster.clients[node];
+    client.kill();
+    for arg in client.args_mut() {
+        *arg = arg.replace(&addresses[0], &list);
+    }
+    fleet.spawn(node, "")
+}
+
+async fn wait_split(fleet: &Fleet, endpoints: &[usize]) -> Result<()> {
+    for command in [&["cluster", "status"][..], &["doctor"]] {
+        eventually("the split is named", async || {
+            let (_, out, _) = fleet.cluster.ctl(endpoints, command).await?;
+            Ok(out.contains("some nodes are with this cluster"))
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
@@ -104,16 +140,7 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
         crate::lost_masters::grow(&mut fleet).await?;
     }
     // A node returns from a stand-in only through its own settings.
-    let (first, all) = (
-        fleet.cluster.rpc_addresses[0].clone(),
-        fleet.cluster.rpc_addresses.join(","),
-    );
-    let node = &mut fleet.cluster.clients[0];
-    node.kill();
-    node.args_mut()
-        .iter_mut()
-        .for_each(|arg| *arg = arg.replace(&first, &all));
-    fleet.spawn(0, "")?;
+    replace_first_master(&mut fleet, 0, &[0, 1, 2])?;
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
     fleet.cluster.masters[0].start()?;
@@ -151,11 +178,7 @@ async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> 
     assert_gives_way(&mut fleet, "serving would split it").await?;
 
     // The added master knows no former member, so only a node can tell it.
-    let (first, node) = (&fleet.cluster.rpc_addresses[0], &mut fleet.cluster.clients[0]);
-    node.args_mut()
-        .iter_mut()
-        .for_each(|arg| *arg = arg.replace(first, &address));
-    fleet.spawn(0, "")?;
+    replace_first_master(&mut fleet, 0, &[added])?;
     assert_eq!(fleet.cluster.masters[added].wait_exit(JOB).await?.code(), Some(3));
     fleet.cluster.wait_node_status(0, "up").await?;
     fleet.stage("m@1", &[0]).await.map(drop)
@@ -172,32 +195,15 @@ async fn two_epochs_with_nodes_both_go_on_and_say_so() -> Result<()> {
         master.start()?;
     }
     fleet.cluster.clients[1].start()?;
-    let earlier_sessions = async |fleet: &Fleet| {
-        let of = async |master| {
-            fleet
-                .cluster
-                .master_metric(master, "master_node_sessions")
-                .await
-                .unwrap_or(0)
-        };
-        of(1).await + of(2).await
-    };
     eventually("a node joins the earlier masters", async || {
-        Ok(earlier_sessions(&fleet).await == 1)
+        Ok(sessions(&fleet, &[1, 2]).await == 1)
     })
     .await?;
     fleet.cluster.masters[0].start()?;
 
-    for endpoints in [&[0][..], &[1, 2]] {
-        for command in [&["cluster", "status"][..], &["doctor"]] {
-            eventually("the split is named", async || {
-                let (_, out, _) = fleet.cluster.ctl(endpoints, command).await?;
-                Ok(out.contains("some nodes are with this cluster"))
-            })
-            .await?;
-        }
-    }
-    assert_eq!(earlier_sessions(&fleet).await, 1);
+    wait_split(&fleet, &[0]).await?;
+    wait_split(&fleet, &[1, 2]).await?;
+    assert_eq!(sessions(&fleet, &[1, 2]).await, 1);
     wait_readiness(&fleet, 1, "ok\n").await?;
 
     // The operator keeps the later one.
@@ -205,6 +211,43 @@ async fn two_epochs_with_nodes_both_go_on_and_say_so() -> Result<()> {
         .iter_mut()
         .for_each(|master| master.kill());
     wait_sessions(&fleet, 0, 2).await
+}
+
+#[tokio::test]
+async fn one_node_that_knows_both_epochs_makes_both_report_the_split() -> Result<()> {
+    for (of_earlier, of_later) in [(&[0, 1][..], &[1][..]), (&[0], &[0, 1])] {
+        let mut fleet = Fleet::launch(1, "", &["", ""]).await?;
+        let backup = fleet.cluster.dir().join("backup.mcb");
+        fleet
+            .ok(&format!("cluster snapshot save {}", backup.display()))
+            .await?;
+        fleet.cluster.clients[0].kill();
+        fleet.cluster.masters[0].kill();
+
+        // The restored master is at no member's address, so the masters never call each other.
+        let copy = fleet.cluster.add_master()?;
+        let restore = [
+            "restore".into(),
+            "--node-id=2".into(),
+            format!("--snapshot={}", backup.display()),
+            format!("--data-dir={}", fleet.cluster.data_dirs[copy].display()),
+            format!("--initial-cluster={}", fleet.cluster.member(copy)),
+        ];
+        let (code, _, error) = run_to_end(MASTER, &restore).await?;
+        ensure!(code == 0, "{error}");
+        fleet.cluster.masters[copy].start()?;
+        replace_first_master(&mut fleet, 1, of_later)?;
+        wait_sessions(&fleet, copy, 1).await?;
+        fleet.cluster.masters[copy].kill();
+
+        fleet.cluster.masters[0].start()?;
+        replace_first_master(&mut fleet, 0, of_earlier)?;
+        wait_sessions(&fleet, 0, 1).await?;
+        fleet.cluster.masters[copy].start()?;
+        wait_split(&fleet, &[0]).await?;
+        wait_split(&fleet, &[copy]).await?;
+    }
+    Ok(())
 }
 
 #[tokio::test]
@@ -289,15 +332,8 @@ async fn node_returns_from_a_stand_in_and_a_new_node_takes_the_majority() -> Res
         .await?;
     fleet.cluster.masters[1].start()?;
     eventually("the node joins the two masters", async || {
-        let sessions = async |master| {
-            fleet
-                .cluster
-                .master_metric(master, "master_node_sessions")
-                .await
-                .unwrap_or(0)
-        };
-        assert_eq!(sessions(2).await, 0);
-        Ok(sessions(0).await + sessions(1).await == 1)
+        assert_eq!(sessions(&fleet, &[2]).await, 0);
+        Ok(sessions(&fleet, &[0, 1]).await == 1)
     })
     .await
 }

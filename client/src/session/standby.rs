@@ -1,7 +1,7 @@
 //! Waits at the other masters for one of them to take over. A frozen or partitioned leader closes no connection, so
 //! without this a node would stay with it until its heartbeats time out.
 //!
-//! Meanwhile the node looks at its other addresses. It tells masters of another recovery epoch where it has its session, and
+//! Meanwhile the node looks at its other addresses. If it finds another recovery epoch, it tells each side that the other has nodes. It
 //! leaves a stand-in for its own cluster if that [has returned](Directory::has_returned).
 
 use super::{
@@ -144,14 +144,11 @@ impl Standby {
     async fn identify(&self, address: &str) -> Option<MasterIdentity> {
         NodeId::parse(address).ok()?;
         let found = self.ask(address, None).await?;
-        let epoch = self.welcome.recovery_epoch;
-        if self.directory.borrow().is_other_epoch(&found)
-            && let Some(told) = self.ask(address, Some(epoch)).await
-            // It has nodes, or it would have given way. None of them may know this cluster's addresses.
-            && told.recovery_epoch < epoch
-            && !told.is_superseded
-        {
-            self.ask(&self.leader, Some(told.recovery_epoch)).await;
+        if self.directory.borrow().is_other_epoch(&found) {
+            self.ask(address, Some(self.welcome.recovery_epoch)).await;
+            if found.has_nodes {
+                self.ask(&self.leader, Some(found.recovery_epoch)).await;
+            }
         }
         Some(found)
     }

@@ -18,6 +18,10 @@ use tokio::sync::Notify;
 /// For this long after a node's last contact, its cluster counts as having nodes. That outlasts a failover.
 const NODE_MEMORY: Duration = Duration::from_secs(15);
 
+fn is_recent(at: Instant) -> bool {
+    at.elapsed() < NODE_MEMORY
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Trial {
     /// This master does not know of any node that has joined its epoch.
@@ -151,17 +155,20 @@ impl Succession {
         }
     }
 
-    /// Records a node's word that it has a session in the epoch `other`. A session can last for `afterlife` without a quorum.
+    /// Records a node's word that there is a session in the epoch `other`. A session can last for `afterlife` without a quorum.
     pub(crate) fn record_session(&self, epoch: u64, other: u64, afterlife: Duration) {
         self.record_epoch(epoch, other, true);
         self.known.lock().has_working_predecessor |= other < epoch && self.started.elapsed() > afterlife;
     }
 
+    pub(crate) fn has_nodes(&self) -> bool {
+        self.known.lock().node_contact.is_some_and(is_recent)
+    }
+
     /// What this master has found itself. It passes on nothing that other members have reported.
     pub(super) fn report(&self, epoch: u64) -> LinkResponse {
+        let has_nodes = self.has_nodes();
         let known = self.known.lock();
-        let is_recent = |at: Instant| at.elapsed() < NODE_MEMORY;
-        let has_nodes = known.node_contact.is_some_and(is_recent);
         LinkResponse {
             is_on_trial: known.trial == Trial::Open && self.trial_file.is_some(),
             served_epoch: if known.trial == Trial::Passed { epoch } else { 0 },

@@ -39,6 +39,7 @@ impl identity_server::Identity for Identity {
                 .is_some_and(|leader| leader.id == consensus.identity().node_id),
             leader_address: leader.map(|leader| leader.rpc_address).unwrap_or_default(),
             is_superseded: consensus.superseded().is_some(),
+            has_nodes: consensus.succession().has_nodes(),
         }))
     }
 }
