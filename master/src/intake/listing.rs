@@ -11,7 +11,6 @@ use crate::{
     problem::ApiError,
     work::at_most,
 };
-use bytes::Bytes;
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use mooncake_proto::{
     api::{ListSource, ManifestSpec, NodeStatus, ProblemCode, SourceListing},
@@ -26,7 +25,7 @@ use tokio::{
 };
 
 /// Limit for finding a node and listing the source while an engine waits.
-const PULL_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const PULL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before nodes that are reconnecting to this leader are asked again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// While no node responds, the number of nodes that are asked doubles at this interval, up to the limit.
@@ -88,29 +87,17 @@ pub(super) fn is_busy(ctx: &MasterContext) -> bool {
 
 /// The listing; the node that made it, followed by spare seeds; and a permit that accounts for the listing's memory.
 pub(crate) type Listed = (SourceListing, Vec<NodeId>, Arc<OwnedSemaphorePermit>);
-/// [`Listed`] before it is parsed.
-pub(super) type Unparsed = (Bytes, Vec<NodeId>, Arc<OwnedSemaphorePermit>);
 
-/// Lists a source for a pull.
+/// Takes one of `slots` for the listing, and gives up after `limit`.
 pub(super) async fn list(
     ctx: &MasterContext,
     request: &ListSource,
     seeding: &Seeding<'_>,
-) -> Result<Listed, ListError> {
-    let slots = ctx.slots.pull_listings.clone();
-    let response = fetch(ctx, request, seeding, slots, PULL_TIMEOUT).await?;
-    Ok(parse(ctx, response, request).await?)
-}
-
-pub(super) async fn fetch(
-    ctx: &MasterContext,
-    request: &ListSource,
-    seeding: &Seeding<'_>,
-    slots: Arc<Semaphore>,
+    slots: &Arc<Semaphore>,
     limit: Duration,
-) -> Result<Unparsed, ListError> {
+) -> Result<Listed, ListError> {
     let listed = timeout(limit, async {
-        let permit = slots.acquire_owned().await.expect("never closed");
+        let permit = slots.clone().acquire_owned().await.expect("never closed");
         let mut request = request.clone();
         request.wants_times = true;
         request.wants_signature = match seeding.targets {
@@ -121,21 +108,14 @@ pub(super) async fn fetch(
             targets => ctx.sessions.requires_signatures(targets),
         };
         let (json, seeds) = ask_until_settled(ctx, &request, seeding).await?;
-        Ok((json.into(), seeds, Arc::new(permit)))
+        Ok::<_, ListError>((json, seeds, Arc::new(permit)))
     });
-    listed.await.map_err(|_| {
+    let (json, seeds, permit) = listed.await.map_err(|_| {
         unavailable(format!(
             "no listing arrived within {} s. Check that the nodes can reach the source, or send a manifest",
             limit.as_secs()
         ))
-    })?
-}
-
-pub(super) async fn parse(
-    ctx: &MasterContext,
-    (json, seeds, permit): Unparsed,
-    request: &ListSource,
-) -> Result<Listed, ApiError> {
+    })??;
     let listing = at_most(ctx.slots.large_parses.clone(), "listing parser", move || {
         serde_json::from_slice(&json)
     })

@@ -11,6 +11,7 @@
 //! Each later stage can be built only from the one before, so no route can skip one.
 
 mod authorize;
+mod comparison;
 mod content;
 mod entry;
 mod listing;
@@ -23,7 +24,6 @@ pub(crate) mod pull;
 mod read;
 mod recognize;
 mod resolve;
-mod reupload;
 mod slow_listings;
 mod staged;
 

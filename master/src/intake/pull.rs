@@ -224,6 +224,11 @@ impl Pull {
         }
     }
 
+    async fn ask_node(&self, request: &ListSource) -> Result<listing::Listed, ListError> {
+        let slots = &self.ctx.slots.pull_listings;
+        listing::list(&self.ctx, request, &self.seeding(), slots, listing::PULL_TIMEOUT).await
+    }
+
     /// Probes the hub. Used only where the cluster could replace the hub, since a job takes minutes to give up on it.
     async fn is_hub_up(&self, found: &Found) -> bool {
         let mut request = ListSource::default();
@@ -231,7 +236,7 @@ impl Pull {
         let probe = self.listings.share_probe(&request.request.source);
         let list = async || {
             let is_queued = listing::is_busy(&self.ctx);
-            match timeout(PROBE_TIMEOUT, listing::list(&self.ctx, &request, &self.seeding())).await {
+            match timeout(PROBE_TIMEOUT, self.ask_node(&request)).await {
                 Ok(Err(ListError::Node(_, CallError::Failed { cause, .. }))) => {
                     cause.is(Code::SignatureRefused)
                 }
@@ -298,12 +303,10 @@ impl Pull {
     async fn list(&self, source: String, is_new: bool) -> Result<Arc<CommitTree>, pb::Failure> {
         let (ctx, mut request) = (&self.ctx, ListSource::default());
         (request.request.source, request.names_only) = (source, true);
-        let (listing, _, _permit) = listing::list(ctx, &request, &self.seeding())
-            .await
-            .map_err(|error| match error {
-                ListError::Node(_, error) => pb::Failure::from(error),
-                ListError::Other(error) => error.into(),
-            })?;
+        let (listing, _, _permit) = self.ask_node(&request).await.map_err(|error| match error {
+            ListError::Node(_, error) => pb::Failure::from(error),
+            ListError::Other(error) => error.into(),
+        })?;
         let current_id = listing.tree.as_ref().map(|tree| tree.repo.clone());
         if let Some(id) = current_id.as_deref().filter(|id| !id.is_empty()) {
             self.check_name(id)?;

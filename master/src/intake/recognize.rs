@@ -32,13 +32,24 @@ enum Comparison {
     Different,
 }
 
-/// A stored version under the caller's revision, which the listing may or may not be.
+/// A stored version that the listing may or may not be.
 pub(super) struct Doubt {
     pub stored: Manifest,
     /// `None` until the version is sealed.
     pub sealed: Option<SealedVersion>,
-    /// A time differs. Otherwise one is only missing.
-    pub is_rewritten: bool,
+    pub reason: Reason,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Reason {
+    /// It has the listing's revision, but one of them lacks a time or an ETag.
+    Unrecorded,
+    /// It has the listing's revision, but other times.
+    Rewritten,
+    /// It is the pin's current version, and has the listing's paths, sizes and ETags under another revision.
+    Reuploaded,
+    /// As before, and an earlier request has found that this very listing has its bytes.
+    Locked,
 }
 
 /// Gives the listing its default revision, unless the caller has named one, and the recorded facts of the stored version that it
@@ -75,23 +86,54 @@ pub(super) fn recognize(state: &State, listing: &mut SourceListing, is_named: bo
             .map_or(model.revision, |old| old.model.revision.clone()),
     );
     let stored = stored?;
-    match compare(&stored, spec) {
-        Comparison::Unchanged => take_facts(spec, &stored),
-        Comparison::Different => {}
-        doubt => {
-            let sealed = sealed_version(state, &stored.model);
-            return Some(Doubt {
-                stored,
-                sealed,
-                is_rewritten: doubt == Comparison::Rewritten,
-            });
+    let reason = match compare(&stored, spec) {
+        Comparison::Unchanged => {
+            take_facts(spec, &stored);
+            return None;
         }
+        Comparison::Different => return None,
+        Comparison::Unknown => Reason::Unrecorded,
+        Comparison::Rewritten => Reason::Rewritten,
+    };
+    let sealed = sealed_version(state, &stored.model);
+    Some(Doubt {
+        stored,
+        sealed,
+        reason,
+    })
+}
+
+/// The pin's current version, if the listing may have its bytes under a revision that is new to the pin. Blocking.
+pub(super) fn reuploaded(state: &State, name: &str, listing: &SourceListing) -> Option<Doubt> {
+    // Without a fingerprint, either digests have named the version, or nothing can be remembered about the listing.
+    listing.fingerprint.as_ref()?;
+    let (pin, listed) = (state.pin(name)?, model_of(&listing.manifest));
+    let current = &pin.current.content.model;
+    let renamed = ModelRef {
+        revision: current.revision.clone(),
+        ..listed.clone()
+    };
+    if renamed != *current || pin.version(&listed).is_some() {
+        return None;
     }
-    None
+    let sealed = sealed_version(state, current)?;
+    let stored = state.manifest(&sealed.manifest)?;
+    let lock = state
+        .version_request(name, current)
+        .and_then(|request| request.lock);
+    (compare(&stored, &listing.manifest) != Comparison::Different).then(|| Doubt {
+        stored,
+        sealed: Some(sealed),
+        reason: if lock == listing.fingerprint {
+            Reason::Locked
+        } else {
+            Reason::Reuploaded
+        },
+    })
 }
 
 /// `None` until the version is sealed.
-pub(super) fn sealed_version(state: &State, model: &ModelRef) -> Option<SealedVersion> {
+fn sealed_version(state: &State, model: &ModelRef) -> Option<SealedVersion> {
     let version = state.artifact(model)?;
     Some(SealedVersion {
         manifest: version.manifest,
@@ -147,11 +189,6 @@ fn has_earlier_name(stored: &Manifest, bases: &[String]) -> bool {
     bases
         .iter()
         .any(|base| with_facts(base, &facts) == stored.model.revision)
-}
-
-/// Whether no path, size or ETag shows that the listing differs from the stored version.
-pub(super) fn may_be_same(stored: &Manifest, listed: &ManifestSpec) -> bool {
-    compare(stored, listed) != Comparison::Different
 }
 
 fn compare(stored: &Manifest, listed: &ManifestSpec) -> Comparison {

@@ -1,0 +1,134 @@
+//! Lists a source, and has a node compare its bytes with a seal where the listing leaves open whether it is a stored version.
+//!
+//! There are two such cases. The caller repeats a revision, but the files have other times: then other bytes refuse the request.
+//! Or a pin's source has a new default revision, but the paths, sizes and ETags of its current version: then the same bytes keep
+//! that version, and anything else is an update.
+
+use super::{
+    listing::{self, Listed, Seeding},
+    recognize::{Doubt, Reason, recognize, reuploaded, take_facts},
+};
+use crate::{context::MasterContext, problem::ApiError, work::at_most};
+use mooncake_proto::{
+    LISTING_TIMEOUT,
+    api::{ListSource, ProblemCode, SourceListing, Warning, WarningCode},
+    digest::Digest,
+};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+
+const MAX_PROOFS: usize = 1024;
+
+/// The latest listings whose bytes proved to be those of a stored version, so that a repeated request downloads nothing.
+#[derive(Default)]
+pub(super) struct Proofs(Mutex<VecDeque<Digest>>);
+
+impl Proofs {
+    fn key(doubt: &Doubt, listing: &SourceListing) -> Digest {
+        Digest::sha256(&serde_json::to_vec(&(doubt.sealed, &listing.manifest)).expect("plain data"))
+    }
+
+    fn has(&self, doubt: &Doubt, listing: &SourceListing) -> bool {
+        let key = Self::key(doubt, listing);
+        doubt.reason == Reason::Locked || self.0.lock().contains(&key)
+    }
+
+    fn add(&self, doubt: &Doubt, listing: &SourceListing) {
+        let (key, mut keys) = (Self::key(doubt, listing), self.0.lock());
+        keys.truncate(MAX_PROOFS - 1);
+        keys.push_front(key);
+    }
+}
+
+/// The listing for a job, or for `pin`. It has the name and the recorded facts of the stored version that it turns out to be.
+pub(super) async fn list_and_compare(
+    ctx: &MasterContext,
+    proofs: &Proofs,
+    pin: Option<&str>,
+    request: &ListSource,
+    mut seeding: Seeding<'_>,
+) -> Result<Listed, ApiError> {
+    let (mut listed, mut doubt) = list(ctx, pin, request, &seeding).await?;
+    let unproven =
+        doubt.take_if(|it| it.sealed.is_some() && !request.is_detailed && !proofs.has(it, &listed.0));
+    if let Some(Doubt { sealed, reason, .. }) = unproven {
+        seeding.named = listed.1.first().cloned();
+        // The second listing needs this one's permit.
+        drop(listed);
+        let mut comparison = request.clone();
+        comparison.compare_with = sealed;
+        (listed, doubt) = match list(ctx, pin, &comparison, &seeding).await {
+            Err(_) if reason == Reason::Reuploaded => list(ctx, pin, request, &seeding).await?,
+            result => result?,
+        };
+        // The source or the stored version may have changed in between.
+        let is_about_seal = doubt.as_ref().is_some_and(|it| it.sealed == sealed);
+        listed.0.has_sealed_bytes.take_if(|_| !is_about_seal);
+    }
+    if let Some(doubt) = doubt {
+        settle(proofs, doubt, &mut listed.0, request.is_detailed)?;
+    }
+    Ok(listed)
+}
+
+async fn list(
+    ctx: &MasterContext,
+    pin: Option<&str>,
+    request: &ListSource,
+    seeding: &Seeding<'_>,
+) -> Result<(Listed, Option<Doubt>), ApiError> {
+    let mut listed = listing::list(ctx, request, seeding, &ctx.slots.listings, LISTING_TIMEOUT).await?;
+    let (state, is_named) = (
+        ctx.consensus.state().state,
+        request.request.model.revision.is_some(),
+    );
+    let pin = pin.filter(|_| !is_named).map(str::to_owned);
+    let find = move || {
+        let doubt =
+            recognize(&state, &mut listed.0, is_named).or_else(|| reuploaded(&state, &pin?, &listed.0));
+        (listed, doubt)
+    };
+    let (listed, doubt) = at_most(ctx.slots.large_parses.clone(), "manifest comparison", find).await?;
+    // A model outside the caller's scope is refused later, without a word about its content.
+    let scope = request.scope.as_ref();
+    let doubt = doubt.filter(|it| scope.is_none_or(|scope| scope.has_model(&it.stored.model.model_id)));
+    Ok((listed, doubt))
+}
+
+/// Ends a doubt by what the bytes have shown. If nothing has compared them, the caller's word stands unless a time contradicts it.
+fn settle(
+    proofs: &Proofs,
+    doubt: Doubt,
+    listing: &mut SourceListing,
+    is_dry_run: bool,
+) -> Result<(), ApiError> {
+    let (model, is_update) = (&doubt.stored.model, doubt.reason == Reason::Reuploaded);
+    let is_same = match listing.has_sealed_bytes {
+        Some(true) => {
+            proofs.add(&doubt, listing);
+            true
+        }
+        Some(false) if is_update => false,
+        Some(false) => {
+            let detail =
+                format!("{model} is stored with other content than the source has now. Use another revision");
+            return Err(ApiError::new(ProblemCode::ArtifactConflict, detail));
+        }
+        None if proofs.has(&doubt, listing) => true,
+        None if is_dry_run && doubt.sealed.is_some() => {
+            let detail = format!(
+                "the modification times leave open whether this is still {model}. The real request downloads the files to compare them"
+            );
+            listing
+                .warnings
+                .push(Warning::new(WarningCode::SourceUnversioned, detail));
+            !is_update
+        }
+        None => doubt.reason == Reason::Unrecorded,
+    };
+    if is_same {
+        take_facts(&mut listing.manifest, &doubt.stored);
+        listing.manifest.revision = Some(doubt.stored.model.revision);
+    }
+    Ok(())
+}
