@@ -10,6 +10,7 @@ mod profile;
 mod reload;
 mod server;
 mod settings;
+mod turn;
 mod version;
 
 use crate::{
@@ -23,7 +24,7 @@ use engine::Engine;
 use follower::Follower;
 use mooncake_api_client::Error;
 use mooncake_proto::{
-    api::{ENGINE_REPORT_INTERVAL, EngineReport, EngineStatus, parse_pin_name},
+    api::{ENGINE_REPORT_INTERVAL, EngineReport, parse_pin_name},
     catalog,
     ids::NodeId,
     text::escape,
@@ -39,6 +40,7 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
+use turn::Stop;
 use url::Url;
 use version::Store;
 
@@ -155,7 +157,7 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
         .name
         .clone()
         .unwrap_or_else(|| format!("{} {}", host.trim(), engine.name()));
-    let is_server = engine.server().is_some();
+    let server = engine.server().cloned();
     let mut follower = Follower::new(args, engine, name, node()?.1, cli.json);
     let (reports, latest, mut is_reloading) =
         (follower.reports(), follower.reports(), follower.is_reloading());
@@ -164,33 +166,41 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
             follower.step(reader.next().await).await;
         }
     };
+    let is_server = server.is_some();
     let stop = async {
         signals.next().await;
+        let (report, was_loading) = (latest.borrow().clone(), *is_reloading.borrow());
+        // A supervisor may be stopping this process because the engine has just crashed. One that is merely slow is up.
+        let responds = tokio::spawn(async move {
+            let Some(server) = server else { return true };
+            !matches!(timeout(FAREWELL_TIMEOUT, server.observe()).await, Ok(Err(_)))
+        });
         // A server may be paused. A command is killed.
-        if is_server && *is_reloading.borrow() {
+        if is_server && was_loading {
             note("finishing the reload first. Another signal stops now");
             tokio::select! {
                 _ = is_reloading.wait_for(|is_reloading| !is_reloading) => {}
-                _ = signals.next() => {}
+                _ = signals.next() => return None,
             }
         }
+        Some((report?, was_loading, responds))
     };
-    tokio::select! {
+    let stopped = tokio::select! {
         biased;
-        () = stop => {}
+        stopped = stop => stopped,
         never = report(cli, &mut api, reports) => match never {},
-        () = follow => {}
-    }
+        never = follow => never,
+    };
     let last = latest.borrow().clone();
-    if let Some(mut report) = last {
-        if !is_server || !*is_reloading.borrow() {
-            (report.has_stopped, report.ticket) = (true, None);
+    if let Some(((report, was_loading, responds), mut last)) = stopped.zip(last) {
+        let was_responding = responds.await.unwrap_or(false);
+        Stop {
+            report,
+            was_loading,
+            was_responding,
         }
-        // A supervisor may be stopping this process because the engine has just crashed.
-        if timeout(FAREWELL_TIMEOUT, follower.is_engine_down()).await == Ok(true) {
-            report.status = EngineStatus::Unreachable;
-        }
-        let _ = timeout(FAREWELL_TIMEOUT, api.report_engine(&report)).await;
+        .conclude(&mut last);
+        let _ = timeout(FAREWELL_TIMEOUT, api.report_engine(&last)).await;
     }
     Ok(())
 }

@@ -28,8 +28,8 @@ use engines::Engines;
 use mooncake_model_files::{check_model, files_lock, is_incomplete};
 use mooncake_proto::{
     api::{
-        ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec, PinStatus,
-        PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin,
+        ManifestSpec, MaxReloading, PIN_SCHEME, PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec,
+        PinStatus, PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin,
         VersionRequest, Wait, Warning,
     },
     ids::ModelRef,
@@ -386,16 +386,9 @@ async fn request_for(
         .as_ref()
         .map(|pin| pin.rollout.max_reloading)
         .unwrap_or_default();
-    let is_stopped = existing
-        .as_ref()
-        .is_some_and(|pin| pin.rollout.reloads_stopped.is_some());
-    if is_stopped && args.max_reloading.is_some_and(|limit| !limit.is_limited()) {
-        note(format!(
-            "warning: the rollout of pin {} has stopped, and without max_reloading all engines load that version. \
-             Set it to {max_reloading} and roll back, unless the version is sound",
-            pin.name
-        ));
-    }
+    let wanted_limit = args
+        .max_reloading
+        .or(existing.is_none().then_some(MaxReloading::NEW_PIN));
     let existing = existing.map(|details| details.pin);
     // The master sees only names and sizes, whereas these warnings come from the files' content.
     if let Some((warning, manifest)) = warnings
@@ -437,7 +430,7 @@ async fn request_for(
     // These are set only if they change something, because `apply` lists the changes from them.
     pin.min_ready = args.min_ready.filter(|wanted| *wanted != min_ready);
     pin.keep_last_copy = args.keep_last_copy.filter(|keep| *keep != keeps_last_copy);
-    pin.max_reloading = args.max_reloading.filter(|wanted| *wanted != max_reloading);
+    pin.max_reloading = wanted_limit.filter(|wanted| *wanted != max_reloading);
     pin.hold = args.hold.then_some(true);
     pin.step = args.step.or_else(|| source.and_then(crate::checkpoint::step));
     let request = Request {

@@ -8,13 +8,13 @@ use super::{
     version::Version,
 };
 use crate::error::Failure;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 /// Before a step is repeated.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 pub(super) enum Engine {
-    Server(Box<Server>),
+    Server(Arc<Server>),
     Command(Command),
 }
 
@@ -49,7 +49,7 @@ impl Engine {
     }
 
     /// A command cannot be asked anything.
-    pub(super) fn server(&self) -> Option<&Server> {
+    pub(super) fn server(&self) -> Option<&Arc<Server>> {
         match self {
             Self::Server(server) => Some(server),
             Self::Command(_) => None,
@@ -57,7 +57,8 @@ impl Engine {
     }
 
     pub(super) fn protocol(&self) -> Protocol {
-        self.server().map_or(Protocol::Command, Server::protocol)
+        self.server()
+            .map_or(Protocol::Command, |server| server.protocol())
     }
 
     /// Runs a reload to its end.

@@ -9,6 +9,7 @@ use super::{
     profile::{Check, Profile},
     reload::{Fault, FaultKind, Protocol, Reload, Weights},
     settings::Settings,
+    turn::{Facts, Turn},
     version::{Store, Version},
 };
 use crate::{api::Api, output::note};
@@ -23,10 +24,16 @@ use std::{
     future::pending,
     time::{Duration, Instant},
 };
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tokio_util::task::AbortOnDropHandle;
 
 /// How often an engine is asked what it has, while the pin stays as it is.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// A health check that takes longer goes on in the background, so that a busy engine still gets its loads and its reports.
+const CHECK_WAIT: Duration = Duration::from_secs(2);
 /// The delay after a setback doubles.
 const FIRST_RETRY: Duration = Duration::from_secs(5);
 const MAX_RETRY: Duration = Duration::from_secs(600);
@@ -39,6 +46,9 @@ const SLOW_LOAD_RATE: u64 = 200_000;
 
 /// A status and its reason.
 type Status = (EngineStatus, String);
+
+/// A running health check. It returns when it began and ended, and its result.
+type HealthCheck = AbortOnDropHandle<(Instant, Instant, Result<(), Fault>)>;
 
 /// How far the engine is with the version that the node links.
 #[derive(Default)]
@@ -73,10 +83,8 @@ pub(super) struct Follower<'a> {
     reports: watch::Sender<Option<EngineReport>>,
     is_reloading: watch::Sender<bool>,
     health: Health,
-    /// When the engine was reloaded in its turn, while it has yet to prove healthy.
-    trial: Option<Instant>,
-    /// The ticket of a turn in which an earlier `follow` of this name was killed, until the engine is up.
-    inherited: Option<u64>,
+    health_check: Option<HealthCheck>,
+    turn: Turn,
     /// Of the last successful load.
     load_time: Duration,
     gate: ReloadGate,
@@ -128,8 +136,8 @@ impl<'a> Follower<'a> {
             reports: watch::Sender::default(),
             is_reloading: watch::Sender::default(),
             health: Health::new(args.load_timeout),
-            trial: None,
-            inherited: None,
+            health_check: None,
+            turn: Turn::new(args.min_healthy, args.load_timeout),
             load_time: Duration::ZERO,
             gate: ReloadGate::default(),
             next_look: Instant::now(),
@@ -149,16 +157,6 @@ impl<'a> Follower<'a> {
         self.is_reloading.subscribe()
     }
 
-    pub(super) async fn is_engine_down(&self) -> bool {
-        match self.engine.server() {
-            Some(server) => server
-                .observe()
-                .await
-                .is_err_and(|fault| fault.kind == FaultKind::Down),
-            None => false,
-        }
-    }
-
     pub(super) async fn step(&mut self, store: &Store) {
         let linked = store.linked(&self.args.pin);
         let model = linked.as_ref().ok().map(|entry| entry.model.clone());
@@ -167,16 +165,18 @@ impl<'a> Follower<'a> {
             .reload_gate(&self.args.pin)
             .cloned()
             .unwrap_or_default();
-        if model != self.report.wanted {
-            (self.report.wanted, self.report.has_failed) = (model, false);
-            self.report.ticket.take_if(|_| self.trial.is_none());
+        let is_checked = self.health_check.as_ref().is_some_and(HealthCheck::is_finished);
+        if model.as_ref() != self.turn.wanted() {
+            self.turn.want(model);
             self.attempts = Attempts::default();
-        } else if gate == self.gate && Instant::now() < self.next_look {
+        } else if gate == self.gate && Instant::now() < self.next_look && !is_checked {
             return;
         }
-        let is_first = self.reports.borrow().is_none();
-        self.inherited = gate::granted_ticket(&gate, &self.report.name)
-            .filter(|it| is_first || self.inherited == Some(*it));
+        if let Some(ticket) =
+            gate::granted_ticket(&gate, &self.report.name).filter(|_| self.reports.borrow().is_none())
+        {
+            self.turn.inherit(ticket);
+        }
         self.gate = gate;
         // Any report would replace what the node remembers.
         if self.predecessor == Predecessor::Unasked
@@ -192,11 +192,16 @@ impl<'a> Follower<'a> {
         };
         let (started, looked) = (Instant::now(), self.look(store).await);
         match &looked {
-            Ok(()) => self.check_health().await,
+            Ok(()) => {
+                self.notice_restart();
+                self.check_health().await;
+            }
             Err(fault) => self.record_fault(fault, started),
         }
-        self.resume_trial();
-        self.update_trial();
+        // An inherited turn must last until the engine has been given whole weights again.
+        if self.is_whole() {
+            self.judge_turn();
+        }
         let mut status = match (looked, wanted) {
             (Err(fault), wanted) => {
                 self.lose_sight(&fault, wanted.ok());
@@ -209,7 +214,7 @@ impl<'a> Follower<'a> {
                     "the engine is asleep or paused. It gets new versions once you wake it".into(),
                 )
             }
-            (Ok(()), _) if self.trial.is_some() => (EngineStatus::Loaded, String::new()),
+            (Ok(()), _) if self.turn.is_on_trial() => (EngineStatus::Loaded, String::new()),
             (Ok(()), Err(why)) => (EngineStatus::Waiting, why),
             (Ok(()), Ok(wanted)) => self.converge(store, &wanted).await,
         };
@@ -223,41 +228,68 @@ impl<'a> Follower<'a> {
             );
             status = (EngineStatus::Failed, why);
         }
-        self.resume_trial();
-        self.inherited = self.inherited.filter(|_| self.is_starting());
-        self.update_trial();
-        if self.attempts.plan.is_none() && self.trial.is_none() {
-            self.report.ticket = None;
+        self.judge_turn();
+        if self.attempts.plan.is_none() {
+            self.turn.withdraw();
         }
         self.publish(self.with_health(status));
         self.is_reloading.send_replace(false);
         self.next_look = Instant::now() + LOOK_INTERVAL;
     }
 
-    /// An engine that is paused cannot respond, and a command has only its exit code.
-    async fn check_health(&mut self) {
-        let started = Instant::now();
-        if self.is_paused() || !(self.trial.is_some() || self.health.is_check_due(started)) {
-            return;
+    /// A server has restarted if its port was closed, or if it no longer has the weights of a reload.
+    fn notice_restart(&mut self) {
+        let has_lost_weights = self.loaded.is_empty() || self.loaded.is_reloaded() == Some(false);
+        if self.engine.server().is_some() && (self.health.is_closed() || has_lost_weights) {
+            self.turn.note_restart();
         }
-        let checked = match self.engine.server() {
-            Some(server) => server.check_health().await,
-            None => Ok(()),
+        if self.health.is_closed() {
+            self.health.restart();
+        }
+    }
+
+    /// Starts a check if one is due, and records its result if that is in. An engine that is paused cannot respond, and a command
+    /// has only its exit code.
+    async fn check_health(&mut self) {
+        let (started, mut wait) = (Instant::now(), Duration::ZERO);
+        if self.is_paused() {
+            self.health_check = None;
+        } else if self.health_check.is_none()
+            && (self.turn.is_on_trial() || self.health.is_check_due(started))
+        {
+            let server = self.engine.server().cloned();
+            let check = tokio::spawn(async move {
+                let result = match server {
+                    Some(server) => server.check_health().await,
+                    None => Ok(()),
+                };
+                (started, Instant::now(), result)
+            });
+            (self.health_check, wait) = (Some(AbortOnDropHandle::new(check)), CHECK_WAIT);
+        }
+        let Some(check) = &mut self.health_check else {
+            return;
         };
+        let Ok(checked) = timeout(wait, check).await else {
+            return;
+        };
+        self.health_check = None;
+        let (started, ended, checked) = checked.expect("a health check does not panic");
         // `follow` may have restarted beside an engine that started long ago.
         if self.loaded.is_reloaded() == Some(true) {
             self.health.end_start();
         }
         match checked {
-            Ok(()) => self.health.pass(Instant::now()),
-            Err(fault) if fault.kind == FaultKind::Down => self.health.close(fault.detail, started),
-            Err(fault) => self.health.fail(fault.detail, started, Instant::now()),
+            Ok(()) => self.health.pass(ended),
+            Err(fault) if fault.kind == FaultKind::Down => self.health.close(fault.detail, ended),
+            Err(fault) => self.health.fail(fault.detail, started, ended),
         }
     }
 
     /// Records that the engine has not said what it has.
     fn record_fault(&mut self, fault: &Fault, started: Instant) {
         let (why, now) = (fault.detail.clone(), Instant::now());
+        self.health_check = None;
         match fault.kind {
             FaultKind::Down => self.health.close(why, now),
             FaultKind::Lost | FaultKind::Unexplained => self.health.fail(why, started, now),
@@ -265,13 +297,16 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Starts the trial of an inherited turn over, once the engine is up with whole weights.
-    fn resume_trial(&mut self) {
-        let is_up = !self.is_starting() && !self.is_paused() && !self.loaded.is_empty();
-        let ticket = self.inherited.take_if(|_| is_up);
-        if ticket.is_some() && self.report.ticket.is_none() && !self.report.has_failed {
-            (self.report.ticket, self.trial) = (ticket, Some(Instant::now()));
-        }
+    fn judge_turn(&mut self) {
+        let has_wanted = self.turn.wanted().is_some_and(|wanted| self.loaded.has(wanted));
+        self.turn.judge(&Facts {
+            health: &self.health,
+            granted: &self.gate.tickets,
+            is_starting: self.is_starting(),
+            is_whole: self.is_whole(),
+            has_wanted,
+            now: Instant::now(),
+        });
     }
 
     /// A paused engine is not checked, so its health says nothing.
@@ -279,51 +314,29 @@ impl<'a> Follower<'a> {
         self.health.availability() == EngineAvailability::Starting && !self.is_paused()
     }
 
-    /// A trial ends early if the leader takes the slot away, as a rollback does. It outlasts a switch only if the engine
-    /// works, since the next version may be the repair.
-    fn update_trial(&mut self) {
-        let has_slot = self
-            .report
-            .ticket
-            .is_some_and(|ticket| self.gate.tickets.contains(&ticket));
-        let is_wanted = self.report.wanted.as_ref().is_some_and(|it| self.loaded.has(it));
-        let is_worthwhile = is_wanted || self.health.availability() == EngineAvailability::Available;
-        let goes_on =
-            has_slot && is_worthwhile && self.health.is_on_trial(self.args.min_healthy) && !self.is_paused();
-        // Each failed check restarts the wait, but a busy engine must not keep its turn for ever.
-        let limit = self.args.load_timeout.saturating_add(self.args.min_healthy);
-        if self
-            .trial
-            .take_if(|since| !goes_on || since.elapsed() > limit)
-            .is_some()
-        {
-            self.report.ticket = None;
-        }
-    }
-
     /// Replaces a status that would suggest that the engine serves, or is done with its reload.
     fn with_health(&self, status: Status) -> Status {
-        use EngineAvailability::{Available, Reloading};
-        match (self.health.availability(), self.health.failure()) {
+        let is_available = self.health.availability() == EngineAvailability::Available;
+        match self.health.failure() {
             _ if !matches!(status.0, EngineStatus::Loaded | EngineStatus::Waiting) || self.is_paused() => {
                 status
             }
-            (Available, None) if self.trial.is_some() => {
-                let why = format!("keeping its turn for --min-healthy ({:?})", self.args.min_healthy);
-                (EngineStatus::Loading, why)
-            }
-            (Reloading, _) if status.0 == EngineStatus::Waiting => status,
-            (Available, _) if self.trial.is_none() => status,
-            (_, None) => status,
-            (Available | Reloading, Some(why)) => (
-                EngineStatus::Loading,
-                format!("waiting for its health check: {why}"),
-            ),
-            (_, Some(why)) => (
+            Some(why) => (
                 EngineStatus::Unreachable,
                 format!("it fails its health check: {why}"),
             ),
+            None if status.0 == EngineStatus::Waiting => status,
+            None if !is_available => (EngineStatus::Loading, "waiting for its health check".into()),
+            None if self.turn.is_on_trial() => {
+                let why = format!("keeping its turn for --min-healthy ({:?})", self.args.min_healthy);
+                (EngineStatus::Loading, why)
+            }
+            None => status,
         }
+    }
+
+    fn is_whole(&self) -> bool {
+        !self.is_paused() && !self.loaded.is_empty()
     }
 
     fn is_paused(&self) -> bool {
@@ -378,7 +391,7 @@ impl<'a> Follower<'a> {
         if self.loaded.is_as_seen(&seen) {
             return Ok(());
         }
-        let steady = starting.filter(|model| Some(model) == self.report.wanted.as_ref());
+        let steady = starting.filter(|model| Some(model) == self.turn.wanted());
         self.loaded.identify(store, seen, steady.as_ref()).await;
         self.attempts.plan = None;
         self.attempts
@@ -398,9 +411,7 @@ impl<'a> Follower<'a> {
             // A stopped rollout gives no turns.
             _ if is_broken && self.gate.links_good_version => false,
             Predecessor::None => !self.loaded.is_empty() && !self.is_out_of_service(),
-            Predecessor::Loaded(model) => {
-                Some(model) != self.report.wanted.as_ref() && !self.gate.links_good_version
-            }
+            Predecessor::Loaded(model) => Some(model) != self.turn.wanted() && !self.gate.links_good_version,
             Predecessor::Unasked | Predecessor::Unknown => true,
         };
         self.gate.is_limited && may_serve
@@ -424,8 +435,9 @@ impl<'a> Follower<'a> {
         }
         (self.loaded, self.starting) = (Loaded::default(), self.starting.take().or(wanted));
         // Otherwise a version that crashes the engine would do so after each restart.
-        if !self.report.has_failed || self.attempts.was_ignored {
-            (self.attempts, self.report.has_failed) = (Attempts::default(), false);
+        if !self.turn.has_failed_load() || self.attempts.was_ignored {
+            self.attempts = Attempts::default();
+            self.turn.forget_failed_load();
         }
     }
 
@@ -453,22 +465,28 @@ impl<'a> Follower<'a> {
             self.attempts.has_passed_checks = plan.is_ok();
             let plan = match plan {
                 Ok(plan) => plan,
-                Err(status) => return self.set_back(wanted, status),
+                Err(status) => return self.set_back(wanted, status, true),
             };
             if let Some(why) = self.reason_to_wait(&plan) {
                 self.attempts.plan = Some(plan);
-                let failure = self.attempts.setback.as_ref().filter(|_| self.report.has_failed);
+                let failure = self
+                    .attempts
+                    .setback
+                    .as_ref()
+                    .filter(|_| self.turn.has_failed_load());
                 return failure.map_or((EngineStatus::Waiting, why), |(status, _)| status.clone());
             }
-            if let Err(why) = self.switch(store, wanted, plan).await {
-                self.attempts.failed_reloads += u32::from(self.report.ticket.is_none());
-                self.report.has_failed = true;
+            let has_turn = self.turn.begin_load();
+            let result = self.switch(store, wanted, plan).await;
+            self.turn.end_load(result.is_ok(), Instant::now());
+            if let Err(why) = result {
+                self.attempts.failed_reloads += u32::from(!has_turn);
                 self.report.failed_loads = self.report.failed_loads.saturating_add(1);
-                return self.set_back(wanted, (EngineStatus::Failed, why));
+                return self.set_back(wanted, (EngineStatus::Failed, why), !has_turn);
             }
-            (self.report.failed_loads, self.trial) = (0, self.report.ticket.map(|_| Instant::now()));
+            self.report.failed_loads = 0;
         }
-        (self.attempts, self.report.has_failed) = (Attempts::default(), false);
+        self.attempts = Attempts::default();
         (EngineStatus::Loaded, self.loaded.caveat().into())
     }
 
@@ -504,26 +522,23 @@ impl<'a> Follower<'a> {
         let is_on_one_node = self.engine.server().is_none() || plan.settings.nodes == Some(1);
         let missing = gate::missing_nodes(&self.gate, &self.args.spans, is_on_one_node);
         if missing.is_some() || !self.needs_slot() {
-            self.report.ticket = None;
+            self.turn.withdraw();
             return missing;
         }
         if self.is_starting() {
-            self.report.ticket = None;
+            self.turn.withdraw();
             return Some("waiting until the engine has started".into());
         }
         // The first ticket gets a slot immediately, so an engine that may be broken takes its own one look later.
         if !std::mem::replace(&mut self.attempts.was_ready, true) && self.report.failed_loads > 0 {
             return Some("letting the other engines go first, because its last load failed".into());
         }
-        let ticket = self
-            .report
-            .ticket
-            .get_or_insert_with(|| gate::new_ticket(&self.report.name));
-        self.report.unused_ticket = Some(*ticket);
-        gate::missing_slot(&self.gate, *ticket)
+        let ticket = self.turn.ask(|| gate::new_ticket(&self.report.name));
+        gate::missing_slot(&self.gate, ticket)
     }
 
-    fn set_back(&mut self, wanted: &Version, (status, why): Status) -> Status {
+    /// `backs_off`: the delay before the next attempt grows.
+    fn set_back(&mut self, wanted: &Version, (status, why): Status, backs_off: bool) -> Status {
         let detail = match status {
             EngineStatus::NeedsRestart => format!("{} needs a restart: {why}", wanted.model),
             _ if !self.has_given_up() => format!("cannot load {}: {why}", wanted.model),
@@ -533,7 +548,7 @@ impl<'a> Follower<'a> {
             ),
         };
         let attempts = &mut self.attempts;
-        attempts.setbacks += u32::from(self.report.ticket.is_none());
+        attempts.setbacks += u32::from(backs_off);
         let retry_at = Instant::now() + backoff::delay(attempts.setbacks, FIRST_RETRY, MAX_RETRY);
         attempts.setback.insert(((status, detail), retry_at)).0.clone()
     }
@@ -544,7 +559,6 @@ impl<'a> Follower<'a> {
         let can_restore = previous
             .as_ref()
             .is_some_and(|it| it.model != wanted.model && store.intact(&it.model).is_some());
-        self.report.unused_ticket = None;
         self.load_time = self
             .load_time
             .max(Duration::from_millis(plan.profile.size_bytes / SLOW_LOAD_RATE));
@@ -599,6 +613,7 @@ impl<'a> Follower<'a> {
     /// Runs one reload, and records what the engine has afterwards.
     async fn reload(&mut self, new: &Version, difference: Option<&str>, can_restore: bool) -> Reload {
         self.health.begin_load(!self.has_weights());
+        self.health_check = None;
         self.is_reloading.send_replace(true);
         self.publish((EngineStatus::Loading, format!("loading {}", new.model)));
         let load = Load {
@@ -642,7 +657,7 @@ impl<'a> Follower<'a> {
 
     /// Runs beside a reload, which can go on past `--load-timeout` in order to leave the engine with whole weights.
     async fn report_delays(&self, model: &ModelRef) -> Infallible {
-        let (mut report, limit) = (self.outgoing_report(), self.args.load_timeout);
+        let (mut report, limit) = (self.report.clone(), self.args.load_timeout);
         let overdue = MIN_OVERDUE.max(self.load_time * 2).min(limit);
         sleep(overdue).await;
         if report.availability == Some(EngineAvailability::Reloading) {
@@ -672,13 +687,6 @@ impl<'a> Follower<'a> {
         self.report.detail = detail;
     }
 
-    /// The report, which also holds on to an inherited turn.
-    fn outgoing_report(&self) -> EngineReport {
-        let mut report = self.report.clone();
-        report.ticket = report.ticket.or(self.inherited);
-        report
-    }
-
     fn publish(&mut self, (status, detail): Status) {
         self.explain(detail);
         self.report.model_ref = match &self.predecessor {
@@ -696,7 +704,8 @@ impl<'a> Follower<'a> {
             EngineAvailability::Available if !self.has_weights() => EngineAvailability::Starting,
             availability => availability,
         });
-        let report = Some(self.outgoing_report());
+        self.turn.describe(&mut self.report);
+        let report = Some(self.report.clone());
         self.reports
             .send_if_modified(|old| std::mem::replace(old, report) != *old);
     }

@@ -28,6 +28,8 @@ pub(super) struct Health {
     phase: Phase,
     /// Since when its checks have failed, and why the last one did.
     failing: Option<(Instant, String)>,
+    /// When the last one failed.
+    failed_at: Option<Instant>,
     /// The patience with an engine that is starting.
     start_timeout: Duration,
 }
@@ -37,6 +39,7 @@ impl Health {
         Self {
             phase: Phase::Starting,
             failing: None,
+            failed_at: None,
             start_timeout,
         }
     }
@@ -56,26 +59,28 @@ impl Health {
 
     /// Records a check that began at `started`, and has now failed.
     pub(super) fn fail(&mut self, why: String, started: Instant, now: Instant) {
-        if self.phase == Phase::Down {
-            (self.phase, self.failing) = (Phase::Starting, None);
-        }
         let since = self.failing.as_ref().map_or(started, |(since, _)| *since);
         let patience = match self.phase {
             Phase::Starting => self.start_timeout,
             _ => PATIENCE,
         };
-        if now - since >= patience {
+        if now - since >= patience && !self.is_closed() {
             self.phase = Phase::Unhealthy;
         }
-        self.failing = Some((since, why));
+        (self.failing, self.failed_at) = (Some((since, why)), Some(now));
     }
 
     /// Records that nothing listens at the engine's address.
     pub(super) fn close(&mut self, why: String, now: Instant) {
-        match self.phase {
-            Phase::Starting => self.fail(why, now, now),
-            _ => (self.phase, self.failing) = (Phase::Down, Some((now, why))),
+        self.fail(why, now, now);
+        if self.phase != Phase::Starting {
+            self.phase = Phase::Down;
         }
+    }
+
+    /// Records that the engine has been started again.
+    pub(super) fn restart(&mut self) {
+        (self.phase, self.failing) = (Phase::Starting, None);
     }
 
     /// Records a failure that no start explains, such as a wrong key.
@@ -93,12 +98,14 @@ impl Health {
         }
     }
 
-    /// Earlier checks say nothing about the weights of this load. `is_first`: the engine had no weights of the pin.
+    /// Earlier checks say nothing about the weights of this load, but an unavailable engine stays so until it passes one.
+    /// `is_first`: the engine had no weights of the pin.
     pub(super) fn begin_load(&mut self, is_first: bool) {
         match self.phase {
-            _ if is_first => (self.phase, self.failing) = (Phase::Starting, None),
+            _ if is_first => self.restart(),
             Phase::Starting | Phase::Down => {}
-            _ => (self.phase, self.failing) = (Phase::Reloaded, None),
+            Phase::Unhealthy => self.failing = None,
+            Phase::Reloaded | Phase::Healthy { .. } => (self.phase, self.failing) = (Phase::Reloaded, None),
         }
     }
 
@@ -116,13 +123,20 @@ impl Health {
         self.failing.as_ref().map(|(_, why)| why.as_str())
     }
 
-    /// Whether a reloaded engine has neither failed nor been healthy for `min_healthy`.
-    pub(super) fn is_on_trial(&self, min_healthy: Duration) -> bool {
-        match self.phase {
-            Phase::Reloaded => true,
-            Phase::Healthy { since, checked } => checked - since < min_healthy,
-            Phase::Starting | Phase::Unhealthy | Phase::Down => false,
-        }
+    pub(super) fn is_closed(&self) -> bool {
+        self.phase == Phase::Down
+    }
+
+    /// Whether its checks have failed for [`PATIENCE`].
+    pub(super) fn has_failed_for_long(&self) -> bool {
+        let span = self.failing.as_ref().zip(self.failed_at);
+        span.is_some_and(|((since, _), last)| last - *since >= PATIENCE)
+    }
+
+    /// Whether its latest checks have all passed, and span this time.
+    pub(super) fn has_passed_for(&self, time: Duration) -> bool {
+        self.failing.is_none()
+            && matches!(self.phase, Phase::Healthy { since, checked } if checked - since >= time)
     }
 }
 
@@ -131,8 +145,8 @@ mod tests {
     use super::*;
     use EngineAvailability::{Available, Reloading, Starting, Unavailable};
 
-    /// Each event takes 10 s. Returns the availability, and whether a trial of 20 s would still be running.
-    fn after(events: &str) -> (EngineAvailability, bool) {
+    /// Each event takes 10 s.
+    fn after(events: &str) -> EngineAvailability {
         let (mut health, mut now) = (Health::new(Duration::from_secs(100)), Instant::now());
         for event in events.split_whitespace() {
             let (event, count) = event.split_once('*').unwrap_or((event, "1"));
@@ -144,13 +158,14 @@ mod tests {
                     "fail" => health.fail("503".into(), started, now),
                     "close" => health.close("refused".into(), now),
                     "refuse" => health.refuse("401".into(), now),
+                    "restart" => health.restart(),
                     "started" => health.end_start(),
                     "reload" | "load" => health.begin_load(event == "load"),
                     _ => unreachable!("{event}"),
                 }
             }
         }
-        (health.availability(), health.is_on_trial(Duration::from_secs(20)))
+        health.availability()
     }
 
     #[test]
@@ -166,35 +181,16 @@ mod tests {
             ("pass refuse", Available),
             ("pass fail*6", Unavailable),
             ("pass close", Unavailable),
-            ("pass close fail*9", Starting),
+            ("pass close fail", Unavailable),
+            ("pass close restart fail*9", Starting),
             ("pass load", Starting),
             ("pass reload fail*5", Reloading),
             ("pass fail*5 reload fail*5", Reloading),
             ("pass reload fail*6", Unavailable),
-            ("pass fail*6 reload fail*5", Reloading),
+            ("pass fail*6 reload", Unavailable),
             ("pass fail*6 reload pass", Available),
         ] {
-            assert_eq!(after(events).0, expected, "{events}");
-        }
-    }
-
-    #[test]
-    fn a_trial_ends_with_a_late_enough_pass_or_with_a_failure() {
-        for (events, is_on_trial) in [
-            ("", true),
-            ("fail*5 pass*2", true),
-            ("pass fail*5", true),
-            ("pass*3", false),
-            ("pass fail pass*2", true),
-            ("pass fail pass*3", false),
-            ("pass close", false),
-            ("pass fail*6", false),
-        ] {
-            assert_eq!(
-                after(&format!("pass*9 reload {events}")).1,
-                is_on_trial,
-                "{events}"
-            );
+            assert_eq!(after(events), expected, "{events}");
         }
     }
 }

@@ -213,7 +213,7 @@ pub(crate) struct PinArgs {
     /// Switch once this many of the nodes that had the pin have an update, such as 3 or 90% [default: 100%]
     #[arg(long, value_name = "N|N%")]
     pub min_ready: Option<MinReady>,
-    /// Most engines that reloads may make unavailable, e.g. 2 or 10%. A failed reload or crash then stops the rollout [default: 100%]
+    /// Most engines that reloads may make unavailable, e.g. 2 or 10%. Below 100%, a failed reload stops the rollout [default: 25% for a new pin]
     #[arg(long, value_name = "N|N%")]
     pub(crate) max_reloading: Option<MaxReloading>,
     /// The version's training step [default: that of a Trainer's checkpoint]

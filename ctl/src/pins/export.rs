@@ -9,8 +9,8 @@ use crate::{
 };
 use mooncake_proto::{
     api::{
-        MODEL_SCHEME, MinReady, ModelSpec, PIN_SCHEME, PUSH_SOURCE, PinDetails, PinTeam, VersionKind,
-        VersionOrigin, VersionRequest, listed_source,
+        MODEL_SCHEME, MaxReloading, MinReady, ModelSpec, PIN_SCHEME, PUSH_SOURCE, PinDetails, PinTeam,
+        VersionKind, VersionOrigin, VersionRequest, listed_source,
     },
     digest::Digest,
     manifest::DEFAULT_MAX_ATTEMPTS,
@@ -180,7 +180,7 @@ fn fields(details: &PinDetails, request: VersionRequest) -> Fields {
         (
             "max_reloading",
             json!(rollout.max_reloading),
-            json!(MinReady::ALL),
+            json!(MaxReloading::NEW_PIN),
         ),
         ("seed", json!(spec.seed_node_id), Value::Null),
         ("seeds", json!(spec.seeds), json!(1)),

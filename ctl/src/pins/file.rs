@@ -145,7 +145,6 @@ fn entry(pin: &Node, directory: &Path, number: usize) -> Result<Entry, String> {
     let args = &mut entry.args;
     args.keep_last_copy.get_or_insert(false);
     args.min_ready.get_or_insert_default();
-    args.max_reloading.get_or_insert_default();
     // `{}` means every node, as in the API. Other empty values come from unset variables or deleted lines.
     let selector = keys.get("selector").filter(|it| !matches!(it.kind, Kind::Map(_)));
     if let Some(selector) = selector.filter(|_| args.selector.is_empty() && args.to.is_empty()) {

@@ -32,7 +32,7 @@ pub(crate) fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
 
 /// Why engines of the pin wait, if its budget is spent.
 pub(crate) const BUDGET_SPENT: &str =
-    "the engines that reloads have made unavailable use all of --max-reloading";
+    "engines that have died or vanished after a reload use all of --max-reloading";
 
 /// The two remedies for a rollout that has stopped, or has spent its budget.
 pub(crate) fn stop_advice(pin: &str, current: &ModelRef, good: Option<&ModelRef>) -> String {
@@ -255,6 +255,15 @@ pub(crate) fn get(
         );
     } else if pin.engine_health.is_some_and(|health| health.budget_spent) {
         text += &line("waits", format!("{BUDGET_SPENT}. {advice}"));
+    }
+    for engine in &pin.vanished_engines {
+        let (name, node) = (&engine.name, &engine.node_id);
+        text += &line(
+            "gone",
+            format!(
+                "engine {name} on {node} has vanished in its turn, and counts against --max-reloading until --resume-reloads"
+            ),
+        );
     }
     if !rollout.leaving_nodes.is_empty() {
         text += &line("leaving", names(&rollout.leaving_nodes));

@@ -549,6 +549,7 @@ fn requested_name<'a>(state: &'a Replicated, pin: &str, model: &ModelRef) -> Opt
 fn with_engines(mut details: PinDetails, access: &Access, engines: Option<PinEngines>) -> PinDetails {
     let engines = engines.unwrap_or_default();
     (details.engines, details.engine_health) = (engines.groups, engines.health);
+    details.vanished_engines = engines.vanished;
     if engines.health.is_some_and(|health| health.degraded) {
         details.summary = match details.pin.status == PinStatus::Ready && details.pin.pending.is_none() {
             true => "degraded".into(),

@@ -224,7 +224,7 @@ impl<'a> Round<'a> {
             // A version was kept beyond `--keep 1` as a fallback. A switch drops it.
             let is_unused = |old: &PinVersion| {
                 let model = &old.content.model;
-                !rollout.in_use.contains_key(model) && state.reloads(&name).good.as_ref() != Some(model)
+                !rollout.in_use.contains_key(model) && !state.reloads(&name).keeps(model)
             };
             let keeps_extra = pin.settings.keep <= 1 && pin.previous.iter().any(is_unused);
             return (keeps_extra && is_available(state, &pin.current.content.model))

@@ -1,9 +1,9 @@
 //! Rolls each pin's current version out to its engines. [`rules`] decides, and this driver commits the result.
 //!
-//! Under `max_reloading`, an engine reports a ticket to ask for a **slot**. The slot is committed before the engine's node
-//! hears of it, so a new leader knows every reload that may be running. It ends when the engine reports without that ticket.
-//! From then on the engine is one of the **reloaded** ones, which use the pin's budget whenever they are not available.
+//! Under `max_reloading`, an engine reports a ticket to ask for a turn. The turn is committed as a **slot** before the engine's
+//! node hears of it, so a new leader knows every reload that may be running.
 
+mod good;
 mod queue;
 mod rules;
 mod view;
@@ -20,7 +20,7 @@ use mooncake_state::{
     Pin, Reloads, State,
     log::{EngineId, EngineOutcome, Mutation, RolloutProgress},
 };
-use rules::{Engines, NodeRole, Observed, holder};
+use rules::{Engines, NodeState, Observed, holder};
 use std::{
     cmp::max_by_key,
     collections::{BTreeMap, BTreeSet},
@@ -62,10 +62,9 @@ fn reports<'a>(
 }
 
 fn has_engines(reloads: &Reloads) -> bool {
-    !(reloads.slots.is_empty()
-        && reloads.engines.is_empty()
-        && reloads.reloaded.is_empty()
-        && reloads.members.is_empty())
+    !(reloads.slots.is_empty() && reloads.engines.is_empty() && reloads.reloaded.is_empty())
+        || reloads.candidate.is_some()
+        || reloads.is_finished
 }
 
 /// Whether the engine belongs to another team than its pin.
@@ -173,54 +172,56 @@ fn round(ctx: &MasterContext, pins: &mut BTreeMap<String, PinMemory>) -> Vec<Mut
     let ((mut reports, unreported), mut changes) = (reports(ctx, &state, |_| true), Vec::new());
     for (name, pin) in state.pins() {
         let (reloads, reports) = (state.reloads(name), reports.remove(name).unwrap_or_default());
-        if reports.is_empty() && !has_engines(reloads) && !reloads.is_finished {
+        if reports.is_empty() && !has_engines(reloads) {
             continue;
         }
         let mut memory = earlier.remove(name).unwrap_or_default();
         let nodes = reports.iter().map(|(node, _)| node.clone()).collect();
         ctx.sessions
             .resend_policy(&memory.gates.update(&state, name, pin, nodes));
-        let [engines, foreign] = by_id(&state, &reports);
-        let observed = Observed {
-            reloads,
-            current: &pin.current.content.model,
-            engines,
-            foreign,
-            is_complete: is_complete(&state, pin, &unreported),
-            node: &|node| role(&state, pin, node, &unreported),
-            now: Instant::now(),
-        };
-        let next = rules::decide(&observed, &mut memory.rules);
-        changes.extend(change(&state, name, observed.current, next));
+        let next = observe(&state, name, pin, &reports, &unreported, |observed| {
+            rules::decide(observed, &mut memory.rules)
+        });
+        changes.extend(change(&state, name, &pin.current.content.model, next));
         pins.insert(name.clone(), memory);
     }
     changes
 }
 
-fn is_complete(state: &State, pin: &Pin, unreported: &BTreeSet<&NodeId>) -> bool {
-    !unreported
-        .iter()
-        .any(|node| state.will_catch_up(node) && state.is_selected(pin, node))
-}
-
-fn role(state: &State, pin: &Pin, node: &NodeId, unreported: &BTreeSet<&NodeId>) -> NodeRole {
-    if state.node(node).is_none() {
-        NodeRole::Removed
-    } else if state.is_draining(node) || state.is_cordoned(node) || !state.is_selected(pin, node) {
-        NodeRole::Leaving
-    } else if unreported.contains(node) {
-        NodeRole::Unreported
-    } else {
-        NodeRole::Target
-    }
+/// Calls `read` with what the leader knows about the pin.
+fn observe<T>(
+    state: &State,
+    name: &str,
+    pin: &Pin,
+    reports: &[(NodeId, EngineReport)],
+    unreported: &BTreeSet<&NodeId>,
+    read: impl FnOnce(&Observed<'_>) -> T,
+) -> T {
+    let [engines, foreign] = by_id(state, reports);
+    let is_awaited = |node: &&NodeId| state.will_catch_up(node) && state.is_selected(pin, node);
+    read(&Observed {
+        reloads: state.reloads(name),
+        current: &pin.current.content.model,
+        engines,
+        foreign,
+        is_complete: !unreported.iter().any(is_awaited),
+        node: &|node| match state.node(node) {
+            None => NodeState::Removed,
+            Some(_) if !unreported.contains(node) => NodeState::Reported,
+            Some(_) if state.is_down(node) => NodeState::Down,
+            Some(_) => NodeState::Awaited,
+        },
+        now: Instant::now(),
+    })
 }
 
 /// The entry that takes the pin's reloads to `next`, if they differ.
 fn change(state: &State, name: &str, current: &ModelRef, mut next: Reloads) -> Option<Mutation> {
     let old = state.reloads(name);
-    if sabotage::is_broken("forget_casualties") {
-        next.reloaded.clear();
+    if sabotage::is_broken("close_turns_on_switch") {
+        next.slots.retain(|slot| !slot.is_inherited);
     }
+    next.candidate.take_if(|_| !state.has_candidates());
     if next == *old {
         return None;
     }
@@ -232,11 +233,12 @@ fn change(state: &State, name: &str, current: &ModelRef, mut next: Reloads) -> O
     let failure = |id: &EngineId| next.engines.get(id).and_then(failure);
     changed.sort_by_key(|id| failure(id).is_none());
     truncate(&mut changed, |id| failure(id).map_or(0, str::len));
-    // An engine must not be left out of the budget between the end of its slot and a later entry.
+    // An engine must not be left out of the count between the end of its turn and a later entry.
     let holders = BTreeSet::from_iter(old.slots.iter().map(holder));
     let mut reloaded = Vec::from_iter(old.reloaded.symmetric_difference(&next.reloaded));
     reloaded.sort_by_key(|id| !holders.contains(id));
     truncate(&mut reloaded, |_| 0);
+    let good = next.good.filter(|good| old.good.as_ref() != Some(good));
     Some(Mutation::SetReloads {
         name: name.to_owned(),
         revision: old.revision,
@@ -247,13 +249,15 @@ fn change(state: &State, name: &str, current: &ModelRef, mut next: Reloads) -> O
                 .map(|id| (id.clone(), next.engines.get(id).cloned()))
                 .collect(),
             is_finished: next.is_finished,
-            is_good: next.good != old.good,
+            is_good: good.as_ref() == Some(current),
             load_ms: next.load_ms,
             reloaded: reloaded
                 .into_iter()
                 .map(|id| (id.clone(), next.reloaded.contains(id)))
                 .collect(),
             members: (next.members != old.members).then_some(next.members),
+            candidate: next.candidate,
+            earlier_good: good.filter(|good| good != current),
         },
         slots: next.slots,
         failure: next.failure,

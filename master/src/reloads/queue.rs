@@ -1,6 +1,6 @@
 //! The order in which waiting engines get a slot.
 
-use super::rules::{Engines, holder};
+use super::rules::{Engines, holder, turns};
 use mooncake_proto::{api::EngineReport, ids::ModelRef};
 use mooncake_state::{
     Reloads,
@@ -41,7 +41,7 @@ impl Queue {
                 .collect();
         }
         (self.offered, self.was_stopped) = (Some(current.clone()), reloads.failure.is_some());
-        for slot in reloads.slots.iter().filter(|slot| !slot.is_foreign) {
+        for slot in turns(reloads) {
             self.missed.remove(&holder(slot));
         }
     }
@@ -53,7 +53,9 @@ impl Queue {
     /// An interrupted reload goes first, so that a version which kills `follow` does not spread. Then come the engines that
     /// have missed the most versions, so that frequent switches starve none.
     pub(super) fn sort(&self, queued: &mut [(&EngineId, &EngineReport)], granted: &[ReloadSlot]) {
-        let started = granted.iter().filter(|slot| slot.is_started);
+        let started = granted
+            .iter()
+            .filter(|slot| slot.is_started && !slot.is_inherited);
         let started = BTreeSet::from_iter(started.map(holder));
         queued.sort_by_cached_key(|&(id, report)| {
             let failures = report.failed_loads;

@@ -1,25 +1,30 @@
 //! A pin's engines as the API and the metrics show them.
 
-use super::{by_id, failure, is_complete, is_foreign, reports, rules::budget};
+use super::{
+    failure, is_foreign, observe, reports,
+    rules::{NodeState, Observed, holder, turns},
+};
 use crate::context::MasterContext;
 use mooncake_proto::{
-    api::{EngineAvailability, EngineGroup, EngineHealth, EngineIds, EngineReport, EngineStatus},
+    api::{
+        EngineAvailability, EngineGroup, EngineHealth, EngineIds, EngineReport, EngineStatus, VanishedEngine,
+    },
     ids::{ModelRef, NodeId},
     mesh::hash_id,
 };
-use mooncake_state::{Pin, State, log::EngineId};
-use std::collections::{BTreeMap, BTreeSet};
+use mooncake_state::{State, log::EngineId};
+use std::collections::BTreeMap;
 
 /// Groups per pin, and nodes that each names.
 const MAX_GROUPS: usize = 64;
 const MAX_NAMED_NODES: usize = 16;
-const VANISHED: &str = "it has vanished since its reload began, and uses the budget until an engine replaces it or its node is removed";
 
 #[derive(Default)]
 pub(crate) struct PinEngines {
     pub groups: Vec<EngineGroup>,
     pub health: Option<EngineHealth>,
     pub ids: EngineIds,
+    pub vanished: Vec<VanishedEngine>,
 }
 
 impl PinEngines {
@@ -35,11 +40,11 @@ impl PinEngines {
             .filter(|(name, _)| is_wanted(name))
             .map(|(name, pin)| {
                 let reports = reports.remove(name).unwrap_or_default();
-                let casualties = blocking_casualties(state, name, pin, &reports, &unreported);
-                (
-                    name.clone(),
-                    Self::new(state, name, &pin.current.content.model, reports, casualties),
-                )
+                let (is_spent, vanished) = observe(state, name, pin, &reports, &unreported, |observed| {
+                    (is_budget_spent(observed), vanished(observed))
+                });
+                let engines = Self::new(state, name, &pin.current.content.model, reports, is_spent);
+                (name.clone(), Self { vanished, ..engines })
             });
         pins.collect()
     }
@@ -49,7 +54,7 @@ impl PinEngines {
         pin: &str,
         current: &ModelRef,
         reports: Vec<(NodeId, EngineReport)>,
-        mut casualties: BTreeSet<EngineId>,
+        is_budget_spent: bool,
     ) -> Self {
         let (reloads, mut engines, mut health) =
             (state.reloads(pin), Self::default(), EngineHealth::default());
@@ -60,9 +65,8 @@ impl PinEngines {
             (report.status, report.wanted, report.detail) =
                 (EngineStatus::Failed, Some(current.clone()), why.into());
         };
-        health.budget_spent = !casualties.is_empty();
+        let mut unavailable = 0;
         for (node, mut report) in reports {
-            casualties.remove(&(node.clone(), report.name.clone()));
             // JavaScript's numbers have 53 bits.
             let id = hash_id(&format!("{node} {}", report.name)) >> 11;
             let (is_loaded, has_current) = (
@@ -82,12 +86,15 @@ impl PinEngines {
             }
             engines.ids.following.push(id);
             if is_own {
-                let has_trouble = matches!(report.status, EngineStatus::Failed | EngineStatus::Unreachable)
-                    || (report.availability == Some(EngineAvailability::Unavailable) && !report.is_asleep());
+                let is_unavailable =
+                    report.availability() == EngineAvailability::Unavailable && !report.is_asleep();
+                let is_not_up = report.availability() == EngineAvailability::Starting
+                    && report.status == EngineStatus::Unreachable;
+                unavailable += u64::from(is_unavailable);
                 health.following += 1;
                 health.serving += u64::from(report.is_serving());
                 health.outdated += u64::from(report.is_serving() && !has_current);
-                health.down += u64::from(has_trouble && !report.is_serving());
+                health.down += u64::from(is_unavailable || is_not_up);
             }
             // Its node links the good version again, so its own report no longer mentions the failure.
             if let Some(why) =
@@ -97,19 +104,16 @@ impl PinEngines {
             }
             engines.add(node, &report);
         }
-        let failed = failed.into_iter().map(|(id, why)| (id, Some(why)));
-        for ((node, name), why) in failed.chain(casualties.into_iter().map(|id| (id, None))) {
+        for ((node, name), why) in failed {
             let mut report = EngineReport::new(pin.to_owned(), name);
-            match why {
-                Some(why) => show_failure(&mut report, why),
-                None => (report.status, report.detail) = (EngineStatus::Unreachable, VANISHED.into()),
-            }
+            show_failure(&mut report, why);
             engines.add(node, &report);
             (health.following, health.down) = (health.following + 1, health.down + 1);
         }
+        health.budget_spent = is_budget_spent;
         health.degraded = reloads.failure.is_some()
-            || health.budget_spent
-            || (health.down > 0 && health.down == health.following);
+            || is_budget_spent
+            || (unavailable > 0 && unavailable == health.following);
         engines.health = (health.following > 0 || health.degraded).then_some(health);
         engines
     }
@@ -136,30 +140,27 @@ impl PinEngines {
     }
 }
 
-/// The engines that have spent the budget, if others wait for it and no turn will end by itself. A stopped rollout is shown
-/// as that instead.
-fn blocking_casualties(
-    state: &State,
-    name: &str,
-    pin: &Pin,
-    reports: &[(NodeId, EngineReport)],
-    unreported: &BTreeSet<&NodeId>,
-) -> BTreeSet<EngineId> {
+/// Whether engines wait for a turn while dead or vanished ones fill the limit. A stopped rollout is shown as that instead.
+fn is_budget_spent(observed: &Observed<'_>) -> bool {
     use EngineAvailability::{Available, Reloading};
-    let reloads = state.reloads(name);
-    if !reloads.limit.is_limited() || reloads.failure.is_some() || !is_complete(state, pin, unreported) {
-        return BTreeSet::new();
+    let reloads = observed.reloads;
+    if !reloads.has_turns() || reloads.failure.is_some() || !observed.is_complete {
+        return false;
     }
-    let [engines, _] = by_id(state, reports);
-    let (mut counted, size) = budget(reloads, &engines);
-    let mut others = engines.iter().filter(|(id, _)| !counted.contains(id));
-    let is_awaited = others.any(|(_, it)| it.ticket.is_some() && it.status != EngineStatus::Loading);
-    let is_on_time =
-        |it: &&EngineReport| matches!(it.availability(), Available | Reloading) || it.has_stopped;
-    counted.retain(|id| !engines.get(id).is_some_and(is_on_time));
-    if is_awaited && counted.len() >= size {
-        counted
-    } else {
-        BTreeSet::new()
-    }
+    let (counted, limit) = observed.count(reloads);
+    let may_end = |it: &EngineReport| {
+        it.status == EngineStatus::Loading || matches!(it.availability(), Available | Reloading)
+    };
+    let is_stuck = |id: &&EngineId| !observed.report(id).is_some_and(may_end);
+    counted.iter().filter(is_stuck).count() >= limit
+        && observed.asking(reloads).any(|(id, _)| !counted.contains(id))
+}
+
+/// The engines that have an open turn, but no `follow` that could close it.
+fn vanished(observed: &Observed<'_>) -> Vec<VanishedEngine> {
+    let holders = turns(observed.reloads).map(holder);
+    let gone =
+        holders.filter(|id| observed.report(id).is_none() && (observed.node)(&id.0) != NodeState::Awaited);
+    gone.map(|(node_id, name)| VanishedEngine { node_id, name })
+        .collect()
 }

@@ -241,11 +241,11 @@ fn reload_gate(
         state.reloads(name),
         Vec::from_iter(state.lagging_nodes(name, pin)),
     );
-    if !reloads.limit.is_limited() && lagging.is_empty() {
+    if !reloads.has_turns() && lagging.is_empty() {
         return None;
     }
     let mut gate = pb::ReloadGate::default();
-    (gate.pin, gate.is_limited) = (name.to_owned(), reloads.limit.is_limited());
+    (gate.pin, gate.is_limited) = (name.to_owned(), reloads.has_turns());
     gate.is_stopped = reloads.failure.is_some();
     gate.links_good_version = state.linked_good_version(name, pin).is_some();
     gate.tickets.extend(

@@ -316,6 +316,10 @@ record! {
             5 => reloaded: Vec<(EngineId, bool)>,
             /// The new [`Reloads::members`], if they change.
             6 => members: Option<BTreeSet<u32>>,
+            /// Replaces [`Reloads::candidate`].
+            7 => candidate: Option<ModelRef>,
+            /// A previous version that becomes the good one. `None` before cluster version 22.
+            8 => earlier_good: Option<ModelRef>,
         }
     }
 }
@@ -323,32 +327,25 @@ record! {
 /// An engine's node and name.
 pub type EngineId = (NodeId, String);
 
-/// How an engine has fared with a pin's current version.
+/// How an engine has fared with a pin's current version. Only masters up to 0.6.0 record anything but `Failed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EngineOutcome {
-    /// It has the version, but is not known to have got it from a reload.
+    /// It has the version.
     Serving,
-    /// It went down after its reload. That is a failure unless its `follow` now stops cleanly.
+    /// It went down after its reload.
     Down,
-    /// It went down while it was `Serving`, which only delays the good version.
+    /// It went down while it was `Serving`.
     Lost,
-    /// It failed for this reason. A restart does not change that.
+    /// It failed for this reason, and gets no further turn for the version until reloads are resumed.
     Failed(String),
-    /// Like `Serving`, but it got the version from a reload. If it later has it from its start, it has restarted.
+    /// It got the version from a reload.
     Reloaded,
-    /// It was `Reloaded`, and then silent. Only masters up to 0.5.0 record this.
+    /// It was `Reloaded`, and then silent.
     LostAfterReload,
 }
 
-impl EngineOutcome {
-    /// Whether it has loaded the version, and nothing has gone wrong since.
-    pub fn is_serving(&self) -> bool {
-        matches!(self, Self::Serving | Self::Reloaded)
-    }
-}
-
 record! {
-    /// The permission for one engine to reload once.
+    /// An engine's turn, which permits the reload with this ticket.
     pub struct ReloadSlot {
         /// The engine's node.
         1 => node: NodeId,
@@ -357,9 +354,9 @@ record! {
         /// See [`mooncake_proto::api::EngineReport::ticket`].
         3 => ticket: u64,
         default {
-            /// The engine has reported that it is loading.
+            /// The engine has begun a load in this turn. Setting `is_inherited` clears this.
             4 => is_started: bool,
-            /// The slot is outside the budget, as for an engine of another team than the pin's.
+            /// The slot is outside the limit: the engine was already unavailable, or belongs to another team than the pin.
             5 => is_foreign: bool,
             /// It was granted before the current version's rollout began, ended or was resumed.
             6 => is_inherited: bool,

@@ -114,7 +114,7 @@ impl Layers {
 
 impl State {
     /// Whether the node is down or unknown.
-    pub(crate) fn is_down(&self, node: &NodeId) -> bool {
+    pub fn is_down(&self, node: &NodeId) -> bool {
         self.node(node).is_none_or(|node| node.status == NodeStatus::Down)
     }
 

@@ -24,7 +24,7 @@ record! {
             1 => limit: MaxReloading,
             /// Grows with every change that outdates a decision of the leader.
             2 => revision: u64,
-            /// The reloads that may run.
+            /// The open turns.
             3 => slots: Vec<crate::log::ReloadSlot>,
             /// The failure that has stopped the rollout.
             4 => failure: Option<String>,
@@ -32,26 +32,38 @@ record! {
             5 => lagging: BTreeSet<NodeId>,
             /// The versions that an engine failed with, and that none served while they were current.
             6 => rejected: BTreeSet<ModelRef>,
-            /// The last version whose rollout finished with the engines up. The pin keeps it even beyond `keep`.
+            /// The last version with which most engines were healthy. The pin keeps it even beyond `keep`.
             7 => good: Option<ModelRef>,
-            /// The engines that the rollout has reached.
+            /// The engines that have failed with the current version.
             8 => engines: BTreeMap<EngineId, EngineOutcome>,
-            /// All engines serve the current version. It becomes the good one if that lasts, or when the pin moves on.
+            /// Most engines serve the current version, and none wants a turn. It becomes the good one if that lasts, or when the pin moves on.
             9 => is_finished: bool,
             /// How long recent reloads took at most. Only masters up to 0.5.0 use it.
             10 => load_ms: u64,
-            /// The engines that use the budget whenever they are not available, because they were reloaded with a version,
-            /// and have not been available with the good one since.
+            /// The engines whose turn has closed in the running rollout. They count against the limit again while they are down.
             11 => reloaded: BTreeSet<EngineId>,
-            /// Hashes of the engines that had started at the last grant with no counted engine missing, or have replaced one since. Any other
-            /// engine can replace one that has vanished. Empty while that is unknown, or no engine can use the budget.
+            /// Only masters of 0.6.0 use this.
             12 => members: BTreeSet<u32>,
+            /// The version that can become the good one next. The pin keeps it even beyond `keep`. `None` before cluster version 22.
+            13 => candidate: Option<ModelRef>,
         }
     }
 }
 
 impl Reloads {
-    /// Lifts the stop, and forgets how engines fared with the current version. They still use the budget.
+    /// Whether a reload needs a turn. A stop outlasts the limit.
+    pub fn has_turns(&self) -> bool {
+        self.limit.is_limited() || self.failure.is_some()
+    }
+
+    /// Whether the pin keeps this version even beyond `keep`.
+    pub fn keeps(&self, model: &ModelRef) -> bool {
+        [&self.good, &self.candidate]
+            .into_iter()
+            .any(|kept| kept.as_ref() == Some(model))
+    }
+
+    /// Lifts the stop, and forgets which engines have failed. Their turns stay open.
     pub fn resume(&mut self, cluster_version: u32) {
         if self.failure.take().is_some() || !self.slots.is_empty() || !self.engines.is_empty() {
             self.revision += 1;
@@ -62,7 +74,7 @@ impl Reloads {
         self.engines.clear();
     }
 
-    /// Like [`Self::resume`], but also frees the budget.
+    /// Like [`Self::resume`], but also closes all turns.
     pub(crate) fn forgive(&mut self, cluster_version: u32) {
         self.resume(cluster_version);
         if cluster_version >= BUDGET_CLUSTER_VERSION {
@@ -101,14 +113,32 @@ impl State {
         }
     }
 
-    /// The good version, if `pin` keeps it for no other reason.
-    pub(crate) fn spare_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
-        let good = self.good_version(name, pin)?;
-        let mut beyond_keep = pin.previous.iter().skip(self.kept_previous(pin));
-        let is_spare = beyond_keep.any(|old| old.content.model == *good)
-            && pin.latest().content.model != *good
-            && !self.rollout(name).in_use.contains_key(good);
-        is_spare.then_some(good)
+    /// The candidate, given `pin` as the pin's present or next generation. A rollback drops it.
+    pub(crate) fn candidate_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
+        let (before, current) = (self.pin(name)?, &pin.current.content.model);
+        let is_rollback = before.current.content.model != *current && before.has_had(current);
+        self.reloads(name).candidate.as_ref().filter(|_| !is_rollback)
+    }
+
+    /// The good version and the candidate, as far as `pin` keeps them for no other reason.
+    pub(crate) fn spare_versions(&self, name: &str, pin: &Pin) -> Vec<ModelRef> {
+        let kept = [self.good_version(name, pin), self.candidate_version(name, pin)];
+        let beyond_keep = pin.previous.iter().skip(self.kept_previous(pin));
+        let is_spare = |model: &&ModelRef| {
+            kept.contains(&Some(model))
+                && pin.latest().content.model != **model
+                && !self.rollout(name).in_use.contains_key(model)
+        };
+        beyond_keep
+            .map(|old| &old.content.model)
+            .filter(is_spare)
+            .cloned()
+            .collect()
+    }
+
+    /// Whether a pin can have a [candidate](Reloads::candidate).
+    pub fn has_candidates(&self) -> bool {
+        self.has_safe_defaults()
     }
 
     /// How many previous versions the pin's settings keep. A current version that was never downloaded may never arrive,

@@ -267,14 +267,14 @@ impl State {
         })
     }
 
-    /// A version that the pin keeps only as the good one is free.
+    /// A version that the pin keeps only as the good one or the candidate is free.
     fn charged_versions<'a>(
         &'a self,
         name: &str,
         pin: &'a Pin,
     ) -> impl Iterator<Item = (&'a ModelRef, u64)> + use<'a> {
-        let spare = self.spare_version(name, pin);
-        sizes(pin).filter(move |(model, _)| Some(*model) != spare)
+        let spares = self.spare_versions(name, pin);
+        sizes(pin).filter(move |(model, _)| !spares.contains(model))
     }
 
     fn kept_by<'a>(&'a self, team: &'a str, except_pin: Option<&str>) -> BTreeMap<&'a ModelRef, u64> {

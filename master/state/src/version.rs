@@ -9,7 +9,7 @@ use crate::{
 /// The version of 0.6.0. A leader raises an earlier one to this before it does anything else.
 pub const MIN_CLUSTER_VERSION: u32 = 21;
 /// The cluster version from which an unchecked digest is never called verified, a pin can leave any number of nodes,
-/// labels outlive a disk, and a pin stores each version's whole request.
+/// labels outlive a disk, a pin stores each version's whole request and a candidate, and a stopped rollout outlasts its limit.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = SAFE_DEFAULTS_CLUSTER_VERSION;

@@ -34,6 +34,9 @@ impl PartialSchema for MaxReloading {
 impl ToSchema for MaxReloading {}
 
 impl MaxReloading {
+    /// What `mooncakectl` gives a new pin.
+    pub const NEW_PIN: Self = Self(MinReady::Percent(25));
+
     /// Whether engines must wait for each other. The default lets them all reload together.
     pub fn is_limited(self) -> bool {
         self != Self::default()
@@ -79,7 +82,7 @@ pub enum EngineStatus {
     NeedsRestart,
     /// Loading failed.
     Failed,
-    /// It does not respond.
+    /// It does not respond, or has failed its last health check.
     Unreachable,
     /// Its node has no intact version of the pin, or it waits for other engines or nodes.
     Waiting,
@@ -126,19 +129,19 @@ pub struct EngineReport {
     /// A number that identifies one reload, while the engine waits for a slot or uses it. See [`ReloadGate`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<u64>,
-    /// Its latest ticket, until it begins that reload. Unlike `ticket`, this outlasts a crash of the engine.
+    /// Its latest ticket, until it begins that reload, or if it has abandoned it. Unlike `ticket`, this outlasts a crash of the engine.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unused_ticket: Option<u64>,
     /// Whether it got its weights from a reload, and not at its start. Absent if the engine cannot say.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub is_reloaded: Option<bool>,
-    /// Its last reload of `wanted` failed. Unlike the status, this outlasts a crash of the engine.
+    /// Its last load of `wanted` failed, or it has died with that version. Unlike the status, this outlasts a restart of the engine.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_failed: bool,
     /// Its consecutive failed reloads, of any version. Engines with fewer get a slot first.
     #[serde(default)]
     pub failed_loads: u32,
-    /// This is the last report of a `follow` that was stopped cleanly. It frees the engine's slot, and is not shown.
+    /// This is the last report of a `follow` that was stopped cleanly. It is not shown.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_stopped: bool,
     /// It takes no requests, because it is asleep or its weights may be a mixture.
@@ -209,10 +212,20 @@ pub struct EngineHealth {
     pub outdated: u64,
     /// Those that do not respond, fail their health check, hang in a load or have no usable weights. The rest are loading or asleep.
     pub down: u64,
-    /// Engines wait for their turn, because the ones that reloads have made unavailable use all of `max_reloading`.
+    /// Engines wait for their turn, because ones that have died or vanished after a reload fill `max_reloading`.
     pub budget_spent: bool,
     /// The rollout has stopped, its budget is spent, or all engines are down.
     pub degraded: bool,
+}
+
+/// An engine that has disappeared in its turn. It counts against `max_reloading` until reloads are resumed, the pin returns to its
+/// good version, the engine is healthy again, or its node is removed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct VanishedEngine {
+    /// Its node.
+    pub node_id: NodeId,
+    /// Its name.
+    pub name: String,
 }
 
 /// Opaque ids of a pin's engines.

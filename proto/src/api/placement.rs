@@ -93,6 +93,9 @@ pub struct PinDetails {
     /// Counts of its engines. Absent if none follows it and its rollout has not stopped. Also in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine_health: Option<super::EngineHealth>,
+    /// The engines that have disappeared in their turn, and still count against `max_reloading`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub vanished_engines: Vec<super::VanishedEngine>,
     /// Tells its engines apart across requests. Absent in lists.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub engine_ids: Option<super::EngineIds>,
@@ -143,6 +146,7 @@ impl PinDetails {
             engines: Vec::new(),
             failed_engines: 0,
             engine_health: None,
+            vanished_engines: Vec::new(),
             engine_ids: None,
             unreported_nodes: 0,
             rollout: PinRollout::default(),

@@ -119,7 +119,7 @@ pub struct PinRollout {
     /// The failure that keeps further engines from reloading.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reloads_stopped: Option<String>,
-    /// The last version whose rollout finished with the engines up. It is kept even beyond `keep`.
+    /// The last version with which most engines were healthy. It is kept even beyond `keep`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub good_version: Option<ModelRef>,
     /// Nodes link the good version, because the rollout has stopped and no engine serves the current one.

@@ -29,7 +29,7 @@ impl State {
     pub fn is_pin_unchanged_by(&self, change: &PinChange) -> bool {
         self.data.pins.get(&change.name).is_some_and(|old| {
             let releases =
-                change.release_good_version && self.spare_version(&change.name, &old.pin).is_some();
+                change.release_good_version && !self.spare_versions(&change.name, &old.pin).is_empty();
             !change.retry
                 && !releases
                 && old.pin.is_unchanged_by(&change.settings, change.content.as_ref())
@@ -128,7 +128,7 @@ impl State {
         Ok(pin)
     }
 
-    /// Keeps the previous versions that the settings allow or that engines use, and the good one.
+    /// Keeps the previous versions that the settings allow or that engines use, the good one and the candidate.
     pub(super) fn trim(&self, name: &str, pin: &mut Pin) {
         let current = &pin.current.content.model;
         pin.previous.retain(|old| old.content.model != *current);
@@ -138,12 +138,16 @@ impl State {
             pin.previous
                 .sort_by_key(|old| rejected.contains(&old.content.model));
         }
-        let (kept, good) = (self.kept_previous(pin), self.good_version(name, pin));
+        let (kept, beyond) = (
+            self.kept_previous(pin),
+            [self.good_version(name, pin), self.candidate_version(name, pin)],
+        );
         let (mut count, in_use) = (0, &self.rollout(name).in_use);
         pin.previous.retain(|old| {
             let model = &old.content.model;
-            let stays =
-                count < kept || (count < MAX_PREVIOUS && in_use.contains_key(model)) || good == Some(model);
+            let stays = count < kept
+                || (count < MAX_PREVIOUS && in_use.contains_key(model))
+                || beyond.contains(&Some(model));
             count += usize::from(stays);
             stays
         });

@@ -49,11 +49,9 @@ impl Apply<'_> {
         let lowers_keep = old
             .as_ref()
             .is_some_and(|old| pin.settings.keep < old.pin.settings.keep);
-        if let Some(spare) = state
-            .spare_version(name, &pin)
-            .filter(|_| lowers_keep || change.release_good_version)
-        {
-            pin.previous.retain(|old| old.content.model != *spare);
+        if lowers_keep || change.release_good_version {
+            let spares = state.spare_versions(name, &pin);
+            pin.previous.retain(|old| !spares.contains(&old.content.model));
         }
         let mut record = match &old {
             Some(old) => PinRecord {
@@ -72,7 +70,8 @@ impl Apply<'_> {
         }
         record.reloads.limit = change.max_reloading.unwrap_or(record.reloads.limit);
         let forgets = !record.reloads.limit.is_limited()
-            && (state.reloads(name).limit.is_limited() || !state.has_good_versions());
+            && (state.reloads(name).limit.is_limited() || !state.has_good_versions())
+            && !(record.reloads.failure.is_some() && state.has_safe_defaults());
         if change.resume_reloads || forgets {
             if record.reloads.failure.is_some() && state.has_reload_budgets() {
                 record.add_event(self.event(PinAction::Resumed, record.pin.current.content.model.clone()));
@@ -220,6 +219,8 @@ impl Apply<'_> {
         let old = old.as_ref().map(|old| &old.pin);
         let good = self.state.good_version(name, &record.pin);
         record.reloads.good = good.filter(|good| record.pin.has_had(good)).cloned();
+        let candidate = self.state.candidate_version(name, &record.pin);
+        record.reloads.candidate = candidate.filter(|it| record.pin.has_had(it)).cloned();
         self.state.data.policy_revision += 1;
         (record.pin.generation, record.pin.updated_ms) = (self.state.policy_revision(), self.now);
         record

@@ -172,6 +172,7 @@ impl Apply<'_> {
         if failure.is_some() && record.reloads.failure.is_none() && self.state.has_reload_budgets() {
             record.add_event(self.event(PinAction::Stopped, record.pin.current.content.model.clone()));
         }
+        let spares = self.state.spare_versions(name, &record.pin);
         let PinRecord { pin, reloads, .. } = &mut record;
         (reloads.revision, reloads.slots, reloads.failure) = (revision + 1, slots.to_vec(), failure.cloned());
         reloads.rejected.remove(&pin.current.content.model);
@@ -194,10 +195,14 @@ impl Apply<'_> {
         if let Some(members) = &progress.members {
             reloads.members.clone_from(members);
         }
+        let kept = |version: &Option<ModelRef>| version.clone().filter(|it| pin.has_had(it));
+        reloads.candidate = kept(&progress.candidate);
+        reloads.good = kept(&progress.earlier_good).or(reloads.good.take());
         self.replace_record(name, record);
         if progress.is_good {
             self.end_rollout(name);
         }
+        self.drop_spares(name, &spares);
         Ok(())
     }
 
@@ -205,24 +210,37 @@ impl Apply<'_> {
     pub(super) fn begin_update(&mut self, name: Option<&str>) -> Reply {
         if let Some((name, pin)) = name.and_then(|name| Some((name, self.state.pin(name)?)))
             && self.state.reloads(name).is_finished
-            && self.state.spare_version(name, pin).is_some()
+            && let spares @ [_, ..] = &self.state.spare_versions(name, pin)[..]
         {
             self.end_rollout(name);
+            self.drop_spares(name, spares);
         }
         Reply::Done
     }
 
-    /// Makes the current version the good one, and drops its predecessor if that is beyond `keep`.
+    /// Makes the current version the good one.
     fn end_rollout(&mut self, name: &str) {
         let mut record = PinRecord::clone(&self.state.data.pins[name]);
-        let spare = self.state.spare_version(name, &record.pin).cloned();
         let PinRecord { pin, reloads, .. } = &mut record;
         (reloads.good, reloads.is_finished) = (Some(pin.current.content.model.clone()), false);
-        reloads.revision += 1;
+        (reloads.revision, reloads.candidate) = (reloads.revision + 1, None);
         reloads.resume(self.state.cluster_version());
-        self.replace_record(name, record.clone());
-        if let Some(spare) = spare {
-            record.pin.previous.retain(|old| old.content.model != spare);
+        self.replace_record(name, record);
+    }
+
+    /// Drops those of the versions beyond `keep` that are no longer the good one or the candidate.
+    fn drop_spares(&mut self, name: &str, spares: &[ModelRef]) {
+        let dropped = Vec::from_iter(
+            spares
+                .iter()
+                .filter(|model| !self.state.reloads(name).keeps(model)),
+        );
+        if !dropped.is_empty() {
+            let mut record = PinRecord::clone(&self.state.data.pins[name]);
+            record
+                .pin
+                .previous
+                .retain(|old| !dropped.contains(&&old.content.model));
             self.store_pin(name, record, Reason::Switch);
         }
     }

@@ -388,7 +388,8 @@ fn pins_are_consistent(state: &State) -> Check {
             .in_use
             .keys()
             .chain(record.versions.keys())
-            .chain(&record.reloads.good);
+            .chain(&record.reloads.good)
+            .chain(&record.reloads.candidate);
         let mut others = pin.previous.iter().chain([&pin.current]).chain(pin.queued());
         let holds = nodes.all(|node| state.node(node).is_some())
             && models.all(|model| pin.version(model).is_some())

@@ -1,0 +1,340 @@
+//! An engine's turns under `--max-reloading`, and the verdict on each (rules 1 and 3 in `docs/rollouts.md`). The caller
+//! supplies the facts and the time.
+//!
+//! A report has no field for the verdict. A failed turn sets `has_failed`, and an abandoned one has its ticket in `unused_ticket`.
+
+use super::health::Health;
+use mooncake_proto::{
+    api::{EngineReport, EngineStatus},
+    ids::ModelRef,
+};
+use std::time::{Duration, Instant};
+
+/// Each stage has the turn's ticket.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+enum Stage {
+    #[default]
+    None,
+    Asking(u64),
+    Loading(u64),
+    /// The engine was loaded at this time, and has yet to prove healthy.
+    Trial(u64, Instant),
+    /// An earlier `follow` was killed in this turn. The trial starts over once the engine is up.
+    Inherited(u64),
+}
+
+/// What `follow` knows after a look at its engine.
+pub(super) struct Facts<'a> {
+    pub(super) health: &'a Health,
+    /// The tickets that the leader has granted.
+    pub(super) granted: &'a [u64],
+    /// It is not paused, and has yet to pass its first check.
+    pub(super) is_starting: bool,
+    /// It has weights of the pin, and is not paused.
+    pub(super) is_whole: bool,
+    pub(super) has_wanted: bool,
+    pub(super) now: Instant,
+}
+
+#[derive(Default)]
+pub(super) struct Turn {
+    min_healthy: Duration,
+    /// Each failed check restarts the wait for `min_healthy`, but a busy engine must not keep its turn for ever.
+    max_trial: Duration,
+    stage: Stage,
+    /// The latest ticket, until its load begins.
+    unused: Option<u64>,
+    /// The version that the node links.
+    wanted: Option<ModelRef>,
+    /// The version that this process has given the engine since the engine's start.
+    given: Option<ModelRef>,
+    /// These two are about the wanted version.
+    has_failed_load: bool,
+    has_died: bool,
+}
+
+impl Turn {
+    pub(super) fn new(min_healthy: Duration, load_timeout: Duration) -> Self {
+        Self {
+            min_healthy,
+            max_trial: min_healthy.saturating_add(load_timeout),
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn wanted(&self) -> Option<&ModelRef> {
+        self.wanted.as_ref()
+    }
+
+    /// The node links another version. A trial goes on.
+    pub(super) fn want(&mut self, version: Option<ModelRef>) {
+        (self.wanted, self.has_failed_load, self.has_died) = (version, false, false);
+        self.withdraw();
+    }
+
+    pub(super) fn inherit(&mut self, ticket: u64) {
+        self.stage = Stage::Inherited(ticket);
+    }
+
+    /// Returns the ticket with which the engine waits.
+    pub(super) fn ask(&mut self, new_ticket: impl FnOnce() -> u64) -> u64 {
+        let ticket = match self.stage {
+            Stage::Asking(ticket) => ticket,
+            _ => new_ticket(),
+        };
+        (self.stage, self.unused) = (Stage::Asking(ticket), Some(ticket));
+        ticket
+    }
+
+    /// Stops asking.
+    pub(super) fn withdraw(&mut self) {
+        if let Stage::Asking(_) = self.stage {
+            self.stage = Stage::None;
+        }
+    }
+
+    /// Returns whether the load has a turn.
+    pub(super) fn begin_load(&mut self) -> bool {
+        let Stage::Asking(ticket) = self.stage else {
+            return false;
+        };
+        (self.stage, self.unused, self.has_died) = (Stage::Loading(ticket), None, false);
+        true
+    }
+
+    /// The load of the wanted version has ended.
+    pub(super) fn end_load(&mut self, has_succeeded: bool, now: Instant) {
+        self.has_failed_load = !has_succeeded;
+        self.stage = match self.stage {
+            _ if !has_succeeded => Stage::None,
+            Stage::Loading(ticket) => Stage::Trial(ticket, now),
+            stage => stage,
+        };
+        if has_succeeded {
+            self.given.clone_from(&self.wanted);
+        }
+    }
+
+    /// The last load has failed because of the engine's setup, and the engine is being restarted.
+    pub(super) fn forget_failed_load(&mut self) {
+        self.has_failed_load = false;
+    }
+
+    pub(super) fn has_failed_load(&self) -> bool {
+        self.has_failed_load
+    }
+
+    pub(super) fn is_on_trial(&self) -> bool {
+        matches!(self.stage, Stage::Trial(..))
+    }
+
+    /// The engine has lost the weights that this process gave it.
+    pub(super) fn note_restart(&mut self) {
+        self.blame_version();
+        if self.given.take().is_some() && self.is_on_trial() {
+            self.stage = Stage::None;
+        }
+    }
+
+    fn blame_version(&mut self) {
+        self.has_died |= self.given.is_some() && self.given == self.wanted;
+    }
+
+    /// Gives the verdict if it is due.
+    pub(super) fn judge(&mut self, facts: &Facts<'_>) {
+        let (health, is_granted) = (facts.health, |ticket| facts.granted.contains(&ticket));
+        if let Stage::Inherited(ticket) = self.stage {
+            self.stage = match facts.is_starting {
+                true if is_granted(ticket) => self.stage,
+                false if facts.is_whole => Stage::Trial(ticket, facts.now),
+                _ => Stage::None,
+            };
+        }
+        let is_dead = health.has_failed_for_long() || (self.is_on_trial() && health.is_closed());
+        if is_dead {
+            self.blame_version();
+        }
+        let Stage::Trial(ticket, since) = self.stage else {
+            return;
+        };
+        // The next version may be the repair, so a failing engine does not wait for the verdict on the last.
+        let is_obsolete = !facts.has_wanted && health.failure().is_some();
+        let has_passed = health.has_passed_for(self.min_healthy) || facts.now - since > self.max_trial;
+        if is_dead || is_obsolete || has_passed || !facts.is_whole || !is_granted(ticket) {
+            self.stage = Stage::None;
+        }
+    }
+
+    pub(super) fn describe(&self, report: &mut EngineReport) {
+        report.ticket = match self.stage {
+            Stage::None => None,
+            Stage::Asking(it) | Stage::Loading(it) | Stage::Trial(it, _) | Stage::Inherited(it) => Some(it),
+        };
+        (report.unused_ticket, report.has_failed) = (self.unused, self.has_failed_load || self.has_died);
+        report.wanted.clone_from(&self.wanted);
+    }
+}
+
+/// How things stood when `follow` was told to stop. That decides the verdict, because a scale-down stops the engine a moment later.
+pub(super) struct Stop {
+    pub(super) report: EngineReport,
+    pub(super) was_loading: bool,
+    pub(super) was_responding: bool,
+}
+
+impl Stop {
+    /// Turns the latest report into the last. A running turn is abandoned, unless the engine was already failing.
+    pub(super) fn conclude(&self, latest: &mut EngineReport) {
+        let before = &self.report;
+        let running = before.ticket.filter(|_| before.ticket != before.unused_ticket);
+        (latest.has_stopped, latest.ticket) = (true, None);
+        if !self.was_responding || before.status == EngineStatus::Unreachable {
+            let is_about_wanted =
+                self.was_loading || before.is_reloaded == Some(true) && before.model_ref == before.wanted;
+            latest.status = EngineStatus::Unreachable;
+            latest.has_failed |= running.is_some() && is_about_wanted;
+        } else if running.is_some() {
+            (latest.unused_ticket, latest.has_failed) = (running, false);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mooncake_proto::api::EngineAvailability;
+
+    const TICKET: u64 = 7;
+
+    fn version(revision: &str) -> Option<ModelRef> {
+        Some(ModelRef {
+            model_id: "m".into(),
+            revision: revision.into(),
+            format: "f".into(),
+            provider: "p".into(),
+        })
+    }
+
+    /// A healthy engine gets a turn under a `--min-healthy` of 20 s. Each event then takes 10 s. Returns the verdict.
+    fn verdict(events: &str) -> &'static str {
+        let (mut now, limit) = (Instant::now(), Duration::from_secs(200));
+        let (mut turn, mut health) = (Turn::new(Duration::from_secs(20), limit), Health::new(limit));
+        let (mut report, mut granted) = (EngineReport::new("chat".into(), "e".into()), vec![TICKET]);
+        health.pass(now);
+        turn.want(version("new"));
+        turn.ask(|| TICKET);
+        turn.begin_load();
+        health.begin_load(false);
+        for event in events.split_whitespace() {
+            let (event, count) = event.split_once('*').unwrap_or((event, "1"));
+            for _ in 0..count.parse().unwrap() {
+                let started = now;
+                now += Duration::from_secs(10);
+                match event {
+                    "loaded" | "refused" => turn.end_load(event == "loaded", now),
+                    "pass" => health.pass(now),
+                    "fail" => health.fail("503".into(), started, now),
+                    "close" => health.close("refused".into(), now),
+                    "restart" => turn.note_restart(),
+                    "switch" => turn.want(version("next")),
+                    "resume" => granted.clear(),
+                    "killed" => {
+                        (turn, health) = (Turn::new(turn.min_healthy, limit), Health::new(limit));
+                        turn.want(version("new"));
+                        turn.inherit(TICKET);
+                    }
+                    "stop" | "stop-unanswered" => {
+                        let mut last = report.clone();
+                        let stop = Stop {
+                            was_loading: turn.stage == Stage::Loading(TICKET),
+                            was_responding: event == "stop",
+                            report,
+                        };
+                        stop.conclude(&mut last);
+                        return name(&last);
+                    }
+                    "wait" => {}
+                    _ => unreachable!("{event}"),
+                }
+                turn.judge(&Facts {
+                    health: &health,
+                    granted: &granted,
+                    is_starting: health.availability() == EngineAvailability::Starting,
+                    is_whole: true,
+                    has_wanted: turn.wanted == version("new"),
+                    now,
+                });
+                turn.describe(&mut report);
+                (report.model_ref, report.is_reloaded) = (turn.given.clone(), Some(true));
+                report.status = health
+                    .failure()
+                    .map_or(EngineStatus::Loading, |_| EngineStatus::Unreachable);
+            }
+        }
+        name(&report)
+    }
+
+    fn name(report: &EngineReport) -> &'static str {
+        match (report.ticket, report.unused_ticket, report.has_failed) {
+            (Some(_), ..) => "running",
+            (_, Some(_), _) => "abandoned",
+            (_, _, true) => "failed",
+            _ => "ended",
+        }
+    }
+
+    #[test]
+    fn each_turn_gets_one_verdict() {
+        for (events, expected) in [
+            ("refused", "failed"),
+            ("refused pass*9", "failed"),
+            ("refused switch", "ended"),
+            ("loaded pass*2", "running"),
+            ("loaded pass*3", "ended"),
+            ("loaded pass fail pass*2", "running"),
+            ("loaded fail*5 pass*3", "ended"),
+            ("loaded fail*6", "failed"),
+            ("loaded pass close", "failed"),
+            ("loaded pass restart", "failed"),
+            ("loaded pass switch pass", "running"),
+            ("loaded switch wait", "running"),
+            ("loaded fail switch", "ended"),
+            ("loaded switch close", "ended"),
+            ("loaded resume", "ended"),
+            ("loaded killed close*3", "running"),
+            ("loaded killed pass*2", "running"),
+            ("loaded killed pass*3", "ended"),
+        ] {
+            assert_eq!(verdict(events), expected, "{events}");
+        }
+    }
+
+    #[test]
+    fn an_engine_that_has_passed_fails_if_it_restarts_or_stays_down() {
+        for (events, expected) in [
+            ("close*5", "ended"),
+            ("fail*5 pass", "ended"),
+            ("close*7", "failed"),
+            ("fail*6 pass", "failed"),
+            ("close restart pass", "failed"),
+            ("switch close restart", "ended"),
+        ] {
+            assert_eq!(verdict(&format!("loaded pass*3 {events}")), expected, "{events}");
+        }
+    }
+
+    #[test]
+    fn a_stop_abandons_the_turn_unless_the_engine_was_already_failing() {
+        for (events, expected) in [
+            ("wait stop", "abandoned"),
+            ("loaded pass stop", "abandoned"),
+            ("wait stop-unanswered", "failed"),
+            ("loaded fail stop", "failed"),
+            ("loaded pass stop-unanswered", "failed"),
+            ("loaded pass*3 stop-unanswered", "ended"),
+            ("refused stop", "failed"),
+        ] {
+            assert_eq!(verdict(events), expected, "{events}");
+        }
+    }
+}
