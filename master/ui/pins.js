@@ -126,6 +126,13 @@ const transfer = (pin) => [
 const engineTrouble = (pin) => [
   !!pin.failed_engines && h("p.error", {}, `${count(pin.failed_engines, "engine")} could not load the version`),
   stopReason(pin) && h("p.error", {}, stopReason(pin)),
+  pin.vanished_engines &&
+    h(
+      "p.muted.wrap",
+      {},
+      "These engines have vanished in their turn, and count against the limit: ",
+      some(pin.vanished_engines, (engine) => `${engine.name} on ${engine.node_id}`),
+    ),
   pin.links_good_version &&
     pin.good_version &&
     h("p.muted.wrap", {}, "Starting engines get the good version, ", versionLink(pin, pin.good_version)),

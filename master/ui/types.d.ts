@@ -235,6 +235,7 @@ interface PinDetails extends Pin {
     degraded: boolean;
   };
   failed_engines?: number;
+  vanished_engines?: { node_id: string; name: string }[];
   ahead?: PinVersion | null;
   leaving_nodes?: string[];
   owner?: string;
