@@ -304,7 +304,7 @@ impl<'a> Follower<'a> {
             granted: &self.gate.tickets,
             is_starting: self.is_starting(),
             is_whole: self.is_whole(),
-            has_wanted,
+            has_wanted: has_wanted && self.loaded.is_reloaded() != Some(false),
             now: Instant::now(),
         });
     }

@@ -32,6 +32,7 @@ pub(super) struct Facts<'a> {
     pub(super) is_starting: bool,
     /// It has weights of the pin, and is not paused.
     pub(super) is_whole: bool,
+    /// It has the wanted version, and not from its start.
     pub(super) has_wanted: bool,
     pub(super) now: Instant,
 }
@@ -146,7 +147,10 @@ impl Turn {
         if let Stage::Inherited(ticket) = self.stage {
             self.stage = match facts.is_starting {
                 true if is_granted(ticket) => self.stage,
-                false if facts.is_whole => Stage::Trial(ticket, facts.now),
+                false if facts.is_whole => {
+                    self.given = self.wanted.clone().filter(|_| facts.has_wanted);
+                    Stage::Trial(ticket, facts.now)
+                }
                 _ => Stage::None,
             };
         }
@@ -304,6 +308,7 @@ mod tests {
             ("loaded killed close*3", "running"),
             ("loaded killed pass*2", "running"),
             ("loaded killed pass*3", "ended"),
+            ("loaded killed pass close", "failed"),
         ] {
             assert_eq!(verdict(events), expected, "{events}");
         }

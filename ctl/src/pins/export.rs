@@ -9,8 +9,8 @@ use crate::{
 };
 use mooncake_proto::{
     api::{
-        MODEL_SCHEME, MaxReloading, MinReady, ModelSpec, PIN_SCHEME, PUSH_SOURCE, PinDetails, PinTeam,
-        VersionKind, VersionOrigin, VersionRequest, listed_source,
+        MODEL_SCHEME, MinReady, ModelSpec, PIN_SCHEME, PUSH_SOURCE, PinDetails, PinTeam, VersionKind,
+        VersionOrigin, VersionRequest, listed_source,
     },
     digest::Digest,
     manifest::DEFAULT_MAX_ATTEMPTS,
@@ -177,11 +177,7 @@ fn fields(details: &PinDetails, request: VersionRequest) -> Fields {
         ("keep", json!(spec.keep), json!(2)),
         ("keep_last_copy", json!(details.keep_last_copy), json!(false)),
         ("min_ready", json!(rollout.min_ready), json!(MinReady::ALL)),
-        (
-            "max_reloading",
-            json!(rollout.max_reloading),
-            json!(MaxReloading::NEW_PIN),
-        ),
+        ("max_reloading", json!(rollout.max_reloading), Value::Null),
         ("seed", json!(spec.seed_node_id), Value::Null),
         ("seeds", json!(spec.seeds), json!(1)),
         (

@@ -30,8 +30,11 @@ impl Promotion {
     /// Updates the candidate and the good version. `is_over`: no engine wants or holds a turn.
     pub(super) fn decide(&mut self, observed: &Observed<'_>, next: &mut Reloads, is_over: bool) {
         let (current, finished) = (observed.current, self.finished.take());
+        if next.failure.is_some() {
+            next.is_finished = false;
+            next.candidate.take_if(|candidate| candidate == current);
+        }
         if !observed.is_complete {
-            next.is_finished &= next.failure.is_none();
             return;
         }
         let in_use = BTreeSet::from_iter(observed.running().flat_map(|(_, report)| versions_in_use(report)));
@@ -51,8 +54,8 @@ impl Promotion {
         let since = finished
             .filter(|(version, _)| version == current)
             .map_or(observed.now, |(_, since)| since);
-        let has_settled = next.is_finished && observed.now - since >= SETTLING_TIME;
-        if is_proven && (!is_current || next.good.is_none() || has_settled) {
+        let has_settled = next.is_finished && (next.good.is_none() || observed.now - since >= SETTLING_TIME);
+        if is_proven && (!is_current || has_settled) {
             (next.good, next.is_finished) = (Some(candidate), false);
         } else if is_eligible && in_use.contains(&candidate) {
             next.candidate = Some(candidate);

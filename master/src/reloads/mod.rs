@@ -204,6 +204,7 @@ fn observe<T>(
         current: &pin.current.content.model,
         engines,
         foreign,
+        forgets_starts: !state.has_candidates(),
         is_complete: !unreported.iter().any(is_awaited),
         node: &|node| match state.node(node) {
             None => NodeState::Removed,

@@ -41,6 +41,8 @@ pub(super) struct Observed<'a> {
     pub foreign: Engines<'a>,
     /// Every node in service has had the time to report its engines.
     pub is_complete: bool,
+    /// Before cluster version 22, a switch clears [`ReloadSlot::is_started`], so any turn from before may have begun.
+    pub forgets_starts: bool,
     pub node: &'a dyn Fn(&NodeId) -> NodeState,
     pub now: Instant,
 }
@@ -67,8 +69,11 @@ pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
     let mut next = observed.reloads.clone();
     memory.queue.observe(&next, observed.current, &observed.engines);
     next.members.clear();
-    next.engines
-        .retain(|id, outcome| matches!(outcome, Failed(_)) && (observed.node)(&id.0) != NodeState::Removed);
+    // A failure that has stopped nothing is forgotten once `follow` no longer reports it.
+    next.engines.retain(|id, outcome| {
+        let is_current = next.failure.is_some() || observed.report(id).is_some_and(|it| it.has_failed);
+        matches!(outcome, Failed(_)) && is_current && (observed.node)(&id.0) != NodeState::Removed
+    });
     if !next.has_turns() {
         (next.slots, next.reloaded) = Default::default();
     }
@@ -155,21 +160,21 @@ impl<'a> Observed<'a> {
     fn close_turns(&self, next: &mut Reloads) {
         for mut slot in take(&mut next.slots) {
             let (id, node) = (holder(&slot), (self.node)(&slot.node));
-            // A switch sets `is_inherited` in place of `is_started`.
-            let has_begun = slot.is_started || slot.is_inherited;
+            slot.is_started |= slot.is_inherited && self.forgets_starts;
             let is_open = match self.engines.get(&id) {
                 _ if node == NodeState::Removed => false,
                 None => {
                     !slot.is_foreign
                         && !self.foreign.contains_key(&id)
-                        && (has_begun || node != NodeState::Reported)
+                        && (slot.is_started || node != NodeState::Reported)
                 }
                 Some(report) if report.ticket == Some(slot.ticket) => {
                     slot.is_started |= report.unused_ticket != report.ticket;
                     true
                 }
                 Some(report)
-                    if report.unused_ticket == Some(slot.ticket) && (report.has_stopped || !has_begun) =>
+                    if report.unused_ticket == Some(slot.ticket)
+                        && (report.has_stopped || !slot.is_started) =>
                 {
                     false
                 }

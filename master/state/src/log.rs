@@ -354,7 +354,7 @@ record! {
         /// See [`mooncake_proto::api::EngineReport::ticket`].
         3 => ticket: u64,
         default {
-            /// The engine has begun a load in this turn. Setting `is_inherited` clears this.
+            /// The engine has begun a load in this turn. Before cluster version 22, setting `is_inherited` clears this.
             4 => is_started: bool,
             /// The slot is outside the limit: the engine was already unavailable, or belongs to another team than the pin.
             5 => is_foreign: bool,

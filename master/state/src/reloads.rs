@@ -5,6 +5,7 @@ use crate::{
     history::versions::BUDGET_CLUSTER_VERSION,
     history::versions::GOOD_VERSIONS_CLUSTER_VERSION,
     log::{EngineId, EngineOutcome},
+    version::SAFE_DEFAULTS_CLUSTER_VERSION,
 };
 use mooncake_proto::{
     api::MaxReloading,
@@ -69,7 +70,8 @@ impl Reloads {
             self.revision += 1;
         }
         for slot in &mut self.slots {
-            (slot.is_started, slot.is_inherited) = (false, cluster_version >= GOOD_VERSIONS_CLUSTER_VERSION);
+            slot.is_started &= cluster_version >= SAFE_DEFAULTS_CLUSTER_VERSION;
+            slot.is_inherited = cluster_version >= GOOD_VERSIONS_CLUSTER_VERSION;
         }
         self.engines.clear();
     }

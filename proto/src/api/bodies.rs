@@ -196,7 +196,7 @@ pub struct PinRequest {
     /// Drop the good version if it is beyond `keep`. Lowering `keep` does that too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub release_good_version: bool,
-    /// How many engines reloads may make unavailable. Default: unchanged, or `100%` for a new pin.
+    /// How many engines reloads may make unavailable. Default: unchanged, or `100%` for a new pin, where `mooncakectl` sends `25%`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_reloading: Option<super::MaxReloading>,
     /// The training step of the version.

@@ -130,7 +130,7 @@ async fn an_engine_keeps_its_turn_until_it_passes_its_health_check() -> Result<(
     engines.wedge().await?;
     engines
         .fleet
-        .prints("pin get chat", "waiting for its health check")
+        .prints("pin get chat", "it fails its health check")
         .await?;
     tokio::time::sleep(QUIET).await;
     assert_eq!(engines.reloaded(), 1);
@@ -150,9 +150,7 @@ async fn a_push_and_a_rollback_reach_an_engine_that_has_yet_to_pass_its_check() 
     fleet.prints("pin get chat", "\ngood ").await?;
     for repair in [None, Some("pin rollback chat --until-loaded --max-wait=30s")] {
         engines.wedge().await?;
-        fleet
-            .prints("pin get chat", "waiting for its health check")
-            .await?;
+        fleet.prints("pin get chat", "it fails its health check").await?;
         match repair {
             Some(command) => fleet.ok(command).await?,
             None => fleet.ok(&engines.push("--until-loaded --max-wait=30s")?).await?,
@@ -232,7 +230,8 @@ async fn a_hung_load_fails_at_its_timeout_and_a_plain_rollback_returns_to_the_go
 }
 
 #[tokio::test]
-async fn an_engine_that_vanished_in_its_reload_uses_the_budget_until_another_replaces_it() -> Result<()> {
+async fn an_engine_that_vanished_in_its_reload_keeps_its_turn_across_a_failover_until_a_resume() -> Result<()>
+{
     let mut engines = Engines::start_with(3, 2, "1", &[]).await?;
     engines.block_loads(true);
     let next = engines.fleet.next_version(BYTES, "").await?;
@@ -242,19 +241,52 @@ async fn an_engine_that_vanished_in_its_reload_uses_the_budget_until_another_rep
     engines.block_loads(false);
     engines
         .fleet
-        .prints("pin list", "1/2 serving, budget spent")
+        .prints("pin list", "1/1 serving, budget spent")
         .await?;
-    engines.fleet.prints("pin get chat", "it has vanished").await?;
+    engines
+        .fleet
+        .prints("pin get chat", "has vanished in its turn")
+        .await?;
     assert_eq!(engines.reloaded(), 1);
-    // Only the next leader sees the replacement.
     let leader = engines.fleet.cluster.leader().await?;
     engines.fleet.cluster.masters[leader].kill();
     let (_mock, url) = engine::start(&next).await?;
     let _follow = engines.fleet.follow_server("vllm", &url, &[])?;
+    engines
+        .fleet
+        .prints("pin list", "2/2 serving, budget spent")
+        .await?;
+    assert_eq!(engines.reloaded(), 1);
+    engines.fleet.ok("pin update chat --resume-reloads").await?;
     until(&engines.mocks[1 - victim], "the other reloads", |it| {
         it.weights == next
     })
     .await
+}
+
+#[tokio::test]
+async fn neither_a_lost_engine_nor_one_that_was_already_unavailable_holds_up_later_versions() -> Result<()> {
+    let mut engines = Engines::start(1, 3, "1").await?;
+    let next = engines.fleet.next_version(BYTES, "--until-loaded").await?;
+    engines.followers[2].kill();
+    let (sick, url) = engine::start(&next).await?;
+    sick.lock().unhealthy_with = Some(next);
+    sick.lock().always_breaks = true;
+    let _follow = engines
+        .fleet
+        .follow_server("vllm", &url, &["--load-timeout=2s"])?;
+    engines
+        .fleet
+        .prints("pin get chat", "unreachable, unavailable")
+        .await?;
+    for _ in 0..2 {
+        let next = engines.fleet.next_version(BYTES, "").await?;
+        for mock in &engines.mocks[..2] {
+            until(mock, "it has the version", |it| it.weights == next).await?;
+        }
+    }
+    assert!(!sick.lock().loads.is_empty() && !engines.fleet.ok("pin list").await?.contains("degraded"));
+    Ok(())
 }
 
 #[tokio::test]

@@ -32,7 +32,8 @@ pub(super) async fn begin_loads(mocks: &[Shared], count: usize) -> Result<Vec<us
 }
 
 #[tokio::test]
-async fn an_engine_that_crashes_after_its_reload_stops_the_rollout_across_a_failover() -> Result<()> {
+async fn an_engine_that_restarts_after_its_turn_stops_the_rollout_across_a_failover_and_any_limit()
+-> Result<()> {
     let mut engines = Engines::start(3, 4, "1").await?;
     engines.fleet.prints("pin list", "4/4 serving").await?;
     engines.block_loads(true);
@@ -40,14 +41,14 @@ async fn an_engine_that_crashes_after_its_reload_stops_the_rollout_across_a_fail
     let first = engines.mocks[begin_loads(&engines.mocks, 2).await?[0]].clone();
     let leader = engines.fleet.cluster.leader().await?;
     engines.fleet.cluster.masters[leader].kill();
-    first.lock().crash.cancel();
+    first.lock().restart(&next);
     engines.fleet.prints("pin list", "degraded").await?;
     engines.block_loads(false);
     engines
         .fleet
         .prints(
             "doctor",
-            "degraded (3 of 4 engines serving): its rollout has stopped",
+            "degraded (4 of 4 engines serving): its rollout has stopped",
         )
         .await?;
     engines
@@ -56,40 +57,94 @@ async fn an_engine_that_crashes_after_its_reload_stops_the_rollout_across_a_fail
         .await?;
     assert_eq!(engines.count(|it| it.weights == next), 2);
     assert_eq!(engines.fleet.json("pin get chat").await?["status"], "ready");
-    let unlimit = "pin update chat --max-reloading=100% --dry-run";
-    engines
-        .fleet
-        .fails(unlimit, 0, "all engines load that version")
+    let (fleet, file) = (&engines.fleet, engines.fleet.cluster.dir().join("pins.yaml"));
+    fs::write(&file, "pins: [{name: chat, source: 'pin://chat', all: true}]")?;
+    fleet.ok(&format!("apply -f {}", file.display())).await?;
+    assert_eq!(fleet.json("pin get chat").await?["max_reloading"], "1");
+    fleet.ok("pin update chat --max-reloading=100%").await?;
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert_eq!(engines.count(|it| it.weights == next), 2);
+    fleet
+        .ok("pin update chat --resume-reloads --until-loaded")
         .await
+        .map(drop)
 }
 
 #[tokio::test]
-async fn an_engine_that_restarts_while_its_follow_is_dead_stops_the_rollout() -> Result<()> {
-    for kind in ["vllm", "sglang"] {
-        let fleet = Fleet::start(&[ACCEPTS]).await?;
-        let first = fleet.next_version(BYTES, "--max-reloading=1").await?;
-        let (mut mocks, mut followers) = (Vec::new(), Vec::new());
-        for _ in 0..3 {
-            let (mock, url) = engine::start(&first).await?;
-            mock.lock().blocks_loads = true;
-            followers.push(fleet.follow_server(kind, &url, &[])?);
-            mocks.push(mock);
-        }
-        fleet.prints("pin list", "3/3 serving").await?;
-        let next = fleet.next_version(BYTES, "").await?;
-        let order = begin_loads(&mocks, 2).await?;
-
-        followers[order[0]].kill();
-        mocks[order[0]].lock().restart(&next);
-        followers[order[0]].start()?;
-        fleet.prints("pin list", "degraded").await?;
-        mocks.iter().for_each(|mock| mock.lock().blocks_loads = false);
-        fleet.prints("pin list", "3/3 serving").await?;
-        assert_eq!(mocks.iter().filter(|mock| mock.lock().weights == next).count(), 2);
-        fleet
-            .ok("pin update chat --resume-reloads --until-loaded")
-            .await?;
+async fn a_new_pin_reloads_a_quarter_of_its_engines_at_a_time() -> Result<()> {
+    let fleet = Fleet::start(&[ACCEPTS]).await?;
+    fleet.next_version(BYTES, "").await?;
+    fleet.ok("pin create created pin://chat --all").await?;
+    let file = fleet.cluster.dir().join("pins.yaml");
+    fs::write(&file, "pins: [{name: applied, source: 'pin://chat', all: true}]")?;
+    fleet.ok(&format!("apply -f {}", file.display())).await?;
+    for pin in ["chat", "created", "applied"] {
+        assert_eq!(
+            fleet.json(&format!("pin get {pin}")).await?["max_reloading"],
+            "25%"
+        );
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_scale_down_abandons_a_turn_but_a_supervisor_that_stops_a_crashed_engine_does_not() -> Result<()> {
+    for has_crashed in [false, true] {
+        let mut engines = Engines::start_with(1, 2, "1", &["--min-healthy=1h"]).await?;
+        engines.block_loads(!has_crashed);
+        engines.fleet.next_version(BYTES, "").await?;
+        let victim = begin_loads(&engines.mocks, 1).await?[0];
+        let (mock, follow) = (&engines.mocks[victim], &mut engines.followers[victim]);
+        if has_crashed {
+            engines.fleet.prints("pin get chat", "keeping its turn").await?;
+            mock.lock().crash.cancel();
+            follow.terminate(JOB).await?;
+            engines.fleet.prints("pin list", "reloads stopped").await?;
+            engines
+                .fleet
+                .prints("pin get chat", "has vanished in its turn")
+                .await?;
+            assert_eq!(engines.count(|it| !it.loads.is_empty()), 1);
+        } else {
+            // The engine gets its signal too, and fails the load a moment later.
+            let fail_load = async {
+                tokio::time::sleep(Duration::from_secs(2)).await;
+                let mut mock = mock.lock();
+                (mock.always_breaks, mock.blocks_loads) = (true, false);
+            };
+            tokio::join!(follow.terminate(JOB), fail_load).0?;
+            begin_loads(&engines.mocks, 2).await?;
+            assert!(!engines.fleet.ok("pin list").await?.contains("degraded"));
+        }
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_rollback_after_unfinished_rollouts_returns_to_a_recent_version() -> Result<()> {
+    let engines = Engines::start(1, 3, "1").await?;
+    let Engines { fleet, mocks, .. } = &engines;
+    fleet.prints("pin get chat", "\ngood ").await?;
+    engines.block_loads(true);
+    // Each version reaches one engine before the next arrives.
+    let (mut versions, mut loading) = (Vec::new(), None::<usize>);
+    for _ in 0..7 {
+        versions.push(fleet.next_version(BYTES, "--keep=1").await?);
+        engines.until_queued(2).await?;
+        loading.inspect(|at| mocks[*at].lock().blocks_loads = false);
+        let has_begun = |mock: &Shared| mock.lock().loads.last().map(|load| &load.2) == versions.last();
+        loading = Some(eventually("a load begins", async || Ok(mocks.iter().position(has_begun))).await?);
+        engines.block_loads(true);
+    }
+    let pin = fleet.json("pin get chat").await?;
+    let good = pin["good_version"]["revision"].as_str().unwrap();
+    assert!(versions[2..].iter().any(|path| path.contains(good)), "{pin}");
+    assert!(pin["previous"].as_array().unwrap().len() <= 2, "{pin}");
+    engines.block_loads(false);
+    fleet
+        .ok(&format!("pin rollback chat --to-revision={good} --until-loaded"))
+        .await?;
+    assert_eq!(engines.most_concurrent(), 1);
     Ok(())
 }
 
@@ -237,8 +292,8 @@ async fn the_good_version_outlasts_keep_and_the_engines_until_it_is_released() -
 }
 
 #[tokio::test]
-async fn a_rollback_passes_a_hung_and_a_broken_engine() -> Result<()> {
-    let engines = Engines::start(1, 3, "1").await?;
+async fn a_rollback_waits_for_a_running_load_and_passes_a_hung_and_a_broken_engine() -> Result<()> {
+    let engines = Engines::start_with(1, 3, "1", &["--load-timeout=15s"]).await?;
     let Engines { fleet, mocks, .. } = &engines;
     let good = mocks[0].lock().weights.clone();
     engines.block_loads(true);
@@ -246,6 +301,8 @@ async fn a_rollback_passes_a_hung_and_a_broken_engine() -> Result<()> {
     let order = begin_loads(mocks, 3).await?;
     mocks[order[0]].lock().cannot_reload = true;
     fleet.ok("pin rollback chat").await?;
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert_eq!(engines.count(|it| it.loads.len() == 1), 3);
     until(&mocks[order[1]], "it is back", |it| it.weights == good).await?;
     fleet.prints("pin list", "1 failed").await?;
     assert!(fleet.json("pin get chat").await?["reloads_stopped"].is_null());

@@ -1,7 +1,8 @@
 use super::*;
 use EngineStatus::{Failed, Loaded, Loading, NeedsRestart, Unreachable, Waiting};
-use mooncake_proto::api::EngineAvailability::{self, Available};
-use mooncake_state::SUPPORTED_CLUSTER_VERSION;
+use mooncake_proto::api::EngineAvailability::{self, Available, Starting};
+use mooncake_state::{SUPPORTED_CLUSTER_VERSION, log::EngineOutcome};
+use std::time::Duration;
 
 const NONE: [u64; 0] = [];
 
@@ -14,7 +15,7 @@ fn version(revision: &str) -> ModelRef {
     }
 }
 
-/// Engine `i` serves the good version, and asks for the current one with ticket `i`.
+/// Engine `i` serves the good version, and asks for the current one with a ticket that ends in the digits of `i`.
 struct Fleet {
     reloads: Reloads,
     engines: Vec<(NodeId, EngineReport)>,
@@ -22,85 +23,86 @@ struct Fleet {
     memory: Memory,
     now: Instant,
     /// Of the node of engine 0.
-    role: NodeRole,
+    node: NodeState,
     /// This many engines, from the first, do not report.
     silent: usize,
-    is_complete: bool,
+    tickets: u64,
 }
 
 impl Fleet {
     fn new(limit: &str, count: u64) -> Self {
-        let mut report = EngineReport::new("chat".into(), "e".into());
-        let mut reloads = Reloads::default();
-        (reloads.limit, reloads.good, report.model_ref) = (
-            limit.parse().unwrap(),
-            Some(version("good")),
-            Some(version("good")),
-        );
+        let (mut report, mut reloads) = (EngineReport::new("chat".into(), "e".into()), Reloads::default());
+        (reloads.limit, reloads.good) = (limit.parse().unwrap(), Some(version("good")));
+        (report.model_ref, report.availability) = (Some(version("good")), Some(Available));
         let mut fleet = Self {
             reloads,
-            engines: (0..count)
-                .map(|at| (NodeId(format!("n{at}")), report.clone()))
-                .collect(),
+            engines: Vec::from_iter((0..count).map(|at| (NodeId(format!("n{at:03}")), report.clone()))),
             current: version("good"),
             memory: Memory::default(),
             now: Instant::now(),
-            role: NodeRole::Target,
+            node: NodeState::Reported,
             silent: 0,
-            is_complete: true,
+            tickets: 0,
         };
         fleet.switch("new");
         fleet
     }
 
-    /// Runs a round now and another after this time. Returns the tickets that then have a slot.
+    /// Runs a round now and another after this time. Returns the engines that then have a slot.
     fn after(&mut self, seconds: u64) -> Vec<u64> {
         for seconds in [0, seconds] {
             self.now += Duration::from_secs(seconds);
+            let reports = self.engines[self.silent..].iter();
             let observed = Observed {
                 reloads: &self.reloads,
                 current: &self.current,
-                engines: self.engines[self.silent..]
-                    .iter()
-                    .map(|(node, report)| ((node.clone(), report.name.clone()), report))
+                engines: reports
+                    .map(|(node, it)| ((node.clone(), it.name.clone()), it))
                     .collect(),
                 foreign: Engines::new(),
-                is_complete: self.is_complete,
+                forgets_starts: false,
+                is_complete: self.node != NodeState::Awaited,
                 node: &|node| {
-                    if node.0 == "n0" {
-                        self.role
+                    if node.0 == "n000" {
+                        self.node
                     } else {
-                        NodeRole::Target
+                        NodeState::Reported
                     }
                 },
                 now: self.now,
             };
             self.reloads = decide(&observed, &mut self.memory);
         }
-        self.reloads.slots.iter().map(|slot| slot.ticket).collect()
+        self.reloads.slots.iter().map(|slot| slot.ticket % 1000).collect()
+    }
+
+    fn ask(&mut self, engine: usize) {
+        self.tickets += 1000;
+        let (report, ticket) = (&mut self.engines[engine].1, Some(self.tickets + engine as u64));
+        (report.ticket, report.unused_ticket) = (ticket, ticket);
     }
 
     fn switch(&mut self, revision: &str) {
         self.current = version(revision);
+        self.reloads.is_finished = false;
         match self.reloads.good.as_ref() == Some(&self.current) {
-            true => self.forgive(),
+            true => self.resume(),
             false => self.reloads.resume(SUPPORTED_CLUSTER_VERSION),
         }
-        for (ticket, (_, report)) in (0..)
-            .zip(&mut self.engines)
-            .filter(|(_, (_, it))| !matches!(it.status, Loading | Unreachable))
-        {
-            (report.wanted, report.has_failed) = (Some(self.current.clone()), false);
-            (report.status, report.ticket) = if report.model_ref == report.wanted {
-                (Loaded, None)
-            } else {
-                (Waiting, Some(ticket))
-            };
+        for engine in 0..self.engines.len() {
+            let report = &mut self.engines[engine].1;
+            if report.status != Loading {
+                (report.wanted, report.has_failed, report.ticket) = (Some(self.current.clone()), false, None);
+            }
+            if !matches!(report.status, Loading | Unreachable) && report.model_ref != report.wanted {
+                report.status = Waiting;
+                self.ask(engine);
+            }
         }
     }
 
-    /// What the state does on `--resume-reloads`, and on a rollback to the good version.
-    fn forgive(&mut self) {
+    /// What the state does on `--resume-reloads`, and on a return to the good version.
+    fn resume(&mut self) {
         self.reloads.resume(SUPPORTED_CLUSTER_VERSION);
         self.reloads.slots.clear();
         self.reloads.reloaded.clear();
@@ -112,27 +114,35 @@ impl Fleet {
         (report.status, report.availability) = (Loaded, Some(availability));
         (report.model_ref, report.wanted) = (Some(self.current.clone()), Some(self.current.clone()));
         self.engines
-            .push((NodeId(format!("n{}", self.engines.len())), report));
+            .push((NodeId(format!("n{:03}", self.engines.len())), report));
         self.after(0)
     }
 
-    /// The engine reports this status, with what `follow` would send along.
+    /// The engine uses its ticket, and reports this status. `Unreachable` is a closed port without a verdict.
     fn report(&mut self, engine: usize, status: EngineStatus) -> Vec<u64> {
         self.after(0);
         let report = &mut self.engines[engine].1;
-        (report.status, report.has_failed) = (status, status == Failed);
+        (report.status, report.has_failed, report.unused_ticket) = (status, status == Failed, None);
         report.ticket.take_if(|_| status != Loading);
+        report.availability = Some(match status {
+            Loading => Reloading,
+            Unreachable => Unavailable,
+            _ => Available,
+        });
         match status {
             Loaded => (report.model_ref, report.failed_loads) = (report.wanted.clone(), 0),
             Failed => {
-                (report.ticket, report.failed_loads) = (
-                    Some(100 + u64::from(report.failed_loads)),
-                    report.failed_loads.saturating_add(1),
-                )
+                report.failed_loads = report.failed_loads.saturating_add(1);
+                self.ask(engine);
             }
-            Unreachable => report.model_ref = None,
             _ => {}
         }
+        self.after(0)
+    }
+
+    /// Changes the engine's report.
+    fn edit(&mut self, engine: usize, change: impl FnOnce(&mut EngineReport)) -> Vec<u64> {
+        change(&mut self.engines[engine].1);
         self.after(0)
     }
 
@@ -144,9 +154,9 @@ impl Fleet {
         self.reloads.rejected.contains(&self.current)
     }
 
-    fn is_good_after(&mut self, seconds: u64) -> bool {
+    fn good_after(&mut self, seconds: u64) -> String {
         self.after(seconds);
-        self.reloads.good.as_ref() == Some(&self.current)
+        self.reloads.good.clone().unwrap().revision
     }
 
     /// Switches to a new version, which lasts for at most `loads` loads. Returns the engines that tried it.
@@ -171,418 +181,219 @@ impl Fleet {
 }
 
 #[test]
-fn a_failed_reload_stops_the_rollout_even_after_its_node_is_removed() {
+fn a_failed_reload_stops_the_version_even_after_its_node_or_the_limit_is_removed() {
     let mut fleet = Fleet::new("2", 5);
     assert_eq!((fleet.report(0, Failed), fleet.is_rejected()), (vec![1], true));
     assert_eq!((fleet.report(1, Loaded), fleet.is_rejected()), (vec![], false));
-    fleet.engines[0].1.has_stopped = true;
-    assert_eq!(fleet.after(3600), NONE);
-    fleet.role = NodeRole::Removed;
-    assert_eq!(fleet.after(0), NONE);
-    fleet.forgive();
+    fleet.node = NodeState::Removed;
+    (fleet.silent, fleet.reloads.limit) = (1, "100%".parse().unwrap());
+    assert_eq!((fleet.after(3600), fleet.reloads.has_turns()), (vec![], true));
+    fleet.reloads.limit = "2".parse().unwrap();
+    fleet.resume();
     assert_eq!(fleet.after(0), [2, 3]);
 }
 
 #[test]
-fn a_crash_during_or_after_the_load_stops_the_rollout_across_a_failover_and_a_restart() {
-    for (status, restarts) in [(Loaded, false), (Loaded, true), (Loading, false), (Loading, true)] {
-        let mut fleet = Fleet::new("2", 5);
-        fleet.report(0, status);
-        fleet.memory = Memory::default();
-        fleet.report(0, Unreachable);
-        assert_eq!(fleet.report(1, Loaded), [2]);
-        fleet.memory = Memory::default();
-        let slots = if restarts {
-            fleet.report(0, Loaded)
-        } else {
-            fleet.after(10)
-        };
-        assert!(fleet.is_stopped() && !slots.contains(&3));
-        fleet.forgive();
-        assert_eq!(fleet.after(0), [2, 3]);
-    }
-}
-
-#[test]
-fn a_restart_that_no_follow_saw_stops_the_rollout_across_a_failover() {
-    for (status, silence) in [(Loading, 0), (Loaded, 0), (Loaded, 60)] {
-        for is_reloaded in [Some(false), Some(true), None] {
-            let mut fleet = Fleet::new("1", 3);
-            fleet.engines[0].1.is_reloaded = Some(status == Loaded);
-            fleet.report(0, status);
-            fleet.silent = 1;
-            fleet.after(silence);
-            fleet.memory = Memory::default();
-            fleet.engines[0].1.is_reloaded = is_reloaded;
-            fleet.report(0, Loaded);
-            fleet.silent = 0;
-            fleet.after(0);
-            assert_eq!(fleet.is_stopped(), status == Loaded && is_reloaded == Some(false));
-            fleet.forgive();
-            assert!(fleet.after(60).contains(&1) && !fleet.is_stopped());
-        }
-    }
-}
-
-#[test]
-fn an_engine_that_starts_with_the_version_or_after_a_clean_stop_has_not_crashed() {
-    let mut fleet = Fleet::new("1", 3);
-    for (is_reloaded, has_stopped) in [(false, false), (true, false), (true, true), (false, false)] {
-        let report = &mut fleet.engines[0].1;
-        (report.is_reloaded, report.has_stopped) = (Some(is_reloaded), has_stopped);
-        (report.status, report.model_ref, report.ticket) = (Loaded, Some(version("new")), None);
-        assert_eq!((fleet.after(1), fleet.is_stopped()), (vec![1], false));
-    }
-}
-
-#[test]
-fn a_crash_in_an_engines_turn_stops_the_rollout_unless_the_reload_had_not_begun() {
-    for (unused_ticket, slots) in [(Some(0), vec![1]), (Some(9), vec![]), (None, vec![])] {
+fn the_turn_of_a_dead_engine_stays_open_under_later_versions_and_leaders() {
+    for has_stopped in [false, true] {
         let mut fleet = Fleet::new("1", 3);
-        fleet.engines[0].1.unused_ticket = unused_ticket;
         fleet.report(0, Unreachable);
-        assert_eq!(fleet.after(10), slots);
-        assert_eq!(fleet.is_stopped(), slots.is_empty());
-    }
-}
-
-#[test]
-fn a_crash_with_the_version_of_a_lagging_node_stops_nothing() {
-    let mut fleet = Fleet::new("1", 2);
-    let report = &mut fleet.engines[0].1;
-    (report.model_ref, report.wanted) = (None, Some(version("good")));
-    fleet.engines[1].1.ticket = None;
-    assert_eq!(fleet.report(0, Loading), [0]);
-    fleet.engines[1].1.ticket = Some(1);
-    fleet.report(0, Unreachable);
-    assert_eq!((fleet.after(10), fleet.is_stopped()), (vec![], false));
-    assert_eq!(fleet.report(0, Loaded), [1]);
-}
-
-#[test]
-fn a_clean_stop_a_drain_and_a_removal_stop_nothing() {
-    for role in [NodeRole::Target, NodeRole::Leaving, NodeRole::Removed] {
-        let mut fleet = Fleet::new("1", 3);
-        fleet.report(0, Loaded);
-        fleet.report(0, Unreachable);
-        assert_eq!(fleet.report(1, Loaded), NONE);
-        (fleet.role, fleet.engines[0].1.has_stopped) = (role, role == NodeRole::Target);
-        let has_left = role != NodeRole::Leaving;
-        assert_eq!((fleet.after(60) == [2], fleet.is_stopped()), (has_left, false));
-    }
-}
-
-#[test]
-fn an_engine_that_a_reload_took_uses_the_budget_under_later_versions_and_leaders() {
-    for (status, crashes_after_switch) in [(Loading, false), (Loaded, false), (Loaded, true)] {
-        let mut fleet = Fleet::new("1", 4);
-        fleet.engines[1..]
-            .iter_mut()
-            .for_each(|(_, report)| report.ticket = None);
-        fleet.report(0, status);
-        if crashes_after_switch {
-            fleet.reloads.resume(SUPPORTED_CLUSTER_VERSION);
-            fleet.current = version("between");
-        }
-        fleet.report(0, Unreachable);
+        fleet.edit(0, |it| (it.has_failed, it.has_stopped) = (true, has_stopped));
+        assert!(fleet.is_stopped());
         for revision in ["second", "third"] {
             fleet.switch(revision);
             fleet.memory = Memory::default();
-            assert_eq!((fleet.after(3600), fleet.is_stopped()), (vec![], false));
+            assert_eq!((fleet.after(3600), fleet.is_stopped()), (vec![0], false));
         }
-        fleet.report(0, Loaded);
-        assert_eq!(fleet.after(0), [1]);
+        fleet.engines[0].1.has_stopped = false;
+        assert_eq!(fleet.report(0, Loaded), [1]);
     }
 }
 
 #[test]
-fn an_engine_that_vanishes_in_its_reload_only_uses_the_budget_until_it_is_replaced_or_removed() {
+fn the_turn_of_a_vanished_engine_stays_open_until_a_resume_or_its_nodes_removal() {
     for is_removed in [false, true] {
         let mut fleet = Fleet::new("1", 3);
         fleet.report(0, Loading);
         fleet.silent = 1;
-        assert_eq!((fleet.after(3600), fleet.is_stopped()), (vec![0], false));
         fleet.switch("next");
-        assert_eq!(fleet.join(Starting), NONE);
-        fleet.memory = Memory::default();
+        assert_eq!((fleet.join(Available), fleet.is_stopped()), (vec![0], false));
         match is_removed {
-            true => fleet.role = NodeRole::Removed,
-            false => fleet.engines[3].1.availability = Some(Available),
+            true => fleet.node = NodeState::Removed,
+            false => fleet.resume(),
         }
         assert_eq!(fleet.after(0), [1]);
     }
 }
 
 #[test]
-fn an_engine_that_started_before_a_turn_does_not_replace_its_holder_although_reports_were_missing() {
-    let mut fleet = Fleet::new("1", 3);
-    fleet.report(0, Loading);
-    fleet.join(Available);
-    fleet.is_complete = false;
-    assert_eq!(fleet.report(0, Loaded), [1]);
-    fleet.report(1, Loading);
-    fleet.engines.remove(1);
-    fleet.is_complete = true;
-    assert_eq!(fleet.after(60), [1]);
-}
-
-#[test]
-fn a_replacement_counts_although_a_new_leader_grants_a_slot_before_all_nodes_have_reported() {
-    let mut fleet = Fleet::new("2", 4);
-    fleet.report(0, Loading);
-    (fleet.silent, fleet.is_complete, fleet.memory) = (1, false, Memory::default());
-    fleet.join(Available);
-    assert_eq!(fleet.report(1, Loaded), [0, 2]);
-    fleet.is_complete = true;
-    assert_eq!(fleet.after(0), [2, 3]);
-}
-
-/// Until a killed `follow` stops showing, its replacement cannot be told from a scale-up. A grant needs a free unit of the
-/// budget, so the last unit is never lost that way.
-#[test]
-fn a_rollout_goes_on_although_each_replacement_starts_while_the_killed_engine_still_shows() {
-    let mut fleet = Fleet::new("2", 4);
-    fleet.report(0, Loading);
-    fleet.join(Available);
-    assert_eq!(fleet.report(1, Loaded), [0, 2]);
-    fleet.report(2, Loading);
-    fleet.join(Available);
-    fleet.engines.remove(2);
-    fleet.silent = 1;
-    assert!(fleet.after(0).contains(&3));
-}
-
-#[test]
-fn the_only_engine_is_replaced_although_its_grant_recorded_no_members() {
-    let mut fleet = Fleet::new("1", 1);
-    fleet.report(0, Loading);
-    fleet.silent = 1;
-    fleet.reloads.members.clear();
-    assert_eq!(fleet.join(Starting), [0]);
-    fleet.engines[1].1.availability = Some(Available);
-    assert_eq!(fleet.after(0), NONE);
-}
-
-#[test]
-fn a_counted_engine_gets_a_slot_although_the_budget_is_spent() {
-    let mut fleet = Fleet::new("1", 3);
-    fleet.report(0, Loading);
-    fleet.engines[0].1.is_paused = true;
-    fleet.report(0, Failed);
-    fleet.switch("next");
-    fleet.engines[0].1.status = Failed;
-    assert_eq!(fleet.after(0), [0]);
-}
-
-#[test]
-fn an_unhealthy_engine_returns_to_the_good_version_outside_the_budget() {
-    for (revision, slots) in [("good", vec![1, 0]), ("next", vec![0])] {
-        let mut fleet = Fleet::new("1", 3);
-        (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
-        fleet.switch(revision);
-        fleet.engines[0].1.availability = Some(Unavailable);
-        assert_eq!(fleet.after(0), slots);
-    }
-}
-
-#[test]
-fn a_frozen_engine_with_an_older_follow_stays_forgiven() {
-    let mut fleet = Fleet::new("1", 3);
-    fleet.report(0, Loaded);
-    let report = &mut fleet.engines[0].1;
-    (report.status, report.is_reloaded) = (Unreachable, Some(true));
-    assert_eq!(fleet.report(1, Loaded), NONE);
-    fleet.forgive();
-    assert_eq!(fleet.after(0), [2]);
-}
-
-#[test]
-fn a_new_engine_replaces_one_that_has_vanished_and_none_that_still_reports() {
-    let mut fleet = Fleet::new("2", 6);
-    for status in [Loading, Unreachable] {
-        fleet.report(0, status);
-        fleet.report(1, status);
-    }
-    fleet.switch("next");
-    assert_eq!(fleet.join(Available), NONE);
-    fleet.silent = 2;
-    assert_eq!(fleet.after(60), [2]);
-}
-
-#[test]
-fn an_unused_slot_is_given_up_only_if_its_node_says_that_the_engine_is_gone() {
+fn an_unused_turn_closes_only_if_its_node_or_its_follow_says_so() {
     let mut fleet = Fleet::new("1", 3);
     fleet.after(0);
-    (fleet.silent, fleet.role) = (1, NodeRole::Unreported);
-    assert_eq!(fleet.after(3600), [0]);
-    fleet.role = NodeRole::Target;
+    fleet.silent = 1;
+    for (node, slots) in [
+        (NodeState::Awaited, [0]),
+        (NodeState::Down, [0]),
+        (NodeState::Reported, [1]),
+    ] {
+        fleet.node = node;
+        fleet.reloads.resume(SUPPORTED_CLUSTER_VERSION);
+        assert_eq!(fleet.after(3600), slots);
+    }
+    let slots = fleet.edit(1, |it| (it.status, it.ticket) = (Unreachable, None));
+    assert_eq!((slots, fleet.is_stopped()), (vec![2], false));
+}
+
+#[test]
+fn an_abandoned_turn_closes_although_the_engine_is_down() {
+    let mut fleet = Fleet::new("1", 2);
+    fleet.report(0, Loading);
+    let slots = fleet.edit(0, |it| {
+        (it.unused_ticket, it.has_stopped, it.status) = (it.ticket.take(), true, Unreachable)
+    });
+    assert_eq!((slots, fleet.is_stopped()), (vec![1], false));
+}
+
+#[test]
+fn an_engine_that_has_passed_counts_while_it_is_down_and_only_its_verdict_stops_the_version() {
+    let mut fleet = Fleet::new("1", 5);
+    fleet.report(0, Loaded);
+    fleet.edit(0, |it| it.status = Unreachable);
+    assert_eq!((fleet.report(1, Loaded), fleet.after(3600)), (vec![], vec![]));
+    (fleet.silent, fleet.node, fleet.memory) = (1, NodeState::Awaited, Memory::default());
+    assert_eq!((fleet.after(0), fleet.is_stopped()), (vec![], false));
+    fleet.node = NodeState::Down;
+    assert_eq!(fleet.after(0), [2]);
+    fleet.edit(1, |it| it.has_failed = true);
+    assert_eq!((fleet.report(2, Loaded), fleet.is_stopped()), (vec![], true));
+}
+
+#[test]
+fn an_engine_that_dies_after_the_rollout_holds_up_no_later_one() {
+    let mut fleet = Fleet::new("1", 3);
+    (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
+    fleet.report(0, Unreachable);
+    fleet.edit(0, |it| it.has_failed = true);
+    assert!(!fleet.is_stopped());
+    fleet.switch("next");
     assert_eq!(fleet.after(0), [1]);
 }
 
 #[test]
-fn an_engine_that_fails_its_health_check_stops_the_rollout_but_a_slow_one_does_not() {
-    for (availability, is_stopped) in [(Some(Unavailable), true), (Some(Available), false), (None, false)] {
-        let mut fleet = Fleet::new("1", 3);
-        fleet.report(0, Loaded);
-        let report = &mut fleet.engines[0].1;
-        (report.status, report.availability) = (Unreachable, availability);
-        fleet.after(10);
-        assert_eq!(fleet.is_stopped(), is_stopped);
+fn unavailable_engines_queue_separately_and_stop_nothing() {
+    let mut fleet = Fleet::new("1", 4);
+    for (_, report) in &mut fleet.engines[..2] {
+        report.availability = Some(Unavailable);
     }
+    assert_eq!(fleet.after(0), [0, 2]);
+    fleet.ask(0);
+    let slots = fleet.edit(0, |it| {
+        (it.status, it.has_failed, it.failed_loads) = (Failed, true, 1)
+    });
+    assert_eq!((slots, fleet.is_stopped()), (vec![1, 2], false));
 }
 
 #[test]
-fn engines_that_start_sleep_or_go_down_for_other_reasons_neither_use_the_budget_nor_enlarge_it() {
+fn engines_that_start_sleep_or_need_a_restart_neither_count_nor_enlarge_the_limit() {
     let mut fleet = Fleet::new("50%", 3);
     assert_eq!(fleet.report(0, Loaded), [1]);
-    let report = &mut fleet.engines[0].1;
-    (report.status, report.is_paused) = (Waiting, true);
+    fleet.edit(0, |it| {
+        (it.status, it.is_paused, it.availability) = (Waiting, true, Some(Unavailable))
+    });
     (0..4).for_each(|_| assert_eq!(fleet.join(Starting), [1]));
-    fleet.join(Available);
-    fleet.engines[7].1.availability = Some(Unavailable);
-    fleet.report(7, Unreachable);
-    assert_eq!(
-        (fleet.report(1, Loaded), fleet.after(60), fleet.is_stopped()),
-        (vec![2], vec![2], false)
-    );
+    assert_eq!(fleet.report(1, NeedsRestart), [2]);
 }
 
 #[test]
-fn a_version_is_not_finished_while_an_engine_keeps_its_turn() {
-    let mut fleet = Fleet::new("1", 1);
-    let report = &mut fleet.engines[0].1;
-    (report.model_ref, report.availability) = (report.wanted.clone(), Some(Available));
-    fleet.report(0, Loading);
-    assert!(!fleet.is_good_after(3600) && !fleet.reloads.is_finished);
-    fleet.report(0, Loaded);
-    assert!(fleet.is_good_after(30));
-}
-
-#[test]
-fn first_loads_and_engines_that_need_a_restart_or_were_down_hold_up_nobody() {
-    for status in [Loading, Failed, NeedsRestart, Unreachable] {
-        let mut fleet = Fleet::new("1", 2);
-        let report = &mut fleet.engines[0].1;
-        (report.status, report.has_failed, report.model_ref, report.ticket) =
-            (status, status == Failed, None, None);
-        assert_eq!((fleet.after(60), fleet.is_stopped()), (vec![1], false));
-        fleet.report(1, Loaded);
-        assert_eq!(fleet.is_good_after(30), status != NeedsRestart);
-    }
-}
-
-#[test]
-fn a_rollback_forgives_a_hung_engine_and_passes_a_broken_one_within_the_limit() {
-    let mut fleet = Fleet::new("1", 4);
-    (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
-    fleet.report(3, Loading);
-    fleet.switch("next");
-    assert_eq!(fleet.after(9999), [3]);
-    fleet.switch("good");
-    assert_eq!(fleet.after(0), [0]);
-    fleet.engines[0].1.failed_loads = MAX_FAILED_LOADS;
-    assert_eq!(fleet.report(0, Failed), [1]);
-    fleet.report(1, Loading);
-    assert_eq!((fleet.after(9999), fleet.is_stopped()), (vec![1], false));
-}
-
-#[test]
-fn a_version_is_good_once_all_engines_have_stayed_up_with_it_with_or_without_a_limit() {
-    for (limit, crashes) in [("1", false), ("1", true), ("100%", false), ("100%", true)] {
-        let mut fleet = Fleet::new(limit, 2);
-        fleet.report(0, Loaded);
-        assert!(!fleet.is_good_after(3600));
-        fleet.report(1, Loaded);
-        assert!(!fleet.is_good_after(29) && fleet.reloads.is_finished);
-        fleet.report(1, if crashes { Unreachable } else { Loaded });
-        assert_eq!(fleet.is_good_after(60), !crashes);
-        assert_eq!(fleet.is_stopped(), crashes && limit == "1");
-    }
-}
-
-#[test]
-fn a_version_that_kills_a_reloaded_engine_and_its_follow_stays_stopped_when_both_restart() {
-    for seconds in [0, 60] {
-        let mut fleet = Fleet::new("1", 3);
-        let mut restarted = fleet.engines[0].clone();
-        fleet.report(0, Loaded);
-        fleet.silent = 1;
-        fleet.after(seconds);
-        restarted.1.ticket = Some(9);
-        (fleet.silent, fleet.engines[0]) = (0, restarted);
-        assert!(!fleet.after(60).contains(&9) && fleet.is_stopped() && fleet.is_rejected());
-    }
-}
-
-#[test]
-fn a_load_that_outlives_its_follow_uses_the_budget_until_the_engine_is_available() {
+fn a_load_that_runs_through_a_rollback_counts_until_it_is_late() {
     let mut fleet = Fleet::new("1", 3);
-    fleet.report(0, Loading);
-    let report = &mut fleet.engines[0].1;
-    (report.status, report.ticket, report.availability) = (Unreachable, None, Some(Starting));
-    assert_eq!((fleet.after(600), fleet.is_stopped()), (vec![], false));
-    fleet.engines[0].1.availability = Some(Available);
-    assert_eq!(fleet.report(0, Loaded), [1]);
+    fleet.report(0, Loaded);
+    fleet.report(1, Loading);
+    fleet.switch("good");
+    assert_eq!(fleet.after(0), NONE);
+    assert_eq!(fleet.edit(1, |it| it.availability = Some(Unavailable)), [0]);
 }
 
 #[test]
-fn a_version_does_not_become_good_while_its_engines_go_down_before_their_follow_is_stopped() {
-    for count in [1, 4] {
-        let mut fleet = Fleet::new("1", count);
-        for _ in 0..3 {
-            for engine in 0..count as usize {
-                fleet.engines[engine].1.has_stopped = false;
-                fleet.report(engine, Loaded);
-            }
-            assert!(!fleet.is_good_after(if fleet.reloads.is_finished { 29 } else { 599 }));
-            for (_, report) in &mut fleet.engines {
-                (report.status, report.has_stopped) = (Unreachable, true);
-            }
-            assert!(!fleet.is_good_after(3600) && !fleet.reloads.is_finished && !fleet.is_stopped());
-        }
-        fleet.engines[0].1.has_stopped = false;
-        fleet.report(0, Loaded);
-        assert!(fleet.is_good_after(600));
-    }
-}
-
-#[test]
-fn an_engine_that_was_down_when_its_follow_was_stopped_delays_the_good_version() {
-    let mut fleet = Fleet::new("100%", 3);
-    (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
-    let report = &mut fleet.engines[0].1;
-    (report.status, report.has_stopped) = (Unreachable, true);
-    assert!(!fleet.is_good_after(599) && fleet.is_good_after(1));
-}
-
-#[test]
-fn a_version_that_most_engines_did_not_survive_is_never_good() {
-    for (crashes, is_good) in [(1, true), (2, false)] {
-        let mut fleet = Fleet::new("100%", 3);
-        (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
-        (0..crashes).for_each(|engine| drop(fleet.report(engine, Unreachable)));
-        assert_eq!(fleet.is_good_after(3600), is_good);
-    }
-}
-
-#[test]
-fn an_engine_has_three_attempts_at_the_good_version() {
+fn an_engine_has_three_attempts_at_the_good_version_and_one_more_with_each_resume() {
     let mut fleet = Fleet::new("1", 1);
     fleet.report(0, Loaded);
     fleet.switch("good");
     for retries in [1, 1, 0] {
         assert_eq!(
-            (fleet.report(0, Failed).len(), fleet.after(10).len()),
-            (0, retries)
+            (fleet.report(0, Failed).len(), fleet.is_stopped()),
+            (retries, false)
         );
+    }
+    fleet.resume();
+    assert_eq!((fleet.after(0), fleet.report(0, Failed)), (vec![0], vec![]));
+}
+
+#[test]
+fn the_current_version_is_good_30_s_after_its_last_turn_if_most_engines_are_healthy() {
+    for (limit, crashes, good) in [
+        ("1", 0, "new"),
+        ("1", 2, "good"),
+        ("100%", 1, "new"),
+        ("100%", 2, "good"),
+    ] {
+        let mut fleet = Fleet::new(limit, 3);
+        (0..2).for_each(|engine| drop(fleet.report(engine, Loaded)));
+        assert_eq!(fleet.good_after(3600), "good");
+        fleet.report(2, Loaded);
+        assert!(fleet.good_after(29) == "good" && fleet.reloads.is_finished);
+        (0..crashes).for_each(|engine| drop(fleet.edit(engine, |it| it.status = Unreachable)));
+        assert_eq!(fleet.good_after(1), good, "{limit} {crashes}");
     }
 }
 
 #[test]
-fn a_stop_that_an_earlier_release_recorded_stays() {
-    let mut fleet = Fleet::new("1", 2);
-    (fleet.reloads.failure, fleet.reloads.good) = (Some("why".into()), None);
+fn the_good_version_advances_although_no_rollout_finishes() {
+    let mut fleet = Fleet::new("1", 5);
+    for step in 0..30 {
+        fleet.switch_and_load(1, |_| false);
+        let behind = fleet.current.revision.len() - fleet.good_after(0).len();
+        assert!(step < 3 || behind <= 5, "{step}: {:?}", fleet.reloads);
+    }
+}
+
+#[test]
+fn a_stopped_version_is_never_good() {
+    let mut fleet = Fleet::new("1", 5);
+    (0..4).for_each(|engine| drop(fleet.report(engine, Loaded)));
+    fleet.node = NodeState::Awaited;
+    fleet.report(4, Failed);
+    fleet.switch("next");
+    fleet.node = NodeState::Reported;
+    assert_eq!(fleet.good_after(3600), "good");
+}
+
+#[test]
+fn a_candidate_that_only_a_dead_engine_has_gives_way() {
+    let mut fleet = Fleet::new("2", 3);
     fleet.report(0, Loaded);
+    fleet.report(0, Unreachable);
+    fleet.switch("next");
+    for engine in [1, 2] {
+        fleet.report(engine, Loaded);
+    }
+    assert_eq!(fleet.good_after(30), "next");
+}
+
+#[test]
+fn a_stop_and_the_casualties_that_0_6_0_recorded_stay() {
+    let mut fleet = Fleet::new("1", 3);
+    let casualty = (fleet.engines[0].0.clone(), "e".to_owned());
+    (fleet.reloads.failure, fleet.reloads.members) = (Some("why".into()), [7].into());
+    fleet
+        .reloads
+        .engines
+        .insert(casualty.clone(), EngineOutcome::Down);
+    fleet.reloads.reloaded.insert(casualty);
+    fleet.engines[0].1.status = Unreachable;
+    fleet.edit(0, |it| it.ticket = None);
+    assert!(fleet.is_stopped() && fleet.reloads.engines.is_empty() && fleet.reloads.members.is_empty());
+    fleet.switch("next");
     assert_eq!(fleet.after(3600), NONE);
 }
 
@@ -593,7 +404,7 @@ fn a_share_is_rounded_down_but_is_at_least_one() {
         ("10%", 3, 1),
         ("3", 2, 2),
         ("100%", 5, 0),
-        ("9999", 600, MAX_SLOTS),
+        ("9999", 600, MAX_TURNS),
     ] {
         assert_eq!(
             Fleet::new(limit, engines).after(0).len(),

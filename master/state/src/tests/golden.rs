@@ -487,6 +487,27 @@ fn entries_of_cluster_version_18_are_frozen() {
 }
 
 #[test]
+fn a_candidate_of_cluster_version_22_is_frozen() {
+    let progress = log::RolloutProgress {
+        candidate: Some(model()),
+        earlier_good: Some(model()),
+        ..Default::default()
+    };
+    let new = log::Mutation::SetReloads {
+        name: "chat".into(),
+        revision: 2,
+        slots: Vec::new(),
+        failure: None,
+        rejected: None,
+        progress,
+    }
+    .at(1_000);
+    let bytes = new.encode().unwrap();
+    check_file(&format!("{NUMBERED}/36_set_reloads.hex"), &bytes);
+    assert_eq!(log::Entry::decode(&bytes), Ok(new));
+}
+
+#[test]
 fn entries_of_cluster_version_21_are_frozen() {
     let entry = |reloaded: &[bool], members: Option<[u32; 2]>| {
         let reloaded = reloaded
