@@ -57,16 +57,21 @@ pub(super) async fn list_and_compare(
         drop(listed);
         let mut comparison = request.clone();
         comparison.compare_with = sealed;
-        (listed, doubt) = match list(ctx, pin, &comparison, &seeding).await {
-            Err(_) if reason == Reason::Reuploaded => list(ctx, pin, request, &seeding).await?,
-            result => result?,
-        };
-        // The source or the stored version may have changed in between.
-        let is_about_seal = doubt.as_ref().is_some_and(|it| it.sealed == sealed);
-        listed.0.has_sealed_bytes.take_if(|_| !is_about_seal);
+        let is_update = reason == Reason::Reuploaded;
+        match list(ctx, pin, &comparison, &seeding).await {
+            Ok(((compared, ..), Some(doubt))) if doubt.sealed == sealed => match compared.has_sealed_bytes {
+                Some(true) => proofs.add(&doubt, &compared),
+                Some(false) if !is_update => return Err(other_content(&doubt)),
+                _ => {}
+            },
+            Err(error) if !is_update => return Err(error),
+            _ => {}
+        }
+        // The proof counts only if the source has not changed while it was read.
+        (listed, doubt) = list(ctx, pin, request, &seeding).await?;
     }
     if let Some(doubt) = doubt {
-        settle(proofs, doubt, &mut listed.0, request.is_detailed)?;
+        settle(proofs, doubt, &mut listed.0, request.is_detailed);
     }
     Ok(listed)
 }
@@ -95,40 +100,28 @@ async fn list(
     Ok((listed, doubt))
 }
 
-/// Ends a doubt by what the bytes have shown. If nothing has compared them, the caller's word stands unless a time contradicts it.
-fn settle(
-    proofs: &Proofs,
-    doubt: Doubt,
-    listing: &mut SourceListing,
-    is_dry_run: bool,
-) -> Result<(), ApiError> {
-    let (model, is_update) = (&doubt.stored.model, doubt.reason == Reason::Reuploaded);
-    let is_same = match listing.has_sealed_bytes {
-        Some(true) => {
-            proofs.add(&doubt, listing);
-            true
-        }
-        Some(false) if is_update => false,
-        Some(false) => {
-            let detail =
-                format!("{model} is stored with other content than the source has now. Use another revision");
-            return Err(ApiError::new(ProblemCode::ArtifactConflict, detail));
-        }
-        None if proofs.has(&doubt, listing) => true,
-        None if is_dry_run && doubt.sealed.is_some() => {
-            let detail = format!(
-                "the modification times leave open whether this is still {model}. The real request downloads the files to compare them"
-            );
-            listing
-                .warnings
-                .push(Warning::new(WarningCode::SourceUnversioned, detail));
-            !is_update
-        }
-        None => doubt.reason == Reason::Unrecorded,
-    };
-    if is_same {
+fn other_content(doubt: &Doubt) -> ApiError {
+    let model = &doubt.stored.model;
+    let detail =
+        format!("{model} is stored with other content than the source has now. Use another revision");
+    ApiError::new(ProblemCode::ArtifactConflict, detail)
+}
+
+/// Ends a doubt. Without a proof, the caller's word stands unless a time contradicts it.
+fn settle(proofs: &Proofs, doubt: Doubt, listing: &mut SourceListing, is_dry_run: bool) {
+    let mut is_same = proofs.has(&doubt, listing);
+    if !is_same && is_dry_run && doubt.sealed.is_some() {
+        let detail = format!(
+            "the modification times leave open whether this is still {}. The real request downloads the files to compare them",
+            doubt.stored.model
+        );
+        listing
+            .warnings
+            .push(Warning::new(WarningCode::SourceUnversioned, detail));
+        is_same = doubt.reason != Reason::Reuploaded;
+    }
+    if is_same || doubt.reason == Reason::Unrecorded {
         take_facts(&mut listing.manifest, &doubt.stored);
         listing.manifest.revision = Some(doubt.stored.model.revision);
     }
-    Ok(())
 }
