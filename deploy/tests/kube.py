@@ -1,4 +1,4 @@
-"""A Kubernetes cluster with real kubelets. The sandbox's DNS server stands in for cluster DNS and kube-proxy."""
+"""A Kubernetes cluster with real kubelets. The sandbox's DNS server stands in for cluster DNS, and by default for kube-proxy."""
 
 import json
 import os
@@ -111,6 +111,8 @@ class Cluster:
         self.token = secrets.token_hex()
         # Deliberate kills, by pod and container.
         self.kills: dict[tuple[str, str], int] = {}
+        # The cluster IPs of the Services that kube-proxy routes, by name.
+        self.routed: dict[str, str] = {}
         self.start_control_plane()
         # This network namespace routes between the nodes' pods, and has no route out.
         Path("/proc/sys/net/ipv4/ip_forward").write_text("1")
@@ -216,13 +218,32 @@ class Cluster:
         ) as response:
             return json.load(response)
 
+    def route(self, service: str) -> None:
+        """Starts kube-proxy on every node, and resolves this Service to its cluster IP."""
+        for name, node in self.nodes.items():
+            self.sandbox.spawn(
+                f"kube-proxy-{name}",
+                *("nsenter", f"--target={main_pid(node.process)}"),
+                *("--mount", "--pid", "--net", "--uts"),
+                "kube-proxy",
+                f"--kubeconfig={os.environ['KUBECONFIG']}",
+                # The defaults would change settings of the whole machine.
+                "--conntrack-max-per-core=0",
+                "--oom-score-adj=0",
+            )
+        spec = self.api(f"{CORE}/services/{service}")["spec"]
+        self.routed[service] = spec["clusterIP"]
+
     def records(self) -> Iterator[tuple[str, str]]:
-        """DNS records of the ready endpoints. Without kube-proxy, every Service is headless."""
+        """DNS records of the ready endpoints. A Service is headless unless it is routed."""
         for item in self.api(
             f"/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices"
         )["items"]:
             service = item["metadata"]["labels"]["kubernetes.io/service-name"]
             name = f"{service}.{NAMESPACE}.svc.cluster.local"
+            if service in self.routed:
+                yield name, self.routed[service]
+                continue
             for endpoint in item["endpoints"] or []:
                 if endpoint["conditions"]["ready"]:
                     yield name, endpoint["addresses"][0]

@@ -125,6 +125,8 @@ class Platform(Installation):
                 lease
                 for node in nodes
                 for lease in node.path(STORE).glob(".mooncake/leases/*")
+                # A node keeps these for 10 minutes after a sidecar's last report.
+                if not lease.name.startswith("engine.")
             ),
             *(link for node in nodes for link in node.path(STORE).glob("pins/*")),
         ]

@@ -173,6 +173,16 @@ def render(*options: str) -> dict[str, dict]:
     return {f"{i['kind']}/{i['metadata']['name']}": i for i in items if i}
 
 
+@pytest.mark.parametrize(("service", "port"), [("m-node", 9300), ("m-hub", 9301)])
+def test_local_services_are_in_the_nodes_certificate(service: str, port: int) -> None:
+    objects = render("--set=hub.enabled=true")
+    spec = objects[f"Service/{service}"]["spec"]
+    assert (spec["internalTrafficPolicy"], spec["ports"][0]["port"]) == ("Local", port)
+    (controller,) = objects["Deployment/m-controller"]["spec"]["template"]["spec"]["containers"]
+    (hosts,) = (arg for arg in controller["args"] if arg.startswith("--hub-hosts="))
+    assert f"{service}.default.svc" in hosts.split(",")
+
+
 @pytest.mark.parametrize(
     ("setting", "priority_class"),
     [

@@ -10,10 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
+import yaml
 from installation import DRIVER, STORE, apply, engine, pin
-from kube import Pod
-from sandbox import make_model, run, stop
+from kube import NAMESPACE, Pod
+from manual import FENCE
+from sandbox import REPO, make_model, run, stop
 from tenants import TEAM, Platform
+
+LOAD = 'cp "$MOONCAKE_MODEL_PATH/model.safetensors" /tmp/new && mv /tmp/new /tmp/loaded'
 
 
 def install(platform: Platform, *objects: dict, fails: bool = False) -> str:
@@ -240,36 +244,111 @@ def without_clients(platform: Platform, source: str) -> None:
     platform.wait_pin("app")
 
 
+def sidecar_example(platform: Platform) -> tuple[dict, dict]:
+    """Runs the commands of the manual's example, and returns its Pin and Deployment, adapted to this cluster."""
+    text = (REPO / "docs/reference/kubernetes.md").read_text()
+    text = text.split("### Reload without a restart")[1]
+    for written, here in (
+        ("-n mooncake ", f"-n {NAMESPACE} "),
+        (".mooncake.svc", f".{NAMESPACE}.svc"),
+        ("'my-org/*'", "'v*'"),
+    ):
+        text = text.replace(written, here)
+    (_, script), (_, manifests), *_ = FENCE.findall(text)
+    run("bash", "-ec", script, cwd=platform.dir)
+    chat, deployment = yaml.safe_load_all(manifests)
+
+    template = deployment["spec"]["template"]
+    pod, restricted = template["spec"], engine(TEAM, "", "", {})["spec"]
+    (idle,) = restricted["containers"]
+    server, follow = pod["containers"]
+    server.update(image=idle["image"], command=idle["command"])
+    follow["args"] = [f"--exec={LOAD}" if "--sglang" in a else a for a in follow["args"]]
+    server["securityContext"] = follow["securityContext"] = idle["securityContext"]
+    pod["securityContext"] = restricted["securityContext"]
+    apart = {
+        "topologyKey": "kubernetes.io/hostname",
+        "labelSelector": deployment["spec"]["selector"],
+    }
+    pod["affinity"] = {
+        "podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [apart]}
+    }
+    template["metadata"]["annotations"] = {
+        "kubectl.kubernetes.io/default-container": "follow"
+    }
+    return chat, deployment
+
+
+def has_loaded(pod: Pod, model: Path) -> bool:
+    found = pod.exec("sh", "-c", "cat /tmp/loaded | sha256sum")
+    return found == run("sh", "-c", "sha256sum <model.safetensors", cwd=model)
+
+
+def sidecars_take_turns(platform: Platform, loaded: Path, source: str) -> Path:
+    """Updates the manual's example from this version, and returns the new one."""
+
+    def details() -> dict:
+        return platform.get("pin", "get", "team.chat")
+
+    def engine_nodes() -> set[str]:
+        groups = details().get("engines", [])
+        return {node.split(":")[0] for group in groups for node in group["nodes"]}
+
+    platform.cluster.route("mooncake-node")
+    chat, deployment = sidecar_example(platform)
+    chat["spec"]["source"] = source
+    apply(chat)
+    apply(deployment)
+    platform.until("the replicas", lambda: len(serving(platform)) == 3)
+    pods = [pod for pod in serving(platform) if pod.name.startswith("chat-")]
+    platform.until(
+        "each sidecar to report to its own node",
+        lambda: engine_nodes() == {pod.node for pod in pods},
+    )
+    platform.until("the first loads", lambda: all(has_loaded(p, loaded) for p in pods))
+    assert details()["max_reloading"] == "25%"
+    assert details()["engines"][0]["name"] in {pod.name for pod in pods}
+
+    update, chat["spec"]["source"] = platform.model("v3")
+    apply(chat)
+    platform.until("both turns", lambda: all(has_loaded(p, update) for p in pods))
+
+    run("kubectl", "scale", "-n", TEAM, "deployment/chat", "--replicas=1")
+    (leaving,) = platform.until("the scale-down", lambda: {*pods} - {*serving(platform)})
+    platform.until("its sidecar to leave", lambda: len(engine_nodes()) == 1)
+    run("kubectl", "exec", "-n", TEAM, leaving.name, "-c", "engine", "--", "true")
+    assert not details()["engine_health"]["degraded"]
+    platform.delete("deployment/chat")
+    return update
+
+
 def test_a_sidecar_follows_its_pin_and_a_pod_can_push(platform: Platform) -> None:
     platform.upgrade("client.acceptPushes=true")
     run("kubectl", "rollout", "status", "daemonset/mooncake-client")
     platform.wait()
     first, source = platform.model("v1")
     platform.pin("chat", source)
+    # As in the manual of 0.6.0, this sidecar has no route to its node.
     pod = engine(TEAM, "engine", "gpu-a", {"pin": "chat", "follow": "true"})
     (container,) = pod["spec"]["containers"]
     container["volumeMounts"][0]["mountPropagation"] = "HostToContainer"
-    load = 'cp "$MOONCAKE_MODEL_PATH/model.safetensors" /tmp/new && mv /tmp/new /tmp/loaded'
-    container["command"] = ["mooncakectl", "follow", f"{TEAM}.chat", "--root=/model", f"--exec={load}"]
+    container["command"] = ["mooncakectl", "follow", f"{TEAM}.chat", "--root=/model", f"--exec={LOAD}"]
     apply(pod)
-    platform.until("the pod", lambda: serving(platform))
-    (running,) = serving(platform)
-
-    def has_loaded(model: Path) -> bool:
-        found = running.exec("sh", "-c", "cat /tmp/loaded | sha256sum")
-        return found == run("sh", "-c", "sha256sum <model.safetensors", cwd=model)
-
-    platform.until("the first version", lambda: has_loaded(first))
+    (unrouted,) = platform.until("the pod", lambda: serving(platform))
+    platform.until("the first version", lambda: has_loaded(unrouted, first))
     second, source = platform.model("v2")
-    # This sidecar cannot reach its node, so it gets no turn under a limit.
-    platform.pin("chat", source, maxReloading=1)
-    platform.until("the wait", lambda: "for its turn" in run("kubectl", "logs", "-n", TEAM, "engine"))
-    assert has_loaded(first)
     platform.pin("chat", source)
-    platform.until("the second version", lambda: has_loaded(second))
+    platform.until("the second version", lambda: has_loaded(unrouted, second))
     count = "find /model -name config.json | wc -l"
-    platform.until("the first to leave", lambda: running.exec("sh", "-c", count) == "1\n")
-    assert running.exec("sh", "-c", "touch /model/x /model/current/x 2>&1 | wc -l") == "2\n"
+    platform.until("the first to leave", lambda: unrouted.exec("sh", "-c", count) == "1\n")
+    assert unrouted.exec("sh", "-c", "touch /model/x /model/current/x 2>&1 | wc -l") == "2\n"
+
+    third = sidecars_take_turns(platform, second, source)
+    platform.until("the wait", lambda: "for its turn" in run("kubectl", "logs", "-n", TEAM, "engine"))
+    assert has_loaded(unrouted, second)
+    no_limit = '{"spec": {"maxReloading": null}}'
+    run("kubectl", "patch", "-n", TEAM, "pin/chat", "--type=merge", f"--patch={no_limit}")
+    platform.until("the third version", lambda: has_loaded(unrouted, third))
 
     pushed = platform.get("push", "/usr/bin/env", "--model-id=pushed", "--all")
     assert pushed["copies"] >= 2

@@ -34,6 +34,11 @@ labels:
 {{ $name }},{{ $host }},{{ $host }}.svc,{{ $host }}.svc.{{ trimSuffix "." $root.Values.clusterDomain }}
 {{- end }}
 
+{{- /* The names in the nodes' certificate. */}}
+{{- define "mooncake.nodeHosts" -}}
+{{ include "mooncake.serviceHosts" (list . "hub") }},{{ include "mooncake.serviceHosts" (list . "node") }}
+{{- end }}
+
 {{- define "mooncake.image" -}}
 {{- $tag := .Values.image.tag | default .Chart.AppVersion -}}
 image: "{{ .Values.image.repository }}:{{ kindIs "string" $tag | ternary $tag (int64 $tag) }}"

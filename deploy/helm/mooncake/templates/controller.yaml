@@ -48,7 +48,7 @@ spec:
             {{- range .Values.master.extraHosts }}
             - {{ print "--api-hosts=" . | quote }}
             {{- end }}
-            - --hub-hosts={{ include "mooncake.serviceHosts" (list . "hub") }}
+            - --hub-hosts={{ include "mooncake.nodeHosts" . }}
             {{- end }}
             {{- if include "mooncake.generates" (list . "adminToken") }}
             - --generate=token

@@ -64,7 +64,9 @@ spec:
                   description: "Switch to an update once this many nodes have it, or a share such as 90%. Default: all."
                   x-kubernetes-int-or-string: true
                 maxReloading:
-                  description: "How many engines that run `mooncakectl follow` reloads may make unavailable, or a share such as 10%. Default: all."
+                  description: >-
+                    How many engines that run `mooncakectl follow` may have a turn to reload, or a share such as 25%.
+                    Under a limit, each needs --node-url, the CA and a token. A change does not resume a stopped rollout. Default: 100%.
                   x-kubernetes-int-or-string: true
                 hold: {description: Stage an update without switching to it. Only volumes that name its new source get it., type: boolean}
                 allowIncomplete: {description: Accept a source with missing shards or Git LFS pointers., type: boolean}
