@@ -329,6 +329,8 @@ struct Request {
     pin: PinRequest,
     /// The pin's settings before it.
     earlier: Option<PinSpec>,
+    /// The version whose rollout had stopped before it.
+    stopped: Option<ModelRef>,
     /// About local files. They have been printed.
     warnings: Vec<Warning>,
     /// Another request follows, which prints the warnings.
@@ -389,6 +391,10 @@ async fn request_for(
     let wanted_limit = args
         .max_reloading
         .or(existing.is_none().then_some(MaxReloading::NEW_PIN));
+    let stopped = existing
+        .as_ref()
+        .filter(|it| it.rollout.reloads_stopped.is_some());
+    let stopped = stopped.map(|it| it.pin.current.model_ref.clone());
     let existing = existing.map(|details| details.pin);
     // The master sees only names and sizes, whereas these warnings come from the files' content.
     if let Some((warning, manifest)) = warnings
@@ -436,6 +442,7 @@ async fn request_for(
     let request = Request {
         pin,
         earlier: existing.as_ref().map(|pin| pin.settings.clone()),
+        stopped,
         warnings,
         is_quiet: false,
     };
@@ -563,6 +570,10 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
         && applied.pin.pending.is_none()
     {
         note(format!("warning: pin {} has no update to hold", applied.pin.name));
+    }
+    let keeps_version = request.stopped.as_ref() == Some(&applied.pin.wanted().model_ref);
+    if keeps_version && !(request.pin.resume_reloads || request.is_quiet || change.dry_run) {
+        note(output::stop_warning(&api.pin(&applied.pin.name).await?));
     }
     // Those about a manifest's files were shown when it was made.
     let is_new =

@@ -131,7 +131,7 @@ const engineTrouble = (pin) => [
       "p.muted.wrap",
       {},
       "These engines have vanished in their turn, and count against the limit: ",
-      some(pin.vanished_engines, (engine) => `${engine.name} on ${engine.node_id}`),
+      ...some(pin.vanished_engines, (engine) => `${engine.name} on ${engine.node_id}`),
     ),
   pin.links_good_version &&
     pin.good_version &&

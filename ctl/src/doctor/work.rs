@@ -128,7 +128,7 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
                     "pin {} has engines that are down, hung or still starting{serving}",
                     pin.name
                 ),
-                "`mooncakectl pin get` names them. Read their logs, and roll back if the version is at fault",
+                "`mooncakectl pin get` names them. Read their logs, and restart them. Roll back only if the current version is at fault",
             );
         }
         for version in versions {

@@ -210,7 +210,7 @@ impl Engines {
                     "an engine on {nodes} is still loading an earlier version. Restart it if it hangs"
                 ),
                 _ => format!(
-                    "an engine on {nodes} cannot get it. Is that node cordoned, draining or no longer selected?"
+                    "an engine on {nodes} has not been offered it. If that lasts, check whether its node is cordoned, draining or no longer selected"
                 ),
             })
         } else {

@@ -49,6 +49,20 @@ pub(crate) fn stop_advice(pin: &str, current: &ModelRef, good: Option<&ModelRef>
     )
 }
 
+/// For a pin whose rollout had stopped before a change that kept its version.
+pub(super) fn stop_warning(PinDetails { pin, rollout, .. }: &PinDetails) -> String {
+    let (name, good) = (&pin.name, rollout.good_version.as_ref());
+    match rollout.reloads_stopped {
+        Some(_) => format!(
+            "warning: the rollout of pin {name} stays stopped. {}",
+            stop_advice(name, &pin.current.model_ref, good)
+        ),
+        None => format!(
+            "warning: the rollout of pin {name} is no longer stopped, because before cluster version 22 a limit of 100% resumes it. Roll back unless the version is sound"
+        ),
+    }
+}
+
 fn optional(value: Option<impl ToString>) -> String {
     value.map_or("-".into(), |value| value.to_string())
 }

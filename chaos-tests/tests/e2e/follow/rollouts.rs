@@ -61,7 +61,9 @@ async fn an_engine_that_restarts_after_its_turn_stops_the_rollout_across_a_failo
     fs::write(&file, "pins: [{name: chat, source: 'pin://chat', all: true}]")?;
     fleet.ok(&format!("apply -f {}", file.display())).await?;
     assert_eq!(fleet.json("pin get chat").await?["max_reloading"], "1");
-    fleet.ok("pin update chat --max-reloading=100%").await?;
+    fleet
+        .fails("pin update chat --max-reloading=100%", 0, "stays stopped")
+        .await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(engines.count(|it| it.weights == next), 2);
     fleet
