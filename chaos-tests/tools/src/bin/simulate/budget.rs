@@ -1,169 +1,385 @@
-//! What must hold for rollouts to engines. The engines record what happens to them, and the committed log says in which
-//! order their turns were granted and the operator acted.
+//! What must hold for rollouts to engines. The engines' own reports say what happened in each turn, and the committed log says
+//! in which order turns were granted and the operator acted. The rules are numbered as in `docs/rollouts.md`.
 
-use crate::{network::Host, node, timeline};
-use mooncake_proto::ids::NodeId;
+use crate::{interpose::now, network::Host, node, timeline};
+use mooncake_proto::{
+    api::{
+        EngineAvailability::{Available, Reloading, Unavailable},
+        EngineReport, EngineStatus,
+    },
+    ids::NodeId,
+};
 use mooncake_state::{State, log::Mutation};
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
 
 pub const PIN: &str = "served";
-/// The leader learns within this time that an engine is down, or that its node is out of touch.
+/// While sessions last, a report reaches the leader, and its decision another node, within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(8);
-/// An engine that is down for this long has crashed.
-pub const GRACE: Duration = Duration::from_secs(10);
+/// A node may still receive frames for this long after the leader has lost its session, or was replaced.
+const SESSION_LAG: Duration = Duration::from_secs(4);
 
-/// One reload of an available engine.
-pub struct Reload {
-    pub engine: usize,
-    pub host: Host,
-    pub ticket: u64,
-    pub version: String,
-    pub asked: Duration,
-    pub began: Duration,
-    pub load_ended: Option<Duration>,
-    /// When the engine was available again, or its `follow` was stopped.
-    pub recovered: Option<Duration>,
-    /// When the engine later crashed with this version, and when it then recovered.
-    pub crash: Option<(Duration, Option<Duration>)>,
-    /// When the leader could last have missed the engine's reports.
-    pub hidden: Option<Duration>,
-    /// From when the reload counts as failed, if the leader could see that.
-    pub failed: Option<Duration>,
+fn is_down(report: &EngineReport) -> bool {
+    report.status == EngineStatus::Unreachable || report.availability() == Unavailable
+}
+
+fn is_healthy(report: &EngineReport) -> bool {
+    report.availability() == Available && !is_down(report)
+}
+
+/// How an engine has fared since it began to load with a ticket.
+#[derive(Clone, Debug, Default)]
+struct Turn {
+    engine: usize,
+    host: Host,
+    ticket: u64,
+    version: String,
+    began: Duration,
+    /// The engine has been neither healthy since the verdict, nor stopped in a way that abandons the turn.
+    is_open: bool,
+    /// The load runs, and is not late.
+    is_loading: bool,
+    has_vanished: bool,
+    /// The engine has begun another turn, or has another `follow`.
+    is_superseded: bool,
+    /// Since when the engine is down again, after the turn had closed.
+    down: Option<Duration>,
+    /// Since when the engine reports that the version has failed, and whether the turn was open then.
+    failed: Option<(Duration, bool)>,
+}
+
+impl Turn {
+    /// `report` is `None` while `follow` is dead.
+    fn observe(&mut self, report: Option<&EngineReport>) {
+        let (down, failed) = (self.down.take(), self.failed.take());
+        let Some(report) = report else {
+            (self.has_vanished, self.is_loading) = (true, false);
+            return;
+        };
+        let is_running = report.ticket == Some(self.ticket);
+        if !is_running && !self.is_superseded && (self.is_open || !report.has_stopped) {
+            let is_wanted = report
+                .wanted
+                .as_ref()
+                .is_some_and(|it| it.model_id == self.version);
+            self.failed = (report.has_failed && is_wanted).then(|| failed.unwrap_or((now(), self.is_open)));
+            self.down = (!self.is_open && is_down(report)).then(|| down.unwrap_or(now()));
+        }
+        self.is_loading &= is_running && report.availability() == Reloading;
+        self.is_open &= match report.has_stopped {
+            true => is_down(report) && report.unused_ticket.is_none(),
+            false => is_running || !is_healthy(report),
+        };
+    }
+}
+
+/// The state of an engine while it waited with its ticket, at its worst.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Condition {
+    #[default]
+    Healthy,
+    Failing,
+    Unavailable,
+}
+
+impl Condition {
+    pub fn of(report: &EngineReport) -> Self {
+        match report.availability() {
+            Unavailable => Self::Unavailable,
+            _ if is_healthy(report) => Self::Healthy,
+            _ => Self::Failing,
+        }
+    }
+}
+
+/// The moment at which a turn began.
+struct Start {
+    turn: Turn,
+    condition: Condition,
+    earlier: Vec<Turn>,
 }
 
 /// What has happened to the engines.
 #[derive(Default)]
 pub struct History {
-    pub reloads: Vec<Reload>,
-    /// When an engine started or came back in touch, and so could replace one that had vanished.
-    pub arrivals: Vec<Duration>,
+    /// The turns that can still matter.
+    turns: Vec<Turn>,
+    starts: Vec<Start>,
+    /// The versions that a healthy engine has served.
+    served: BTreeSet<String>,
+    /// The time of each session's last frame, by its host and its start.
+    sessions: BTreeMap<(Host, Duration), Duration>,
+}
+
+impl History {
+    pub fn note_session(&mut self, host: Host, session: Range<Duration>) {
+        self.sessions.insert((host, session.start), session.end);
+    }
+
+    pub fn begin_turn(
+        &mut self,
+        engine: usize,
+        host: Host,
+        ticket: u64,
+        version: &str,
+        condition: Condition,
+    ) {
+        let turn = Turn {
+            engine,
+            host,
+            ticket,
+            version: version.into(),
+            began: now(),
+            is_open: true,
+            is_loading: true,
+            ..Turn::default()
+        };
+        self.starts.push(Start {
+            turn: turn.clone(),
+            condition,
+            earlier: self.turns.clone(),
+        });
+        self.supersede(engine);
+        self.turns.push(turn);
+    }
+
+    /// The engine's later reports say nothing about the versions of its turns so far.
+    pub fn supersede(&mut self, engine: usize) {
+        self.turns.retain_mut(|turn| {
+            turn.is_superseded |= turn.engine == engine;
+            turn.is_open || !turn.is_superseded
+        });
+    }
+
+    pub fn observe(&mut self, engine: usize, report: Option<&EngineReport>) {
+        for turn in self.turns.iter_mut().filter(|turn| turn.engine == engine) {
+            turn.observe(report);
+        }
+        let served = report
+            .filter(|it| is_healthy(it))
+            .and_then(|it| it.model_ref.as_ref());
+        self.served.extend(served.map(|model| model.model_id.clone()));
+    }
+
+    /// Whether the nodes of both turns kept their sessions from the start of `other` to that of `turn`.
+    fn were_connected(&self, other: &Turn, turn: &Turn) -> bool {
+        [other.host, turn.host].into_iter().all(|host| {
+            let mut sessions = self.sessions.range((host, Duration::ZERO)..=(host, other.began));
+            sessions.any(|(_, end)| *end > turn.began + SESSION_LAG)
+        })
+    }
+}
+
+/// What the log says about a ticket.
+struct Grant {
+    index: u64,
+    /// It is in the queue of unavailable engines.
+    is_outside: bool,
+    /// The leader has seen the load. It also marks a turn as started if its engine already counted, or may have begun before a switch.
+    is_seen: bool,
+    /// The entries that first showed it as started, and as closed.
+    started: Option<u64>,
+    closed: Option<u64>,
 }
 
 /// The log indexes of the events that the rules mention.
 #[derive(Default)]
 pub struct Decisions {
-    /// The log index of each grant, by ticket.
-    grants: BTreeMap<u64, u64>,
-    /// The operator resumed or rolled back to the good version (`None`), or removed a node.
-    pardons: Vec<(u64, Option<NodeId>)>,
-    /// A rollout began, ended or was resumed.
-    rollouts: Vec<u64>,
+    grants: BTreeMap<u64, Grant>,
+    /// The operator resumed or returned to the good version (`None`), or removed a node.
+    closures: Vec<(u64, Option<NodeId>)>,
+    /// The current or the good version changed.
+    switches: BTreeSet<u64>,
+    /// No turn was open, so the rollout may have been over.
+    pauses: BTreeSet<u64>,
     /// When each version first became the good one.
     good: BTreeMap<String, u64>,
+    /// The versions that were stopped, and not resumed.
+    stopped: BTreeSet<String>,
     /// The ids of the current and the good version.
-    versions: (String, String),
+    versions: (String, Option<String>),
 }
 
 impl Decisions {
-    /// `state` has applied the mutation.
+    /// Checks what the log alone shows. `state` has applied the mutation.
     pub fn observe(&mut self, index: u64, mutation: &Mutation, state: &State) {
         let Some(pin) = state.pin(PIN) else { return };
-        let reloads = state.reloads(PIN);
-        for slot in &reloads.slots {
-            self.grants.entry(slot.ticket).or_insert(index);
-        }
-        let current = pin.current.content.model.model_id.clone();
-        let good = reloads
-            .good
-            .as_ref()
-            .map_or(String::new(), |it| it.model_id.clone());
-        self.good.entry(good.clone()).or_insert(index);
+        let (reloads, current) = (state.reloads(PIN), &pin.current.content.model.model_id);
+        let good = reloads.good.as_ref().map(|it| it.model_id.clone());
         let resumes =
             matches!(mutation, Mutation::PutPin { change } if change.name == PIN && change.resume_reloads);
-        if resumes || (current != self.versions.0 && current == good) {
-            self.pardons.push((index, None));
+        if resumes || (*current != self.versions.0 && Some(current) == good.as_ref()) {
+            self.closures.push((index, None));
+            self.stopped.remove(current);
         }
         if let Mutation::RemoveNode { node, .. } = mutation {
-            self.pardons.push((index, Some(node.clone())));
+            self.closures.push((index, Some(node.clone())));
         }
-        let versions = (current, good);
-        if resumes || versions != self.versions {
-            self.rollouts.push(index);
-        }
-        self.versions = versions;
-    }
-
-    /// No reload takes an available engine while the budget is spent, or after its version's rollout should have stopped.
-    pub fn check(&self, history: &History, limit: usize) {
-        for (at, reload) in history.reloads.iter().enumerate() {
-            let earlier = || history.reloads[..at].iter();
-            let counted = earlier()
-                .filter(|other| other.engine != reload.engine && self.counts(other, reload, history));
-            let counted = Vec::from_iter(counted.map(|other| (other.engine, &other.version, other.began)));
-            let what = format!(
-                "engine {} reloaded {} at {:.1?}",
-                reload.engine, reload.version, reload.began
-            );
-            if counted.len() >= limit {
+        self.stopped
+            .extend(reloads.failure.as_ref().map(|_| current.clone()));
+        if let Some(good) = &good {
+            self.good.entry(good.clone()).or_insert(index);
+            if self.stopped.contains(good) {
                 timeline::fail(
-                    "reload_budget",
-                    format!("{what}, while these used the budget of {limit}: {counted:.1?}"),
+                    "good_version",
+                    format!("{good} is both good and stopped at entry {index}"),
                 );
             }
-            let failures = earlier()
-                .filter(|other| self.share_rollout(other, reload))
-                .filter_map(|other| other.failed);
-            let failures = Vec::from_iter(failures.filter(|failed| *failed < reload.began));
-            if failures.len() >= limit
-                || failures
-                    .iter()
-                    .any(|failed| *failed + REPORT_DELAY < reload.began)
-            {
+        }
+        let versions = (current.clone(), good);
+        self.switches.extend((versions != self.versions).then_some(index));
+        self.versions = versions;
+
+        for slot in &reloads.slots {
+            let grant = self.grants.entry(slot.ticket).or_insert(Grant {
+                index,
+                is_outside: slot.is_foreign,
+                is_seen: false,
+                started: None,
+                closed: None,
+            });
+            if slot.is_started && grant.started.is_none() {
+                (grant.started, grant.is_seen) = (Some(index), index > grant.index && !slot.is_inherited);
+            }
+            if grant.index == index && reloads.failure.is_some() {
                 timeline::fail(
                     "rollout_stops",
-                    format!("{what}, after failures at {failures:.1?}"),
+                    format!("entry {index} grants a turn during a stop"),
                 );
             }
         }
-    }
-
-    /// The indexes of the two grants, in order.
-    fn span(&self, one: &Reload, other: &Reload) -> Option<std::ops::Range<u64>> {
-        let (one, other) = (*self.grants.get(&one.ticket)?, *self.grants.get(&other.ticket)?);
-        Some(one.min(other)..one.max(other))
-    }
-
-    fn was_good(&self, version: &str, index: u64) -> bool {
-        self.good.get(version).is_some_and(|since| *since <= index)
-    }
-
-    fn is_one_rollout(&self, span: &std::ops::Range<u64>) -> bool {
-        !self
-            .rollouts
-            .iter()
-            .any(|index| (span.start + 1..=span.end).contains(index))
-    }
-
-    /// Whether a failure of `other` stops the rollout that `reload` belongs to.
-    fn share_rollout(&self, other: &Reload, reload: &Reload) -> bool {
-        let was_seen = other.hidden.is_none_or(|hidden| hidden < other.asked);
-        let span = self
-            .span(other, reload)
-            .filter(|_| was_seen && other.version == reload.version);
-        span.is_some_and(|span| self.is_one_rollout(&span) && !self.was_good(&other.version, span.end))
-    }
-
-    /// Whether the engine of `other` used the budget when `reload` began.
-    fn counts(&self, other: &Reload, reload: &Reload, history: &History) -> bool {
-        let Some(span) = self.span(other, reload) else {
-            return false;
-        };
-        let lasts = |end: Option<Duration>| end.is_none_or(|end| end > reload.began);
-        let is_either = |id: &NodeId| [other.host, reload.host].map(node::id).contains(&id.0);
-        let is_pardoned = self
-            .pardons
-            .iter()
-            .any(|(index, node)| span.contains(index) && node.as_ref().is_none_or(is_either));
-        let is_replaced = other.hidden.is_some_and(|hidden| hidden > other.asked)
-            && history
-                .arrivals
+        for (ticket, grant) in self.grants.iter_mut().filter(|(_, it)| it.closed.is_none()) {
+            grant.closed = reloads
+                .slots
                 .iter()
-                .any(|time| (other.asked..=reload.began).contains(time));
-        let has_crashed = other
-            .crash
-            .is_some_and(|(time, end)| time + REPORT_DELAY < reload.asked && lasts(end))
-            && !self.was_good(&other.version, span.end);
-        let is_unavailable = lasts(other.recovered) || has_crashed;
-        is_unavailable && !is_pardoned && !is_replaced
+                .all(|slot| slot.ticket != *ticket)
+                .then_some(index);
+        }
+        let outside = reloads.slots.iter().filter(|slot| slot.is_foreign).count();
+        self.pauses
+            .extend((outside == reloads.slots.len()).then_some(index));
+        // The operator's limit is a number, so the size of the fleet does not matter.
+        if outside > reloads.limit.of(0) {
+            timeline::fail(
+                "reload_limit",
+                format!("entry {index} lets {outside} unavailable engines load"),
+            );
+        }
+    }
+
+    /// Checks the start of every turn, and every good version.
+    pub fn check(&self, history: &History, limit: usize) {
+        for Start {
+            turn,
+            condition,
+            earlier,
+        } in &history.starts
+        {
+            let what = format!(
+                "engine {} reloaded {} at {:.1?}",
+                turn.engine, turn.version, turn.began
+            );
+            let Some(grant) = self.grants.get(&turn.ticket) else {
+                return timeline::fail("reload_limit", format!("{what} without a committed turn"));
+            };
+            if grant.is_outside && *condition != Condition::Unavailable {
+                timeline::fail(
+                    "reload_limit",
+                    format!("{what} outside the limit, but was available"),
+                );
+            }
+            let pairs = Vec::from_iter(earlier.iter().filter_map(|other| self.pair(other, turn, history)));
+            let counted = pairs
+                .iter()
+                .filter(|pair| pair.other.engine != turn.engine && pair.counts());
+            let counted = BTreeMap::from_iter(counted.map(|pair| (pair.other.engine, pair.other)));
+            // An engine that is already down costs nothing more.
+            if *condition == Condition::Healthy && counted.len() >= limit {
+                timeline::fail(
+                    "reload_limit",
+                    format!("{what}, while these filled the limit of {limit}: {counted:.1?}"),
+                );
+            }
+            if let Some(pair) = pairs.iter().find(|pair| pair.stops()) {
+                timeline::fail("rollout_stops", format!("{what}, after {:.1?}", pair.other));
+            }
+        }
+        if let Some(version) = self.good.keys().find(|it| !history.served.contains(*it)) {
+            timeline::fail("good_version", format!("no healthy engine has served {version}"));
+        }
+    }
+
+    /// `None` unless `other` is within the limit, and was granted no later than `turn`.
+    fn pair<'a>(&'a self, other: &'a Turn, turn: &'a Turn, history: &History) -> Option<Pair<'a>> {
+        let (grant, end) = (
+            self.grants.get(&other.ticket)?,
+            self.grants.get(&turn.ticket)?.index,
+        );
+        (!grant.is_outside && grant.index <= end).then(|| Pair {
+            decisions: self,
+            other,
+            turn,
+            grant,
+            between: grant.index + 1..end + 1,
+            were_connected: history.were_connected(other, turn),
+        })
+    }
+}
+
+/// A turn that begins, and an earlier one as it stands at that moment.
+struct Pair<'a> {
+    decisions: &'a Decisions,
+    other: &'a Turn,
+    turn: &'a Turn,
+    /// Of `other`.
+    grant: &'a Grant,
+    /// The entries after that grant, up to the grant of `turn`.
+    between: Range<u64>,
+    were_connected: bool,
+}
+
+impl Pair<'_> {
+    /// Whether `other` counts against the limit (rules 2, 3 and 7).
+    fn counts(&self) -> bool {
+        let (other, is_started) = (self.other, self.has_happened(self.grant.started));
+        // The leader cannot tell an engine that vanished before it was seen to load from one that never began.
+        let is_open = other.is_open && (is_started || !other.has_vanished);
+        let is_hurt = is_open || other.down.is_some_and(|since| self.is_watched(since));
+        let is_seen_loading = other.is_loading && is_started && self.grant.is_seen && self.were_connected;
+        (is_hurt && !self.is_closed_by_operator()) || is_seen_loading
+    }
+
+    /// Whether a failure of `other` should have prevented `turn` (rules 3 and 4).
+    fn stops(&self) -> bool {
+        let (decisions, version) = (self.decisions, &self.turn.version);
+        // A leader that has closed the turn has read the verdict.
+        let is_known =
+            |(since, was_open)| (was_open && self.has_happened(self.grant.closed)) || self.is_watched(since);
+        self.other.failed.is_some_and(is_known)
+            && self.other.version == *version
+            && !self.has_happened(decisions.good.get(version).copied())
+            && decisions.switches.range(self.between.clone()).next().is_none()
+            && !self.is_closed_by_operator()
+    }
+
+    fn has_happened(&self, index: Option<u64>) -> bool {
+        index.is_some_and(|index| index < self.between.end)
+    }
+
+    fn is_closed_by_operator(&self) -> bool {
+        let (closures, node) = (&self.decisions.closures, node::id(self.other.host));
+        closures.iter().any(|(index, removed)| {
+            self.between.contains(index) && removed.as_ref().is_none_or(|id| id.0 == node)
+        })
+    }
+
+    /// Whether the leader must have heeded what the engine of `other` has reported since this time.
+    fn is_watched(&self, since: Duration) -> bool {
+        self.were_connected
+            && since + REPORT_DELAY < self.turn.began
+            && self.decisions.pauses.range(self.between.clone()).next().is_none()
     }
 }

@@ -1,7 +1,9 @@
 //! Engines that follow a pin under `--max-reloading`, and the operator who rolls versions out to them.
+//!
+//! An engine reports as `ctl/src/follow/turn.rs` does, but with shorter timeouts, so that they expire within a run.
 
 use crate::{
-    budget::{Decisions, GRACE, History, PIN, Reload},
+    budget::{Condition, Decisions, History, PIN},
     callers::Api,
     cluster::NODES,
     interpose::now,
@@ -10,7 +12,7 @@ use crate::{
 };
 use mooncake_proto::{
     api::{
-        EngineAvailability::{self, Available, Reloading, Starting, Unavailable},
+        EngineAvailability::{Available, Reloading, Starting, Unavailable},
         EngineReport, EngineStatus, ReloadGate,
     },
     ids::ModelRef,
@@ -20,19 +22,21 @@ use parking_lot::Mutex;
 use rand::{random_bool, random_range};
 use reqwest::Method;
 use serde_json::{Value, json};
-use std::{sync::LazyLock, time::Duration};
+use std::{ops::Range, sync::LazyLock, time::Duration};
 use tokio::time::sleep;
 
 const ENGINES_PER_NODE: usize = 2;
 const MAX_HUNG: usize = 2;
 pub const TICK: Duration = Duration::from_millis(100);
-/// After a node was out of touch for this long, the leader may not know what its engines do.
-const OUTAGE: Duration = Duration::from_secs(2);
-/// `follow` reports a load as hung after this long.
+/// A load is late after this long.
 const OVERDUE: Duration = Duration::from_secs(5);
-/// A version's id starts with its effect on engines. `crashes` strikes after the load, and `vanishes` kills `follow` too.
-const KINDS: [&str; 8] = [
-    "sound", "sound", "sound", "crashes", "fails", "hangs", "kills", "vanishes",
+const LOAD_TIMEOUT: Duration = Duration::from_secs(15);
+/// An engine has failed once its checks have failed for this long.
+const PATIENCE: Duration = Duration::from_secs(6);
+/// A version's id starts with its effect on engines. `crashes` strikes some time after the load, `wedges` fails every check,
+/// and `vanishes` kills `follow` too.
+const KINDS: [&str; 9] = [
+    "sound", "sound", "sound", "crashes", "wedges", "fails", "hangs", "kills", "vanishes",
 ];
 
 pub static FLEET: LazyLock<Mutex<Fleet>> = LazyLock::new(|| Mutex::new(Fleet::new()));
@@ -41,31 +45,55 @@ pub struct Fleet {
     engines: Vec<Engine>,
     limit: usize,
     history: History,
-    /// The faults are over, and engines no longer leave.
+    /// The faults are over, and engines no longer leave or fall sick.
     pub is_ending: bool,
     /// The id of the operator's last version.
     last: Option<String>,
 }
 
+/// An engine and its `follow`.
 struct Engine {
+    /// Its index in the fleet, which is also the upper half of its tickets.
+    number: usize,
     host: Host,
-    report: EngineReport,
-    phase: Phase,
     /// Every reload fails.
     is_broken: bool,
-    /// Its `follow` is of 0.5.0, and reports no availability.
+    /// Its `follow` is of 0.6.0. That reports no single failed check, gives no late verdict, and abandons no turn.
     is_old: bool,
-    /// When it took its ticket.
-    asked: Duration,
-    /// Its last entry in the history, until it restarts.
-    reload: Option<usize>,
+    min_healthy: Duration,
+    phase: Phase,
+    /// Its checks fail until then, whatever its version.
+    sick_until: Duration,
+    report: EngineReport,
+    memory: Memory,
+}
+
+/// What `follow` knows besides its report.
+#[derive(Default)]
+struct Memory {
+    /// The version that it has given the engine since the engine's start.
+    given: Option<ModelRef>,
+    /// Since when the checks have failed, or passed.
+    failing: Option<Duration>,
+    passing: Option<Duration>,
+    /// These two are about the wanted version.
+    has_failed_load: bool,
+    has_died: bool,
+    /// Since it took its ticket.
+    condition: Condition,
+    /// It was told to stop during the running load.
+    is_stopping: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
+    /// `follow` was killed, or has stopped and left its last report.
     Absent {
         until: Duration,
-        is_silent: bool,
+    },
+    /// The engine's port is closed.
+    Down {
+        until: Duration,
     },
     Idle {
         crashes: Option<Duration>,
@@ -80,131 +108,259 @@ fn within(longest_ms: u64) -> Duration {
     now() + Duration::from_millis(random_range(200..longest_ms))
 }
 
-impl Engine {
-    fn wanted(&self) -> &str {
-        self.report.wanted.as_ref().map_or("", |model| &model.model_id)
-    }
+fn id(version: &Option<ModelRef>) -> &str {
+    version.as_ref().map_or("", |model| &model.model_id)
+}
 
+fn kind(version: &Option<ModelRef>) -> &str {
+    id(version).split('-').next().unwrap_or_default()
+}
+
+impl Engine {
     fn is_hung(&self) -> bool {
         matches!(self.phase, Phase::Loading { until: None, .. })
     }
 
-    fn is_silent(&self) -> bool {
-        matches!(self.phase, Phase::Absent { is_silent: true, .. })
+    /// What its node shows to the leader.
+    fn shown(&self) -> Option<&EngineReport> {
+        Some(&self.report).filter(|it| it.has_stopped || !matches!(self.phase, Phase::Absent { .. }))
     }
 
-    fn availability(&self) -> EngineAvailability {
+    /// The ticket of the turn that awaits its verdict.
+    fn running(&self) -> Option<u64> {
+        self.report
+            .ticket
+            .filter(|_| self.report.ticket != self.report.unused_ticket)
+    }
+
+    /// Advances it by one tick. Returns whether it begins a load.
+    fn step(&mut self, linked: &Option<ModelRef>, gate: &ReloadGate, is_ending: bool) -> bool {
+        let happens = |chance| !is_ending && random_bool(chance);
         match self.phase {
-            Phase::Absent { .. } => Unavailable,
-            _ if self.report.model_ref.is_none() && self.report.has_failed => Unavailable,
-            _ if self.report.model_ref.is_none() => Starting,
-            Phase::Loading { since, .. } if now() > since + OVERDUE => Unavailable,
-            Phase::Loading { .. } => Reloading,
-            Phase::Idle { .. } => Available,
+            Phase::Absent { until } if until <= now() => self.start_follow(gate),
+            Phase::Loading {
+                until: Some(until), ..
+            } if until <= now() => self.finish_load(),
+            Phase::Loading { since, .. } => {
+                self.memory.is_stopping |= self.memory.failing.is_none() && happens(0.005);
+                self.report_delay(now() - since);
+            }
+            Phase::Down { until } if until <= now() => {
+                self.blame_version();
+                (self.memory.given, self.memory.failing) = (None, None);
+                (self.phase, self.report.availability) = (Phase::Idle { crashes: None }, Some(Starting));
+            }
+            Phase::Idle { crashes: Some(time) } if time <= now() => self.crash(random_bool(0.3)),
+            Phase::Idle { .. } if happens(0.001) => self.sick_until = within(15_000),
+            _ => {}
+        }
+        if !matches!(self.phase, Phase::Idle { .. } | Phase::Down { .. }) {
+            return false;
+        }
+        if self.report.wanted != *linked {
+            (self.report.ticket, self.report.wanted) = (self.running(), linked.clone());
+            (self.memory.has_failed_load, self.memory.has_died) = (false, false);
+        }
+        self.check_health();
+        self.judge(gate);
+        let may_load = self.ask(gate);
+        self.describe();
+        if happens(0.001) {
+            self.stop(self.running(), self.memory.failing.is_some());
+            return false;
+        }
+        may_load
+    }
+
+    /// A new `follow` finds an engine without weights, and inherits a turn that its node still shows.
+    fn start_follow(&mut self, gate: &ReloadGate) {
+        (self.phase, self.memory) = (Phase::Idle { crashes: None }, Memory::default());
+        self.report = EngineReport::new(PIN.into(), self.number.to_string());
+        self.report.availability = Some(Starting);
+        self.report.ticket = gate
+            .tickets
+            .iter()
+            .copied()
+            .find(|it| it >> 32 == self.number as u64);
+    }
+
+    fn crash(&mut self, kills_follow: bool) {
+        let until = within(25_000);
+        self.phase = if kills_follow {
+            Phase::Absent { until }
+        } else {
+            Phase::Down { until }
+        };
+        (self.report.model_ref, self.report.is_reloaded) = (None, None);
+    }
+
+    /// Stops `follow` cleanly. The arguments are from the time of the signal.
+    fn stop(&mut self, running: Option<u64>, was_failing: bool) {
+        let report = &mut self.report;
+        (self.phase, report.has_stopped, report.ticket) = (
+            Phase::Absent {
+                until: within(15_000),
+            },
+            true,
+            None,
+        );
+        if self.is_old {
+            return;
+        }
+        if was_failing {
+            report.status = EngineStatus::Unreachable;
+            report.has_failed |= running.is_some() && report.model_ref == report.wanted;
+        } else if running.is_some() {
+            (report.unused_ticket, report.has_failed) = (running, false);
         }
     }
 
-    fn disappear(&mut self, is_clean: bool, is_silent: bool) {
+    fn begin_load(&mut self, may_hang: bool) {
+        let (report, memory) = (&mut self.report, &mut self.memory);
+        if report.ticket.is_some() && report.ticket == report.unused_ticket {
+            (report.unused_ticket, report.has_failed, memory.has_died) =
+                (None, memory.has_failed_load, false);
+        }
+        report.availability = Some(match report.availability() {
+            _ if report.model_ref.is_none() => Starting,
+            Unavailable if !self.is_old => Unavailable,
+            _ => Reloading,
+        });
+        (report.status, memory.failing, memory.passing) = (EngineStatus::Loading, None, None);
+        let hangs = may_hang && kind(&report.wanted) == "hangs";
+        let until = (!hangs).then(|| within(if random_bool(0.1) { 7000 } else { 1500 }));
+        self.phase = Phase::Loading { since: now(), until };
+    }
+
+    fn report_delay(&mut self, elapsed: Duration) {
         let report = &mut self.report;
-        (report.has_stopped, report.model_ref, report.ticket) = (is_clean, None, None);
-        report.status = if is_clean {
-            EngineStatus::Waiting
-        } else {
-            EngineStatus::Unreachable
-        };
-        let until = within(if is_clean { 15_000 } else { 40_000 });
-        self.phase = Phase::Absent { until, is_silent };
+        if elapsed > LOAD_TIMEOUT {
+            (report.status, report.availability) = (EngineStatus::Failed, Some(Unavailable));
+            (report.ticket, report.is_paused, report.has_failed) = (None, true, true);
+        } else if elapsed > OVERDUE && report.availability() == Reloading {
+            report.availability = Some(Unavailable);
+        }
     }
 
     fn finish_load(&mut self) {
-        let (is_reload, kind) = (self.report.model_ref.is_some(), self.wanted().split('-').next());
-        let (is_fatal, is_silent) = (
-            matches!(kind, Some("kills" | "vanishes")),
-            kind == Some("vanishes"),
+        let (running, is_stopping) = (self.running(), self.memory.is_stopping);
+        let (is_reload, kind) = (
+            self.report.model_ref.is_some(),
+            kind(&self.report.wanted).to_owned(),
         );
-        let has_failed = kind == Some("fails") || is_fatal || (self.is_broken && is_reload);
-        let crashes = (!has_failed && kind == Some("crashes")).then(|| within(6000));
+        // A scale-down stops the engine a moment after `follow`, which can interrupt the load.
+        let is_fatal = matches!(&*kind, "kills" | "vanishes") || (is_stopping && random_bool(0.5));
+        let has_failed = kind == "fails" || is_fatal || (self.is_broken && is_reload);
+        let crashes = (!has_failed && kind == "crashes").then(|| within(6000));
+        (self.phase, self.memory.has_failed_load) = (Phase::Idle { crashes }, has_failed);
         let report = &mut self.report;
-        (self.phase, report.ticket, report.has_failed) = (Phase::Idle { crashes }, None, has_failed);
-        match has_failed {
-            true => (report.status, report.failed_loads) = (EngineStatus::Failed, report.failed_loads + 1),
-            false => {
-                (report.status, report.failed_loads) = (EngineStatus::Loaded, 0);
-                (report.model_ref, report.is_reloaded) = (report.wanted.clone(), Some(is_reload));
-            }
+        if has_failed {
+            (report.ticket, report.failed_loads) = (None, report.failed_loads + 1);
+        } else {
+            (report.model_ref, report.is_reloaded) = (report.wanted.clone(), Some(is_reload));
+            (self.memory.given, report.failed_loads) = (report.wanted.clone(), 0);
         }
         if is_fatal {
-            self.disappear(false, is_silent);
+            self.crash(kind == "vanishes" && !is_stopping);
+        }
+        if is_stopping {
+            self.check_health();
+            self.describe();
+            self.stop(running, false);
         }
     }
 
-    /// Acts like `follow` beside an idle engine. Returns whether it may load.
-    fn follow(&mut self, linked: ModelRef, gate: &ReloadGate) -> bool {
-        let report = &mut self.report;
-        if report.wanted.replace(linked) != report.wanted {
-            (report.ticket, report.has_failed) = (None, false);
+    fn check_health(&mut self) {
+        let (report, memory) = (&mut self.report, &mut self.memory);
+        let is_closed = matches!(self.phase, Phase::Down { .. });
+        let fails = is_closed || now() < self.sick_until || kind(&report.model_ref) == "wedges";
+        memory.failing = fails.then(|| memory.failing.unwrap_or(now()));
+        memory.passing = (!fails).then(|| memory.passing.unwrap_or(now()));
+        report.availability = Some(match memory.failing {
+            _ if is_closed || (report.model_ref.is_none() && memory.has_failed_load) => Unavailable,
+            Some(since) if now() >= since + PATIENCE => Unavailable,
+            _ if report.model_ref.is_none() => Starting,
+            Some(_) => report.availability(),
+            None => Available,
+        });
+    }
+
+    fn blame_version(&mut self) {
+        let memory = &mut self.memory;
+        memory.has_died |= !self.is_old && memory.given.is_some() && memory.given == self.report.wanted;
+    }
+
+    /// Gives the verdict if it is due.
+    fn judge(&mut self, gate: &ReloadGate) {
+        let (running, Memory { failing, passing, .. }) = (self.running(), &self.memory);
+        let is_dead = failing.is_some_and(|since| now() >= since + PATIENCE)
+            || (running.is_some() && matches!(self.phase, Phase::Down { .. }));
+        let is_obsolete = failing.is_some() && self.report.model_ref != self.report.wanted;
+        let has_passed = passing.is_some_and(|since| now() >= since + self.min_healthy);
+        let has_ended = is_dead || (self.report.model_ref.is_some() && (is_obsolete || has_passed));
+        if running.is_some_and(|ticket| has_ended || !gate.tickets.contains(&ticket)) {
+            self.report.ticket = None;
         }
-        if report.model_ref == report.wanted {
-            report.status = EngineStatus::Loaded;
-            return false;
+        if is_dead {
+            self.blame_version();
         }
-        report.status = if report.has_failed {
-            EngineStatus::Failed
-        } else {
-            EngineStatus::Waiting
-        };
-        if report.model_ref.is_none() {
-            return !report.has_failed;
+    }
+
+    /// Takes a ticket if it needs one. Returns whether it may load.
+    fn ask(&mut self, gate: &ReloadGate) -> bool {
+        let (running, report) = (self.running(), &mut self.report);
+        let is_first = report.model_ref.is_none();
+        let is_due = matches!(self.phase, Phase::Idle { .. })
+            && report.wanted.is_some()
+            && report.model_ref != report.wanted
+            && (is_first || running.is_none());
+        let needs_no_turn = is_first || (report.availability() == Unavailable && gate.links_good_version);
+        if !is_due || needs_no_turn || report.availability() == Starting {
+            report.ticket = running;
+            return is_due && needs_no_turn && !self.memory.has_failed_load;
         }
         if report.ticket.is_none() {
-            (report.ticket, self.asked) = (Some(rand::random()), now());
+            report.ticket = Some((self.number as u64) << 32 | u64::from(rand::random::<u32>()));
+            (report.unused_ticket, self.memory.condition) = (report.ticket, Condition::Healthy);
         }
-        report.unused_ticket = report.ticket.filter(|ticket| !gate.tickets.contains(ticket));
-        report.unused_ticket.is_none()
+        report.ticket.is_some_and(|ticket| gate.tickets.contains(&ticket))
     }
 
-    /// Brings the record of its last reload up to date.
-    fn record(&mut self, history: &mut History, is_out_of_touch: bool) {
-        let Some(reload) = self.reload.map(|at| &mut history.reloads[at]) else {
-            return;
+    fn describe(&mut self) {
+        let (running, report, memory) = (self.running(), &mut self.report, &mut self.memory);
+        let shows_failure =
+            memory.failing.is_some() && (!self.is_old || report.availability() == Unavailable);
+        report.has_failed = memory.has_failed_load || memory.has_died;
+        report.status = match self.phase {
+            Phase::Down { .. } => EngineStatus::Unreachable,
+            _ if memory.has_failed_load => EngineStatus::Failed,
+            _ if shows_failure => EngineStatus::Unreachable,
+            _ if report.model_ref.is_none() => EngineStatus::Waiting,
+            _ if running.is_some() => EngineStatus::Loading,
+            _ if report.model_ref != report.wanted => EngineStatus::Waiting,
+            _ => EngineStatus::Loaded,
         };
-        if is_out_of_touch || self.is_silent() {
-            reload.hidden = Some(now());
-        }
-        if !matches!(self.phase, Phase::Loading { .. }) && reload.load_ended.is_none() {
-            (reload.load_ended, reload.failed) = (Some(now()), self.report.has_failed.then(now));
-        }
-        if self.availability() == Available || self.report.has_stopped {
-            reload.recovered.get_or_insert_with(now);
-            if let Some((_, end)) = &mut reload.crash {
-                end.get_or_insert_with(now);
-            }
-            self.reload
-                .take_if(|_| self.report.has_stopped || self.report.is_reloaded == Some(false));
-        } else if reload.recovered.is_some() && reload.crash.is_none() {
-            (reload.crash, reload.failed) = (Some((now(), None)), reload.failed.or(Some(now() + GRACE)));
-        }
+        memory.condition = memory.condition.max(Condition::of(report));
     }
 }
 
 impl Fleet {
     fn new() -> Self {
-        let engine = |host, number: usize| Engine {
+        let min_healthy = Duration::from_secs(if random_bool(0.3) { 2 } else { 0 });
+        let engine = |(number, host)| Engine {
+            number,
             host,
-            report: EngineReport::new(PIN.into(), number.to_string()),
-            phase: Phase::Absent {
-                until: within(4000),
-                is_silent: true,
-            },
             is_broken: random_bool(0.05),
             is_old: random_bool(0.2),
-            asked: Duration::ZERO,
-            reload: None,
+            min_healthy,
+            phase: Phase::Absent { until: within(4000) },
+            sick_until: Duration::ZERO,
+            report: EngineReport::new(PIN.into(), String::new()),
+            memory: Memory::default(),
         };
+        let hosts = NODES.flat_map(|host| [host; ENGINES_PER_NODE]);
         Self {
-            engines: NODES
-                .flat_map(|host| (0..ENGINES_PER_NODE).map(move |number| engine(host, number)))
-                .collect(),
+            engines: hosts.enumerate().map(engine).collect(),
             limit: random_range(1..=2),
             history: History::default(),
             is_ending: false,
@@ -212,86 +368,39 @@ impl Fleet {
         }
     }
 
-    /// Advances the host's engines, and returns their reports. `heard` is when the node last heard from a leader.
-    pub fn tick(&mut self, host: Host, policy: &Policy, heard: Duration) -> Vec<EngineReport> {
-        let is_out_of_touch = now() > heard + OUTAGE;
-        self.history.arrivals.extend(is_out_of_touch.then(now));
-        // An engine that restarts in the meantime takes its failure with it.
-        for reload in self
-            .history
-            .reloads
-            .iter_mut()
-            .filter(|it| is_out_of_touch && it.host == host)
-        {
-            reload.failed.take_if(|failed| *failed + 2 * OUTAGE > now());
-        }
+    /// Advances the host's engines, and returns their reports. `session` spans the frames of the node's latest session.
+    pub fn tick(&mut self, host: Host, policy: &Policy, session: Range<Duration>) -> Vec<EngineReport> {
+        self.history.note_session(host, session);
         let linked = policy.pins.iter().find(|link| link.name == PIN);
         let linked = linked.and_then(|link| link.model.clone().map(ModelRef::from));
         let gate = policy.reload_gates.iter().find(|gate| gate.pin == PIN);
-        for at in 0..self.engines.len() {
-            let engine = &mut self.engines[at];
-            let was_starting = engine.availability() == Starting;
-            match engine.phase {
-                _ if engine.host != host => continue,
-                Phase::Absent { until, .. } if until <= now() => {
-                    engine.report = EngineReport::new(PIN.into(), engine.report.name.clone());
-                    engine.phase = Phase::Idle { crashes: None };
-                }
-                Phase::Loading {
-                    until: Some(until), ..
-                } if until <= now() => engine.finish_load(),
-                Phase::Idle { crashes: Some(time) } if time <= now() => {
-                    engine.disappear(false, random_bool(0.3))
-                }
-                Phase::Idle { .. } if !self.is_ending && random_bool(0.001) => engine.disappear(true, false),
-                Phase::Idle { .. } => {
-                    if let Some((linked, gate)) = linked.clone().zip(gate)
-                        && engine.follow(linked, gate)
-                    {
-                        self.start_load(at);
-                    }
-                }
-                _ => {}
-            }
-            let engine = &mut self.engines[at];
-            engine.report.availability = (!engine.is_old).then(|| engine.availability());
-            engine.record(&mut self.history, is_out_of_touch);
-            self.history
-                .arrivals
-                .extend((was_starting && engine.availability() == Available).then(now));
-        }
-        self.engines
-            .iter()
-            .filter(|engine| engine.host == host && !engine.is_silent())
-            .map(|engine| engine.report.clone())
-            .collect()
-    }
-
-    fn start_load(&mut self, at: usize) {
+        let gate = gate.cloned().unwrap_or_default();
         let may_hang = self.engines.iter().filter(|engine| engine.is_hung()).count() < MAX_HUNG;
-        let engine = &mut self.engines[at];
-        if let Some(ticket) = engine.report.ticket {
-            engine.reload = Some(self.history.reloads.len());
-            self.history.reloads.push(Reload {
-                engine: at,
-                host: engine.host,
-                ticket,
-                version: engine.wanted().into(),
-                asked: engine.asked,
-                began: now(),
-                load_ended: None,
-                recovered: None,
-                crash: None,
-                hidden: None,
-                failed: None,
-            });
+        let mut reports = Vec::new();
+        for engine in self.engines.iter_mut().filter(|engine| engine.host == host) {
+            let number = engine.number;
+            if matches!(engine.phase, Phase::Absent { until } if until <= now()) {
+                self.history.supersede(number);
+            }
+            if engine.step(&linked, &gate, self.is_ending) {
+                let (report, condition) = (&engine.report, engine.memory.condition);
+                self.history.observe(number, Some(report));
+                if let Some(ticket) = report.ticket.filter(|_| engine.running().is_none()) {
+                    self.history
+                        .begin_turn(number, host, ticket, id(&report.wanted), condition);
+                }
+                tracing::info!(
+                    engine = number,
+                    version = id(&report.wanted),
+                    ticket = report.ticket,
+                    "engine loads"
+                );
+                engine.begin_load(may_hang);
+            }
+            self.history.observe(number, engine.shown());
+            reports.extend(engine.shown().cloned());
         }
-        // An old `follow` reports a hung load only at its `--load-timeout`, which is longer than a run.
-        let hangs = may_hang && !engine.is_old && engine.wanted().starts_with("hangs");
-        let until = (!hangs).then(|| within(1500));
-        (engine.phase, engine.report.status) =
-            (Phase::Loading { since: now(), until }, EngineStatus::Loading);
-        tracing::info!(engine = at, version = engine.wanted(), "engine loads");
+        reports
     }
 
     pub fn check(&self, decisions: &Decisions) {
@@ -307,8 +416,9 @@ impl Fleet {
             .engines
             .iter()
             .filter(|engine| !engine.is_broken && !engine.is_hung());
-        let engine =
-            healthy.find(|engine| engine.report.status != EngineStatus::Loaded || engine.wanted() != last)?;
+        let engine = healthy.find(|engine| {
+            engine.report.status != EngineStatus::Loaded || id(&engine.report.model_ref) != last
+        })?;
         Some(format!(
             "an engine on host {} lacks {last}: {:?}, {:?}",
             engine.host, engine.phase, engine.report
@@ -317,7 +427,7 @@ impl Fleet {
 }
 
 /// Updates, rolls back, resumes and removes nodes at random, and ends with a sound version or a rollback to the good one.
-/// After that it resumes only if the pin says that its budget is spent.
+/// After that it resumes only if the pin shows that it is degraded.
 pub async fn operate(api: Api, mut manifest: Value) {
     let (limit, resumes, removes) = (FLEET.lock().limit, random_bool(0.5), random_bool(0.5));
     let settings =
@@ -329,14 +439,13 @@ pub async fn operate(api: Api, mut manifest: Value) {
             .await
             .unwrap_or_default();
         let (good, is_ending) = (pin["good_version"]["model_id"].as_str(), FLEET.lock().is_ending);
-        let (is_done, is_spent) = (
+        let (is_done, is_degraded) = (
             FLEET.lock().last.is_some(),
-            pin["engine_health"]["budget_spent"] == true,
+            pin["engine_health"]["degraded"] == true,
         );
         // The generation keeps a delayed request from undoing a later one.
         let mut request = json!({"name": PIN, "settings": settings, "max_reloading": limit, "if_generation": pin["generation"].as_u64().unwrap_or(0)});
-        let is_stuck = is_spent || pin["reloads_stopped"].is_string();
-        if (is_done && is_spent) || (resumes && !is_ending && is_stuck && random_bool(0.5)) {
+        if is_degraded && (is_done || (resumes && !is_ending && random_bool(0.5))) {
             request["resume_reloads"] = true.into();
             api.write(Method::POST, "pins", Some(request)).await;
             continue;

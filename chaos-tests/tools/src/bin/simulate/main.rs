@@ -24,12 +24,12 @@
 //!   no other job for those 5 s.
 //! - `slot_limit`, `slot_order`: For those 5 s, no node is over its limit, and no download waits behind a lower rank or a
 //!   blocked transfer. These, and the previous wait, are judged only while links and disks work.
-//! - `reload_budget`: No reload takes an available engine while the budget is spent. A crash after a reload counts once
-//!   the leader has had 8 s to learn of it.
-//! - `rollout_stops`: No reload of a version starts after `--max-reloading` of them have failed, or 8 s after one failed
-//!   or crashed its engine, provided that the leader could see that.
-//! - `rollout_converges`: After healing, a rollback or a sound version reaches every healthy engine. The operator resumes
-//!   only if the pin says that its budget is spent.
+//! - `reload_limit`: No healthy engine begins a reload while others that are loading, or hurt by a turn, fill the limit.
+//!   Only unavailable engines load outside it, and no more of them than the limit.
+//! - `rollout_stops`: No turn is granted for a version after it has failed, unless it is the good one.
+//! - `good_version`: A healthy engine has served the good version, which is not stopped.
+//! - `rollout_converges`: After healing, a rollback or a sound version reaches every engine that can load. The operator
+//!   resumes only if the pin shows that it is degraded.
 //! - `convergence`: After healing, all masters are ready and count towards the tolerance, all nodes have sessions, and
 //!   all jobs end.
 

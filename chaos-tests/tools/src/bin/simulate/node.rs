@@ -50,6 +50,8 @@ pub struct Stored {
     pub policy: Policy,
     /// How often the disk of its store was replaced.
     pub disk: u32,
+    /// When a leader last welcomed it.
+    pub session_began: Duration,
     /// When a leader last sent a frame.
     pub heard: Duration,
     /// The highest recovery epoch that it has obeyed.
@@ -126,8 +128,10 @@ async fn run_engines(host: Host, stored: Arc<Mutex<Stored>>, reports: watch::Sen
     loop {
         tokio::time::sleep(TICK).await;
         let stored = stored.lock();
-        let json =
-            serde_json::to_vec(&FLEET.lock().tick(host, &stored.policy, stored.heard)).expect("plain data");
+        let engines = FLEET
+            .lock()
+            .tick(host, &stored.policy, stored.session_began..stored.heard);
+        let json = serde_json::to_vec(&engines).expect("plain data");
         reports.send_if_modified(|sent| std::mem::replace(sent, json) != *sent);
     }
 }
@@ -167,6 +171,7 @@ impl Client<'_> {
             );
         }
         self.stored.lock().epoch = welcome.recovery_epoch;
+        self.stored.lock().session_began = crate::interpose::now();
         let takeover = self.masters.registered(address, &welcome);
         let session = NodeSession::new(welcome.clone(), up, Box::pin(ReceiverStream::new(relayed)));
         let node = match &mut self.node {
