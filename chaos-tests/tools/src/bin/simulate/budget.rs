@@ -300,11 +300,11 @@ impl Decisions {
             if *condition == Condition::Healthy && counted.len() >= limit {
                 timeline::fail(
                     "reload_limit",
-                    format!("{what}, while these filled the limit of {limit}: {counted:.1?}"),
+                    format!("{what}, while these filled the limit of {limit}: {counted:?}"),
                 );
             }
             if let Some(pair) = pairs.iter().find(|pair| pair.stops()) {
-                timeline::fail("rollout_stops", format!("{what}, after {:.1?}", pair.other));
+                timeline::fail("rollout_stops", format!("{what}, after {:?}", pair.other));
             }
         }
         if let Some(version) = self.good.keys().find(|it| !history.served.contains(*it)) {
