@@ -53,6 +53,7 @@ def jobs_and_models() -> None:
     call("get", f"{API}/objects", query={"key": "demo/demo/chunk-000"})
     call("get", f"{API}/models", query={"node": NODE}, until=lambda page: page["models"])
     call("get", f"{API}/models/copies", query=MODEL)
+    call("get", f"{API}/models/manifest", query=MODEL)
     call("get", f"{API}/models/refs", query={"model_id": "demo"})
     call("post", f"{API}/models/verify", body={"model": MODEL})
     call("post", f"{API}/models/delete", body={"model": MODEL, "all": True, "dry_run": True})

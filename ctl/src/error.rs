@@ -13,8 +13,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 static PRINTS_JSON: AtomicBool = AtomicBool::new(false);
 
 /// The routes that the masters' errors recommend, and the commands that call them.
-const COMMANDS: [(&str, &str); 5] = [
+const COMMANDS: [(&str, &str); 6] = [
     ("model-distribution/jobs", "jobs list"),
+    ("models/manifest", "models get"),
     ("models", "models"),
     ("nodes", "nodes"),
     ("tokens", "token list"),

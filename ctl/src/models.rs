@@ -2,6 +2,7 @@
 
 mod args;
 mod name;
+mod prune;
 
 pub(crate) use args::{ModelName, ModelsCommand};
 pub(crate) use name::find_base;
@@ -16,13 +17,19 @@ use crate::{
 };
 use args::DeleteArgs;
 use mooncake_proto::{
-    api::{DeleteModel, ModelDeleted, ModelDetails, NodeStatus, ProblemCode, VerifyModel},
+    api::{
+        DeleteModel, HoldKind, ManifestSpec, ModelDeleted, ModelDetails, NodeStatus, ProblemCode, VerifyModel,
+    },
     ids::{JobId, ModelRef, NodeId},
 };
 use name::{Purpose, resolve};
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long a deletion waits for connected nodes to remove their files, unless `--max-wait` is given.
+const REMOVAL_WAIT: Duration = Duration::from_secs(10);
+/// The most files in the table of `models get`.
+const MAX_SHOWN_FILES: usize = 100;
 
 pub(crate) async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
     match command {
@@ -33,11 +40,8 @@ pub(crate) async fn run(api: &Api, command: Option<&ModelsCommand>, format: Form
             let list = api.models_on(&api.node(node).await?.node_id).await?;
             output::print(format, &list, output::model_list)
         }
-        Some(ModelsCommand::Get(name)) => {
-            let view = resolve(api, name, Purpose::Read).await?;
-            let details = api.model_details(&view.model_ref).await?;
-            output::print(format, &details, output::model_details)
-        }
+        Some(ModelsCommand::Get(name)) => get(api, name, format).await?,
+        Some(ModelsCommand::Prune(args)) => prune::run(api, args, format).await?,
         Some(ModelsCommand::Verify { name, on, job }) => {
             let id = job.job_id.clone().unwrap_or_else(JobId::generate);
             let request = VerifyModel {
@@ -61,19 +65,54 @@ pub(crate) async fn run(api: &Api, command: Option<&ModelsCommand>, format: Form
     Ok(())
 }
 
-/// A node that lags behind its pin links a version that the pin no longer keeps. This is advisory.
-async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
-    let Ok(ModelDetails { copies, .. }) = api.model_details(&plan.model_ref).await else {
-        return;
+async fn get(api: &Api, name: &ModelName, format: Format) -> Result<(), Failure> {
+    #[derive(serde::Serialize)]
+    struct Described {
+        #[serde(flatten)]
+        details: ModelDetails,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        manifest: Option<ManifestSpec>,
+    }
+    let model = resolve(api, name, Purpose::Read).await?.model_ref;
+    let details = api.model_details(&model).await?;
+    let max_files = match format {
+        Format::Table => MAX_SHOWN_FILES,
+        Format::Json => usize::MAX,
     };
-    let linked = copies.iter().filter(|copy| {
-        plan.nodes.contains(&copy.node_id)
-            && copy
-                .kept_by
-                .iter()
-                .any(|hold| hold.kind == mooncake_proto::api::HoldKind::Link)
+    let manifest = match api.manifest(&model, max_files).await {
+        Err(e) if e.is(ProblemCode::NotFound) => {
+            note("the files are not shown, because a master runs an earlier release");
+            None
+        }
+        other => Some(other?),
+    };
+    output::print(format, &Described { details, manifest }, |it| {
+        let files = it
+            .manifest
+            .as_ref()
+            .map(|all| output::manifest_files(all, it.details.model.files));
+        format!(
+            "{}\n{}",
+            output::model_details(&it.details),
+            files.unwrap_or_default()
+        )
     });
-    let linked = Vec::from_iter(linked.map(|copy| &copy.node_id));
+    Ok(())
+}
+
+/// The nodes of a deletion on which a pin's link points to the version. A node that lags behind its pin links a version that
+/// the pin no longer keeps.
+async fn linking_nodes(api: &Api, plan: &ModelDeleted) -> Result<Vec<NodeId>, Failure> {
+    let copies = api.model_details(&plan.model_ref).await?.copies.into_iter();
+    let linked = copies.filter(|copy| {
+        plan.nodes.contains(&copy.node_id) && copy.kept_by.iter().any(|hold| hold.kind == HoldKind::Link)
+    });
+    Ok(linked.map(|copy| copy.node_id).collect())
+}
+
+/// This is advisory.
+async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
+    let linked = linking_nodes(api, plan).await.unwrap_or_default();
     if !linked.is_empty() {
         note(format!(
             "warning: a pin's link points to this version on {}. It is gone until they have the pin's current version",
@@ -102,7 +141,7 @@ async fn release_advice(api: &Api, model: &ModelRef) -> String {
 async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Failure> {
     let view = resolve(api, &args.name, Purpose::Delete).await?;
     let model = &view.model_ref;
-    let mut request = DeleteModel {
+    let request = DeleteModel {
         model: model.clone(),
         all: args.all,
         nodes: args.from.clone(),
@@ -129,7 +168,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
         return Ok(());
     }
     if !args.yes {
-        confirm(&plan)?;
+        confirm(&output::deleted(&plan))?;
     } else if !name::has_revision(&args.name.model, model) {
         // Otherwise a script that runs twice could delete a second version.
         return Err(Failure::usage(format!(
@@ -137,23 +176,8 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
             model.model_id, model.revision
         )));
     }
-    request.dry_run = false;
-    let deleted = match api.delete_model(&request).await {
-        // It existed for the dry run, so an attempt whose response was lost has deleted it.
-        Err(e) if e.is(ProblemCode::ModelNotFound) => ModelDeleted {
-            dry_run: false,
-            ..plan
-        },
-        other => other?,
-    };
-    let pending = report_pending(api, model, api.max_wait.unwrap_or(args.wait_timeout))
-        .await
-        .unwrap_or_else(|e| {
-            note(format!(
-                "the deletion is committed, but its progress is unknown: {e}"
-            ));
-            deleted.nodes.clone()
-        });
+    let deleted = commit(api, request, plan).await?;
+    let pending = await_removal(api, std::slice::from_ref(&deleted), args.wait_timeout).await;
     output::print(format, &deleted, |deleted| {
         let mut confirmed = deleted.clone();
         confirmed.nodes.retain(|node| !pending.contains(node));
@@ -166,8 +190,32 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
     Ok(())
 }
 
-fn confirm(plan: &ModelDeleted) -> Result<(), Failure> {
-    let question = format!("{}\nDelete?", output::deleted(plan));
+/// Makes the deletion for which a dry run of `request` gave `plan`.
+async fn commit(api: &Api, mut request: DeleteModel, plan: ModelDeleted) -> Result<ModelDeleted, Failure> {
+    request.dry_run = false;
+    match api.delete_model(&request).await {
+        // It existed for the dry run, so an attempt whose response was lost has deleted it.
+        Err(e) if e.is(ProblemCode::ModelNotFound) => Ok(ModelDeleted {
+            dry_run: false,
+            ..plan
+        }),
+        other => Ok(other?),
+    }
+}
+
+/// [`report_pending`], which counts every node as pending if the masters do not respond.
+async fn await_removal(api: &Api, deleted: &[ModelDeleted], timeout: Option<Duration>) -> Vec<NodeId> {
+    let timeout = api.max_wait.or(timeout).unwrap_or(REMOVAL_WAIT);
+    report_pending(api, deleted, timeout).await.unwrap_or_else(|e| {
+        note(format!(
+            "the deletion is committed, but its progress is unknown: {e}"
+        ));
+        deleted.iter().flat_map(|one| one.nodes.clone()).collect()
+    })
+}
+
+fn confirm(plan: &str) -> Result<(), Failure> {
+    let question = format!("{plan}\nDelete?");
     match crate::prompt::confirm(&question, "Pass --yes, or --dry-run to preview")? {
         true => Ok(()),
         false => Err(Failure::usage("nothing was deleted")),
@@ -175,11 +223,17 @@ fn confirm(plan: &ModelDeleted) -> Result<(), Failure> {
 }
 
 /// Waits for the nodes that can remove their copies now, then names and returns those that have not.
-async fn report_pending(api: &Api, model: &ModelRef, timeout: Duration) -> Result<Vec<NodeId>, Failure> {
+async fn report_pending(
+    api: &Api,
+    deleted: &[ModelDeleted],
+    timeout: Duration,
+) -> Result<Vec<NodeId>, Failure> {
     let start = Instant::now();
     loop {
         let mut pending = api.deletions().await?;
-        pending.deletions.retain(|d| d.model_ref == *model);
+        pending
+            .deletions
+            .retain(|d| deleted.iter().any(|one| one.model_ref == d.model_ref));
         if pending.deletions.is_empty() {
             return Ok(Vec::new());
         }
@@ -199,7 +253,7 @@ async fn report_pending(api: &Api, model: &ModelRef, timeout: Duration) -> Resul
             });
             note(format!(
                 "still pending on {}. See `mooncakectl models deletions`",
-                names(nodes)
+                names(std::collections::BTreeSet::from_iter(nodes))
             ));
             return Ok(pending.deletions.into_iter().map(|d| d.node_id).collect());
         }

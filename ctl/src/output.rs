@@ -7,9 +7,9 @@ mod node;
 pub(crate) mod table;
 pub(crate) mod waiting;
 
-pub(crate) use lifecycle::model_details;
 pub(crate) use lifecycle::refs;
 pub(crate) use lifecycle::{deleted, deletions, drain, preview};
+pub(crate) use lifecycle::{manifest_files, model_details};
 pub(crate) use node::{NodeDetails, node_details};
 
 pub(crate) use mooncake_proto::text::bytes;
@@ -254,6 +254,7 @@ pub(crate) fn job_details(job: &JobDetails, with_error: bool) -> String {
         ("kind", &origin.kind.map(name)),
         ("pin", &origin.pin),
         ("by", &origin.created_by),
+        ("source", &origin.source),
     ] {
         text.extend(value.iter().map(|value| line(label, value)));
     }
@@ -398,6 +399,8 @@ pub(crate) fn model_list(list: &ModelList) -> String {
         "FILES",
         "SEALED",
         "STAGED ON",
+        "CREATED",
+        "SOURCE",
     ]);
     for model in &list.models {
         let staged: Vec<_> = model
@@ -419,6 +422,8 @@ pub(crate) fn model_list(list: &ModelList) -> String {
             } else {
                 staged.join(",")
             }),
+            cell(shown(model.created_at.as_deref())),
+            cell(shown(model.source.as_deref())),
         ]);
     }
     if list.models.is_empty() {

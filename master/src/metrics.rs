@@ -5,6 +5,7 @@ mod scrape;
 
 use crate::{context::MasterContext, resources::Versions};
 use axum::http::Method;
+use mooncake_proto::api::JobStatus;
 use prometheus_client::{
     encoding::{EncodeLabelSet, text},
     metrics::{
@@ -42,6 +43,18 @@ struct FromLabels {
     from: &'static str,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StatusLabels {
+    status: &'static str,
+}
+
+/// The statuses in which a job can end, with their labels.
+const FINAL_STATUSES: [(JobStatus, &str); 3] = [
+    (JobStatus::Completed, "completed"),
+    (JobStatus::Failed, "failed"),
+    (JobStatus::Canceled, "canceled"),
+];
+
 /// Where fetched bytes came from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum From {
@@ -56,6 +69,7 @@ pub(crate) struct Metrics {
     registry: Registry,
     requests: Family<RequestLabels, Counter>,
     request_seconds: Histogram,
+    job_seconds: Family<StatusLabels, Histogram>,
     proposals: Family<ProposalLabels, Counter>,
     fetched_bytes: Family<FromLabels, Counter>,
     /// Other masters came to lead.
@@ -106,7 +120,20 @@ impl Metrics {
         }
         // 1 ms to 65 s; long polls are left out.
         let request_seconds = Histogram::new(exponential_buckets(0.001, 2.0, 17));
+        // 250 ms to 9 hours.
+        let job_seconds = Family::<StatusLabels, Histogram>::new_with_constructor(|| {
+            Histogram::new(exponential_buckets(0.25, 2.0, 18))
+        });
+        // A rate misses the first job of a series that did not exist before it.
+        for (_, status) in FINAL_STATUSES {
+            drop(job_seconds.get_or_create(&StatusLabels { status }));
+        }
         Self {
+            job_seconds: metric!(
+                "mooncake_job_duration_seconds",
+                "Time from creation to end, of the jobs that ended while this master led",
+                job_seconds
+            ),
             requests: metric!(
                 "master_http_requests",
                 "HTTP requests answered",
@@ -207,6 +234,16 @@ impl Metrics {
         self.proposals
             .get_or_create(&ProposalLabels { command, outcome })
             .inc();
+    }
+
+    /// A job ended, this long after its creation.
+    pub(crate) fn job_ended(&self, status: JobStatus, took: Duration) {
+        if let Some((_, status)) = FINAL_STATUSES.into_iter().find(|(other, _)| *other == status) {
+            let labels = StatusLabels { status };
+            self.job_seconds
+                .get_or_create(&labels)
+                .observe(took.as_secs_f64());
+        }
     }
 
     /// Nodes reported that they fetched bytes.

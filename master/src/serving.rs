@@ -24,6 +24,13 @@ impl MasterContext {
             };
             match event {
                 Ok(Change::Jobs(jobs)) => jobs.iter().for_each(|job| self.waiters.wake(job)),
+                // Only the leader counts them, so that the sum over all masters has each job once.
+                Ok(Change::Ended(jobs)) => {
+                    if self.consensus.leadership().borrow().is_serving {
+                        jobs.iter()
+                            .for_each(|(status, took)| self.metrics.job_ended(*status, *took));
+                    }
+                }
                 Ok(Change::Everything) | Err(RecvError::Lagged(_)) => self.waiters.wake_all(),
                 Err(RecvError::Closed) => return,
             }

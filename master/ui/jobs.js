@@ -174,6 +174,7 @@ export const jobDetails = (job) => [
     Kind: job.kind,
     Pin: job.pin && link({ pin: job.pin }, job.pin),
     "Created by": job.created_by,
+    Source: job.source,
     Started: job.transitions.planned && ago(job.transitions.planned),
     Priority: job.priority !== 0 && String(job.priority),
   }),

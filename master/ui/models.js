@@ -170,6 +170,7 @@ export function modelDetails(model) {
   const digest = model.root ? `root digest ${model.root}` : "not fully downloaded";
   return [
     h("small", {}, `${count(model.files, "file")} · ${bytes(model.total_size_bytes)} · ${digest}`),
+    ...(model.source ? [h("small", {}, `from ${model.source}`)] : []),
     ...description().map((text) => h("small", {}, text)),
     ...(state.details.signers ?? []).map((signer) => h("small", {}, `signed by ${signer}`)),
     h("div.scroll", {}, copies),

@@ -76,6 +76,7 @@ interface JobBase {
   model_ref: ModelRef;
   kind?: string;
   created_by?: string;
+  source?: string;
   pin?: string;
   priority: number;
   last_error: string | null;
@@ -124,6 +125,7 @@ interface GridRow extends ModelBase {
 
 interface Model extends ModelBase {
   root: string | null;
+  source?: string;
   files: number;
   placements: Placement[];
 }

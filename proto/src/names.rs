@@ -80,7 +80,7 @@ pub fn label(model: &ModelRef, name: Option<&str>) -> String {
 }
 
 /// The digest in the revision of a registry's artifact, or of a subset of one.
-fn artifact_digest(revision: &str) -> Option<&str> {
+pub fn artifact_digest(revision: &str) -> Option<&str> {
     let (digest, fingerprint) = revision.split_once('-').unzip();
     let is_digest = |text: &&str| text.len() == 64 && is_short_commit(text);
     Some(digest.unwrap_or(revision))

@@ -1,7 +1,9 @@
 //! A name means one commit on every node, and a commit is the union of its staged files.
 
 mod cache;
+mod manifests;
 mod parts;
+mod prune;
 mod pulls;
 pub(crate) mod upstream;
 
@@ -21,6 +23,7 @@ const MODEL: &str = "config.json model.safetensors";
 struct Hubs {
     fleet: Fleet,
     upstream: Arc<Mutex<Upstream>>,
+    upstream_url: String,
     urls: Vec<String>,
     _server: Box<dyn Send + Sync>,
 }
@@ -38,7 +41,7 @@ impl Hubs {
             masters,
             clients: nodes.len(),
             node_ids: (0..nodes.len()).map(|node| format!("n{node}:1")).collect(),
-            allow_sources: vec!["hf://".into()],
+            allow_sources: vec!["hf://".into(), url.clone()],
             ..ClusterOptions::calm()
         })
         .await?;
@@ -57,6 +60,7 @@ impl Hubs {
         Ok(Self {
             fleet,
             upstream,
+            upstream_url: url,
             urls,
             _server: Box::new(server),
         })

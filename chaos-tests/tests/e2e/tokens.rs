@@ -42,6 +42,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "GET /api/v1/models",
             "GET /api/v1/models/copies",
             "GET /api/v1/models/deletions",
+            "GET /api/v1/models/manifest",
             "GET /api/v1/models/refs",
             "GET /api/v1/nodes",
             "GET /api/v1/nodes/{node_id}",

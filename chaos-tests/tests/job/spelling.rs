@@ -217,24 +217,11 @@ async fn manifest_in_another_order_is_downloaded_from_its_own_urls() -> Result<(
     assert_status(post(&bed.cluster, "pins", pin).await?, 201);
     let mut reversed = bed.request("reversed", 0, &[0, 1, 2])?;
     reversed["manifest"]["files"].as_array_mut().unwrap().reverse();
-    for (field, value, cause) in [
-        (
-            "checksum",
-            json!("dummy"),
-            "(kind of checksum, so the bytes cannot be compared)",
-        ),
-        (
-            "chunk_layout",
-            json!({"chunk_size_bytes": 500, "chunk_count": 2}),
-            "(chunk layout",
-        ),
-    ] {
-        let mut other = reversed.clone();
-        other["manifest"]["files"][1][field] = value;
-        other["manifest"]["files"][1]["artifact"].take();
-        let (status, problem) = bed.cluster.post_job(&other).await?;
-        assert!(status == 409 && problem.to_string().contains(cause), "{problem}");
-    }
+    let mut other = reversed.clone();
+    other["manifest"]["files"][1]["checksum"] = json!("dummy");
+    let (status, problem) = bed.cluster.post_job(&other).await?;
+    let cause = "(kind of checksum, so the bytes cannot be compared)";
+    assert!(status == 409 && problem.to_string().contains(cause), "{problem}");
     bed.cluster.create(&reversed).await?;
     bed.finish("reversed").await.map(drop)
 }

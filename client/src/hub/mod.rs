@@ -287,7 +287,7 @@ impl Hub {
             .map_err(Reply::unavailable)?;
         let catalog = self.publisher.catalog().borrow().clone();
         let names = catalog.names(&offer.repo);
-        (offer.versions, offer.is_whole) = (Vec::new(), false);
+        (offer.versions, offer.is_whole, offer.is_presumed_whole) = (Vec::new(), false, false);
         // An earlier commit that is complete is better than one whose weights cannot be pulled now, or may be refused.
         let can_pull =
             offer.may_pull && self.leader.pulls.is_connected() && self.publisher.verifier().is_none();
@@ -310,11 +310,26 @@ impl Hub {
         Ok(())
     }
 
-    /// Adds the listing of a commit of which this node has a subset, if it is stored or worth asking the leader for.
+    /// Adds the listing of a commit of which this node may have only some files.
     async fn add_tree(self: &Arc<Self>, offer: &mut Offer) -> Result<(), Reply> {
-        if offer.is_whole || offer.tree.is_some() {
-            return Ok(());
+        if offer.tree.is_none() && (!offer.is_whole || offer.is_presumed_whole) {
+            self.find_tree(offer).await?;
         }
+        if offer.is_presumed_whole {
+            let copies = Vec::from_iter(
+                offer
+                    .versions
+                    .iter()
+                    .filter_map(|entry| self.store.find(&entry.model)),
+            );
+            let files = copies.iter().flat_map(|copy| &copy.manifest().files);
+            offer.confirm(&files.map(|file| &*file.path).collect());
+        }
+        Ok(())
+    }
+
+    /// Sets the commit's listing, if it is stored or worth asking the leader for.
+    async fn find_tree(self: &Arc<Self>, offer: &mut Offer) -> Result<(), Reply> {
         let (publisher, repo, commit) = (self.publisher.clone(), offer.repo.clone(), offer.commit.clone());
         offer.tree = self
             .blocking(move || publisher.trees.get(&repo, &commit))

@@ -4,7 +4,7 @@ use mooncake_proto::{
     api::{CommitTree, TreeFile},
     names::{Commit, Entry, Revision},
 };
-use std::sync::Arc;
+use std::{collections::HashSet, sync::Arc};
 
 #[derive(Clone, Default)]
 pub(super) struct Offer {
@@ -14,6 +14,8 @@ pub(super) struct Offer {
     pub(super) versions: Vec<Entry>,
     /// They have every file of the commit.
     pub(super) is_whole: bool,
+    /// Only a version's revision says so, which its caller chose. Pull-through compares that with the hub's listing.
+    pub(super) is_presumed_whole: bool,
     pub(super) is_fallback: bool,
     pub(super) description: Revision,
     pub(super) tree: Option<Arc<CommitTree>>,
@@ -40,6 +42,11 @@ impl Offer {
         self.commit = commit.id.to_owned();
         self.versions = commit.versions.iter().copied().cloned().collect();
         (self.is_whole, self.is_fallback) = (commit.is_whole(), commit.is_fallback);
+        let has_hub_name = commit
+            .versions
+            .iter()
+            .any(|entry| entry.model.revision == commit.id);
+        self.is_presumed_whole = self.may_pull && has_hub_name;
         if let Some(record) = commit.record {
             self.description = record.clone();
         }
@@ -50,6 +57,14 @@ impl Offer {
         self.description.pipeline_tag.clone_from(&tree.pipeline_tag);
         self.description.library_name.clone_from(&tree.library_name);
         self.tree = Some(tree);
+    }
+
+    /// Replaces the presumption with what the listing shows, given the paths of the `staged` files.
+    pub(super) fn confirm(&mut self, staged: &HashSet<&str>) {
+        if let Some(tree) = &self.tree {
+            self.is_whole = tree.files.iter().all(|file| staged.contains(&*file.path));
+            self.is_presumed_whole = self.is_whole && tree.is_partial;
+        }
     }
 
     pub(super) fn has_weights(&self) -> bool {
@@ -84,6 +99,7 @@ impl Offer {
             .as_deref()
             .map(|tree| (tree.file(path), tree.is_partial))
         {
+            _ if self.is_presumed_whole => Missing::NotStaged,
             _ if self.is_whole => Missing::Absent,
             Some((None, false)) => Missing::Absent,
             Some((Some(file), _)) if self.may_pull => Missing::Pull { file, is_listed },

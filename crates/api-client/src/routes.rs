@@ -234,6 +234,36 @@ impl Client {
         self.get(&["models", "copies"], &query).await
     }
 
+    /// A version's stored manifest, with at most `max_files` files.
+    pub async fn manifest(&self, model: &ModelRef, max_files: usize) -> Result<ManifestSpec> {
+        /// The most that the route allows, because a large manifest is decoded for every page.
+        const PAGE_FILES: usize = 1000;
+        fn ids(file: &mut FileSpec) -> &mut Vec<String> {
+            file.artifact
+                .get_or_insert_default()
+                .object_ids
+                .get_or_insert_default()
+        }
+        let (mut files, mut token) = (Vec::<FileSpec>::new(), None);
+        loop {
+            let mut query = Vec::from(model.components().map(|(name, value)| (name, value.to_owned())));
+            query.push(("limit", PAGE_FILES.min(max_files - files.len()).to_string()));
+            query.extend(token.map(|token: String| ("page_token", token)));
+            let mut page: StoredManifest = self.get(&["models", "manifest"], &query).await?;
+            for mut file in page.manifest.files.take().unwrap_or_default() {
+                match files.last_mut().filter(|last| last.path == file.path) {
+                    Some(last) => ids(last).append(ids(&mut file)),
+                    None => files.push(file),
+                }
+            }
+            token = page.next_page_token;
+            if token.is_none() || files.len() >= max_files {
+                page.manifest.files = Some(files);
+                return Ok(page.manifest);
+            }
+        }
+    }
+
     /// The branches and tags of one model, or of all.
     pub async fn refs(&self, model_id: Option<&str>) -> Result<RefList> {
         let mut all = RefList::default();
@@ -290,7 +320,10 @@ impl Client {
 
     /// Starts or continues to drain a node.
     pub async fn drain(&self, id: &NodeId) -> Result<DrainProgress> {
-        self.post(&["nodes", id.as_str(), "drain"], NO_BODY).await
+        // Callers poll this route, so it is hedged like a read.
+        let path = v1(&["nodes", id.as_str(), "drain"]);
+        self.exchange(Method::POST, &path, &[], NO_BODY, Duration::ZERO, true)
+            .await
     }
 
     /// Returns a node to service.

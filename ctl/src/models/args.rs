@@ -14,7 +14,7 @@ pub(crate) enum ModelsCommand {
         #[arg(long, value_parser = parse_node)]
         node: Option<NodeId>,
     },
-    /// Show why each copy of a model version exists and what keeps it from eviction
+    /// Show a model version's source and files, why each copy exists, and what keeps it from eviction
     Get(ModelName),
     /// Reread every byte of a model's copies and repair any damage
     Verify {
@@ -29,6 +29,11 @@ pub(crate) enum ModelsCommand {
     /// Delete a model version from some or all nodes
     #[command(mut_arg("model", |arg| arg.value_name("ID@REV").help("Model id with a branch, tag, commit or revision")))]
     Delete(DeleteArgs),
+    /// Delete the older versions of a model from all nodes
+    ///
+    /// Keeps the versions of pins and running jobs, those that a branch or tag names, and those of unknown age. Subsets of one
+    /// commit count as one version.
+    Prune(PruneArgs),
     /// List deletions that nodes have not confirmed yet
     Deletions,
     /// List branches and tags, and the commits that they refer to on every node
@@ -80,6 +85,21 @@ pub(crate) struct DeleteArgs {
     #[arg(long)]
     pub dry_run: bool,
     /// How long to wait for connected nodes to remove their files
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = duration, hide = true)]
-    pub wait_timeout: Duration,
+    #[arg(long, value_name = "DURATION", value_parser = duration, hide = true)]
+    pub wait_timeout: Option<Duration>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PruneArgs {
+    /// Model id, without a revision
+    pub model: String,
+    /// How many of the newest staged versions to keep
+    #[arg(long, value_name = "N")]
+    pub keep: usize,
+    /// Do not ask for confirmation
+    #[arg(long, short)]
+    pub yes: bool,
+    /// Show what would be deleted and kept, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
 }

@@ -2,7 +2,7 @@
 
 use super::{bytes, cell, line, name, names, placement_cell, render, shown, table, warning_lines};
 use mooncake_proto::api::{
-    DeletionList, DrainProgress, JobPreview, ModelDeleted, ModelDetails, ModelView, RefList,
+    DeletionList, DrainProgress, JobPreview, ManifestSpec, ModelDeleted, ModelDetails, ModelView, RefList,
 };
 
 /// `distribute --dry-run`.
@@ -44,8 +44,30 @@ pub(crate) fn model_details(details: &ModelDetails) -> String {
     )
 }
 
+/// The files in `models get`. The version has `total` of them.
+pub(crate) fn manifest_files(manifest: &ManifestSpec, total: u64) -> String {
+    let mut rows = table(&["FILE", "SIZE", "CHUNKS", "CHECKSUM"]);
+    let files = manifest.files.as_deref().unwrap_or_default();
+    for file in files {
+        let layout = file.chunk_layout.clone().unwrap_or_default();
+        let [count, size] = [layout.chunk_count, layout.chunk_size_bytes].map(Option::unwrap_or_default);
+        rows.add_row(vec![
+            cell(shown(file.path.as_deref())),
+            cell(bytes(file.size_bytes.unwrap_or_default())),
+            cell(format!("{count} of {}", bytes(size))),
+            cell(shown(file.checksum.as_deref())),
+        ]);
+    }
+    match total.saturating_sub(files.len() as u64) {
+        0 => render(rows),
+        more => render(rows) + &format!("(and {more} more: --json lists all)"),
+    }
+}
+
 fn description(details: &ModelDetails) -> String {
-    let mut lines = Vec::new();
+    let model = &details.model;
+    let mut lines = Vec::from_iter(model.source.iter().map(|source| line("source", source)));
+    lines.extend(model.created_at.iter().map(|at| line("created", at)));
     if let Some(summary) = &details.summary {
         lines.extend(summary.architecture.iter().map(|name| line("type", name)));
         for part in &summary.components {

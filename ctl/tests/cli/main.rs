@@ -165,6 +165,8 @@ fn model_view(model_ref: ModelRef) -> ModelView {
             local_path: None,
             last_error: None,
         }],
+        created_at: None,
+        source: None,
     }
 }
 
@@ -204,6 +206,7 @@ fn friendly(request: &Request) -> axum::response::Response {
             ],
         }),
         "GET /api/v1/models" => model_page(request, vec![model_view(model())]),
+        "GET /api/v1/models/manifest" => ok(json!({"manifest": {}})),
         "GET /api/v1/models/refs" => ok(json!({"models": []})),
         "GET /api/v1/fleet" => ok(json!({"nodes": [], "pins": []})),
         _ if request.body["job_id"].is_string() => {
@@ -390,6 +393,41 @@ async fn refusals_and_usage_errors_exit_with_code_2() {
     ] {
         exits(&ctl(&[&fake.url], args).await, 2, &[says]);
     }
+}
+
+#[tokio::test]
+async fn watching_leaves_a_frozen_master_behind_a_balancer() {
+    // The request at `hangs` reaches the frozen master, and so does its first copy.
+    let watch = async |line: &str, hangs: usize, running: serde_json::Value, done: serde_json::Value| {
+        let fake = Fake::start(move |r| match r.number {
+            number if number < hangs => ok(&running),
+            number if number < hangs + 2 => fake::frozen(),
+            _ if r.path.ends_with("/pins") => ok(json!({"pins": []})),
+            _ if r.path.ends_with("/n:1") => ok(node_view("n:1", NodeStatus::Up)),
+            _ => ok(&done),
+        })
+        .await;
+        let (endpoints, args) = ([fake.url.as_str()], Vec::from_iter(line.split(' ')));
+        let output = tokio::time::timeout(std::time::Duration::from_secs(15), ctl(&endpoints, &args)).await;
+        exits(&output.expect(line), 0, &[]);
+    };
+    let job = |status| json!(snapshot("j", status, 0, 1));
+    let drain = |jobs: &[&str]| json!({"node_id": "n:1", "draining": true, "jobs": jobs, "only_copies": []});
+    tokio::join!(
+        watch(
+            "jobs watch j",
+            0,
+            job(JobStatus::Seeding),
+            job(JobStatus::Completed)
+        ),
+        watch(
+            "jobs watch j",
+            1,
+            job(JobStatus::Seeding),
+            job(JobStatus::Completed)
+        ),
+        watch("nodes drain n:1 --watch", 1, drain(&["j"]), drain(&[])),
+    );
 }
 
 #[tokio::test]

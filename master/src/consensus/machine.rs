@@ -6,7 +6,9 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
+use mooncake_proto::api::JobStatus;
 use mooncake_proto::codec;
 use mooncake_proto::ids::JobId;
 use mooncake_raft_store::{LogId, StateMachine};
@@ -25,6 +27,8 @@ const CHANGE_QUEUE: usize = 4096;
 pub enum Change {
     /// These jobs changed. Sent under the state's write lock, so any later read of the state sees the change.
     Jobs(Arc<[JobId]>),
+    /// Jobs ended, each with this status and after this time.
+    Ended(Arc<[(JobStatus, Duration)]>),
     /// A snapshot replaced the whole state: everything may have changed.
     Everything,
 }
@@ -110,8 +114,17 @@ impl StateMachine for Machine {
             .map_err(|why| self.give_up(format!("log entry {log_id}: {why}")))?;
         self.publish();
         tracing::trace!(index, reply = ?applied.reply, "applied");
+        // A job never changes after its end, so each is announced once.
+        let ended = Vec::from_iter(applied.jobs.iter().filter_map(|id| {
+            let job = self.state.job(id)?;
+            let duration_ms = job.finished_ms()?.saturating_sub(job.created_ms());
+            Some((job.status, Duration::from_millis(duration_ms)))
+        }));
+        // Sending fails only if there is no subscriber, which is fine.
+        if !ended.is_empty() {
+            let _ = self.changes.send(Change::Ended(ended.into()));
+        }
         if !applied.jobs.is_empty() {
-            // Sending fails only if there is no subscriber, which is fine.
             let _ = self.changes.send(Change::Jobs(applied.jobs.into()));
         }
         Ok(codec::encode(REPLY_VERSION, &applied.reply))

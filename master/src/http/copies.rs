@@ -8,13 +8,14 @@ use super::{
     lifecycle::model_not_found,
     params::Params,
     routes::{Context, Routes},
+    source::model_view,
 };
 use crate::{caller::Access, placement::explain};
 use axum::{Extension, extract::State, response::Response};
 use futures_util::future::join_all;
 use mooncake_proto::{
     api::{ModelDetails, Role},
-    ids::{ModelRef, NodeId},
+    ids::NodeId,
     text::cut,
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -44,24 +45,10 @@ async fn copies(
     Extension(access): Extension<Access>,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let part = |name| {
-        let missing = || {
-            ApiError::parameter(format!(
-                "{name} is missing. GET /api/v1/models lists the full names"
-            ))
-        };
-        params.get(name).map(str::to_owned).ok_or_else(missing)
-    };
-    let model = ModelRef {
-        model_id: part("model_id")?,
-        revision: part("revision")?,
-        format: part("format")?,
-        provider: part("provider")?,
-    };
+    let model = params.model()?;
     let _permit = ctx.slots.inspections.acquire().await;
     let state = ctx.consensus.state();
-    let view = state
-        .model_view(&model)
+    let view = model_view(&state, &access, &model)
         .filter(|_| access.sees(&model))
         .ok_or_else(|| model_not_found(&access, &model))?;
     let (sessions, model) = (&ctx.sessions, &model);

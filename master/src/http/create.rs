@@ -21,7 +21,7 @@ use super::{
 use crate::{
     caller::Access,
     context::MasterContext,
-    intake::{self, Digests, Identity, Outcome, Request, Resolved, SeedChoice, SlowListings},
+    intake::{self, Digests, Identity, Origin, Outcome, Request, Resolved, SeedChoice, SlowListings},
     request::{JobRequest, json::read_json},
     work::WorkSlots,
 };
@@ -32,7 +32,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use mooncake_proto::{
-    api::{JobDetails, ManifestJob, Role, SourceJob, Warning},
+    api::{FileSpec, JobDetails, ManifestJob, PUSH_SOURCE, Role, SourceJob, Warning},
     digest::Digest,
     ids::JobId,
     manifest::{Checksum, Terms, ValidJob, ValidateOptions, examine},
@@ -140,9 +140,20 @@ fn validate(
     state: &Replicated,
 ) -> Result<ManifestBody, ApiError> {
     let extra_seeds = intake::extra_seeds(job.seeds)?;
+    let is_pushed = |file: &FileSpec| file.download_url.as_deref() == Some(PUSH_SOURCE);
+    let pushed = job
+        .manifest
+        .as_ref()
+        .filter(|it| it.files.iter().flatten().any(is_pushed));
+    let is_push = pushed.map(push::check_files).transpose()?.is_some();
     let (base, chosen_by) = (job.base.take(), job.chosen_by.take().unwrap_or_default());
     let (dry_run, is_incomplete) = (job.dry_run == Some(true), job.incomplete == Some(true));
     let (seed, targets) = (job.seed_node_id.clone(), job.target_nodes.clone());
+    let with_ids = job
+        .manifest
+        .as_ref()
+        .map(intake::files_with_ids)
+        .unwrap_or_default();
     let examined = examine(job, options).map_err(|mut faults| {
         let targets = targets.iter().flatten().map(String::as_str);
         intake::unknown_nodes(state, &seed.unwrap_or_default(), targets, &mut faults);
@@ -155,8 +166,11 @@ fn validate(
     checked.map_err(|why| ApiError::invalid("/chosen_by/selector", why))?;
 
     let mut job = examined.job;
-    let mut version = Resolved::new(&job.manifest, &job.sources, take(&mut job.warnings));
+    let mut version = Resolved::new(&job.manifest, &job.sources, with_ids, take(&mut job.warnings));
     version.is_incomplete = is_incomplete;
+    if is_push {
+        version.origin = Origin::Push(None);
+    }
     let digests = digests(&mut job, extra_seeds);
     let spares = job.targets.iter().filter(|node| **node != job.seed);
     let mut request = Request {

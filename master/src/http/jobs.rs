@@ -9,6 +9,7 @@ use super::{
     params::{Consistency, Params, Segment, job_token},
     read::with_waits,
     routes::{Context, Routes},
+    source::job_origin,
 };
 use crate::{caller::Access, context::MasterContext, leader::Waits};
 use axum::{Extension, extract::State, response::Response};
@@ -189,7 +190,7 @@ pub(super) fn status_response(
         }
         let details = JobDetails {
             transfer,
-            origin: state.job_origin(id),
+            origin: job_origin(state, access, id),
             waiting: waits.all(job).map(|wait| visible(state, access, wait)).collect(),
             ..snapshot
         };
@@ -213,7 +214,7 @@ pub(super) fn entry(
         access.disclose(error, state.cause(id, None));
     }
     Some(JobEntry {
-        origin: state.job_origin(id),
+        origin: job_origin(state, access, id),
         wait,
         ..summary
     })

@@ -207,6 +207,24 @@ impl Params {
             .transpose()
     }
 
+    /// The model version that four required parameters name.
+    pub fn model(&self) -> Result<ModelRef, ApiError> {
+        let part = |name| {
+            let missing = || {
+                ApiError::parameter(format!(
+                    "{name} is missing. GET /api/v1/models lists the full names"
+                ))
+            };
+            self.get(name).map(str::to_owned).ok_or_else(missing)
+        };
+        Ok(ModelRef {
+            model_id: part("model_id")?,
+            revision: part("revision")?,
+            format: part("format")?,
+            provider: part("provider")?,
+        })
+    }
+
     pub fn job_token(&self) -> Result<Option<(u64, JobId)>, ApiError> {
         let Some(token) = self.get("page_token") else {
             return Ok(None);
@@ -233,7 +251,7 @@ impl Params {
     }
 }
 
-fn bad_token() -> ApiError {
+pub(super) fn bad_token() -> ApiError {
     ApiError::parameter(
         "page_token is not one that this API gave: pass `next_page_token` of the last page unchanged",
     )

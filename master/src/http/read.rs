@@ -8,6 +8,7 @@ use super::{
     nodes::node_id,
     params::{Consistency, Params, Segment, model_token},
     routes::{Context, Routes},
+    source::model_view,
 };
 use crate::{caller::Access, consensus::StateAt, context::MasterContext, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, response::Response};
@@ -132,7 +133,10 @@ async fn models(
     let mut names = state.models_after(after.as_ref()).filter(wanted);
     let page: Vec<_> = names.by_ref().take(limit).collect();
     let next_page_token = names.next().and(page.last()).map(|last| model_token(last));
-    let models = page.into_iter().filter_map(|m| state.model_view(m)).collect();
+    let models = page
+        .into_iter()
+        .filter_map(|m| model_view(&state, &access, m))
+        .collect();
     Ok(json_at(
         state.applied_index,
         &ModelList {

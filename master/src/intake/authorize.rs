@@ -1,6 +1,6 @@
 //! The third stage: whether a caller may store a version from its sources, and which name and base it gets.
 
-use super::{Origin, Resolved, parts};
+use super::{Origin, Resolved, content::Mismatch, parts};
 use crate::{caller::Access, context::MasterContext, problem::ApiError};
 use mooncake_proto::{
     api::{PUSH_SOURCE, ProblemCode, Warning, WarningCode},
@@ -50,11 +50,11 @@ impl Authorized {
         if version.origin == Origin::Caller && version.first_source() == Some(PUSH_SOURCE) {
             return Err(ApiError::invalid(
                 "/manifest",
-                format!("only POST /api/v1/pushes takes files from {PUSH_SOURCE}"),
+                format!("only a job takes files from {PUSH_SOURCE}. Push the model, and then pin it"),
             ));
         }
         access.check_model(&state, &version.model)?;
-        version.differences = version.adopt_stored(ctx).await?;
+        version.mismatch = version.adopt_stored(ctx).await?;
         refuse_contradicted(&state, &version, used_for)?;
         if let Some(scope) = access.scope() {
             confine_name(&state, access, &mut version)?;
@@ -75,7 +75,7 @@ impl Authorized {
     }
 
     /// [`Resolved::adopt_stored`], after another request has taken the name.
-    pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<String>, ApiError> {
+    pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<Mismatch>, ApiError> {
         self.0.adopt_stored(ctx).await
     }
 }

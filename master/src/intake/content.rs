@@ -1,6 +1,10 @@
 //! Whether two manifests describe the same content.
+//!
+//! Paths, sizes and digests decide that. The stored chunk layout stays, so a request may differ in it unless it lists object
+//! ids of its own, which nodes would not serve.
 
 use mooncake_proto::{
+    api::{ManifestSpec, Warning, WarningCode},
     digest::Digest,
     ids::ModelRef,
     listed,
@@ -8,10 +12,11 @@ use mooncake_proto::{
     text::cut,
 };
 use mooncake_state::State;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The most files that a conflict names. The rest are counted.
 const MAX_NAMED: usize = 10;
+const STORED_ADVICE: &str = "GET /api/v1/models/manifest shows the stored manifest";
 
 /// The manifest that the name stands for. A pin reserves its name before any job exists. A manifest that has failed, and that
 /// nothing holds, is there to be corrected.
@@ -29,14 +34,51 @@ pub(super) fn stored_manifest(state: &State, model: &ModelRef) -> Option<Digest>
         .or_else(running)
 }
 
-/// The request's sources in the stored manifest's order, or the files that differ. `extra_match` is
-/// [`State::matches_extra_digests`].
+/// Why a request cannot use the stored manifest.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Mismatch {
+    /// A sentence that names the files.
+    Content(String),
+    /// The files for which the request lists other object ids.
+    ObjectIds(String),
+}
+
+impl Mismatch {
+    /// Completes the state machine's refusal, which knows only that the manifests differ.
+    pub(crate) fn explain(&self, model: &ModelRef, refusal: &mut String) {
+        *refusal = match self {
+            Self::Content(files) => format!("{refusal}. {files}. {STORED_ADVICE}"),
+            Self::ObjectIds(files) => format!(
+                "{model} is stored with other object ids or chunk sizes for {files}. Omit object_ids, or send the stored \
+                 ones. {STORED_ADVICE}"
+            ),
+        };
+    }
+}
+
+/// The paths of the files for which a request lists object ids.
+pub(crate) fn files_with_ids(spec: &ManifestSpec) -> BTreeSet<String> {
+    let files = spec.files.iter().flatten();
+    let listed = files.filter(|file| file.artifact.as_ref().is_some_and(|it| it.object_ids.is_some()));
+    listed.filter_map(|file| file.path.clone()).collect()
+}
+
+fn name_some(items: impl ExactSizeIterator<Item = String>) -> String {
+    let more = items.len().saturating_sub(MAX_NAMED);
+    let mut named = Vec::from_iter(items.take(MAX_NAMED));
+    named.extend((more > 0).then(|| format!("and {more} more")));
+    named.join(", ")
+}
+
+/// The request's sources in the stored manifest's order, and a warning if it has another chunk layout. `extra_match` is
+/// [`State::matches_extra_digests`], and `with_ids` is the request's [`files_with_ids`].
 pub(super) fn match_sources(
     stored: &Manifest,
     extra_match: Option<bool>,
     requested: &Manifest,
+    with_ids: &BTreeSet<String>,
     sources: Sources,
-) -> Result<Sources, String> {
+) -> Result<(Sources, Option<Warning>), Mismatch> {
     let mut remaining = BTreeMap::from_iter(
         stored
             .files
@@ -45,7 +87,7 @@ pub(super) fn match_sources(
             .map(|(at, file)| (&file.path, (at, file))),
     );
     let (mut matched, mut differences) = (vec![String::new(); stored.files.len()], Vec::new());
-    let mut unproven = None;
+    let (mut unproven, mut other_layout) = (None, Vec::new());
     for (file, source) in requested.files.iter().zip(sources.0) {
         let Some((at, known)) = remaining.remove(&file.path) else {
             differences.push((&file.path, "added"));
@@ -61,7 +103,7 @@ pub(super) fn match_sources(
         } else if listed::is_modified(known, file) {
             differences.push((&file.path, "modification time"));
         } else if !has_same_objects(known, file) {
-            differences.push((&file.path, "chunk layout or object ids"));
+            other_layout.push(&file.path);
         }
         matched[at] = source;
         if !has_digest {
@@ -69,21 +111,39 @@ pub(super) fn match_sources(
         }
     }
     differences.extend(remaining.into_keys().map(|path| (path, "removed")));
-    let named = differences.iter().take(MAX_NAMED);
-    let mut named = Vec::from_iter(named.map(|(path, how)| format!("{:?} ({how})", cut(path))));
-    named.extend(
-        (differences.len() > MAX_NAMED).then(|| format!("and {} more", differences.len() - MAX_NAMED)),
-    );
-    if !named.is_empty() {
-        return Err(format!("Files that differ: {}", named.join(", ")));
+    if !differences.is_empty() {
+        let named = differences
+            .iter()
+            .map(|(path, how)| format!("{:?} ({how})", cut(path)));
+        return Err(Mismatch::Content(format!(
+            "Files that differ: {}",
+            name_some(named)
+        )));
     }
-    match unproven.filter(|_| !listed::is_same_version(stored, requested)) {
-        Some(path) => Err(format!(
-            "The manifests differ only in order or spelling, but {:?} has no digest to prove that the content is the same. Send the first manifest unchanged",
+    if let Some(path) = unproven.filter(|_| !listed::is_same_version(stored, requested)) {
+        return Err(Mismatch::Content(format!(
+            "The manifests differ only in order, spelling or chunk layout, but {:?} has no digest to prove that the content is the same. Send the first manifest unchanged",
             cut(path)
-        )),
-        None => Ok(Sources(matched)),
+        )));
     }
+    let quoted = |paths: &[&String]| name_some(paths.iter().map(|path| format!("{:?}", cut(path))));
+    let other_ids = Vec::from_iter(
+        other_layout
+            .iter()
+            .copied()
+            .filter(|path| with_ids.contains(*path)),
+    );
+    if !other_ids.is_empty() {
+        return Err(Mismatch::ObjectIds(quoted(&other_ids)));
+    }
+    let warning = (!other_layout.is_empty()).then(|| {
+        let (model, files) = (&stored.model, quoted(&other_layout));
+        let detail = format!(
+            "{model} is stored with the same content, and keeps its chunk layout and object ids for {files}. {STORED_ADVICE}"
+        );
+        Warning::new(WarningCode::LayoutKept, detail)
+    });
+    Ok((Sources(matched), warning))
 }
 
 /// A checksum's algorithm, which is `None` for a git blob id, and its value in hex.
@@ -143,7 +203,8 @@ mod tests {
     fn sources_follow_the_stored_order_only_if_digests_prove_the_content() {
         let compare = |stored: &[_], requested: &[_]| {
             let (requested, sources) = manifest(requested);
-            match_sources(&manifest(stored).0, None, &requested, sources).map(|sources| sources.0)
+            match_sources(&manifest(stored).0, None, &requested, &BTreeSet::new(), sources)
+                .map(|(sources, _)| sources.0)
         };
         let [one, two] = ["1", "2"].map(|digit| digit.repeat(64));
         let (a, b, placeholder) = (("a", 1, &*one), ("b", 2, &*two), ("b", 2, "dummy"));
@@ -159,14 +220,11 @@ mod tests {
         ] {
             assert_eq!(
                 compare(&[a, b], requested),
-                Err(format!("Files that differ: {reason}"))
+                Err(Mismatch::Content(format!("Files that differ: {reason}")))
             );
         }
-        assert!(
-            compare(&[a, placeholder], &[placeholder, a])
-                .unwrap_err()
-                .contains("has no digest")
-        );
+        let unproven = compare(&[a, placeholder], &[placeholder, a]);
+        assert!(matches!(unproven, Err(Mismatch::Content(why)) if why.contains("has no digest")));
     }
 
     #[test]
@@ -183,7 +241,7 @@ mod tests {
             ("pinned-time:1", "pinned-time:2", false),
         ] {
             let ((old, _), (new, sources)) = (listed(stored), listed(requested));
-            let found = match_sources(&old, None, &new, sources).is_ok();
+            let found = match_sources(&old, None, &new, &BTreeSet::new(), sources).is_ok();
             assert_eq!(found, is_same, "{stored} {requested}");
         }
     }

@@ -59,12 +59,9 @@ pub(super) async fn submit(
             Ok(Reply::JobConflict | Reply::JobForgotten) => _ = identity.exists(&ctx.consensus.state())?,
             Ok(Reply::ArtifactConflict { mut detail }) => {
                 let refused = job.version.manifest.digest;
-                detail.extend(
-                    job.version
-                        .adopt_stored(ctx)
-                        .await?
-                        .map(|files| format!(". {files}")),
-                );
+                if let Some(mismatch) = job.version.adopt_stored(ctx).await? {
+                    mismatch.explain(&job.version.model, &mut detail);
+                }
                 if job.version.manifest.digest == refused {
                     return Err(ApiError::new(ProblemCode::ArtifactConflict, detail));
                 }

@@ -28,6 +28,7 @@ mod slow_listings;
 mod staged;
 
 pub(crate) use authorize::{Authorized, Use};
+pub(crate) use content::files_with_ids;
 pub(crate) use entry::{Outcome, store_blobs};
 pub(crate) use listing::{Seeding, model_of};
 pub(crate) use lock::{list_locked, lock_of};

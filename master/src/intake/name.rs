@@ -10,7 +10,7 @@ use mooncake_proto::{
 use mooncake_state::{HubFacts, Naming, RefName};
 
 /// A larger listing of a commit is not stored, and a pull of that commit fetches all of it.
-const MAX_TREE_BYTES: usize = 8 << 20;
+pub(super) const MAX_TREE_BYTES: usize = 8 << 20;
 
 /// What the command records, and the listing that it refers to.
 #[derive(Default)]

@@ -142,7 +142,9 @@ impl Pull {
         let kind = self.request.kind();
         let known = self.find().await?;
         let found = match known {
-            Some(found) if kind == PullKind::StoredTree || !found.is_from_hub => found,
+            Some(found) if kind == PullKind::StoredTree => found,
+            Some(found) if found.is_presumed_whole => self.confirm(found).await?,
+            Some(found) if !found.is_from_hub => found,
             None if kind == PullKind::StoredTree => {
                 return Err(failure(Code::SourceNotFound, "the cluster lacks it"));
             }
@@ -263,6 +265,23 @@ impl Pull {
         at_most(self.ctx.slots.large_parses.clone(), "pull", find).await
     }
 
+    /// Lists a commit that a version claims to have whole. If the hub does not, that version is all there is.
+    async fn confirm(&mut self, known: Found) -> Result<Found, pb::Failure> {
+        let found = match self.ask_hub(Some(known.clone())).await {
+            Err(_) if !known.is_from_hub => known,
+            other => other?,
+        };
+        // The node has asked only for the hub's listing, and a failure keeps it from asking at every request.
+        if found.is_presumed_whole && self.request.kind() == PullKind::Tree && found.is_staged_on(&self.node)
+        {
+            return Err(failure(
+                Code::SourceUnavailable,
+                "the hub has not listed this commit, so only its staged files are served",
+            ));
+        }
+        Ok(found)
+    }
+
     /// Completes the cluster's listing from the hub. While the hub is down, falls back to the files that are staged.
     async fn ask_hub(&mut self, known: Option<Found>) -> Result<Found, pb::Failure> {
         let (repo, revision) = match &known {
@@ -270,8 +289,8 @@ impl Pull {
             None => (&self.request.repo, &self.request.revision),
         };
         let source = plan::source(repo, short_ref(revision))?;
-        // What the cluster has needs no source, and a job for anything else is checked again.
-        if known.is_none() {
+        // What the cluster has from the hub needs no source, and a job for anything else is checked again.
+        if known.as_ref().is_none_or(|found| !found.is_from_hub) {
             self.access.check_sources([&*source].into_iter())?;
         }
         // Otherwise a caller could use the source policy and credentials of any other node.
@@ -279,6 +298,7 @@ impl Pull {
         self.ctx.sessions.call(&self.node, access).await?;
         let known = match known {
             Some(found) if !found.tree.is_partial => return Ok(found),
+            Some(found) if found.is_presumed_whole && !self.is_hub_up(&found).await => return Ok(found),
             partial => partial,
         };
         // A node without trusted keys may accept what one with keys refuses, so they do not share a listing.

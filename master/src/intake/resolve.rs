@@ -1,6 +1,9 @@
 //! The second stage: a version's manifest, sources and name, wherever they came from.
 
-use super::{content, name::Name};
+use super::{
+    content::{self, Mismatch},
+    name::Name,
+};
 use crate::{context::MasterContext, placement::Download, problem::ApiError, work::at_most};
 use mooncake_proto::{
     api::{ManifestSpec, SourceListing, Warning},
@@ -10,6 +13,7 @@ use mooncake_proto::{
     source::Source,
 };
 use mooncake_state::{Bytes, Reply, State};
+use std::{collections::BTreeSet, sync::Arc};
 
 #[derive(Clone)]
 pub(crate) struct Blob {
@@ -58,11 +62,18 @@ pub(crate) struct Resolved {
     /// The caller has found that a file is damaged or a shard is missing.
     pub is_incomplete: bool,
     /// How it differs from the version that is stored under its name.
-    pub differences: Option<String>,
+    pub mismatch: Option<Mismatch>,
+    /// See [`content::files_with_ids`].
+    files_with_ids: Arc<BTreeSet<String>>,
 }
 
 impl Resolved {
-    pub fn new(manifest: &Manifest, sources: &Sources, warnings: Vec<Warning>) -> Self {
+    pub fn new(
+        manifest: &Manifest,
+        sources: &Sources,
+        files_with_ids: BTreeSet<String>,
+        warnings: Vec<Warning>,
+    ) -> Self {
         Self {
             model: manifest.model.clone(),
             size_bytes: manifest.total_size_bytes,
@@ -72,15 +83,17 @@ impl Resolved {
             name: Some(Name::default()),
             warnings,
             is_incomplete: false,
-            differences: None,
+            mismatch: None,
+            files_with_ids: files_with_ids.into(),
         }
     }
 
     pub async fn from_manifest(ctx: &MasterContext, spec: ManifestSpec) -> Result<Self, ApiError> {
         let require_checksums = ctx.options.require_checksums;
         let validate = move || {
+            let with_ids = content::files_with_ids(&spec);
             validate_manifest(spec, ValidateOptions { require_checksums })
-                .map(|(manifest, sources, warnings)| Self::new(&manifest, &sources, warnings))
+                .map(|(manifest, sources, warnings)| Self::new(&manifest, &sources, with_ids, warnings))
         };
         Ok(at_most(ctx.slots.large_parses.clone(), "manifest validator", validate).await??)
     }
@@ -121,7 +134,8 @@ impl Resolved {
             name: None,
             warnings: Vec::new(),
             is_incomplete: false,
-            differences: None,
+            mismatch: None,
+            files_with_ids: Arc::default(),
         })
     }
 
@@ -166,7 +180,7 @@ impl Resolved {
     }
 
     /// Takes the manifest that is stored under the model's name, if that has the same content. Otherwise returns how they differ.
-    pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<String>, ApiError> {
+    pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<Mismatch>, ApiError> {
         let state = ctx.consensus.state();
         let model = &self.model;
         let other = content::stored_manifest(&state, model).filter(|digest| *digest != self.manifest.digest);
@@ -178,15 +192,19 @@ impl Resolved {
             .slots
             .parse(known.len(), move || Manifest::decode(&known).expect("validated"))
             .await?;
+        let with_ids = self.files_with_ids.clone();
         let compare = move |manifest, sources| {
-            content::match_sources(&known, extra_match, &manifest, sources)
-                .map(|urls| Blob::new(urls.encode()))
+            content::match_sources(&known, extra_match, &manifest, &with_ids, sources)
+                .map(|(urls, warning)| (Blob::new(urls.encode()), warning))
         };
         match self.inspect(ctx, compare).await? {
-            Err(differences) => return Ok(Some(differences)),
+            Err(mismatch) => return Ok(Some(mismatch)),
             // An earlier request's scope and quota were recorded with its own manifest.
             Ok(_) if self.generation().is_some() => {}
-            Ok(sources) => (self.manifest, self.sources) = (stored, sources),
+            Ok((sources, warning)) => {
+                (self.manifest, self.sources) = (stored, sources);
+                self.warnings.extend(warning);
+            }
         }
         Ok(None)
     }

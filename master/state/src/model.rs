@@ -30,6 +30,8 @@ record! {
             9 => extra_digests: Option<ExtraDigests>,
             /// A checksum in its manifest looks like a digest that no node can compute. Set once it has a job at version 22.
             10 => has_unknown_digest: bool,
+            /// When its first job was created. Set from version 22, and not for a model that was found on a node.
+            11 => created_ms: Option<u64>,
         }
     }
 }

@@ -221,7 +221,7 @@ impl State {
         }
     }
 
-    /// A model version, as the API returns it.
+    /// A model version, as the API returns it, but without its source, which depends on the caller.
     pub fn model_view(&self, model: &ModelRef) -> Option<ModelView> {
         let artifact = self.artifact(model)?;
         Some(ModelView {
@@ -240,6 +240,8 @@ impl State {
                 .iter()
                 .map(|(node, p)| self.copy_view(node, p))
                 .collect(),
+            created_at: self.data.models[model].created_ms.map(rfc3339),
+            source: None,
         })
     }
 

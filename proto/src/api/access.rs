@@ -131,7 +131,7 @@ pub enum JobKind {
     Other,
 }
 
-/// Why a job exists, and who asked for it.
+/// Why a job exists, who asked for it, and from which source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct JobOrigin {
@@ -145,6 +145,10 @@ pub struct JobOrigin {
     /// The pin that the job belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pin: Option<String>,
+    /// Where its files are read, without a query or credentials. Absent if they have no source, if that is no longer stored,
+    /// or if it is outside the token's scope.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
 }
 
 /// How a version of a pin was given.

@@ -1,6 +1,6 @@
 //! Responses about jobs, nodes, models and objects.
 
-use super::{JobOrigin, Transfer, Wait};
+use super::{JobOrigin, ManifestSpec, Transfer, Wait};
 use crate::ids::{JobId, ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -353,6 +353,22 @@ pub struct ModelView {
     pub objects: u64,
     /// The nodes that have it or are receiving it.
     pub placements: Vec<ModelPlacementView>,
+    /// RFC 3339: when its first job was created. Absent if that was before cluster version 22, or if it was found on a node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_at: Option<String>,
+    /// Where its files were read, without a query or credentials. Absent if that is unknown, or outside the token's scope.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+}
+
+/// `GET /api/v1/models/manifest`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct StoredManifest {
+    /// As in a request, without `download_url`, and with the files of this page. A file whose object ids exceed a whole page
+    /// is repeated on the next one, with the ids that follow.
+    pub manifest: ManifestSpec,
+    /// Pass as `page_token` for the next page.
+    pub next_page_token: Option<String>,
 }
 
 /// A model version on one node.

@@ -49,6 +49,7 @@ codes! {
     FiltersDropped = "filters_dropped", Request;
     HubCache = "hub_cache", Request;
     LayerSkipped = "layer_skipped", Request;
+    LayoutKept = "layout_kept", Request;
     LfsPointer = "lfs_pointer", Request;
     MetadataSkipped = "metadata_skipped", Request;
     MissingFile = "missing_file", Request;

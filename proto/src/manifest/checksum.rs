@@ -32,6 +32,14 @@ impl Checksum {
         }
     }
 
+    /// The JSON form.
+    pub fn to_text(&self) -> String {
+        match self {
+            Self::Sha256(digest) => format!("sha256:{digest}"),
+            Self::Opaque(text) => text.clone(),
+        }
+    }
+
     /// Whether this is a digest of the content, which the seed verifies.
     pub fn is_digest(&self) -> bool {
         self.sha256().is_some() || self.git_blob_id().is_some()

@@ -126,6 +126,14 @@ impl Manifest {
         codec::decode(MANIFEST_VERSION, bytes)
     }
 
+    /// The path of the first file in [`Manifest::encode`]'s bytes. The rest is not decoded.
+    pub fn first_path(encoded: &[u8]) -> Option<&str> {
+        type Start<'a> = ([&'a str; 4], &'a str, u64, usize, &'a str);
+        let fields = encoded.strip_prefix(&[MANIFEST_VERSION])?;
+        let ((.., path), _) = postcard::take_from_bytes::<Start<'_>>(fields).ok()?;
+        Some(path)
+    }
+
     /// The identity of this content: SHA-256 of the canonical encoding.
     pub fn digest(&self) -> Digest {
         Digest::sha256(&self.encode())

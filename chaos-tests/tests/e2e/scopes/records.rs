@@ -325,3 +325,18 @@ async fn teams_that_share_a_model_keep_their_own_pins() -> Result<()> {
     assert!(log.contains(r#""dry_run":true"#), "{log}");
     Ok(())
 }
+
+#[tokio::test]
+async fn source_is_shown_only_to_tokens_that_may_read_it() -> Result<()> {
+    let teams = Teams::start(1, &[""], &[]).await?;
+    teams.stage(&teams.token, "own/m", &[0]).await?;
+    let elsewhere = json!({"sources": ["hf://own/"]});
+    let other = teams.create_token("other", elsewhere).await?;
+    let directory = json!(format!("{}/own/m/", teams.fleet.source.url));
+    for (token, expected) in [(&teams.token, &directory), (&other, &Value::Null)] {
+        let models = teams.get(token, "/api/v1/models").await?;
+        assert_eq!(models["models"][0]["source"], *expected);
+        assert_eq!(teams.get(token, JOBS).await?["jobs"][0]["source"], *expected);
+    }
+    Ok(())
+}

@@ -67,6 +67,7 @@ fn master_cases(
             none.clone(),
         ),
         ("GET /api/v1/models/copies", Target, NAME, none.clone()),
+        ("GET /api/v1/models/manifest", Target, NAME, none.clone()),
         (
             "GET /api/v1/objects",
             Target,

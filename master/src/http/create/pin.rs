@@ -282,8 +282,10 @@ impl ResolvedPin {
 
     /// Adds the files that differ to a conflict with a stored version.
     pub fn explain(&self, mut reply: Reply) -> Reply {
-        if let (Reply::ArtifactConflict { detail }, Some(version)) = (&mut reply, &self.version) {
-            detail.extend(version.differences.iter().map(|files| format!(". {files}")));
+        if let (Reply::ArtifactConflict { detail }, Some(version)) = (&mut reply, &self.version)
+            && let Some(mismatch) = &version.mismatch
+        {
+            mismatch.explain(&version.model, detail);
         }
         reply
     }

@@ -1,7 +1,7 @@
 //! Decides what a pull means in the cluster, and where its files come from. It does no I/O.
 
 use super::failure;
-use crate::intake::model_of;
+use crate::intake::{model_of, name::MAX_TREE_BYTES};
 use mooncake_model_files::{
     Declarations, Entry, hub_revision, is_small, may_be_weights, missing_part, pull_set,
     signature::is_git_path, weight_set,
@@ -11,10 +11,10 @@ use mooncake_proto::{
     catalog::{Version, is_commit},
     failure::Code,
     ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
-    manifest::{Checksum, ManifestFile, SIGNATURE_FILE},
+    manifest::{ManifestFile, SIGNATURE_FILE},
     names::{self, NodeCatalog, abbreviates, hub_commit, short_ref},
     pb::session as pb,
-    source::HubPath,
+    source::{HubPath, Scheme},
 };
 use mooncake_state::State;
 use std::{
@@ -29,11 +29,14 @@ const SPARE_BYTES: u64 = 64 << 20;
 const MAX_PARTS: usize = 8;
 
 /// A commit, and what the cluster has of it.
+#[derive(Clone)]
 pub(super) struct Found {
     state: State,
     pub tree: Arc<CommitTree>,
     /// The hub can supply its files.
     pub is_from_hub: bool,
+    /// A version has the name of the whole commit, but only the hub can tell whether it has every file.
+    pub is_presumed_whole: bool,
     /// Its listing is not recorded, so it can only be staged whole.
     pub is_too_large: bool,
     versions: Vec<(ModelRef, BTreeMap<String, u64>)>,
@@ -170,7 +173,17 @@ impl Found {
                 && hub_commit(model) == Some(&tree.commit)
         };
         let is_from_hub = stored.is_some() || models.is_empty() || models.iter().any(is_hub_version);
-        tree.is_partial = !staged.as_ref().is_some_and(names::Commit::is_whole);
+        // A caller's manifest can name a hub's commit, and take the files from a mirror.
+        let is_mirrored = |model: &&ModelRef| {
+            let source = state.origin_source(model).unwrap_or_default();
+            let is_other_repository = Scheme::of(&source) == Some(Scheme::Hub)
+                && !["@", "/"]
+                    .iter()
+                    .any(|end| source.starts_with(&format!("hf://{}{end}", model.model_id)));
+            model.provider == HUB_PROVIDER && hub_commit(model) == Some(&tree.commit) && !is_other_repository
+        };
+        let needs_listing = stored.is_none() && (is_from_hub || models.iter().any(is_mirrored));
+        let is_whole = staged.as_ref().is_some_and(names::Commit::is_whole);
         // A download that is still running can also supply other nodes.
         models.extend(state.versions_of_commit(repo, &tree.commit));
         let (mut versions, mut files, mut resigned) = (Vec::new(), BTreeMap::new(), Vec::new());
@@ -187,14 +200,10 @@ impl Found {
                 .map(|file| (file.path.clone(), file.size_bytes));
             versions.push((model.clone(), sizes.collect()));
             for file in manifest.files {
-                let checksum = match file.checksum {
-                    Checksum::Sha256(digest) => format!("sha256:{digest}"),
-                    Checksum::Opaque(text) => text,
-                };
                 let file = TreeFile {
+                    checksum: file.checksum.to_text(),
                     path: file.path,
                     size_bytes: file.size_bytes,
-                    checksum,
                 };
                 if file.path == SIGNATURE_FILE
                     && stored
@@ -210,6 +219,9 @@ impl Found {
             }
         }
         tree.files = files.into_values().collect();
+        let is_storable = || serde_json::to_vec(&tree).is_ok_and(|json| json.len() <= MAX_TREE_BYTES);
+        let is_presumed_whole = is_whole && needs_listing && is_storable();
+        tree.is_partial = !is_whole || is_presumed_whole;
         if let Some(mut stored) = stored {
             // The repository may have been renamed since.
             stored.repo = tree.repo;
@@ -218,6 +230,7 @@ impl Found {
         Some(Self {
             tree: Arc::new(tree),
             is_from_hub,
+            is_presumed_whole,
             is_too_large: false,
             versions,
             hidden_files: None,
@@ -235,11 +248,19 @@ impl Found {
             state,
             tree,
             is_from_hub: true,
+            is_presumed_whole: false,
             is_too_large: true,
             versions: Vec::new(),
             resigned: None,
             hidden_files: None,
         }
+    }
+
+    /// Whether the node has any version of the commit.
+    pub fn is_staged_on(&self, node: &NodeId) -> bool {
+        self.versions
+            .iter()
+            .any(|(model, _)| self.state.is_staged(model, node))
     }
 
     /// For a node that finds a model only under exactly the id that it asked for.
@@ -402,13 +423,18 @@ impl Found {
             }),
         };
         let entries = Vec::from_iter(files.iter().map(entry));
+        // If a caller's manifest has taken the commit's name for fewer files, all of them are named like a subset.
+        let is_taken = self
+            .state
+            .versions_of_commit(&tree.repo, &tree.commit)
+            .any(|model| {
+                let artifact = self.state.artifact(model);
+                model.revision == tree.commit && artifact.is_some_and(|it| it.files < entries.len() as u64)
+            });
+        let commit_files = tree.files.len() + self.hidden_files.unwrap_or(0) + usize::from(is_taken);
         let name = ModelSpec {
             model_id: Some(tree.repo.clone()),
-            revision: Some(hub_revision(
-                &tree.commit,
-                tree.files.len() + self.hidden_files.unwrap_or(0),
-                &entries,
-            )),
+            revision: Some(hub_revision(&tree.commit, commit_files, &entries)),
             format: None,
             provider: Some(HUB_PROVIDER.into()),
         };

@@ -111,6 +111,7 @@ impl Apply<'_> {
                 create.block_size_bytes,
                 create.algorithm,
             );
+            self.model_record(&create.model).created_ms = self.state.has_safe_defaults().then_some(self.now);
         }
         if self.state.has_outcomes() && self.state.data.models[&create.model].extra_digests.is_none() {
             let labels = manifest.extra_digests().map(|digest| digest.is_labeled);

@@ -605,6 +605,40 @@ fn job_record_of_cluster_version_16_is_frozen() {
     );
 }
 
+#[test]
+fn new_model_records_its_time_from_cluster_version_22() {
+    let created_at = |version| {
+        let known = state();
+        let (id, digest) = (JobId("again".into()), Digest::new([2; 32]));
+        let (mut create, _) = known
+            .derive_job(id, digest, &model(), vec![node()], 5_000)
+            .unwrap();
+        for blob in [&mut create.manifest, &mut create.sources] {
+            if let BlobRef::Stored(digest) = *blob {
+                *blob = BlobRef::Inline(known.blob(&digest).unwrap().clone());
+            }
+        }
+        let mut state = State::new();
+        let commands = [
+            commands().swap_remove(0).1,
+            Command::SetClusterVersion { version, now_ms: 0 },
+            Command::CreateJob(create),
+        ];
+        for (index, command) in (1..).zip(&commands) {
+            assert!(!state.apply(index, command).reply.is_refusal(), "{command:?}");
+        }
+        let bytes = state.encode_snapshot();
+        check_file(
+            &format!("{NUMBERED}/snapshot_with_model_of_version_{version}.hex"),
+            &bytes,
+        );
+        let read = State::decode_snapshot(&bytes).unwrap();
+        read.model_view(&model()).unwrap().created_at
+    };
+    assert_eq!(created_at(21), None);
+    assert_eq!(created_at(22).as_deref(), Some("1970-01-01T00:00:05.000Z"));
+}
+
 /// A snapshot of each version stays readable, and is read as what it was.
 #[test]
 fn snapshots_are_frozen() {

@@ -1,0 +1,68 @@
+//! The source that jobs and models show.
+
+use crate::caller::Access;
+use mooncake_proto::{
+    api::{JobOrigin, ModelView, without_secrets},
+    digest::Digest,
+    ids::{JobId, ModelRef},
+    manifest::{Manifest, Sources},
+    source::decode,
+};
+use mooncake_state::State;
+
+/// [`State::job_origin`], with the source that the caller may see.
+pub(super) fn job_origin(state: &State, access: &Access, id: &JobId) -> JobOrigin {
+    let job = state.job(id);
+    JobOrigin {
+        source: job.and_then(|job| shown(state, access, &job.manifest, &job.sources)),
+        ..state.job_origin(id)
+    }
+}
+
+/// [`State::model_view`], with the source that the caller may see.
+pub(super) fn model_view(state: &State, access: &Access, model: &ModelRef) -> Option<ModelView> {
+    let (manifest, sources) = (state.artifact(model)?.manifest, state.origin_sources(model));
+    Some(ModelView {
+        source: sources.and_then(|sources| shown(state, access, &manifest, &sources)),
+        ..state.model_view(model)?
+    })
+}
+
+/// Decodes only the start of the two blobs, because a list shows many sources.
+fn shown(state: &State, access: &Access, manifest: &Digest, sources: &Digest) -> Option<String> {
+    let source = Sources::first(state.blob(sources)?)?;
+    let path = state.blob(manifest).and_then(|bytes| Manifest::first_path(bytes));
+    let is_visible = access.scope().is_none_or(|scope| scope.has_source(source));
+    is_visible.then(|| location(source, path.unwrap_or_default()))
+}
+
+/// A file's source without secrets. If it ends in the file's `path`, only the directory before that.
+fn location(source: &str, path: &str) -> String {
+    let mut source = without_secrets(source);
+    let slash = source.rmatch_indices('/').nth(path.matches('/').count());
+    let start = slash.map_or(source.len(), |(at, _)| at + 1);
+    let end = &source[start..];
+    if end == path || decode(end).is_ok_and(|end| end == path) {
+        source.truncate(start);
+    }
+    source
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn location_is_the_directory_of_the_files_without_secrets() {
+        for (source, path, expected) in [
+            ("hf://org/m@v1/unet/a.bin", "unet/a.bin", "hf://org/m@v1/"),
+            ("https://host/m/a%20b?sig=x/a%20b", "a b", "https://host/m/"),
+            ("https://user:key@host/blob/1#key", "a", "https://host/blob/1"),
+            ("/models/m/100%", "100%", "/models/m/"),
+            ("/models/ma", "a", "/models/ma"),
+            ("push://", "a", "push://"),
+        ] {
+            assert_eq!(location(source, path), expected);
+        }
+    }
+}
