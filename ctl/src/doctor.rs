@@ -12,11 +12,13 @@ mod versions;
 mod work;
 
 use crate::{
+    api::Api,
     error::Failure,
     options::{Globals, OutputArgs},
     output,
 };
 use report::{Check, Report};
+use std::collections::BTreeMap;
 use survey::Survey;
 
 /// The diagnostic command.
@@ -48,6 +50,20 @@ const CHECKS: [(&str, Inspect); 13] = [
     ("pins", work::pins),
     ("models", work::models),
 ];
+
+/// The release of each master that the endpoints lead to, by id. A load balancer needs several requests to reach all `count`.
+pub(crate) async fn master_versions(cli: &Globals, api: &Api, count: usize) -> BTreeMap<u64, String> {
+    let (targets, mut versions) = (probe::Target::all(cli, api), BTreeMap::new());
+    for target in targets.iter().cycle().take(8 * count) {
+        if let Ok(scrape) = target.scrape().await {
+            versions.extend(scrape.master_id.zip(scrape.version().map(String::from)));
+        }
+        if versions.len() == count {
+            break;
+        }
+    }
+    versions
+}
 
 /// Runs every check and prints the report.
 pub(crate) async fn run(cli: &Globals, Command::Doctor(args): &Command) -> Result<(), Failure> {

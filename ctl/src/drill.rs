@@ -1,9 +1,13 @@
-//! `cluster drill`: takes the leader away while it sends requests through the operator's endpoint, and judges what callers
-//! and nodes saw.
+//! `cluster drill`: takes the leader away while a job runs and requests go through the operator's endpoint, and judges what
+//! callers and nodes saw.
 
+mod callers;
+mod events;
 mod fault;
 mod history;
-mod staging;
+mod job;
+mod report;
+mod round;
 mod traffic;
 mod verdict;
 
@@ -11,43 +15,37 @@ use crate::{
     api::Api,
     error::Failure,
     options::{Globals, OutputArgs},
-    output::{self, note},
+    output,
 };
 use fault::Fault;
-use mooncake_proto::api::{ClusterReport, MemberView, Role, TransferLeadership};
+use job::{JobArgs, Jobs};
+use mooncake_proto::api::{ClusterReport, NodeStatus, Role};
 use mooncake_runtime::{process::Signals, units::positive_duration};
-use staging::Staging;
-use std::{
-    cell::Cell,
-    time::{Duration, Instant},
-};
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::sleep,
-};
+use report::{Report, Versions};
+use std::{cell::Cell, collections::BTreeMap, time::Duration};
+use tokio::signal::unix::{SignalKind, signal};
 use traffic::{Registers, Traffic};
-use verdict::{Events, Report, Round};
+use verdict::Round;
 
-/// Traffic before the fault, and after the recovery.
-const CALM: Duration = Duration::from_secs(2);
-const POLL: Duration = Duration::from_millis(200);
-/// A poll may land on the failed master, and must not hide what the others do meanwhile.
+/// For a look at the cluster, which may land on the failed master.
 const POLL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
 Examples:
   mooncakectl cluster drill
-  mooncakectl cluster drill --rounds 3 --fault 'ssh $MOONCAKE_LEADER_HOST sudo pkill -KILL -x mooncake_master'
-  mooncakectl cluster drill --fault 'ssh $MOONCAKE_LEADER_HOST sudo pkill -STOP -x mooncake_master' \\
+  mooncakectl cluster drill --rounds 3 \\
+      --fault 'ssh $MOONCAKE_LEADER_HOST sudo pkill -KILL -x mooncake_master'
+  mooncakectl cluster drill --rounds 3 \\
+      --fault 'ssh $MOONCAKE_LEADER_HOST sudo pkill -STOP -x mooncake_master' \\
       --heal 'ssh $MOONCAKE_LEADER_HOST sudo pkill -CONT -x mooncake_master'
 
 Give the endpoint that your callers use, and an admin token. The commands run in sh, with MOONCAKE_LEADER_ID, \
 MOONCAKE_LEADER_HOST, MOONCAKE_LEADER_RPC_ADDRESS, MOONCAKE_LEADER_HTTP_ADDRESS and MOONCAKE_DRILL_ROUND set.
 
-Exits with code 0 if every round passes, 1 if one fails, and 2 if the drill refuses to start.";
+Exits with code 0 if every round passes, 1 if one fails or cannot run a job, and 2 if the drill refuses to start.";
 
 #[derive(Debug, clap::Args)]
-#[command(about = "Test failover: take the leader away under traffic, and check what callers and nodes see", after_help = EXAMPLES)]
+#[command(about = "Test failover: take the leader away during a job, and check what callers and nodes see", after_help = EXAMPLES)]
 pub(crate) struct DrillArgs {
     /// Shell command that makes the leader fail [default: transfer leadership]
     #[arg(long, value_name = "COMMAND")]
@@ -55,20 +53,19 @@ pub(crate) struct DrillArgs {
     /// Shell command that undoes --fault. It also runs after a failure or Ctrl-C, so make it safe to repeat
     #[arg(long, value_name = "COMMAND", requires = "fault")]
     heal: Option<String>,
-    /// How many times to take the leader away. The drill stops at the first failure
+    /// How many times to take the leader away. Each master takes its turn, and the drill stops at the first failure
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// How long to watch each fault before healing it. With --heal, it must exceed --max-hang
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = bounded)]
     duration: Duration,
-    /// Do not push a 64 KiB model after each round
-    #[arg(long)]
-    no_push: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     yes: bool,
     #[command(flatten)]
     output: OutputArgs,
+    #[command(flatten)]
+    job: JobArgs,
     #[command(flatten)]
     limits: Limits,
 }
@@ -79,16 +76,16 @@ struct Limits {
     /// Longest time without a successful write, or without a successful read
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = bounded)]
     max_gap: Duration,
-    /// A read without a response for this long has hung
+    /// A read without a response for this long has hung, and so has a caller that learns of the job's end this much after the first
     #[arg(long, value_name = "DURATION", default_value = "6s", value_parser = bounded)]
     max_hang: Duration,
-    /// Time for the nodes to connect to the new leader
+    /// Time from the fault until the nodes have connected to the new leader
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = bounded)]
     max_reconnect: Duration,
-    /// Time for the failed master to return
+    /// Time for the failed master to return, once the fault has ended
     #[arg(long, value_name = "DURATION", default_value = "2m", value_parser = bounded)]
     max_recovery: Duration,
-    /// Time to push and stage the model
+    /// Time from the fault until the job has completed
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = bounded)]
     max_staging: Duration,
 }
@@ -128,7 +125,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
     let drill = Drill {
         poller: Api::connect(&cli.endpoints(), POLL_TIMEOUT, cli.credentials.get()?)?,
         fault: Fault::new(args.fault.clone(), args.heal.clone()),
-        staging: Staging::new(cli, &api, args.limits.max_staging),
+        jobs: Jobs::new(cli, &api, &args.job),
         registers: Registers::new(&api),
         api: &api,
         cli,
@@ -137,19 +134,28 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
     let mut signals = Signals::new().map_err(Failure::usage)?;
     // A lost terminal must not leave a master frozen.
     let mut hangup = signal(SignalKind::hangup()).map_err(Failure::usage)?;
-    let mut report = Report::default();
+    let mut report = Report::new(
+        cluster.status.cluster_id.clone(),
+        versions(cli, &api, &cluster).await?,
+    );
     let result = tokio::select! {
         result = drill.rounds(&mut report) => result,
         signal = signals.next() => Err(Failure::Interrupted(signal as i32)),
         _ = hangup.recv() => Err(Failure::Interrupted(SignalKind::hangup().as_raw_value())),
     };
     report.leftovers = drill.clean_up().await;
+    if result.is_ok() {
+        report.conclude();
+    }
     if !report.rounds.is_empty() {
-        report.passed =
-            result.is_ok() && report.leftovers.is_empty() && report.rounds.iter().all(Round::passed);
         output::print(cli.format(&args.output), &report, Report::text);
     }
-    match (result, report.failure()) {
+    match (
+        result,
+        report
+            .failure()
+            .or(report.omission().filter(|_| !args.job.no_push)),
+    ) {
         (Err(error), _) if !report.leftovers.is_empty() => {
             let why = if let Failure::Interrupted(_) = error {
                 "interrupted".into()
@@ -177,6 +183,25 @@ async fn check_safe(api: &Api) -> Result<ClusterReport, Failure> {
     }
 }
 
+async fn versions(cli: &Globals, api: &Api, cluster: &ClusterReport) -> Result<Versions, Failure> {
+    let mut nodes = BTreeMap::new();
+    for node in api
+        .nodes()
+        .await?
+        .nodes
+        .into_iter()
+        .filter(|node| node.status == NodeStatus::Up)
+    {
+        *nodes.entry(node.version).or_default() += 1;
+    }
+    Ok(Versions {
+        mooncakectl: mooncake_runtime::version(),
+        cluster: cluster.status.cluster_version,
+        masters: crate::doctor::master_versions(cli, api, cluster.status.members.len()).await,
+        nodes,
+    })
+}
+
 struct Drill<'a> {
     cli: &'a Globals,
     args: &'a DrillArgs,
@@ -185,135 +210,47 @@ struct Drill<'a> {
     poller: Api,
     fault: Fault,
     registers: Registers<'a>,
-    staging: Staging<'a>,
+    jobs: Jobs<'a>,
 }
 
 impl Drill<'_> {
     async fn rounds(&self, report: &mut Report) -> Result<(), Failure> {
         self.registers.create().await?;
         let traffic = Traffic::new(self.cli, self.args.limits)?;
-        // What does not work before the fault says nothing about failover.
-        let cannot_stage = match self.args.no_push {
-            true => Some("--no-push".into()),
-            false => self.staging.try_out().await.err(),
-        };
+        let mut victims = Vec::new();
         for number in 1..=self.args.rounds {
-            let is_over = Cell::new(false);
-            let play = async {
-                let events = self.play(number, &traffic).await;
-                is_over.set(true);
-                events
-            };
-            let (history, events) = tokio::join!(traffic.run(&is_over), play);
-            let mut events = match events {
+            let round = match self.round(number, &traffic, &victims).await {
                 Err(error) if number > 1 && !matches!(error, Failure::Interrupted(_)) => {
                     return Err(Failure::Job(format!("round {number} cannot start: {error}")));
                 }
-                events => events?,
+                round => round?,
             };
-            events.staging = match &cannot_stage {
-                Some(why) => Err(why.clone()),
-                None if events.recovered_after.is_none() => Err("the cluster has not recovered".into()),
-                None => self.staging.stage().await,
-            };
-            let round = Round::judge(number, &history.summary(), &events, &self.args.limits);
-            let has_passed = round.passed();
+            let has_failed = round.has_failed();
+            victims.push(round.old_leader);
             report.rounds.push(round);
-            if !has_passed {
+            if has_failed {
                 break;
             }
+            // Nodes would take the next round's files from this copy. The end of the drill reports a failure of this.
+            let _ = self.jobs.remove().await;
         }
         Ok(())
     }
 
-    /// One fault, from the calm before it to the recovery. An error means that nothing was done to the cluster.
-    async fn play(&self, number: u32, traffic: &Traffic) -> Result<Events, Failure> {
-        let reached = traffic.masters_reached().await;
-        if let (&[only], true) = (&reached[..], self.args.fault.is_some()) {
-            note(format!(
-                "the endpoint reaches only master {only}, so the drill makes that one the leader"
-            ));
-            let request = TransferLeadership {
-                to: Some(only),
-                from: None,
-            };
-            self.api.transfer_leadership(&request).await?;
-        }
-        sleep(CALM).await;
-        let before = check_safe(self.api).await?;
-        let nodes_before = before.connected_nodes.unwrap_or(0);
-        traffic
-            .check_works()
-            .map_err(|why| Failure::usage(format!("requests fail even without a fault: {why}")))?;
-        let status = &before.status;
-        let leader = status.members.iter().find(|member| member.id == status.served_by);
-        let leader: &MemberView =
-            leader.ok_or_else(|| Failure::usage("the leader is being removed. Try again"))?;
-        note(format!(
-            "round {number}: taking away master {} at {}",
-            leader.id, leader.rpc_address
-        ));
-
-        let (mut events, began) = (Events::new(leader.id, reached, nodes_before), Instant::now());
-        let is_injected = Cell::new(None);
-        let inject = async {
-            let result = self.fault.inject(self.api, leader, number).await;
-            is_injected.set(Some(if result.is_ok() {
-                Instant::now() + self.args.duration
-            } else {
-                began
-            }));
-            result
+    async fn round(&self, number: u32, traffic: &Traffic, victims: &[u64]) -> Result<Round, Failure> {
+        let (preparation, is_over) = (round::prepare(self, traffic, victims).await?, Cell::new(false));
+        let play = async {
+            let events = round::play(self, traffic, number, preparation).await;
+            is_over.set(true);
+            events
         };
-        let (injected, ()) = tokio::join!(inject, self.watch(status.term, began, &is_injected, &mut events));
-        events.command_error = injected.and(self.fault.heal().await).err();
-
-        let (healed, tolerance) = (Instant::now(), before.failure_tolerance);
-        while events.recovered_after.is_none() && healed.elapsed() < self.args.limits.max_recovery {
-            if let Ok(report) = self.poller.members().await {
-                // The endpoint may have shown no leader during the fault.
-                let now = &report.status;
-                events.successor = events
-                    .successor
-                    .or((now.term > status.term).then_some(now.served_by));
-                events.recovered_after = (report.failure_tolerance >= tolerance).then(|| healed.elapsed());
-            }
-            sleep(POLL).await;
-        }
-        // A thawed master may still apply what it had received.
-        sleep(CALM).await;
-        Ok(events)
-    }
-
-    /// Records the new leader and the return of the nodes, until the time in `until` once that is set.
-    async fn watch(&self, term: u64, began: Instant, until: &Cell<Option<Instant>>, events: &mut Events) {
-        let mut elected = None;
-        loop {
-            if let Ok(report) = self.poller.members().await
-                && report.status.term > term
-            {
-                events.successor = Some(report.status.served_by);
-                events.cut_off =
-                    Vec::from_iter(report.cut_off_nodes.iter().map(|node| node.node_id.to_string()));
-                let elected = *elected.get_or_insert_with(Instant::now);
-                // Nodes that leave later are not the failover's fault.
-                if events.reconnected_after.is_none()
-                    && let Some(count) = report.connected_nodes
-                {
-                    events.nodes_after = Some(count);
-                    events.reconnected_after = (count >= events.nodes_before).then(|| elected.elapsed());
-                }
-            }
-            let awaits_nodes = events.reconnected_after.is_none()
-                && elected.is_some_and(|at| at.elapsed() < self.args.limits.max_reconnect);
-            if until
-                .get()
-                .is_some_and(|until| until == began || (Instant::now() >= until && !awaits_nodes))
-            {
-                return;
-            }
-            sleep(POLL).await;
-        }
+        let (history, events) = tokio::join!(traffic.run(&is_over), play);
+        Ok(Round::judge(
+            number,
+            &history.summary(),
+            &events?,
+            &self.args.limits,
+        ))
     }
 
     /// Returns what could not be undone, each with what to do.
@@ -325,10 +262,10 @@ impl Drill<'_> {
                 .err()
                 .map(|why| format!("the fault ({why})")),
         );
-        if let Err(error) = self.staging.remove().await {
+        if let Err(error) = self.jobs.remove().await {
             leftovers.push(format!(
                 "the model {}, which the next drill deletes ({error})",
-                staging::MODEL_ID
+                job::MODEL_ID
             ));
         }
         if let Err(error) = self.registers.remove().await {

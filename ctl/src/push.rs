@@ -16,7 +16,7 @@ use crate::{
     signature::Detached,
     watch,
 };
-use files::{Base, Files};
+use files::Base;
 use mooncake_proto::{
     api::{
         JobDetails, JobPreview, ManifestSpec, ProblemCode, PushRequest, PushStatus, WaitReason, WarningCode,
@@ -32,7 +32,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::time::sleep;
-use upload::Uploader;
+pub(crate) use {files::Files, upload::Uploader};
 
 /// The pause between two looks at the job doubles while nothing changes.
 const FIRST_POLL: Duration = Duration::from_millis(10);
@@ -91,7 +91,7 @@ pub(crate) struct PushArgs {
 
 /// The result of a push.
 #[derive(serde::Serialize)]
-pub(crate) struct Pushed {
+struct Pushed {
     model_ref: ModelRef,
     job_id: JobId,
     size_bytes: u64,
@@ -111,7 +111,7 @@ pub(crate) async fn run(cli: &Globals, Command::Push(args): &Command) -> Result<
 }
 
 /// A dry run prints its preview and returns `None`.
-pub(crate) async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed>, Failure> {
+async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed>, Failure> {
     let (api, format, options) = (&cli.api()?, cli.format(&args.output), &args.options);
     check_options(args)?;
     // Hashing can take hours, so find the pin first.

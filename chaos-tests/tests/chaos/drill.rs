@@ -3,12 +3,15 @@
 mod runner;
 
 use crate::nemeses::whole;
-use anyhow::Result;
-use mooncake_testbed::{Nemesis, Testbed, TestbedOptions, Who, testbed::BalancerKind};
+use anyhow::{Context, Result};
+use mooncake_testbed::{
+    Nemesis, Testbed, TestbedOptions, Who,
+    testbed::{BalancerKind, client_host, master_host},
+};
 use mooncake_testing::eventually;
 use runner::Drill;
 use rustix::process::Signal;
-use std::fs;
+use std::{collections::BTreeSet, fs};
 
 async fn start(kind: BalancerKind) -> Result<Testbed> {
     let options = TestbedOptions {
@@ -20,12 +23,12 @@ async fn start(kind: BalancerKind) -> Result<Testbed> {
     Testbed::start_with(options, |bed| bed.cluster.secure()).await
 }
 
-/// Restarts HAProxy without the lines of its configuration that `is_dropped` selects.
-async fn misconfigure(bed: &mut Testbed, is_dropped: impl Fn(&str) -> bool) -> Result<()> {
+/// Restarts HAProxy with each line of its configuration replaced by what `edit` returns.
+async fn misconfigure(bed: &mut Testbed, edit: impl Fn(&str) -> &str) -> Result<()> {
     let (file, url) = (bed.dir().join("haproxy.cfg"), format!("{}/readyz", bed.url()));
     let text = fs::read_to_string(&file)?;
-    let kept = text.split_inclusive('\n').filter(|line| !is_dropped(line.trim()));
-    fs::write(file, String::from_iter(kept))?;
+    let lines = text.lines().map(|line| format!("{}\n", edit(line.trim())));
+    fs::write(file, String::from_iter(lines))?;
     let balancer = &mut bed.balancer.as_mut().unwrap().process;
     balancer.kill();
     balancer.start()?;
@@ -45,12 +48,25 @@ async fn assert_clean(bed: &mut Testbed) -> Result<()> {
 
 async fn passes(kind: BalancerKind) -> Result<()> {
     let mut bed = start(kind).await?;
-    for (nemesis, flags) in [
-        (None, "--duration=1s --rounds=2"),
-        (Some(Nemesis::Kill(Who::Leader)), "--duration=7s"),
-        (Some(Nemesis::Freeze(Who::Leader)), "--duration=7s"),
-    ] {
-        let drill = Drill::start(&bed, bed.url(), nemesis, flags)?;
+    let drill = Drill::start(&bed, bed.url(), None, "--duration=1s --rounds=3")?;
+    let report = drill.report(&mut bed).await?;
+    assert_eq!(report["verdict"], "passed");
+    assert_eq!(
+        report["versions"]["masters"].as_object().map(|ids| ids.len()),
+        Some(3)
+    );
+    let rounds = report["rounds"].as_array().context("no rounds")?;
+    let victims = BTreeSet::from_iter(rounds.iter().map(|round| round["old_leader"].as_u64()));
+    assert_eq!(victims.len(), 3);
+    for job in rounds.iter().map(|round| &round["job"]) {
+        assert_eq!(job["nodes"].as_array().map(Vec::len), Some(2), "{job}");
+        assert!(
+            job["slowest_caller_ms"].is_u64() && job["refetched_bytes"] == 0,
+            "{job}"
+        );
+    }
+    for nemesis in [Nemesis::Kill(Who::Leader), Nemesis::Freeze(Who::Leader)] {
+        let drill = Drill::start(&bed, bed.url(), Some(nemesis), "--duration=7s")?;
         assert_eq!(drill.findings(&mut bed).await?, [""; 0]);
     }
     assert_clean(&mut bed).await?;
@@ -68,28 +84,118 @@ async fn passes_through_nginx() -> Result<()> {
     passes(BalancerKind::Nginx).await
 }
 
-#[tokio::test]
-async fn fails_if_reads_wait_for_a_frozen_master_or_the_only_backend_dies() -> Result<()> {
-    let mut bed = start(BalancerKind::HaProxy).await?;
-    let flags = "--duration=8s --rounds=3 --no-push";
-    // The timeouts of 0.3.0.
-    misconfigure(&mut bed, |line| line.starts_with("http-request set-timeout")).await?;
-    let drill = Drill::start(&bed, bed.url(), Some(Nemesis::Freeze(Who::Leader)), flags)?;
-    let findings = drill.findings(&mut bed).await?.join("\n");
-    assert_eq!(
-        findings
-            .matches("hangs failed: the load balancer keeps waiting")
-            .count(),
-        1
-    );
+/// Runs a drill that must fail, and returns its findings.
+async fn failures(bed: &mut Testbed, nemesis: Option<Nemesis>, flags: &str) -> Result<String> {
+    let drill = Drill::start(bed, bed.url(), nemesis, flags)?;
+    Ok(drill.findings(bed).await?.join("\n"))
+}
 
-    misconfigure(&mut bed, |line| {
-        line.starts_with("server ") && !line.contains("master-2")
+#[tokio::test]
+async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() -> Result<()> {
+    let mut bed = start(BalancerKind::HaProxy).await?;
+    let freeze = Some(Nemesis::Freeze(Who::Leader));
+    // The routes and timeouts of 0.6.0.
+    misconfigure(&mut bed, |line| match line {
+        _ if line.starts_with("use_backend poll_retries") => "",
+        _ if line.starts_with("http-request set-timeout") => {
+            "http-request set-timeout server 4s if METH_GET !{ url_param(wait) -m found }"
+        }
+        _ => line,
     })
     .await?;
-    let drill = Drill::start(&bed, bed.url(), Some(Nemesis::Kill(Who::Leader)), flags)?;
-    let findings = drill.findings(&mut bed).await?.join("\n");
+    let findings = failures(&mut bed, freeze.clone(), "--duration=7s").await?;
+    assert!(findings.starts_with("callers failed: the load balancer keeps long polls"));
+    assert_eq!(findings.lines().count(), 1);
+
+    // Those of 0.3.0.
+    let flags = "--duration=8s --rounds=3 --no-push";
+    misconfigure(&mut bed, |line| {
+        match line.starts_with("http-request set-timeout") {
+            true => "",
+            false => line,
+        }
+    })
+    .await?;
+    let findings = failures(&mut bed, freeze, flags).await?;
+    let hangs = findings.matches("hangs failed: the load balancer keeps waiting");
+    assert_eq!(hangs.count(), 1);
+
+    misconfigure(&mut bed, |line| {
+        match line.starts_with("server master-") && !line.contains("master-2") {
+            true => "",
+            false => line,
+        }
+    })
+    .await?;
+    let findings = failures(&mut bed, Some(Nemesis::Kill(Who::Leader)), flags).await?;
     assert!(findings.contains("gap failed: the endpoint leads only to master 2"));
+    assert_clean(&mut bed).await?;
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn fails_if_a_route_of_the_nodes_is_closed_or_a_master_has_no_supervisor() -> Result<()> {
+    let mut bed = start(BalancerKind::HaProxy).await?;
+    bed.network.cut_both(&client_host(0), &client_host(1))?;
+    let findings = failures(&mut bed, None, "--duration=1s --max-staging=15s").await?;
+    assert!(findings.contains("staging failed: the nodes cannot reach each other"));
+    bed.network.heal()?;
+
+    let follower = (bed.cluster.leader().await? + 2) % 3;
+    for client in 0..2 {
+        bed.network
+            .cut_both(&client_host(client), &master_host(follower))?;
+    }
+    let flags = "--duration=1s --rounds=3 --max-reconnect=5s --max-staging=10s";
+    let findings = failures(&mut bed, None, flags).await?;
+    let cause = findings.lines().find(|line| line.starts_with("nodes failed"));
+    let master = format!("master {}. Open its RPC port", bed.cluster.ids[follower]);
+    assert!(cause.is_some_and(|cause| cause.contains(&master)));
+    bed.network.heal()?;
+    whole(&mut bed).await?;
+
+    let flags = "--duration=7s --heal=true --max-recovery=3s";
+    let findings = failures(&mut bed, Some(Nemesis::Kill(Who::Leader)), flags).await?;
+    assert!(findings.starts_with("recovery failed") && findings.contains("its supervisor"));
+    assert_clean(&mut bed).await?;
+    bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn is_incomplete_until_it_has_a_source_that_the_nodes_may_read() -> Result<()> {
+    let options = TestbedOptions {
+        clients: 2,
+        link: Some(20_000_000),
+        ..Default::default()
+    };
+    let mut bed = Testbed::start(options).await?;
+    let folder = bed.dir().join("models");
+    fs::create_dir(&folder)?;
+    fs::write(
+        folder.join("w.bin"),
+        Vec::from_iter((0..8 << 20).map(|_| rand::random::<u8>())),
+    )?;
+    let source = format!("--source={}/w.bin", bed.serve(&folder).await?.url);
+    for (flags, verdict, staging) in [
+        ("", "incomplete", "Add push://"),
+        ("--no-push", "incomplete", "without --no-push"),
+        ("--source=file:///etc/hostname", "incomplete", "allow"),
+        (&source, "passed", "8.0 MiB were on 2 node(s)"),
+    ] {
+        let drill = Drill::start(&bed, bed.url(), None, &format!("--duration=1s {flags}"))?;
+        let report = drill.report(&mut bed).await?;
+        assert_eq!(report["verdict"], verdict);
+        let checks = report["rounds"][0]["checks"].as_array().context("no checks")?;
+        let (before, rest) = checks.split_at(7);
+        assert!(before.iter().all(|check| check["status"] == "ok"));
+        assert!(
+            rest[0]["detail"]
+                .as_str()
+                .is_some_and(|detail| detail.contains(staging))
+        );
+    }
     assert_clean(&mut bed).await?;
     bed.finish();
     Ok(())

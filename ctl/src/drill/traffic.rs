@@ -180,8 +180,12 @@ impl Traffic {
         history
     }
 
+    pub(super) fn endpoints(&self) -> usize {
+        self.kept_alive.clients().count()
+    }
+
     /// `endpoint` wraps around.
-    fn request(
+    pub(super) fn request(
         &self,
         method: Method,
         path: &str,
@@ -195,7 +199,7 @@ impl Traffic {
         };
         let (url, client) = api
             .clients()
-            .nth(endpoint % api.clients().count())
+            .nth(endpoint % self.endpoints())
             .expect("there is an endpoint");
         let request =
             api.authorize(client.request(method, format!("{}/{path}", url.as_str().trim_end_matches('/'))));
@@ -247,7 +251,7 @@ impl Traffic {
 
     /// With several endpoints it moves on from a silent one, as `mooncakectl` does.
     async fn read(&self, round_began: Instant, number: usize) {
-        let (began, endpoints) = (round_began.elapsed(), self.kept_alive.clients().count().min(2));
+        let (began, endpoints) = (round_began.elapsed(), self.endpoints().min(2));
         let mut seen = Seen::Hung;
         for attempt in 0..endpoints {
             let request = self.request(
@@ -307,7 +311,7 @@ fn header(response: &Response, name: &str) -> Option<u64> {
     response.headers().get(name)?.to_str().ok()?.parse().ok()
 }
 
-fn position(response: &Response) -> Position {
+pub(super) fn position(response: &Response) -> Position {
     Position {
         term: header(response, HEADER_TERM).unwrap_or(0),
         index: header(response, HEADER_APPLIED_INDEX).unwrap_or(0),

@@ -1,64 +1,35 @@
 //! Judges a round, and names the likely cause of each failure.
 
-use super::{Limits, history::Summary};
-use crate::output::{self, names};
-use mooncake_proto::text::escape;
+use super::{
+    Limits,
+    events::{Attendance, Events, JobEvents},
+    history::Summary,
+};
+use crate::output::{self, bytes, names, waiting};
+use mooncake_proto::{
+    api::{JobStatus, WaitReason, WarningCode},
+    ids::{JobId, NodeId},
+};
 use serde::Serialize;
 use std::time::Duration;
 
-/// What the drill observed of the cluster in one round.
-pub(super) struct Events {
-    pub leader: u64,
-    /// The masters that the endpoints led to before the fault.
-    pub reached: Vec<u64>,
-    pub command_error: Option<String>,
-    /// The leader of a later term.
-    pub successor: Option<u64>,
-    pub nodes_before: u64,
-    pub nodes_after: Option<u64>,
-    pub cut_off: Vec<String>,
-    /// From the election until as many nodes were connected as before.
-    pub reconnected_after: Option<Duration>,
-    /// From healing until the cluster tolerated as many failures as before.
-    pub recovered_after: Option<Duration>,
-    /// The outer error says why no model was pushed.
-    pub staging: Result<Result<Duration, String>, String>,
-}
-
-impl Events {
-    pub(super) fn new(leader: u64, reached: Vec<u64>, nodes_before: u64) -> Self {
-        Self {
-            leader,
-            reached,
-            command_error: None,
-            successor: None,
-            nodes_before,
-            nodes_after: None,
-            cut_off: Vec::new(),
-            reconnected_after: None,
-            recovered_after: None,
-            staging: Err(String::new()),
-        }
-    }
-}
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Status {
+pub(super) enum Status {
     Ok,
     Skipped,
     Failed,
 }
 
 #[derive(Serialize)]
-struct Check {
+pub(super) struct Check {
     /// Stable.
-    name: &'static str,
-    status: Status,
-    detail: String,
+    pub name: &'static str,
+    pub status: Status,
+    pub detail: String,
     /// Set if it failed.
     #[serde(skip_serializing_if = "Option::is_none")]
-    likely_cause: Option<String>,
+    pub likely_cause: Option<String>,
 }
 
 impl Check {
@@ -85,11 +56,57 @@ impl Check {
 
 #[derive(Serialize)]
 pub(super) struct Round {
-    round: u32,
-    old_leader: u64,
+    pub round: u32,
+    pub old_leader: u64,
     new_leader: Option<u64>,
     requests: Summary,
-    checks: Vec<Check>,
+    job: Option<JobFigures>,
+    /// Why the round had no job.
+    #[serde(skip)]
+    pub omission: Option<String>,
+    pub checks: Vec<Check>,
+}
+
+/// Times count from the fault, and are `None` if the event never came.
+#[derive(Serialize)]
+struct JobFigures {
+    job_id: JobId,
+    nodes: Vec<NodeId>,
+    size_bytes: u64,
+    /// What nodes fetched from each other more than once. `None` if a transfer started over, which restarts its count.
+    refetched_bytes: Option<u64>,
+    ended_ms: Option<u64>,
+    callers: usize,
+    slowest_caller_ms: Option<u64>,
+}
+
+impl JobFigures {
+    fn of(job: &JobEvents) -> Self {
+        let (last, millis) = (&job.last, |time: &Duration| time.as_millis() as u64);
+        let replicas = last
+            .placements
+            .iter()
+            .filter(|it| it.node_id != last.seed_node_id)
+            .count() as u64;
+        let fetched = last
+            .transfer
+            .as_ref()
+            .map_or(0, |transfer| transfer.content_bytes);
+        let is_counted = last.placements.iter().all(|placement| placement.failures == 0);
+        Self {
+            job_id: last.job_id.clone(),
+            nodes: last
+                .placements
+                .iter()
+                .map(|placement| placement.node_id.clone())
+                .collect(),
+            size_bytes: job.size_bytes,
+            refetched_bytes: is_counted.then(|| fetched.saturating_sub(replicas * job.size_bytes)),
+            ended_ms: job.informed_after.first().map(millis),
+            callers: job.callers,
+            slowest_caller_ms: job.informed_after.get(job.callers - 1).map(millis),
+        }
+    }
 }
 
 fn seconds(time: Duration) -> String {
@@ -100,7 +117,8 @@ impl Round {
     pub(super) fn judge(round: u32, requests: &Summary, events: &Events, limits: &Limits) -> Self {
         let gap = Duration::from_millis(requests.longest_gap_ms);
         let has_outage = gap > limits.max_gap;
-        let checks = vec![
+        let recovered = events.recovered.filter(|_| events.has_recovered());
+        let mut checks = vec![
             failover(events, has_outage),
             Check::new(
                 "writes",
@@ -145,9 +163,9 @@ impl Round {
             nodes(events, limits),
             Check::new(
                 "recovery",
-                events.recovered_after.is_some(),
-                match events.recovered_after {
-                    Some(time) => format!("redundancy was back after {}", seconds(time)),
+                recovered.is_some(),
+                match recovered {
+                    Some(time) => format!("redundancy was back after {}", seconds(events.since_fault(time))),
                     None => format!("redundancy was not back within {}", seconds(limits.max_recovery)),
                 },
                 format!(
@@ -155,33 +173,24 @@ impl Round {
                     events.leader
                 ),
             ),
-            match &events.staging {
-                Ok(Ok(time)) => Check::new(
-                    "staging",
-                    true,
-                    format!("a model was staged in {}", seconds(*time)),
-                    "",
-                ),
-                Ok(Err(why)) => Check::new(
-                    "staging",
-                    false,
-                    why.clone(),
-                    "the nodes or the new leader do not work. Run `mooncakectl doctor`",
-                ),
-                Err(why) => Check::skipped("staging", why),
-            },
         ];
+        checks.extend(match &events.job {
+            Ok(job) => vec![staging(job, limits), retry(job), callers(job, limits)],
+            Err(why) => vec![Check::skipped("staging", why)],
+        });
         Self {
             round,
             old_leader: events.leader,
             new_leader: events.successor,
             requests: requests.clone(),
+            job: events.job.as_ref().ok().map(JobFigures::of),
+            omission: events.job.as_ref().err().cloned(),
             checks,
         }
     }
 
-    pub(super) fn passed(&self) -> bool {
-        self.checks.iter().all(|check| check.status != Status::Failed)
+    pub(super) fn has_failed(&self) -> bool {
+        self.checks.iter().any(|check| check.status == Status::Failed)
     }
 }
 
@@ -220,102 +229,217 @@ fn outage_cause(events: &Events, requests: &Summary) -> String {
 }
 
 fn nodes(events: &Events, limits: &Limits) -> Check {
-    let (before, after) = (events.nodes_before, events.nodes_after.unwrap_or(0));
-    let detail = match events.reconnected_after {
+    let (before, limit) = (events.nodes_before, seconds(limits.max_reconnect));
+    let reconnected = events.reconnected.map(|time| events.since_fault(time));
+    let Attendance {
+        leader,
+        connected,
+        cut_off,
+    } = match (&events.unreached, &events.nodes_after) {
+        (Some(unreached), _) => unreached,
         _ if before == 0 => return Check::skipped("nodes", "no node was connected"),
-        _ if events.nodes_after.is_none() => {
-            return Check::skipped("nodes", "the endpoint showed no new leader during the fault");
+        (None, Some(after)) => after,
+        (None, None) => return Check::skipped("nodes", "the endpoint showed no new leader during the fault"),
+    };
+    let reconnected = reconnected.filter(|_| events.unreached.is_none());
+    let detail = match reconnected {
+        Some(time) => format!("{before} reconnected after {} (limit {limit})", seconds(time)),
+        None => format!(
+            "{connected} of {} connected to master {leader} within {limit}",
+            before.max(connected + cut_off.len() as u64)
+        ),
+    };
+    let cause = match cut_off.is_empty() {
+        true => format!(
+            "nodes have stopped, or cannot reach or resolve master {leader}. Open its RPC port to them, and read their logs"
+        ),
+        false => format!(
+            "{} reach another master, but not master {leader}. Open its RPC port to them",
+            names(cut_off)
+        ),
+    };
+    Check::new(
+        "nodes",
+        reconnected.is_some_and(|time| time <= limits.max_reconnect),
+        detail,
+        cause,
+    )
+}
+
+fn staging(job: &JobEvents, limits: &Limits) -> Check {
+    use WaitReason::{PeerCertificate, PeerConnection, PeerRefused};
+    let (last, figures, limit) = (&job.last, JobFigures::of(job), seconds(limits.max_staging));
+    let ended = job.informed_after.first();
+    let is_verified = last
+        .placements
+        .iter()
+        .all(|placement| placement.checksum_verified);
+    let is_peer_problem = |reason| matches!(reason, PeerCertificate | PeerRefused | PeerConnection);
+    let unreachable = last
+        .waiting
+        .iter()
+        .find(|wait| is_peer_problem(wait.reason))
+        .map(waiting::describe);
+    let detour = last
+        .warnings
+        .iter()
+        .find(|warning| warning.is(WarningCode::NetworkDownload));
+    let cause = match (unreachable.or(detour.map(|warning| warning.detail.clone())), last.status) {
+        (Some(why), _) => Some(format!(
+            "the nodes cannot reach each other: {why}. Open their data ports to each other, or name nodes of one network with --to"
+        )),
+        (None, JobStatus::Completed) if !is_verified => Some(format!("a copy is not verified. See `mooncakectl jobs get {}`", last.job_id)),
+        (None, JobStatus::Completed) => ended.filter(|time| **time > limits.max_staging).map(|_| {
+            "the source or the nodes are slow, or the fault delayed them. Raise --max-staging for a large source".into()
+        }),
+        (None, _) => {
+            let why = last.last_error.clone().or(last.waiting.first().map(waiting::describe));
+            Some(format!("{}. Run `mooncakectl doctor`", why.unwrap_or("the nodes or the new leader do not work".into())))
         }
-        Some(time) => format!(
-            "{before} reconnected within {} (limit {})",
-            seconds(time),
-            seconds(limits.max_reconnect)
+    };
+    let (size, nodes) = (bytes(job.size_bytes), figures.nodes.len());
+    let detail = match (last.status, ended) {
+        (JobStatus::Completed, Some(time)) => {
+            let twice = figures.refetched_bytes.map_or("an unknown amount".into(), bytes);
+            format!(
+                "{size} were on {nodes} node(s) after {} (limit {limit}), and {twice} fetched twice",
+                seconds(*time)
+            )
+        }
+        (status, _) => format!(
+            "the job for {size} on {} is {} (limit {limit})",
+            names(&figures.nodes),
+            output::name(status)
+        ),
+    };
+    Check::new("staging", cause.is_none(), detail, cause.unwrap_or_default())
+}
+
+fn retry(job: &JobEvents) -> Check {
+    let created = job.created.transitions.values().min();
+    let is_same = job
+        .retried
+        .iter()
+        .any(|it| it.job_id == job.created.job_id && it.transitions.values().min() == created);
+    let detail = match &job.retried {
+        Ok(_) if is_same => "the same request returned the same job".into(),
+        Ok(_) => "the same request created a second job".into(),
+        Err(error) => format!("the same request failed: {error}"),
+    };
+    let cause = "the endpoint leads to two clusters or to none, or an acknowledged job was lost. Run `mooncakectl doctor` with every master's address";
+    Check::new("retry", is_same, detail, cause)
+}
+
+fn callers(job: &JobEvents, limits: &Limits) -> Check {
+    let (times, count, limit) = (&job.informed_after, job.callers, seconds(limits.max_hang));
+    if times.is_empty() && !job.last.status.is_terminal() {
+        return Check::skipped("callers", "the job has not ended");
+    }
+    let late = count
+        - times
+            .iter()
+            .filter(|time| **time - times[0] <= limits.max_hang)
+            .count();
+    let detail = match times.last().filter(|_| late == 0) {
+        Some(slowest) => format!(
+            "the slowest of {count} long polls learned of the job's end after {}",
+            seconds(*slowest)
         ),
         None => format!(
-            "{after} of {before} reconnected within {}",
-            seconds(limits.max_reconnect)
+            "{late} of {count} long polls had not learned of the job's end within {limit} of the first"
         ),
     };
-    let cause = match events.cut_off.is_empty() {
-        true => "nodes have stopped, or cannot reach or resolve the other masters. `mooncakectl nodes` and their logs say which".into(),
-        false => format!("{} reach another master, but not the new leader. Open its RPC port to them", names(&events.cut_off)),
-    };
-    let holds = events
-        .reconnected_after
-        .is_some_and(|time| time <= limits.max_reconnect);
-    Check::new("nodes", holds, detail, cause)
-}
-
-#[derive(Default, Serialize)]
-pub(super) struct Report {
-    pub passed: bool,
-    pub rounds: Vec<Round>,
-    /// What the drill could not undo.
-    pub leftovers: Vec<String>,
-}
-
-impl Report {
-    /// Why the drill failed, in one line.
-    pub(super) fn failure(&self) -> Option<String> {
-        let Some(round) = self.rounds.iter().find(|round| !round.passed()) else {
-            return (!self.leftovers.is_empty()).then(|| "the drill could not clean up".into());
-        };
-        let failed = round.checks.iter().filter(|check| check.status == Status::Failed);
-        let failed = Vec::from_iter(failed.map(|check| check.name));
-        Some(format!("round {} failed: {}", round.round, failed.join(", ")))
-    }
-
-    pub(super) fn text(&self) -> String {
-        let mut text = String::new();
-        for round in &self.rounds {
-            text += &format!("round {}\n", round.round);
-            for check in &round.checks {
-                let status = output::name(check.status).to_uppercase();
-                text += &format!("  {status:8} {:9} {}\n", check.name, escape(&check.detail));
-                if let Some(cause) = &check.likely_cause {
-                    text += &format!("{:21}likely cause: {}\n", "", escape(cause));
-                }
-            }
-        }
-        for leftover in &self.leftovers {
-            text += &format!("left behind: {}\n", escape(leftover));
-        }
-        text + if self.passed { "PASSED" } else { "FAILED" }
-    }
+    let cause = "the load balancer keeps long polls on a silent master. Use this release's haproxy.cfg or nginx.conf, or retry \
+                 them on another master as those do";
+    Check::new("callers", late == 0, detail, cause)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use mooncake_proto::api::{ClusterReport, JobDetails};
+    use serde_json::json;
+    use std::time::Instant;
 
-    /// The failed checks of a good round after `spoil`, each with its likely cause.
-    fn failures(spoil: impl FnOnce(&mut Summary, &mut Events)) -> Vec<String> {
-        let second = Duration::from_secs(1);
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// The view of a leader whose term is its id.
+    fn view(leader: u64, nodes: u64, tolerance: u32) -> ClusterReport {
+        let view = json!({
+            "cluster_id": "c", "served_by": leader, "term": leader, "applied_index": 1, "last_log_index": 1, "cluster_version": 22,
+            "recovery_epoch": 0, "members": [], "failure_tolerance": tolerance, "connected_nodes": nodes,
+        });
+        serde_json::from_value(view).unwrap()
+    }
+
+    fn completed_job() -> JobDetails {
+        let placement = |node| {
+            json!({
+                "node_id": node, "state": "staged", "staged_bytes": 8, "checksum_verified": true, "requested": true, "attempt": 1,
+                "failures": 0, "transitions": {},
+            })
+        };
+        let job = json!({
+            "job_id": "j", "status": "completed", "placements": [placement("a:1"), placement("b:1")], "seed_node_id": "a:1",
+            "model_ref": {"model_id": "m", "revision": "r", "format": "f", "provider": "p"}, "target_nodes": ["a:1", "b:1"],
+            "progress": {"bytes_total": 16, "bytes_staged": 16, "bytes_per_second": 0, "placements_total": 2, "placements_staged": 2},
+            "transitions": {"planned": "2027-01-01T00:00:00Z"}, "warnings": [], "tasks": [], "version": 1,
+            "transfer": {"wire_bytes": 11, "content_bytes": 11, "bases": []},
+        });
+        serde_json::from_value(job).unwrap()
+    }
+
+    /// A good round after `spoil`. Its command takes five seconds to strike.
+    fn judge(spoil: impl FnOnce(&mut Summary, &mut Events)) -> Round {
         let limits = Limits {
-            max_gap: second,
-            max_hang: second,
-            max_reconnect: second,
-            max_recovery: second,
-            max_staging: second,
+            max_gap: SECOND,
+            max_hang: SECOND,
+            max_reconnect: 2 * SECOND,
+            max_recovery: SECOND,
+            max_staging: 3 * SECOND,
         };
-        let mut events = Events {
-            successor: Some(2),
-            nodes_after: Some(4),
-            reconnected_after: Some(second),
-            recovered_after: Some(second),
-            ..Events::new(1, vec![1, 2, 3], 4)
-        };
+        let began = Instant::now();
+        let mut events = Events::new(&view(1, 4, 1), began);
+        for (second, view) in (5..).zip([view(1, 4, 1), view(2, 1, 0), view(2, 4, 0), view(2, 3, 1)]) {
+            let now = began + second * SECOND;
+            events.healed = (second == 8).then_some(now);
+            events.observe(&view, now, now);
+        }
+        events.job = Ok(JobEvents {
+            created: completed_job(),
+            size_bytes: 8,
+            retried: Ok(completed_job()),
+            last: completed_job(),
+            callers: 2,
+            informed_after: vec![2 * SECOND, 3 * SECOND],
+        });
         let mut requests = Summary::default();
         spoil(&mut requests, &mut events);
-        let checks = Round::judge(1, &requests, &events, &limits).checks.into_iter();
-        Vec::from_iter(checks.filter_map(|check| Some(format!("{}: {}", check.name, check.likely_cause?))))
+        Round::judge(1, &requests, &events, &limits)
+    }
+
+    #[test]
+    fn every_time_counts_from_the_last_sight_of_the_old_leader() {
+        let round = judge(|_, _| ());
+        let details = String::from_iter(round.checks.iter().map(|check| &*check.detail));
+        for text in [
+            "reconnected after 2.00 s",
+            "back after 3.00 s",
+            "3 B fetched twice",
+            "end after 3.00 s",
+        ] {
+            assert!(details.contains(text), "{details}");
+        }
+        assert!(!round.has_failed());
     }
 
     #[test]
     fn each_failure_fails_one_check_and_names_its_cause() {
         type Spoil = fn(&mut Summary, &mut Events);
-        assert_eq!(failures(|_, _| ()), [""; 0]);
-        let cases: [(Spoil, &str); 9] = [
+        fn job(events: &mut Events) -> &mut JobEvents {
+            events.job.as_mut().ok().unwrap()
+        }
+        let cases: [(Spoil, &str); 13] = [
             (
                 |requests, _| requests.lost_or_doubled_writes = 1,
                 "writes: a proxy resends",
@@ -334,13 +458,35 @@ mod tests {
                 "failover: its output",
             ),
             (
-                |_, events| events.recovered_after = None,
+                |_, events| events.recovered = None,
                 "recovery: master 1 did not return",
             ),
-            (|_, events| events.staging = Ok(Err("late".into())), "staging: "),
             (
-                |_, events| (events.reconnected_after, events.cut_off) = (None, vec!["n:1".into()]),
-                "nodes: n:1 reach another",
+                |_, events| job(events).last.placements[1].checksum_verified = false,
+                "staging: a copy is not verified",
+            ),
+            (
+                |_, events| job(events).last.status = JobStatus::Failed,
+                "staging: the nodes or the new leader",
+            ),
+            (|_, events| job(events).created.transitions.clear(), "retry: "),
+            (
+                |_, events| job(events).informed_after.truncate(1),
+                "callers: the load balancer keeps long polls",
+            ),
+            (
+                |_, events| events.reconnected = None,
+                "nodes: nodes have stopped, or cannot reach or resolve master 2",
+            ),
+            (
+                |_, events| {
+                    events.unreached = Some(Attendance {
+                        leader: 1,
+                        connected: 3,
+                        cut_off: vec!["n:1".into()],
+                    })
+                },
+                "nodes: n:1 reach another master, but not master 1",
             ),
             (
                 |requests, events| {
@@ -350,7 +496,10 @@ mod tests {
             ),
         ];
         for (spoil, expected) in cases {
-            let found = failures(spoil);
+            let checks = judge(spoil).checks.into_iter();
+            let found = Vec::from_iter(
+                checks.filter_map(|check| Some(format!("{}: {}", check.name, check.likely_cause?))),
+            );
             assert!(found.len() == 1 && found[0].starts_with(expected), "{found:?}");
         }
     }

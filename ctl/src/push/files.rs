@@ -74,11 +74,11 @@ pub(super) fn selection(
 }
 
 /// The files of a manifest, by their path in it.
-pub(super) struct Files(BTreeMap<String, LocalFile>);
+pub(crate) struct Files(BTreeMap<String, LocalFile>);
 
 impl Files {
     /// Replaces the manifest's local URLs with `push://`.
-    pub(super) fn take(manifest: &mut ManifestSpec) -> Self {
+    pub(crate) fn take(manifest: &mut ManifestSpec) -> Self {
         let mut files = BTreeMap::new();
         for spec in manifest.files.iter_mut().flatten() {
             let url = spec.download_url.as_deref().and_then(|url| Url::parse(url).ok());
@@ -154,7 +154,7 @@ pub(super) fn tensors(file: &LocalFile) -> Option<Tensors> {
 
 /// The weights in `--base-dir`, each with its SHA-256.
 #[derive(Clone)]
-pub(super) struct Base(Arc<OnceLock<Vec<(LocalFile, Digest)>>>);
+pub(crate) struct Base(Arc<OnceLock<Vec<(LocalFile, Digest)>>>);
 
 impl Base {
     /// Hashes them in the background. A file that cannot be hashed is only no base.

@@ -73,7 +73,7 @@ struct Piece {
     len: usize,
 }
 
-pub(super) struct Uploader {
+pub(crate) struct Uploader {
     credentials: Credentials,
     /// For loopback, and for other addresses.
     clients: watch::Sender<(Client, Client)>,
@@ -83,6 +83,8 @@ pub(super) struct Uploader {
     base: Option<Base>,
     has_dropped_base: AtomicBool,
     url: watch::Sender<Option<String>>,
+    /// The path of a file that is not sent for now.
+    withheld: watch::Sender<Option<&'static str>>,
     finished: Notify,
     sent_bytes: AtomicU64,
     /// Since when the URL has been tried, until it has responded once.
@@ -91,7 +93,7 @@ pub(super) struct Uploader {
 }
 
 impl Uploader {
-    pub(super) fn new(
+    pub(crate) fn new(
         cli: &Globals,
         files: Files,
         base: Option<Base>,
@@ -106,6 +108,7 @@ impl Uploader {
             base,
             has_dropped_base: AtomicBool::new(false),
             url: watch::Sender::default(),
+            withheld: watch::Sender::default(),
             finished: Notify::new(),
             sent_bytes: AtomicU64::new(0),
             unanswered_since: watch::Sender::default(),
@@ -114,19 +117,19 @@ impl Uploader {
     }
 
     /// As they were on the wire.
-    pub(super) fn sent_bytes(&self) -> u64 {
+    pub(crate) fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Relaxed)
     }
 
     /// Whether the seed has never responded, although it has had the time.
-    pub(super) fn is_out_of_reach(&self) -> bool {
+    pub(crate) fn is_out_of_reach(&self) -> bool {
         self.unanswered_since
             .borrow()
             .is_some_and(|since| since.elapsed() >= FIRST_RESPONSE_TIMEOUT)
     }
 
     /// A new leader has no URL until the seed has reconnected, so the last one stays in use.
-    pub(super) fn send_to(&self, url: Option<String>, authorities: Option<String>) {
+    pub(crate) fn send_to(&self, url: Option<String>, authorities: Option<String>) {
         if authorities.is_some() {
             self.authorities.send_replace(authorities);
         }
@@ -134,8 +137,13 @@ impl Uploader {
             .send_if_modified(|old| url.is_some() && std::mem::replace(old, url) != *old);
     }
 
+    /// Keeps the upload from finishing, or with `None` lets it.
+    pub(crate) fn withhold(&self, path: Option<&'static str>) {
+        self.withheld.send_replace(path);
+    }
+
     /// Forgets the URL, and removes the progress bar.
-    pub(super) fn pause(&self) {
+    pub(crate) fn pause(&self) {
         self.url.send_replace(None);
         self.unanswered_since.send_replace(None);
         let position = self.bar.position();
@@ -148,7 +156,7 @@ impl Uploader {
         self.finished.notified().await;
     }
 
-    pub(super) fn note(&self, text: &str) {
+    pub(crate) fn note(&self, text: &str) {
         self.bar.suspend(|| output::note(text));
     }
 
@@ -162,7 +170,7 @@ impl Uploader {
     }
 
     /// Uploads to the latest URL. Ends only with a failure.
-    pub(super) async fn run(self: &Arc<Self>) -> Failure {
+    pub(crate) async fn run(self: &Arc<Self>) -> Failure {
         let mut urls = self.url.subscribe();
         loop {
             let url = urls.borrow_and_update().clone();
@@ -338,7 +346,8 @@ impl Uploader {
         let block_size = Some(plan.block_size_bytes).filter(|size| BLOCK_SIZE_RANGE.contains(size));
         let block_size = u64::from(block_size.ok_or_else(wrong)?);
         let (mut batches, mut room) = (Vec::<Vec<_>>::new(), 0);
-        for missing in &plan.files {
+        let withheld = *self.withheld.borrow();
+        for missing in plan.files.iter().filter(|file| Some(&*file.path) != withheld) {
             let file = self.files.get(&missing.path).ok_or_else(wrong)?.clone();
             let source = Arc::new(Source {
                 file,

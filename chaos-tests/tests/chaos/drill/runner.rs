@@ -14,10 +14,11 @@ pub(crate) struct Drill {
     pub(crate) process: Process,
     nemesis: Option<Nemesis>,
     pub(crate) injected: Option<Injected>,
+    wants_job: bool,
 }
 
 impl Drill {
-    /// Without a nemesis, the drill transfers leadership.
+    /// Without a nemesis, the drill transfers leadership. A `--heal` among the flags replaces the nemesis's own.
     pub(crate) fn start(
         bed: &Testbed,
         endpoints: &str,
@@ -30,7 +31,8 @@ impl Drill {
             args.push(format!("--ca-file={}", security.ca_file().display()));
             args.push(format!("--token-file={}", security.token_file().display()));
         }
-        for step in nemesis.iter().flat_map(|_| ["fault", "heal"]) {
+        let steps = nemesis.iter().flat_map(|_| ["fault", "heal"]);
+        for step in steps.filter(|step| !flags.contains(&format!("--{step}="))) {
             let file = bed.dir().join(step).display().to_string();
             let ask = format!("echo $MOONCAKE_LEADER_ID >{file}.new; mv {file}.new {file}");
             args.push(format!(
@@ -44,6 +46,7 @@ impl Drill {
             process,
             nemesis,
             injected: None,
+            wants_job: !flags.contains("--no-push"),
         })
     }
 
@@ -73,8 +76,8 @@ impl Drill {
         Ok(self.process.wait_exit(DEADLINE).await?.code())
     }
 
-    /// Waits for the verdict. Returns each check that is not `ok`, as "NAME STATUS: LIKELY CAUSE".
-    pub(crate) async fn findings(mut self, bed: &mut Testbed) -> Result<Vec<String>> {
+    /// Waits for the verdict, and checks it against the exit code.
+    pub(crate) async fn report(mut self, bed: &mut Testbed) -> Result<Value> {
         let (code, log) = (self.wait(bed).await?, self.process.log());
         eprintln!("{log}");
         let json = &log[log.find("\n{").context("no verdict")?..];
@@ -82,8 +85,17 @@ impl Drill {
             .into_iter()
             .next()
             .context("no JSON")??;
-        assert_eq!(code, Some((report["passed"] != true).into()));
+        let verdict = &report["verdict"];
+        let is_failure = verdict == "failed" || (verdict == "incomplete" && self.wants_job);
+        assert_eq!(code, Some(is_failure.into()));
+        assert_eq!(report["passed"], verdict == "passed");
         assert_eq!(report["leftovers"], serde_json::json!([]));
+        Ok(report)
+    }
+
+    /// Waits for the verdict. Returns each check that is not `ok`, as "NAME STATUS: LIKELY CAUSE".
+    pub(crate) async fn findings(self, bed: &mut Testbed) -> Result<Vec<String>> {
+        let report = self.report(bed).await?;
         let rounds = report["rounds"].as_array().context("no rounds")?;
         let checks = rounds
             .iter()

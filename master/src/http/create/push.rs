@@ -129,7 +129,7 @@ async fn resolve(
 }
 
 /// Only checksums keep the uploads of several attempts and callers from giving a mixture.
-fn check_files(manifest: &ManifestSpec) -> Result<(), ApiError> {
+pub(super) fn check_files(manifest: &ManifestSpec) -> Result<(), ApiError> {
     for (at, file) in manifest.files.iter().flatten().enumerate() {
         let url = file.download_url.as_deref().unwrap_or_default();
         let checksum = file

@@ -1,0 +1,88 @@
+//! Long polls that watch the drill's job through the operator's endpoint, as a control plane does.
+
+use super::traffic::{Traffic, position};
+use futures_util::future::join_all;
+use mooncake_proto::api::JobDetails;
+use reqwest::Method;
+use std::{
+    cell::RefCell,
+    time::{Duration, Instant},
+};
+use tokio::time::sleep;
+
+/// A balancer that chooses at random then misses one of three masters in one round of 5,000.
+const CALLERS_PER_MASTER: usize = 8;
+/// Behind a load balancer, a caller polls as long as the API allows, and relies on the balancer to leave a silent master.
+const LONG_WAIT: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(75);
+/// With several endpoints there is no balancer, so a caller must notice a silent master by itself.
+const SHORT_WAIT: Duration = Duration::from_secs(2);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+pub(super) struct Callers {
+    pub(super) count: usize,
+    max_hang: Duration,
+    /// When each caller has learned of the job's end, in that order, and the term of the master that told it.
+    pub(super) informed: RefCell<Vec<(Instant, u64)>>,
+}
+
+impl Callers {
+    pub(super) fn new(masters: usize, max_hang: Duration) -> Self {
+        Self {
+            count: CALLERS_PER_MASTER * masters,
+            max_hang,
+            informed: RefCell::default(),
+        }
+    }
+
+    pub(super) fn has_any_learned(&self) -> bool {
+        !self.informed.borrow().is_empty()
+    }
+
+    /// Whether the job has ended, and every caller knows that or is late.
+    pub(super) fn is_settled(&self) -> bool {
+        let informed = self.informed.borrow();
+        informed.len() == self.count
+            || informed
+                .first()
+                .is_some_and(|(first, _)| first.elapsed() > self.max_hang)
+    }
+
+    /// Returns once all have learned of the job's end.
+    pub(super) async fn run(&self, traffic: &Traffic, job: &JobDetails) {
+        join_all((0..self.count).map(|number| self.watch(traffic, job, number))).await;
+    }
+
+    async fn watch(&self, traffic: &Traffic, job: &JobDetails, mut endpoint: usize) {
+        let (wait, timeout) = match traffic.endpoints() {
+            1 => (LONG_WAIT, LONG_TIMEOUT),
+            _ => (SHORT_WAIT, SHORT_WAIT + self.max_hang / 2),
+        };
+        // The first poll returns immediately, also if the job has already ended.
+        let mut since = 0;
+        loop {
+            let path = format!(
+                "api/v1/model-distribution/jobs/{}?wait={}s&since={since}",
+                job.job_id,
+                wait.as_secs()
+            );
+            let poll = async {
+                let request = traffic
+                    .request(Method::GET, &path, true, endpoint)
+                    .timeout(timeout);
+                let response = request.send().await?.error_for_status()?;
+                reqwest::Result::Ok((position(&response).term, response.json::<JobDetails>().await?))
+            };
+            match poll.await {
+                Ok((term, job)) if job.status.is_terminal() => {
+                    return self.informed.borrow_mut().push((Instant::now(), term));
+                }
+                Ok((_, job)) => since = job.version,
+                Err(_) => {
+                    endpoint += 1;
+                    sleep(RETRY_PAUSE).await;
+                }
+            }
+        }
+    }
+}

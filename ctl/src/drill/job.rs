@@ -1,0 +1,380 @@
+//! The job that is in flight across each fault. It is created through the RFC's route.
+//!
+//! By default the drill is itself the source: it uploads one file before the fault, and the other once a new leader is known. So
+//! the job cannot end early, however small it is.
+
+use crate::{
+    api::Api,
+    error::Failure,
+    manifest,
+    options::{FilterArgs, Globals, ModelArgs, parse_node},
+    output::bytes,
+    push::{Files, Uploader},
+};
+use mooncake_proto::{
+    api::{
+        DeleteModel, JobDetails, JobPreview, ManifestJob, NodeEntry, NodeStatus, ProblemCode, PushRequest,
+        SourceJob,
+    },
+    digest::Digest,
+    ids::{JobId, NodeId},
+    labels::Location,
+};
+use std::{
+    cell::Cell,
+    convert::Infallible,
+    future::pending,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+pub(super) const MODEL_ID: &str = "mooncake-drill/probe";
+const FILES: [&str; 2] = ["before.bin", "during.bin"];
+const FILE_BYTES: usize = 4 << 20;
+/// With less free space beside the model, a node might evict someone's model for this one.
+const SPARE_BYTES: u64 = 64 << 20;
+/// The nodes that the drill picks beside the seed.
+const MAX_PEERS: usize = 2;
+const POLL: Duration = Duration::from_millis(100);
+const HOW_TO_ALLOW: &str =
+    "Add push:// to the allow_source of a node, or name a source that the nodes may read with --source";
+
+#[derive(Debug, clap::Args)]
+#[command(next_help_heading = "The job")]
+pub(super) struct JobArgs {
+    /// Distribute this source, which must take long enough to span the fault [default: 8 MiB that the drill uploads to a node with push://]
+    #[arg(long)]
+    source: Option<String>,
+    /// The job's nodes [default: the seed, and one or two of its nearest nodes]
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node)]
+    to: Vec<NodeId>,
+    /// Create no job. The verdict is then INCOMPLETE, with exit code 0
+    #[arg(long, conflicts_with_all = ["source", "to"])]
+    pub(super) no_push: bool,
+}
+
+/// Creates and removes the drill's jobs.
+pub(super) struct Jobs<'a> {
+    cli: &'a Globals,
+    api: &'a Api,
+    args: &'a JobArgs,
+    has_created: Cell<bool>,
+}
+
+pub(super) struct Job<'a> {
+    api: &'a Api,
+    request: Request,
+    pub(super) created: JobDetails,
+    pub(super) size_bytes: u64,
+    upload: Option<(Arc<Uploader>, TempDir)>,
+}
+
+enum Request {
+    Manifest(Box<ManifestJob>),
+    Source(Box<SourceJob>),
+}
+
+impl Request {
+    async fn send(&self, api: &Api) -> Result<JobDetails, Failure> {
+        Ok(match self {
+            Self::Manifest(request) => api.create_manifest_job(request).await?,
+            Self::Source(request) => api.create_source_job(request).await?,
+        })
+    }
+}
+
+impl<'a> Jobs<'a> {
+    pub(super) fn new(cli: &'a Globals, api: &'a Api, args: &'a JobArgs) -> Self {
+        let has_created = Cell::new(false);
+        Self {
+            cli,
+            api,
+            args,
+            has_created,
+        }
+    }
+
+    /// The error says why no job can run, and how to allow one.
+    pub(super) async fn create(&self) -> Result<Job<'a>, String> {
+        if self.args.no_push {
+            return Err("run the drill without --no-push".into());
+        }
+        // Each round has a version of its own, because a hub's revision cannot be chosen.
+        let unique = uuid::Uuid::new_v4();
+        let name = ModelArgs {
+            model_id: Some(MODEL_ID.into()),
+            format: Some(format!("drill-{:.8}", unique.to_string())),
+            ..ModelArgs::default()
+        };
+        let id = format!("drill-{unique}");
+        let created = match &self.args.source {
+            Some(source) => self.create_from_source(id, &name, source).await,
+            None => self.create_from_upload(id, &name).await,
+        };
+        created.map_err(
+            |error| match error.is(ProblemCode::NoMatchingNodes) && self.args.source.is_none() {
+                true => format!("no node in service accepts pushes. {HOW_TO_ALLOW}"),
+                false => error.to_string(),
+            },
+        )
+    }
+
+    async fn create_from_source(
+        &self,
+        id: String,
+        name: &ModelArgs,
+        source: &str,
+    ) -> Result<Job<'a>, Failure> {
+        let mut request = SourceJob::default();
+        (request.source, request.model, request.dry_run) = (source.into(), name.name(), true);
+        request.target_nodes = self.named_nodes();
+        request.count = request.target_nodes.is_none().then_some(1);
+        let preview = self.api.create_source_job(&request).await?;
+        (request.job_id, request.count, request.dry_run) = (Some(id), None, false);
+        (request.seed_node_id, request.target_nodes) = self.nodes(&preview).await?;
+        self.submit(Request::Source(request.into()), &preview, None).await
+    }
+
+    async fn create_from_upload(&self, id: String, name: &ModelArgs) -> Result<Job<'a>, Failure> {
+        let dir = tempfile::tempdir().map_err(Failure::usage)?;
+        // No node has this content already, and it does not compress.
+        let mut digest = Digest::sha256(id.as_bytes());
+        for file in FILES {
+            let mut content = Vec::with_capacity(FILE_BYTES);
+            while content.len() < FILE_BYTES {
+                digest = Digest::sha256(digest.as_bytes());
+                content.extend(digest.as_bytes());
+            }
+            std::fs::write(dir.path().join(file), content).map_err(Failure::usage)?;
+        }
+        let mut push = PushRequest::default();
+        push.manifest = manifest::create(dir.path(), name, &FilterArgs::default())?;
+        (push.target_nodes, push.dry_run) = (self.named_nodes(), true);
+        push.count = push.target_nodes.is_none().then_some(1);
+        let files = Files::take(&mut push.manifest);
+        let preview: JobPreview = self.api.create_push(&push).await?;
+        let uploader = Uploader::new(self.cli, files, None, preview.total_size_bytes)?;
+        uploader.withhold(Some(FILES[1]));
+
+        let mut request = ManifestJob::default();
+        (request.job_id, request.model) = (Some(id), Some(manifest::model_of(&push.manifest)));
+        (request.seed_node_id, request.target_nodes) = self.nodes(&preview).await?;
+        request.manifest = Some(push.manifest);
+        self.submit(
+            Request::Manifest(request.into()),
+            &preview,
+            Some((uploader.into(), dir)),
+        )
+        .await
+    }
+
+    fn named_nodes(&self) -> Option<Vec<String>> {
+        (!self.args.to.is_empty()).then(|| self.args.to.iter().map(NodeId::to_string).collect())
+    }
+
+    /// The request's seed and targets.
+    async fn nodes(&self, preview: &JobPreview) -> Result<(Option<String>, Option<Vec<String>>), Failure> {
+        let (nodes, seed) = (self.api.nodes().await?.nodes, &preview.seed_node_id);
+        let targets =
+            pick_nodes(&nodes, seed, &self.args.to, preview.total_size_bytes).map_err(Failure::usage)?;
+        Ok((
+            Some(seed.to_string()),
+            Some(targets.iter().map(NodeId::to_string).collect()),
+        ))
+    }
+
+    async fn submit(
+        &self,
+        request: Request,
+        preview: &JobPreview,
+        upload: Option<(Arc<Uploader>, TempDir)>,
+    ) -> Result<Job<'a>, Failure> {
+        self.has_created.set(true);
+        Ok(Job {
+            api: self.api,
+            created: request.send(self.api).await?,
+            request,
+            size_bytes: preview.total_size_bytes,
+            upload,
+        })
+    }
+
+    /// Cancels the model's jobs and deletes its versions, including those of a drill that was killed.
+    pub(super) async fn remove(&self) -> Result<(), Failure> {
+        if !self.has_created.get() {
+            return Ok(());
+        }
+        for entry in self.api.unfinished_jobs(None).await? {
+            if entry.model_ref.model_id == MODEL_ID
+                && let Err(error) = self.api.cancel_job(&entry.job_id).await
+                && !error.is(ProblemCode::JobTerminal)
+            {
+                return Err(error.into());
+            }
+        }
+        for model in self.api.models(Some(MODEL_ID)).await?.models {
+            let request = DeleteModel {
+                model: model.model_ref,
+                all: true,
+                nodes: Vec::new(),
+                generation: None,
+                dry_run: false,
+            };
+            match self.api.delete_model(&request).await {
+                Err(error) if !error.is(ProblemCode::ModelNotFound) => return Err(error.into()),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The `named` nodes, or else the seed and those that are likeliest to share its network: the nearest by their labels, and then
+/// by their addresses. Fails if one of them might have to evict a model.
+fn pick_nodes(
+    nodes: &[NodeEntry],
+    seed: &NodeId,
+    named: &[NodeId],
+    size_bytes: u64,
+) -> Result<Vec<NodeId>, String> {
+    let needed = size_bytes.saturating_add(SPARE_BYTES);
+    let has_space =
+        |node: &NodeEntry| node.free_bytes.saturating_sub(node.queued_bytes.unwrap_or(0)) >= needed;
+    let is_involved = |node: &&NodeEntry| node.node_id == *seed || named.contains(&node.node_id);
+    if let Some(full) = nodes.iter().filter(is_involved).find(|node| !has_space(node)) {
+        let (node, needed) = (&full.node_id, bytes(needed));
+        return Err(format!(
+            "node {node} has less than {needed} free, and might evict a model. Name other nodes with --to"
+        ));
+    }
+    let Some(seed) = nodes
+        .iter()
+        .find(|node| node.node_id == *seed)
+        .filter(|_| named.is_empty())
+    else {
+        return Ok(named.into());
+    };
+    let distance = |node: &NodeEntry| {
+        let addresses = node.data_address.bytes().zip(seed.data_address.bytes());
+        let shared = addresses.take_while(|(a, b)| a == b).count();
+        (
+            Location::of(&node.labels).distance(&Location::of(&seed.labels)),
+            std::cmp::Reverse(shared),
+        )
+    };
+    let is_in_service = |node: &NodeEntry| node.status == NodeStatus::Up && !node.draining && !node.cordoned;
+    let peers = nodes
+        .iter()
+        .filter(|node| node.node_id != seed.node_id && is_in_service(node) && has_space(node));
+    let least = peers.clone().map(distance).min();
+    let nearest = peers.filter(|node| Some(distance(node)) == least).take(MAX_PEERS);
+    Ok([seed]
+        .into_iter()
+        .chain(nearest)
+        .map(|node| node.node_id.clone())
+        .collect())
+}
+
+impl Job<'_> {
+    pub(super) fn id(&self) -> &JobId {
+        &self.created.job_id
+    }
+
+    /// Uploads what is not withheld, for as long as it is polled.
+    pub(super) async fn feed(&self) -> Infallible {
+        let Some((uploader, _)) = &self.upload else {
+            return pending().await;
+        };
+        let find_seed = async {
+            loop {
+                if let Ok(status) = self.api.push_status(self.id()).await {
+                    uploader.send_to(status.upload_url, status.upload_authorities);
+                }
+                sleep(POLL).await;
+            }
+        };
+        tokio::select! {
+            never = find_seed => never,
+            failure = uploader.run() => {
+                uploader.note(&failure.to_string());
+                pending().await
+            }
+        }
+    }
+
+    /// Waits until the seed has the first file. The error says why it does not get it.
+    pub(super) async fn until_in_flight(&self, limit: Duration) -> Result<(), String> {
+        let Some((uploader, _)) = &self.upload else {
+            return Ok(());
+        };
+        let (began, seed) = (Instant::now(), &self.created.seed_node_id);
+        while uploader.sent_bytes() < FILE_BYTES as u64 {
+            let error = self.api.job(self.id()).await.ok().and_then(|job| job.last_error);
+            if let Some(error) = error {
+                return Err(format!(
+                    "the job fails even without a fault: {error}. Name another source with --source"
+                ));
+            }
+            if uploader.is_out_of_reach() || began.elapsed() > limit {
+                return Err(format!(
+                    "this machine cannot upload to node {seed}. Open that node's HTTP port to it, or name a source with --source"
+                ));
+            }
+            sleep(POLL).await;
+        }
+        Ok(())
+    }
+
+    /// Lets the job end.
+    pub(super) fn release(&self) {
+        self.upload
+            .iter()
+            .for_each(|(uploader, _)| uploader.withhold(None));
+    }
+
+    /// Sends the request again, as a caller does that has lost the response.
+    pub(super) async fn retry(&self) -> Result<JobDetails, String> {
+        self.request
+            .send(self.api)
+            .await
+            .map_err(|error| error.to_string())
+    }
+}
+
+impl Drop for Job<'_> {
+    fn drop(&mut self) {
+        self.upload.iter().for_each(|(uploader, _)| uploader.pause());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn the_drill_picks_the_seeds_nearest_nodes_that_have_space() {
+        let node = |(address, zone, free_mib): (&str, &str, u64)| {
+            let node = json!({
+                "node_id": address, "status": "up", "data_address": address, "http_address": "", "transports": [],
+                "labels": {"zone": zone}, "incarnation": 1, "version": "", "capacity_bytes": 0, "free_bytes": free_mib << 20,
+                "staged_models": 0, "since": "",
+            });
+            serde_json::from_value::<NodeEntry>(node).unwrap()
+        };
+        let nodes = [
+            ("10.1.0.1:1", "a", 100),
+            ("10.1.0.2:1", "b", 100),
+            ("10.1.0.3:1", "a", 65),
+            ("10.1.0.4:1", "a", 100),
+            ("10.2.0.1:1", "a", 100),
+        ];
+        let (nodes, id) = (nodes.map(node), |text: &str| NodeId(text.into()));
+        let pick = |named: &[NodeId]| pick_nodes(&nodes, &id("10.1.0.1:1"), named, 8 << 20);
+        assert_eq!(pick(&[]), Ok(vec![id("10.1.0.1:1"), id("10.1.0.4:1")]));
+        assert_eq!(pick(&[id("10.2.0.1:1")]), Ok(vec![id("10.2.0.1:1")]));
+        assert!(pick(&[id("10.1.0.3:1")]).unwrap_err().contains("might evict"));
+    }
+}

@@ -1,0 +1,232 @@
+//! Plays one round: gives the leadership to the master whose turn it is, starts a job, and injects and heals the fault.
+
+use super::{
+    Drill,
+    callers::Callers,
+    check_safe,
+    events::{Attendance, Events, JobEvents, next_victim},
+    job::Job,
+    traffic::Traffic,
+};
+use crate::{error::Failure, output::note};
+use futures_util::{StreamExt, stream};
+use mooncake_proto::api::{JobDetails, MemberView, TransferLeadership};
+use std::{
+    cell::RefCell,
+    convert::Infallible,
+    future::pending,
+    time::{Duration, Instant},
+};
+use tokio::time::sleep;
+
+/// Traffic before the fault, and after the recovery.
+const CALM: Duration = Duration::from_secs(2);
+const POLL: Duration = Duration::from_millis(100);
+/// A poll may land on the failed master, and must not hide what the others do meanwhile.
+const CONCURRENT_POLLS: usize = 32;
+
+/// The state of things once the master whose turn it is leads.
+pub(super) struct Preparation {
+    reached: Vec<u64>,
+    nodes: u64,
+    unreached: Option<Attendance>,
+}
+
+/// `earlier`: the masters that have taken a fault.
+pub(super) async fn prepare(
+    drill: &Drill<'_>,
+    traffic: &Traffic,
+    earlier: &[u64],
+) -> Result<Preparation, Failure> {
+    let (reached, before) = (traffic.masters_reached().await, drill.api.members().await?);
+    let mut attendance = Attendance::of(&before);
+    let voters = before
+        .status
+        .members
+        .iter()
+        .filter(|member| member.role != "learner");
+    let victim = match reached[..] {
+        [only] if drill.args.fault.is_some() => {
+            note(format!(
+                "the endpoint reaches only master {only}, so the drill makes that one the leader"
+            ));
+            only
+        }
+        _ => next_victim(voters.map(|member| member.id), attendance.leader, earlier),
+    };
+    let nodes = attendance.connected;
+    if victim != attendance.leader {
+        let request = TransferLeadership {
+            to: Some(victim),
+            from: None,
+        };
+        drill.api.transfer_leadership(&request).await?;
+        attendance = Attendance {
+            leader: victim,
+            ..Attendance::default()
+        };
+    }
+    let is_whole = |attendance: &Attendance| attendance.connected >= nodes && attendance.cut_off.is_empty();
+    let began = Instant::now();
+    while !is_whole(&attendance) && began.elapsed() < drill.args.limits.max_reconnect {
+        sleep(POLL).await;
+        let seen = drill.poller.members().await.map(|report| Attendance::of(&report));
+        attendance = seen
+            .ok()
+            .filter(|seen| seen.leader == victim)
+            .unwrap_or(attendance);
+    }
+    let unreached = Some(attendance).filter(|attendance| !is_whole(attendance));
+    Ok(Preparation {
+        reached,
+        nodes,
+        unreached,
+    })
+}
+
+/// One fault, from the calm before it to the recovery. An error means that no fault was injected.
+pub(super) async fn play(
+    drill: &Drill<'_>,
+    traffic: &Traffic,
+    number: u32,
+    preparation: Preparation,
+) -> Result<Events, Failure> {
+    sleep(CALM).await;
+    let before = check_safe(drill.api).await?;
+    traffic
+        .check_works()
+        .map_err(|why| Failure::usage(format!("requests fail even without a fault: {why}")))?;
+    let members = &before.status.members;
+    let leader = members.iter().find(|member| member.id == before.status.served_by);
+    let leader = leader.ok_or_else(|| Failure::usage("the leader is being removed. Try again"))?;
+
+    let mut events = Events::new(&before, Instant::now());
+    if preparation.unreached.is_some() {
+        events.nodes_before = preparation.nodes;
+    }
+    (events.reached, events.unreached) = (preparation.reached, preparation.unreached);
+    let job = drill.jobs.create().await;
+    let play = Play {
+        drill,
+        events: RefCell::new(events),
+        callers: Callers::new(members.len(), drill.args.limits.max_hang),
+    };
+    let attend_job = async {
+        let Ok(job) = &job else { return pending().await };
+        tokio::join!(job.feed(), play.callers.run(traffic, &job.created)).0
+    };
+    tokio::select! {
+        () = play.run(number, leader, job.as_ref().map_err(Clone::clone)) => {}
+        never = attend_job => match never {},
+    }
+    Ok(play.events.into_inner())
+}
+
+struct Play<'a> {
+    drill: &'a Drill<'a>,
+    events: RefCell<Events>,
+    callers: Callers,
+}
+
+impl Play<'_> {
+    async fn run(&self, number: u32, leader: &MemberView, mut job: Result<&Job<'_>, String>) {
+        if let Ok(created) = job {
+            job = created
+                .until_in_flight(self.drill.args.limits.max_staging)
+                .await
+                .map(|()| created);
+        }
+        note(format!(
+            "round {number}: taking away master {} at {}",
+            leader.id, leader.rpc_address
+        ));
+        self.events.borrow_mut().faulted = Instant::now();
+        let running = job.as_ref().ok().copied();
+        tokio::select! {
+            () = self.fail_and_recover(number, leader, running.is_some()) => {}
+            never = self.observe(running) => match never {},
+        }
+        let outcome = match job {
+            Ok(job) => self.finish(job).await,
+            Err(why) => Err(why),
+        };
+        self.events.borrow_mut().job = outcome;
+        // A thawed master may still apply what it had received.
+        sleep(CALM).await;
+    }
+
+    /// Also lets the job end, once another master leads.
+    async fn observe(&self, job: Option<&Job<'_>>) -> Infallible {
+        let ticks = stream::repeat(()).then(|()| sleep(POLL));
+        let polls = ticks.map(async |()| (Instant::now(), self.drill.poller.members().await));
+        let record = polls
+            .buffer_unordered(CONCURRENT_POLLS)
+            .for_each(async |(asked, report)| {
+                let Ok(report) = report else { return };
+                let mut events = self.events.borrow_mut();
+                events.observe(&report, asked, Instant::now());
+                job.filter(|_| events.successor.is_some())
+                    .inspect(|job| job.release());
+            });
+        record.await;
+        pending().await
+    }
+
+    async fn fail_and_recover(&self, number: u32, leader: &MemberView, has_job: bool) {
+        let Drill { fault, api, args, .. } = self.drill;
+        let injected = fault.inject(api, leader, number).await;
+        if injected.is_ok() {
+            sleep(args.duration).await;
+            // Healing would release the nodes and callers that are stuck on the old leader, before they count as late.
+            let patience = args.limits.max_reconnect + args.limits.max_hang;
+            self.until(|events| {
+                let is_settled = events.reconnected.is_some() && (!has_job || self.callers.is_settled());
+                is_settled || events.successor.is_none() || events.faulted.elapsed() > patience
+            })
+            .await;
+        }
+        let (result, healed) = (injected.and(fault.heal().await), Instant::now());
+        self.events.borrow_mut().command_error = result.err();
+        self.events.borrow_mut().healed = Some(healed);
+        self.until(|events| events.has_recovered() || healed.elapsed() > args.limits.max_recovery)
+            .await;
+    }
+
+    /// Waits for the job and its callers. The error says why it has tested nothing.
+    async fn finish(&self, job: &Job<'_>) -> Result<JobEvents, String> {
+        job.release();
+        let limit = self.drill.args.limits.max_staging;
+        let is_late = |events: &Events| events.faulted.elapsed() > limit && !self.callers.has_any_learned();
+        self.until(|events| self.callers.is_settled() || is_late(events))
+            .await;
+        let informed = self.callers.informed.borrow().clone();
+        let retried = job.retry().await;
+        let last = self.drill.api.job(job.id()).await;
+        let events = self.events.borrow();
+        if informed.iter().any(|(_, term)| *term <= events.term)
+            && last.as_ref().is_ok_and(|job| job.last_error.is_none())
+        {
+            return Err("the job completed under the old leader. Name a larger --source, or none".into());
+        }
+        Ok(JobEvents {
+            created: job.created.clone(),
+            size_bytes: job.size_bytes,
+            retried,
+            last: last.unwrap_or_else(|error| JobDetails {
+                last_error: Some(error.to_string()),
+                ..job.created.clone()
+            }),
+            callers: self.callers.count,
+            informed_after: informed
+                .iter()
+                .map(|(time, _)| events.since_fault(*time))
+                .collect(),
+        })
+    }
+
+    async fn until(&self, holds: impl Fn(&Events) -> bool) {
+        while !holds(&self.events.borrow()) {
+            sleep(POLL).await;
+        }
+    }
+}
