@@ -21,7 +21,9 @@ from pathlib import Path
 from typing import Any
 
 CONCURRENT_JOBS = 16
-TIMEOUT_S = 75  # Covers a long poll, or the listing of a source.
+WAIT_S = 2  # A short poll allows a short timeout.
+MIN_TIMEOUT_S = 4  # Leaves a frozen master soon, whatever the balancer does.
+MAX_TIMEOUT_S = 75  # Covers the listing of a source.
 MAX_TRIES = 600
 
 
@@ -30,15 +32,19 @@ def call(url: str, body: str | None = None) -> tuple[int, str]:
     request = urllib.request.Request(url, body.encode() if body else None, {"Content-Type": "application/json"})
     if token := os.environ.get("MOONCAKE_TOKEN"):
         request.add_header("Authorization", f"Bearer {token}")
+    timeout: float = MIN_TIMEOUT_S
     for _ in range(MAX_TRIES):
         try:
-            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as response:
+            with urllib.request.urlopen(request, timeout=timeout) as response:
                 return response.status, response.read().decode()
         except (OSError, http.client.HTTPException) as error:
             if isinstance(error, urllib.error.HTTPError) and error.code < 500 and error.code not in (408, 429):
                 return error.code, error.read().decode(errors="replace")
             print(f"retrying after: {error}", file=sys.stderr)
-            time.sleep(random.uniform(0.5, 1.5))
+            if isinstance(getattr(error, "reason", error), TimeoutError):
+                timeout = min(1.5 * timeout, MAX_TIMEOUT_S)
+            else:
+                time.sleep(random.uniform(0.5, 1.5))
     raise TimeoutError(f"{url} is unavailable. Run this program again to continue")
 
 
@@ -50,7 +56,7 @@ def run_job(api: str, request: str) -> dict[str, Any]:
         job: dict[str, Any] = json.loads(text)
         if job["status"] in ("completed", "failed", "canceled"):
             return job
-        code, text = call(f"{jobs}/{job['job_id']}?wait=60s&since={job['version']}")
+        code, text = call(f"{jobs}/{job['job_id']}?wait={WAIT_S}s&since={job['version']}")
         if code == 404:  # The masters were restored from an older backup.
             code, text = call(jobs, request)
     # An id that has expired is refused for good, so it counts as an outcome.

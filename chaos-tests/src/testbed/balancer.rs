@@ -149,28 +149,23 @@ fn with_tls(text: &str) -> Result<String> {
     command("sed", &[script], text)
 }
 
-/// The shipped file with its `server` lines replaced: one per master, in the form of the first one.
+/// The shipped file with each list of `server` lines replaced: one line per master, in the form of the first one.
 fn edited(text: &str, masters: &[String]) -> Result<String> {
     let is_server = |line: &&str| line.trim_start().starts_with("server ") && line.contains("# EDIT");
-    let template = text
-        .lines()
-        .find(is_server)
-        .context("the shipped file has no server line to edit")?;
     ensure!(
-        template.contains(FIRST_MASTER),
-        "the first server line is not for {FIRST_MASTER}: {template}"
+        text.lines()
+            .any(|line| is_server(&line) && line.contains(FIRST_MASTER)),
+        "the shipped file has no server line for {FIRST_MASTER}"
     );
     let mut out = String::new();
-    let mut done = false;
     for line in text.lines() {
         if !is_server(&line) {
             out += line;
             out.push('\n');
-        } else if !done {
-            done = true;
+        } else if line.contains(FIRST_MASTER) {
             for (i, master) in masters.iter().enumerate() {
                 let name = format!("master-{}", i + 1);
-                out += &template.replace(FIRST_MASTER, master).replace("master-1", &name);
+                out += &line.replace(FIRST_MASTER, master).replace("master-1", &name);
                 out.push('\n');
             }
         }
@@ -184,11 +179,11 @@ mod tests {
 
     #[test]
     fn only_marked_lines_change() {
-        for (text, masters) in [(HAPROXY, 5), (NGINX, 2)] {
+        for (text, masters, lists) in [(HAPROXY, 5, 2), (NGINX, 2, 1)] {
             let masters: Vec<_> = (0..masters).map(|i| format!("198.18.0.{i}:9003")).collect();
             let edited = edited(text, &masters).unwrap();
             for master in &masters {
-                assert_eq!(edited.matches(master.as_str()).count(), 1, "{edited}");
+                assert_eq!(edited.matches(master.as_str()).count(), lists, "{edited}");
             }
             assert!(!edited.contains(FIRST_MASTER) && !edited.contains("127.0.0.1:9013"));
             assert_eq!(edited.matches(LISTEN).count(), 2, "plain and TLS");

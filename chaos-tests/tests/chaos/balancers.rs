@@ -5,12 +5,13 @@ use crate::LONG;
 use anyhow::{Result, ensure};
 use mooncake_testbed::{
     Model, Testbed, TestbedOptions,
-    cluster::run_to_end,
-    testbed::{Balancer, BalancerKind, WireFault, command},
+    cluster::{http_client, run_to_end},
+    testbed::{Balancer, BalancerKind, WireFault, command, master_host},
 };
 use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{
+    path::Path,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -20,6 +21,7 @@ use std::{
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    task::JoinSet,
 };
 
 /// A job whose nodes do not exist is refused by the leader alone, after a linearizable read: it needs the whole
@@ -181,7 +183,7 @@ async fn a_lost_write_is_not_told_as_refused(kind: BalancerKind) -> Result<()> {
     let mut balancer = Balancer::start_local(kind, dir.path(), &[dead, other])?;
     // With connections that are used again, and with one for each request: only on the first request of a connection
     // does HAProxy answer that the server hung up.
-    let again = mooncake_testbed::cluster::http_client()?;
+    let again = http_client()?;
     let anew = reqwest::Client::builder()
         .no_proxy()
         .pool_max_idle_per_host(0)
@@ -251,30 +253,160 @@ async fn a_write_that_nginx_lost_is_not_told_as_refused() -> Result<()> {
     a_lost_write_is_not_told_as_refused(BalancerKind::Nginx).await
 }
 
+/// Follows a job with long polls that have no timeout to speak of, and fails on any error.
+async fn watch(http: reqwest::Client, url: String) -> Result<()> {
+    let mut job = json!({"version": 0});
+    while job["status"] != "completed" {
+        let poll = http.get(format!("{url}?wait=60s&since={}", job["version"]));
+        job = poll
+            .timeout(2 * LONG)
+            .send()
+            .await?
+            .error_for_status()?
+            .json()
+            .await?;
+    }
+    Ok(())
+}
+
+/// The leader freezes, loses power, or stops gracefully, while every master has long polls on a job that then ends.
+async fn long_polls_leave_a_lost_master(kind: BalancerKind) -> Result<()> {
+    let options = TestbedOptions {
+        clients: 1,
+        balancer: Some(kind),
+        ..Default::default()
+    };
+    let mut bed = Testbed::start_with(options, |bed| bed.cluster.secure()).await?;
+    let folder = bed.dir().join("models");
+    std::fs::create_dir(&folder)?;
+    let (source, node) = (
+        bed.serve(&folder).await?.url.clone(),
+        bed.cluster.nodes[0].clone(),
+    );
+    for fault in ["freeze", "power", "stop"] {
+        let model = Model::create(&folder.join(fault), fault, &[("w.bin", 4096)])?;
+        bed.source()?.hold_at(0);
+        let request = model.request(fault, &format!("{source}/{fault}"), &node, &[&node])?;
+        bed.cluster.create(&request).await?;
+        let url = format!("{}/api/v1/model-distribution/jobs/{fault}", bed.url());
+        let (leader, mut callers) = (bed.cluster.leader().await?, JoinSet::new());
+        // The leader also counts the polls that were forwarded to it.
+        eventually("polls on every master", async || {
+            let mut polls = Vec::new();
+            for master in 0..3 {
+                polls.push(bed.cluster.master_metric(master, "master_long_polls").await?);
+            }
+            let own = polls.remove(leader).saturating_sub(polls.iter().sum());
+            let is_spread = own > 1 && !polls.contains(&0);
+            if !is_spread {
+                callers.spawn(watch(bed.cluster.http.clone(), url.clone()));
+            }
+            Ok(is_spread)
+        })
+        .await?;
+
+        let began = Instant::now();
+        match fault {
+            "freeze" => bed.cluster.masters[leader].freeze()?,
+            "power" => drop(bed.network.isolate(&master_host(leader))?),
+            _ => drop(bed.cluster.masters[leader].terminate(LONG).await?),
+        }
+        bed.source()?.release();
+        let mut learned = Vec::new();
+        while let Some(result) = callers.join_next().await {
+            result??;
+            learned.push(began.elapsed());
+        }
+        println!("{kind:?}, {fault}: {learned:?}");
+        let lag = learned[learned.len() - 1] - learned[0];
+        ensure!(lag < Duration::from_secs(5), "{kind:?}, {fault}: {learned:?}");
+
+        bed.network.heal()?;
+        bed.cluster.masters[leader].kill();
+        bed.cluster.masters[leader].start()?;
+        bed.cluster.wait_ready().await?;
+    }
+    bed.finish();
+    Ok(())
+}
+
 #[tokio::test]
-async fn nginx_retries_a_long_poll_whose_master_dies_late() -> Result<()> {
-    let first = TcpListener::bind("127.0.0.1:0").await?;
-    let masters = [
-        first.local_addr()?.to_string(),
-        masquerade(|_| Some("200 OK")).await?,
-    ];
-    let dir = tempfile::tempdir()?;
-    let mut balancer = Balancer::start_local(BalancerKind::Nginx, dir.path(), &masters)?;
+async fn long_polls_through_haproxy_leave_a_lost_master() -> Result<()> {
+    long_polls_leave_a_lost_master(BalancerKind::HaProxy).await
+}
+
+#[tokio::test]
+async fn long_polls_through_nginx_leave_a_lost_master() -> Result<()> {
+    long_polls_leave_a_lost_master(BalancerKind::Nginx).await
+}
+
+/// Starts a balancer on loopback in front of one server, and waits until it listens.
+async fn in_front_of(kind: BalancerKind, dir: &Path, server: String) -> Result<Balancer> {
+    let balancer = Balancer::start_local(kind, dir, &[server])?;
     let address = balancer.url.trim_start_matches("http://");
-    eventually("nginx listens", async || {
+    eventually("the balancer listens", async || {
         Ok(TcpStream::connect(address).await.is_ok())
     })
     .await?;
+    Ok(balancer)
+}
 
-    let poll = tokio::spawn(
-        mooncake_testbed::cluster::http_client()?
-            .get(format!("{}/?wait=60s", balancer.url))
-            .send(),
-    );
-    let connection = tokio::time::timeout(LONG, first.accept()).await??;
-    tokio::time::sleep(Duration::from_secs(6)).await;
-    drop(connection);
-    assert_eq!(poll.await??.status(), 200);
+#[tokio::test]
+async fn only_nginx_cuts_a_long_wait() -> Result<()> {
+    for kind in [BalancerKind::HaProxy, BalancerKind::Nginx] {
+        let (sender, mut requests) = tokio::sync::mpsc::unbounded_channel();
+        let server = masquerade(move |request| {
+            if request.starts_with("GET /job") {
+                sender.send(request.to_owned()).ok()?;
+            }
+            Some("200 OK")
+        });
+        let dir = tempfile::tempdir()?;
+        let mut balancer = in_front_of(kind, dir.path(), server.await?).await?;
+        for (query, cut) in [
+            ("wait=60s&since=7", "wait=2s&since=7"),
+            ("job_id=a%3Ab&wait=1m", "job_id=a%3Ab&wait=2s"),
+            ("wait=10", "wait=2s"),
+            ("wait=2001ms", "wait=2s"),
+            ("wait=1500ms", "wait=1500ms"),
+            ("wait=0&await=9", "wait=0&await=9"),
+            ("wait=soon", "wait=soon"),
+        ] {
+            let url = format!("{}/job?{query}", balancer.url);
+            http_client()?.get(url).send().await?.error_for_status()?;
+            let sent = if kind == BalancerKind::Nginx { cut } else { query };
+            let request = requests.try_recv()?;
+            assert!(request.starts_with(&format!("GET /job?{sent} ")), "{request}");
+        }
+        balancer.stop().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn haproxy_does_not_restart_the_wait_of_an_old_poll() -> Result<()> {
+    // It takes 12 s to end a poll with 503, and responds to anything else immediately.
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let dir = tempfile::tempdir()?;
+    let server = listener.local_addr()?.to_string();
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let mut request = Vec::new();
+                stream.read_buf(&mut request).await?;
+                let mut status = "200 OK";
+                if request.starts_with(b"GET /job?wait=60s&since=7 ") {
+                    tokio::time::sleep(Duration::from_secs(12)).await;
+                    status = "503 Service Unavailable";
+                }
+                let head = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+                stream.write_all(head.as_bytes()).await
+            });
+        }
+    });
+    let mut balancer = in_front_of(BalancerKind::HaProxy, dir.path(), server).await?;
+    let poll = http_client()?.get(format!("{}/job?wait=60s&since=7", balancer.url));
+    assert_eq!(poll.timeout(LONG).send().await?.status(), 200);
     balancer.stop().await
 }
 

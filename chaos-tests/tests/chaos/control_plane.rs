@@ -1,10 +1,11 @@
-//! The example control plane behind HAProxy, while it and the leaders are killed.
+//! The example control plane while it and the masters fail.
 
 use crate::LONG;
 use anyhow::Result;
 use mooncake_testbed::{Model, Process, Testbed, TestbedOptions};
 use mooncake_testing::eventually;
-use std::{collections::BTreeSet, fs};
+use std::{collections::BTreeSet, fs, time::Duration};
+use tokio::{io::AsyncWriteExt as _, net::TcpListener};
 
 const JOBS: usize = 200;
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/control_plane.py");
@@ -76,5 +77,35 @@ async fn example_neither_loses_nor_doubles_a_job() -> Result<()> {
     let models = BTreeSet::from_iter(completed.map(|job| job["model_ref"].to_string()));
     assert_eq!((jobs.len(), models.len()), (JOBS, JOBS));
     bed.finish();
+    Ok(())
+}
+
+#[tokio::test]
+async fn example_leaves_a_frozen_master_behind_any_balancer() -> Result<()> {
+    let (listener, dir) = (TcpListener::bind("127.0.0.1:0").await?, tempfile::tempdir()?);
+    let file = |name| dir.path().join(name).display().to_string();
+    fs::write(file("job.json"), "{}")?;
+    let url = format!("http://{}", listener.local_addr()?);
+    let args = vec![EXAMPLE.into(), url, file("jobs.db"), file("job.json")];
+    let mut example = Process::new(dir.path(), "control-plane", "python3".into(), args);
+    example.set_env("no_proxy", "*");
+    example.start()?;
+    // The create succeeds, and the next two connections go to the frozen master.
+    let mut connections = Vec::new();
+    let serve = async {
+        for status in [Some("seeding"), None, None, Some("completed")] {
+            let (mut stream, _) = listener.accept().await?;
+            if let Some(status) = status {
+                let job = serde_json::json!({"job_id": "j", "version": 1, "status": status, "placements": [], "last_error": null});
+                let job = job.to_string();
+                let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{job}", job.len());
+                stream.write_all(response.as_bytes()).await?;
+            }
+            connections.push(stream);
+        }
+        anyhow::Ok(())
+    };
+    tokio::time::timeout(Duration::from_secs(15), serve).await??;
+    assert!(example.wait_exit(LONG).await?.success(), "{}", example.log_tail());
     Ok(())
 }

@@ -26,6 +26,8 @@ const ROUND_PAUSE: Duration = Duration::from_millis(200);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// While a response is outstanding, the endpoint is probed this often, and has this long to respond to the probe.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a response may be overdue before its request is hedged, and the timeout of each hedge.
+const HEDGE_INTERVAL: Duration = Duration::from_secs(3);
 /// The largest response body, far above any page of results.
 const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
@@ -159,7 +161,7 @@ impl Client {
         ))
     }
 
-    /// Sends a request to any route. It may take `extra` longer than the client's timeout.
+    /// Sends a request to any route. It may take `extra` longer than the client's timeout. An overdue GET is hedged.
     pub async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -167,6 +169,20 @@ impl Client {
         query: &[(&str, String)],
         body: Option<&impl Serialize>,
         extra: Duration,
+    ) -> Result<T> {
+        let is_hedged = method == Method::GET;
+        self.exchange(method, path, query, body, extra, is_hedged).await
+    }
+
+    /// [`Self::call`] with a choice of hedging, which is safe only if copies of the request may run concurrently.
+    pub(crate) async fn exchange<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &[&str],
+        query: &[(&str, String)],
+        body: Option<&impl Serialize>,
+        extra: Duration,
+        is_hedged: bool,
     ) -> Result<T> {
         let timeout = self.timeout + extra;
         let body = body.map(|b| serde_json::to_vec(b).expect("plain data always encodes"));
@@ -182,6 +198,7 @@ impl Client {
                 let endpoint = &self.endpoints[index];
                 let tried = tokio::select! {
                     tried = endpoint.send(&method, path, query, body.as_deref(), timeout) => tried,
+                    tried = endpoint.hedge(&method, path, query, body.as_deref(), extra), if is_hedged => tried,
                     () = endpoint.frozen(), if has_alternative => {
                         Attempt::Retry("it does not respond, not even to /livez".into(), None)
                     }
@@ -234,6 +251,30 @@ impl Endpoint {
             let probe = self.client.get(self.url(&["livez"])).timeout(PROBE_INTERVAL);
             if probe.send().await.is_err_and(|error| error.is_timeout()) {
                 return;
+            }
+        }
+    }
+
+    /// Once a response that was due after `due` is late, sends copies of the request until one gets a final response.
+    ///
+    /// A balancer may have sent the original to a frozen master, which no probe can reveal. The original occupies its
+    /// connection, so a copy is balanced anew. A copy of a long poll does not wait, since that time has passed.
+    async fn hedge<T: DeserializeOwned>(
+        &self,
+        method: &Method,
+        path: &[&str],
+        query: &[(&str, String)],
+        body: Option<&[u8]>,
+        due: Duration,
+    ) -> Attempt<T> {
+        let mut next = tokio::time::Instant::now() + due + HEDGE_INTERVAL;
+        let query = Vec::from_iter(query.iter().filter(|(name, _)| *name != "wait").cloned());
+        loop {
+            tokio::time::sleep_until(next).await;
+            next = tokio::time::Instant::now() + HEDGE_INTERVAL;
+            match self.send(method, path, &query, body, HEDGE_INTERVAL).await {
+                Attempt::Retry(..) => {}
+                settled => return settled,
             }
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! A request is retried at the next endpoint if one cannot be reached, does not respond in time, or cannot serve it now.
 //! Every request is safe to retry, provided that one which creates a job carries its id.
+//! An overdue read is also hedged: it is sent again while the original stays open, and the first response counts.
 
 #![warn(unreachable_pub)]
 

@@ -2,7 +2,7 @@
 
 use axum::{
     Router,
-    body::Bytes,
+    body::{Body, Bytes},
     http::{Method, StatusCode, Uri},
     response::{IntoResponse, Response},
 };
@@ -93,6 +93,11 @@ pub fn nobody() -> SocketAddr {
 
 pub fn ok(value: impl Serialize) -> Response {
     (StatusCode::OK, serde_json::to_string(&value).unwrap()).into_response()
+}
+
+/// A response that never ends, as from a frozen master behind a balancer.
+pub fn frozen() -> Response {
+    Body::from_stream(futures_util::stream::pending::<std::io::Result<Bytes>>()).into_response()
 }
 
 pub fn problem(code: ProblemCode, detail: &str) -> Response {

@@ -20,7 +20,8 @@ use std::{fs::File, path::PathBuf, process::ExitCode, sync::Arc, time::Duration}
 ///
 /// Exit code 0: all was measured, and Mooncake holds what is promised of it: without writes for at most 0.15 s (p50) and
 /// 0.7 s (p99) after a kill, 0.25 and 1.2 s after a freeze or a cut-off, 0.1 s with a blocked log; a new job completed
-/// within 0.3 s (p50) of a kill, 1 s (p50) of a freeze or a cut-off and 5 s of a hung disk; no longer without writes after a
+/// within 0.3 s (p50) of a kill, 1 s (p50) of a freeze or a cut-off and 5 s of a hung disk; every long poll back
+/// within 5 s; no longer without writes after a
 /// hung disk than etcd (p50); no election without a fault, no failed write in a
 /// planned hand-over and p99 at most 0.1 s; 2: something of this does not hold; 1: it could not be measured. A p99 of
 /// less than 100 samples is the largest of them.

@@ -119,6 +119,15 @@ pub trait Subject: Send {
     fn job(&self, _number: u64) -> Option<BoxFuture<'static, Result<()>>> {
         None
     }
+    /// Starts a job that cannot end before [`Self::release_job`], if it has nodes. The future ends once long polls through
+    /// the load balancer, on every member, have all learned of that end.
+    fn watch_job(&self, _number: u64) -> Option<BoxFuture<'static, Result<()>>> {
+        None
+    }
+    /// Lets that job end.
+    fn release_job(&self) -> Result<()> {
+        Ok(())
+    }
 }
 
 /// A testbed that a subject stands on: `masters` and `clients` as asked, HAProxy where Mooncake needs it.

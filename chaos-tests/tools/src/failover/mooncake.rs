@@ -1,19 +1,24 @@
 //! Mooncake's masters under the measurement.
 
-use super::{Asker, Event, Fault, Subject, WRITE_TIMEOUT, cut_off, testbed};
+use super::{Asker, Event, Fault, POLL, Subject, WRITE_TIMEOUT, cut_off, testbed};
 use crate::{
     cluster::{http_client, term},
     model::Model,
     testbed::{BalancerKind, Testbed, master_host},
 };
 use anyhow::{Context, Result, ensure};
-use futures_util::{FutureExt, future::BoxFuture};
+use futures_util::{
+    FutureExt,
+    future::{BoxFuture, try_join_all},
+};
 use reqwest::{StatusCode, header::CONTENT_TYPE};
 use serde_json::{Value, json};
 use std::{path::PathBuf, pin::Pin, time::Duration};
 
 pub(super) const JOBS: &str = "/api/v1/model-distribution/jobs";
 const JOB: Duration = Duration::from_secs(60);
+/// Callers that watch one job: two for each master.
+const WATCHERS: usize = 6;
 const STOPPED: Duration = Duration::from_secs(60);
 
 /// What a master said to a write.
@@ -199,6 +204,13 @@ impl Mooncake {
         self.bed.cluster.http.clone()
     }
 
+    /// The request of a job for a new model of 4 KiB. Both have this id.
+    fn new_model(&self, id: &str) -> Result<Value> {
+        let node = &self.bed.cluster.nodes[0];
+        let model = Model::create(&self.folder.join(id), id, &[("weights.bin", 4096)])?;
+        model.request(id, &format!("{}/{id}", self.bed.source()?.url), node, &[node])
+    }
+
     /// A job that waits and goes on waiting: what it downloads comes byte by byte.
     pub async fn unfinished_job(&mut self) -> Result<String> {
         let model = Model::create(&self.folder, "unfinished", &[("weights.bin", 8 << 20)])?;
@@ -268,14 +280,30 @@ impl Subject for Mooncake {
             .zip(Some(self.bed.master_disks.get(member)))
     }
 
-    fn job(&self, number: u64) -> Option<BoxFuture<'static, Result<()>>> {
-        let (id, node) = (
-            format!("new-{}-{number}", self.series),
-            &self.bed.cluster.nodes[0],
+    fn watch_job(&self, number: u64) -> Option<BoxFuture<'static, Result<()>>> {
+        self.bed.source().ok()?.hold_at(0);
+        let id = format!("watched-{}-{number}", self.series);
+        let (body, http, url) = (
+            self.new_model(&id),
+            self.http(),
+            format!("{}{JOBS}", self.bed.url()),
         );
-        let model = Model::create(&self.folder.join(&id), &id, &[("weights.bin", 4096)]);
-        let body = model
-            .and_then(|model| model.request(&id, &format!("{}/{id}", self.bed.source()?.url), node, &[node]));
+        Some(Box::pin(async move {
+            http.post(&url).json(&body?).send().await?.error_for_status()?;
+            let url = format!("{url}/{id}");
+            try_join_all((0..WATCHERS).map(|_| watch(&http, &url)))
+                .await
+                .map(drop)
+        }))
+    }
+
+    fn release_job(&self) -> Result<()> {
+        self.bed.source().map(|source| source.release())
+    }
+
+    fn job(&self, number: u64) -> Option<BoxFuture<'static, Result<()>>> {
+        let id = format!("new-{}-{number}", self.series);
+        let body = self.new_model(&id);
         let (http, url) = (self.http(), format!("{}{JOBS}", self.bed.url()));
         Some(Box::pin(async move {
             let mut request = http.post(&url).json(&body?);
@@ -309,6 +337,23 @@ impl Subject for Mooncake {
             }
             Fault::Freeze => self.bed.cluster.masters[member].thaw(),
             Fault::CutOff => self.bed.network.heal(),
+        }
+    }
+}
+
+/// Polls the job at `url` until it has completed. It retries errors, but leaves a silent master to the load balancer.
+async fn watch(http: &reqwest::Client, url: &str) -> Result<()> {
+    let mut since = json!(0);
+    loop {
+        let poll = http.get(format!("{url}?wait=60s&since={since}")).timeout(2 * JOB);
+        let job = async { poll.send().await?.error_for_status()?.json::<Value>().await };
+        match job.await {
+            Ok(job) if job["status"] == "completed" => return Ok(()),
+            Ok(job) => {
+                ensure!(job["status"] != "failed", "{job}");
+                since = job["version"].clone();
+            }
+            Err(_) => tokio::time::sleep(POLL).await,
         }
     }
 }

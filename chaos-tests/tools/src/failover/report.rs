@@ -28,6 +28,20 @@ const HUNG_DISK: Duration = Duration::from_secs(5);
 const JOB_AFTER_KILL: Duration = Duration::from_millis(300);
 const JOB_AFTER_SILENCE: Duration = Duration::from_secs(1);
 
+/// Until every long poll has returned.
+const SLOWEST_POLL: Duration = Duration::from_secs(5);
+
+/// The times that one fault cost, counted from the fault.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Times {
+    /// Until a write was acknowledged.
+    pub write: Duration,
+    /// Until a new job had completed.
+    pub job: Option<Duration>,
+    /// Until the last long poll had learned of the end of a job that began before the fault.
+    pub poll: Option<Duration>,
+}
+
 struct Targets {
     p50: Duration,
     p99: Duration,
@@ -106,6 +120,7 @@ struct Row {
     samples: Vec<Duration>,
     /// Until a new job had completed; sorted.
     jobs: Vec<Duration>,
+    slowest_poll: Option<Duration>,
     /// Terms beyond the one that a fault needs, until the first acknowledgement.
     more_terms: u64,
     /// Terms from there until the lost leader was back.
@@ -152,6 +167,7 @@ impl Report {
             fault: *fault,
             samples: Vec::new(),
             jobs: Vec::new(),
+            slowest_poll: None,
             more_terms: 0,
             on_return: 0,
         };
@@ -183,8 +199,7 @@ impl Report {
         &mut self,
         name: &str,
         fault: Event,
-        took: Duration,
-        job: Option<Duration>,
+        Times { write, job, poll }: Times,
         more_terms: u64,
         on_return: u64,
     ) {
@@ -194,7 +209,8 @@ impl Report {
         else {
             return;
         };
-        row.samples.push(took);
+        row.samples.push(write);
+        row.slowest_poll = row.slowest_poll.max(poll);
         row.jobs.extend(job);
         row.jobs.sort();
         row.more_terms += more_terms;
@@ -202,8 +218,9 @@ impl Report {
         let line = json!({
             "cluster": name,
             "fault": fault.name(),
-            "ms": ms(took),
+            "ms": ms(write),
             "job_ms": job.map(ms),
+            "poll_ms": poll.map(ms),
             "more_terms": more_terms,
             "terms_on_return": on_return,
             "unix_s": unix_s(SystemTime::now()) as u64,
@@ -249,6 +266,7 @@ impl Report {
                 "Milliseconds from the fault to the first acknowledged write that was sent after it, in a higher term. \
                  Faults of one cluster at least {} s apart.\n\
                  blocked log: the longest pause between writes; job: from the fault until a new job has completed on a node.\n\
+                 poll max: from the fault until the slowest long poll has learned of the end of a running job.\n\
                  more terms: terms beyond one per fault (split votes); on return: elections that the healed member \
                  caused; at rest: elections without any fault.\n",
                 self.interval.as_secs_f64()
@@ -280,6 +298,9 @@ impl Report {
                 verdict.percentile(&what, &sorted, 0.99, targets.p99);
                 if let (Event::HungDisk, Some(median)) = (row.fault, self.median_of_etcd(row.fault)) {
                     verdict.percentile(&format!("{what}, against etcd"), &sorted, 0.5, median);
+                }
+                if let Some(poll) = row.slowest_poll {
+                    verdict.percentile(&format!("{what}, long polls"), &[poll], 1.0, SLOWEST_POLL);
                 }
                 let job = format!("{what}, new job");
                 match row.fault {
@@ -348,6 +369,7 @@ impl Report {
                 "max_ms": ms(percentile(&sorted, 1.0)),
                 "job_p50_ms": row.job(0.5).map(ms),
                 "job_p99_ms": row.job(0.99).map(ms),
+                "poll_max_ms": row.slowest_poll.map(ms),
                 "more_terms": row.more_terms,
                 "terms_on_return": row.on_return,
                 "elections_at_rest": cluster.at_rest,
@@ -391,6 +413,7 @@ impl Report {
             "max ms",
             "job p50",
             "job p99",
+            "poll max",
             "more terms",
             "on return",
             "at rest",
@@ -398,7 +421,8 @@ impl Report {
         for (cluster, row, planned) in self.rows() {
             let sorted = row.sorted();
             let whole = |p| percentile(&sorted, p).as_millis().to_string();
-            let job = |p| row.job(p).map_or("-".into(), |took| took.as_millis().to_string());
+            let optional =
+                |took: Option<Duration>| took.map_or("-".into(), |took| took.as_millis().to_string());
             let times = match sorted.len() {
                 all if all == planned => all.to_string(),
                 some => format!("{some} of {planned}"),
@@ -408,8 +432,9 @@ impl Report {
                 whole(0.5),
                 whole(0.99),
                 whole(1.0),
-                job(0.5),
-                job(0.99),
+                optional(row.job(0.5)),
+                optional(row.job(0.99)),
+                optional(row.slowest_poll),
                 row.more_terms.to_string(),
                 row.on_return.to_string(),
                 cluster.at_rest.to_string(),
@@ -467,6 +492,13 @@ impl Row {
 mod tests {
     use super::*;
 
+    fn write(ms: u64) -> Times {
+        Times {
+            write: Duration::from_millis(ms),
+            ..Times::default()
+        }
+    }
+
     #[test]
     fn a_run_that_is_cut_short_says_so() {
         let mut report = Report::new(
@@ -478,14 +510,7 @@ mod tests {
             report.add_cluster(name, true);
         }
         for took in [300, 100, 200] {
-            report.sample(
-                "a",
-                Event::Lost(Fault::Kill),
-                Duration::from_millis(took),
-                None,
-                1,
-                0,
-            );
+            report.sample("a", Event::Lost(Fault::Kill), write(took), 1, 0);
         }
         report.at_rest("a", 2);
         report.out("b", "b does not settle".into());
@@ -506,14 +531,7 @@ mod tests {
     fn killed(report: &mut Report, name: &str, count: usize, usual_ms: u64, worst_ms: u64) {
         for i in 0..count {
             let took = if i < 2 { worst_ms } else { usual_ms };
-            report.sample(
-                name,
-                Event::Lost(Fault::Kill),
-                Duration::from_millis(took),
-                None,
-                0,
-                0,
-            );
+            report.sample(name, Event::Lost(Fault::Kill), write(took), 0, 0);
         }
     }
 
@@ -555,17 +573,27 @@ mod tests {
     }
 
     #[test]
-    fn hung_disk_is_judged_against_etcd_and_a_freeze_by_the_next_job() {
-        for (hung_ms, job_ms, misses) in [(1500, 1000, 0), (1501, 1000, 1), (1500, 1001, 1)] {
+    fn hung_disk_is_judged_against_etcd_and_a_freeze_by_the_next_job_and_the_polls() {
+        for (hung_ms, job_ms, poll_ms, misses) in [
+            (1500, 1000, 5000, 0),
+            (1501, 1000, 5000, 1),
+            (1500, 1001, 5000, 1),
+            (1500, 1000, 5001, 1),
+        ] {
             let mut report =
                 Report::new(&[(Fault::Freeze, 1)], Duration::from_secs(10), None).with_sickness(1);
             report.add_cluster("a", true);
             report.add_cluster("etcd", false);
-            let ms = Duration::from_millis;
-            report.sample("etcd", Event::HungDisk, ms(1500), None, 0, 0);
-            report.sample("a", Event::HungDisk, ms(hung_ms), None, 0, 0);
-            report.sample("a", Event::BlockedLog, ms(1), None, 0, 0);
-            report.sample("a", Event::Lost(Fault::Freeze), ms(200), Some(ms(job_ms)), 0, 0);
+            report.sample("etcd", Event::HungDisk, write(1500), 0, 0);
+            report.sample("a", Event::HungDisk, write(hung_ms), 0, 0);
+            report.sample("a", Event::BlockedLog, write(1), 0, 0);
+            let [job, poll] = [job_ms, poll_ms].map(|ms| Some(Duration::from_millis(ms)));
+            let times = Times {
+                job,
+                poll,
+                ..write(200)
+            };
+            report.sample("a", Event::Lost(Fault::Freeze), times, 0, 0);
             assert_eq!(report.verdict().missed.len(), misses, "{:?}", report.verdict());
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! Terms are looked at between the turns too: one that rose with no fault under way is an election nobody caused.
 
-use super::{Event, Fault, GIVE_UP, MAX_WRITES, Report, Subject, WRITE_EVERY, WRITE_TIMEOUT};
+use super::{Event, Fault, GIVE_UP, MAX_WRITES, Report, Subject, WRITE_EVERY, WRITE_TIMEOUT, report::Times};
 use anyhow::{Context, Result, bail, ensure};
 use parking_lot::Mutex;
 use std::{
@@ -167,19 +167,18 @@ async fn turn(
     if let Some(before) = state.term {
         report.lock().at_rest(&name, term.saturating_sub(before));
     }
-    let (took, led, job) = lose(subject, state, fault, leader, term, round).await?;
+    let (times, led) = lose(subject, state, fault, leader, term, round).await?;
     // Healed whatever came of it was done inside; the rest belongs to this fault.
     let (_, after) = settled(subject).await?;
     state.term = Some(after);
     report.lock().sample(
         &name,
         fault,
-        took,
-        job,
+        times,
         (led - term).saturating_sub((fault != Event::BlockedLog).into()),
         after.saturating_sub(led),
     );
-    Ok(took)
+    Ok(times.write)
 }
 
 async fn settled(subject: &mut dyn Subject) -> Result<(usize, u64)> {
@@ -188,7 +187,7 @@ async fn settled(subject: &mut dyn Subject) -> Result<(usize, u64)> {
         .with_context(|| format!("{} does not settle within {GIVE_UP:?}", subject.name()))?
 }
 
-/// Load, fault, first acknowledgement, heal: how long it took, the term that it carried, and when a new job had completed.
+/// Load, fault, first acknowledgement, heal: how long it took, and the term that the acknowledgement carried.
 async fn lose(
     subject: &mut dyn Subject,
     state: &mut State,
@@ -196,7 +195,8 @@ async fn lose(
     leader: usize,
     term: u64,
     round: u64,
-) -> Result<(Duration, u64, Option<Duration>)> {
+) -> Result<(Times, u64)> {
+    let (mut watchers, mut poll) = (JoinSet::from_iter(subject.watch_job(state.writes)), None);
     let (acknowledged, mut acknowledgements) = mpsc::unbounded_channel();
     let turns = Arc::new(Semaphore::new(MAX_WRITES));
     let mut writes = JoinSet::new();
@@ -225,7 +225,11 @@ async fn lose(
                 }
                 lost = Some(at);
             }
-            () = &mut end, if !awaits_job => break,
+            () = &mut end, if !awaits_job && (first.is_none() || watchers.is_empty()) => break,
+            Some(result) = watchers.join_next() => {
+                result??;
+                poll = lost.map(|at| at.elapsed());
+            }
             _ = job_ticks.tick(), if awaits_job => match subject.job(state.writes) {
                 Some(_) if lost.is_some_and(|at| at.elapsed() > GIVE_UP) => bail!("no job completes after {}", fault.name()),
                 Some(new) => drop(jobs.spawn(new)),
@@ -235,6 +239,8 @@ async fn lose(
                 (job, awaits_job) = (lost.map(|at| at.elapsed()), false);
             },
             _ = ticks.tick() => {
+                let is_late = first.is_some() && lost.is_some_and(|at| at.elapsed() > GIVE_UP);
+                ensure!(!is_late || watchers.is_empty(), "a long poll does not return after {}", fault.name());
                 let turn = Arc::clone(&turns).acquire_owned().await?;
                 let (write, acknowledged) = (subject.write(state.writes), acknowledged.clone());
                 state.writes += 1;
@@ -253,6 +259,7 @@ async fn lose(
                 match (lost, first) {
                     (Some(at), None) if ack.sent >= at && (ack.term > term || is_blocked) => {
                         (first, awaits_job) = (Some((ack.answered - at, ack.term)), true);
+                        subject.release_job()?;
                         end.as_mut().reset(tokio::time::Instant::now() + if is_blocked { BLOCKED_FOR } else { LOAD_AFTER });
                     }
                     (_, Some((longest, led))) if is_blocked => first = Some((longest.max(pause), led.max(ack.term))),
@@ -278,7 +285,7 @@ async fn lose(
         fault.name()
     );
     first
-        .map(|(took, term)| (took, term, job))
+        .map(|(write, term)| (Times { write, job, poll }, term))
         .context("looked at above")
 }
 
