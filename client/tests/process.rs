@@ -241,6 +241,7 @@ async fn a_second_client_on_the_same_folder_is_refused() {
 async fn help_teaches() {
     let output = Command::new(env!("CARGO_BIN_EXE_mooncake_client"))
         .arg("--help")
+        .env("COLUMNS", "60")
         .output()
         .await
         .unwrap();
@@ -248,6 +249,7 @@ async fn help_teaches() {
     assert!(output.status.success());
     for word in [
         "Examples:",
+        "mooncake_client --data-address 10.0.0.7:50052 --root /nvme/models \\\n",
         "--allow-source",
         "--cluster-secret-file",
         "--config",

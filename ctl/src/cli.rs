@@ -12,7 +12,7 @@ use crate::{
     nodes::NodesCommand,
     options::{Globals, Group},
 };
-use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, error::ErrorKind};
 use std::ffi::OsString;
 
 const EXAMPLES: &str = "\
@@ -52,11 +52,36 @@ impl Cli {
         arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
         let mut definition = Self::definition();
+        let mut arguments = Vec::from_iter(arguments.into_iter().map(Into::into));
+        if let Some((index, name)) = omitted_default(&arguments) {
+            arguments.insert(index, name.into());
+        }
         let matches = definition
             .try_get_matches_from_mut(arguments)
             .map_err(|error| help::suggest_subcommands(&Self::definition(), error))?;
         Self::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))
     }
+}
+
+/// The subcommand that a noun runs by default, and where to insert it, if the noun is followed by an option that it does
+/// not have itself. This makes `jobs --status failed` mean `jobs list --status failed`.
+fn omitted_default(arguments: &[OsString]) -> Option<(usize, &'static str)> {
+    let mut definition = Cli::command();
+    let mut parse = |count: usize| definition.try_get_matches_from_mut(&arguments[..count]);
+    let mut has_unknown = |count| parse(count).is_err_and(|error| error.kind() == ErrorKind::UnknownArgument);
+    if !has_unknown(arguments.len()) {
+        return None;
+    }
+    let index = (1..arguments.len()).find(|index| has_unknown(index + 1))?;
+    let matches = parse(index).ok()?;
+    let (noun, _) = matches
+        .subcommand()
+        .filter(|(_, rest)| rest.subcommand().is_none())?;
+    let noun = definition.find_subcommand(noun)?;
+    let name = ["list", "status"]
+        .into_iter()
+        .find(|name| noun.find_subcommand(name).is_some())?;
+    Some((index, name))
 }
 
 /// Every command, in the order of the help text.
@@ -123,6 +148,41 @@ mod tests {
     #[test]
     fn the_definition_is_consistent() {
         Cli::definition().debug_assert();
+    }
+
+    #[test]
+    fn a_noun_takes_the_options_of_its_default_subcommand() {
+        let parse = |line: &str| match Cli::from_arguments(format!("mooncakectl {line}").split(' ')) {
+            Ok(cli) => Ok(format!("{cli:?}")),
+            Err(error) => Err(error.to_string()),
+        };
+        for (before, default, after) in [
+            ("jobs", "list", "--status failed --limit=3"),
+            ("--endpoint jobs job --json", "list", "--status=failed"),
+            ("jobs", "list", "-ojson"),
+            ("models", "list", "--node n:1"),
+            ("model -o json", "list", "--node n:1"),
+            ("cluster", "status", "--check"),
+        ] {
+            let explicit = parse(&format!("{before} {default} {after}")).unwrap();
+            assert_eq!(parse(&format!("{before} {after}")), Ok(explicit));
+        }
+        for noun in ["nodes", "pins", "tokens", "teams"] {
+            parse(&format!("{noun} -o json")).unwrap();
+        }
+        for (line, says) in [
+            ("jobs --status lost", "invalid value 'lost'"),
+            ("jobs --status failed cancel a", "unexpected argument 'cancel'"),
+            ("jobs get a --status failed", "unexpected argument '--status'"),
+            ("jobs get --status failed", "unexpected argument '--status'"),
+            ("jobs lsit", "unrecognized subcommand 'lsit'"),
+        ] {
+            assert!(
+                parse(line).unwrap_err().contains(says),
+                "{line}: {:?}",
+                parse(line)
+            );
+        }
     }
 
     #[test]

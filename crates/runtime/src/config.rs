@@ -3,7 +3,7 @@
 //! A program declares its settings once, as clap flags that all take a value, including `--config`. Values from the
 //! environment and the file go through the same parsers.
 
-use crate::{input, yaml};
+use crate::{help, input, yaml};
 use clap::{Arg, ArgAction, Command, Parser, error::ErrorKind, parser::ValueSource};
 use mooncake_proto::text::{cut, escape, escape_lines};
 use serde_json::{Map, Value};
@@ -59,7 +59,7 @@ fn load_from<T: Parser>(
     env_prefix: &str,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Loaded<T>, clap::Error> {
-    let command = T::command();
+    let command = help::keep_examples(T::command());
     let mut line: Vec<OsString> = arguments.into_iter().map(hyphens).collect();
     if line.is_empty() {
         line.push(command.get_name().into());

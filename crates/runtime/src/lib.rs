@@ -5,6 +5,7 @@ pub mod atomic_file;
 pub mod audit_log;
 pub mod backoff;
 pub mod config;
+pub mod help;
 pub mod input;
 pub mod listen;
 pub mod logging;

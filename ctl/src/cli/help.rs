@@ -4,6 +4,7 @@ use clap::{
     Command,
     error::{ContextKind, ContextValue},
 };
+use mooncake_runtime::help::{epilogue, keep_examples, wrap};
 
 /// The common tasks first.
 const COMMANDS: [(&str, &[&str]); 5] = [
@@ -52,8 +53,6 @@ const OPTIONS: [(&str, &[&str]); 5] = [
 ];
 /// Fewer options are easier to read as one list.
 const MIN_GROUPED_OPTIONS: usize = 12;
-/// clap does not wrap a template.
-const LISTING_COLUMNS: usize = 80;
 
 pub(crate) fn arrange(command: Command) -> Command {
     let (style, mut listing) = (*command.get_styles().get_header(), String::new());
@@ -61,22 +60,15 @@ pub(crate) fn arrange(command: Command) -> Command {
         listing += &format!("{style}{task}:{style:#}\n");
         for about in names.iter().filter_map(|name| command.find_subcommand(name)) {
             let text = about.get_about().map(ToString::to_string).unwrap_or_default();
-            let mut line = format!("  {:<17}", about.get_name());
-            for word in text.split(' ') {
-                if line.len() + 1 + word.len() > LISTING_COLUMNS {
-                    listing += &format!("{line}\n");
-                    line = " ".repeat(19);
-                }
-                line += &format!(" {word}");
-            }
-            listing += &format!("{line}\n");
+            listing += &wrap(&format!("  {:<18}", about.get_name()), &text);
         }
         listing.push('\n');
     }
     let template = format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{listing}{style}Global options:{style:#}\n{{options}}{{after-help}}"
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{listing}{style}Global options:{style:#}\n{{options}}\n\n{}",
+        epilogue(&command)
     );
-    add_headings(command).help_template(template)
+    keep_examples(add_headings(command)).help_template(template)
 }
 
 /// Adds the commands that end with an unknown first word, such as `pin rollback` for `rollback`.
@@ -132,6 +124,28 @@ fn add_headings(command: Command) -> Command {
 mod tests {
     use super::*;
     use std::collections::BTreeSet;
+
+    #[test]
+    fn every_example_is_printed_as_written_at_every_width() {
+        fn check(command: &mut Command) -> usize {
+            let text = command
+                .get_after_help()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let examples = Vec::from_iter(text.lines().filter(|line| line.starts_with(' ')));
+            for help in [command.render_help(), command.render_long_help()].map(|help| help.to_string()) {
+                for example in &examples {
+                    assert!(help.lines().any(|line| line == *example), "{example}\n{help}");
+                }
+            }
+            examples.len() + command.get_subcommands_mut().map(check).sum::<usize>()
+        }
+        for width in [20, 60, 80, 100, 200] {
+            let mut command = crate::cli::Cli::definition().term_width(width);
+            command.build();
+            assert!(check(&mut command) > 30);
+        }
+    }
 
     #[test]
     fn every_command_is_listed_under_a_task() {

@@ -3,8 +3,8 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{Args, Parser, Subcommand};
-use mooncake_runtime::input;
+use clap::{Args, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use mooncake_runtime::{help::keep_examples, input};
 
 use crate::config::{InitialCluster, dialled, hyphens};
 
@@ -125,13 +125,15 @@ pub(super) enum SnapshotCommand {
 
 /// Ends the process where the arguments are no such command.
 pub(super) fn parse(arguments: Vec<OsString>) -> Offline {
-    Line::parse_from(arguments.into_iter().map(hyphens)).command
+    let matches = keep_examples(Line::command()).get_matches_from(arguments.into_iter().map(hyphens));
+    Line::from_arg_matches(&matches)
+        .unwrap_or_else(|error| error.exit())
+        .command
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use clap::CommandFactory as _;
 
     #[test]
     fn clap_agrees_with_itself_and_the_names() {
