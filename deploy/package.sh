@@ -164,7 +164,10 @@ add_manuals() {
             "$role" >"$share/bash-completion/completions/mooncake_$role"
     done
     gzip -9n "$share"/man/man1/*.1
-    cp -r README.md SECURITY.md CHANGELOG.md docs "$doc"
+    # The manual's links are relative, so what they point to keeps its path in the repository.
+    cp -r --parents README.md SECURITY.md CHANGELOG.md CONTRIBUTING.md docs examples/*.py scripts/clients/[Ee]xample.* \
+        crates/rdma/vm/README.md "$doc"
+    ln -s ../../mooncake "$doc/deploy"
     cp LICENSE "$doc/copyright"
 }
 

@@ -31,6 +31,20 @@ def test_contents(release: Path) -> None:
         assert any(path.is_file() for path in licenses.glob(f"*{name}*/**/*")), name
 
 
+def test_manual_has_the_examples_and_no_dead_links(release: Path) -> None:
+    manual = release / "share/doc/mooncake-distribution"
+    for example in REPO.glob("examples/*.py"):
+        assert (manual / "examples" / example.name).read_text() == example.read_text()
+    links = [
+        page.parent / target
+        for page in manual.rglob("*.md")
+        if not page.is_relative_to(manual / "licenses")
+        for target in re.findall(r"\]\((?!\w+:)([^)#]+)", page.read_text())
+    ]
+    assert len(links) > 100
+    assert [link for link in links if not link.exists()] == []
+
+
 def test_documented_cluster(boot: Boot) -> None:
     m1, m2, m3, n1, n2 = map(boot, ["m1", "m2", "m3", "n1", "n2"])
     for machine in m1, m2, m3, n1:
