@@ -575,7 +575,7 @@ def test_guide(sandbox: Sandbox, release: Path) -> None:
     """Types docs/kubernetes.md, with this test's namespace, image and source."""
     cluster = Cluster(sandbox)
     (sandbox.dir / "deploy").symlink_to(REPO / "deploy")
-    client = {**CLIENT, "allowSource": ["/models", "push://"]}
+    client = {**CLIENT, "allowSource": ["/models"]}
     drill = {"enabled": True, "args": ["--duration", "2s", "--rounds", 2]}
     (sandbox.dir / "test.yaml").write_text(
         json.dumps({"client": client, "drill": drill})

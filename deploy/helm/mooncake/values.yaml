@@ -83,6 +83,7 @@ backup:
   podAnnotations: {}
 
 # A Job that runs `mooncakectl cluster drill` through the API Service. Only `helm test` starts it.
+# It fails without a source for its job: set client.acceptPushes, or add a --source to `args`.
 drill:
   enabled: false
   # Further options, such as [--rounds, "3"].
