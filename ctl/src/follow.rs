@@ -67,7 +67,7 @@ Examples:
 
 Start the engine with the directory that `mooncakectl wait PIN` prints. SGLang needs --admin-api-key, and vLLM needs \
 VLLM_SERVER_DEV_MODE=1. A version with other tensors, configuration or tokenizer is not loaded, and is reported as \
-needing a restart.")]
+needing a restart. So is a quantized or hybrid model.")]
     Follow(Box<FollowArgs>),
 }
 

@@ -19,6 +19,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An HTTP client for this machine's loopback, and one that uses proxies. Neither sends the token.
 pub fn clients(credentials: &Credentials, needs_tls: bool) -> Result<(Client, Client)> {
+    build_clients(credentials, needs_tls, usize::MAX)
+}
+
+/// Like [`clients`], but each request opens a new connection. This suits a server that closes connections unannounced.
+pub fn unpooled_clients(needs_tls: bool) -> Result<(Client, Client)> {
+    build_clients(&Credentials::default(), needs_tls, 0)
+}
+
+fn build_clients(credentials: &Credentials, needs_tls: bool, max_idle: usize) -> Result<(Client, Client)> {
     // This fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = |proxies: bool| {
@@ -28,6 +37,7 @@ pub fn clients(credentials: &Credentials, needs_tls: bool) -> Result<(Client, Cl
                 .user_agent(concat!("mooncakectl/", env!("CARGO_PKG_VERSION")))
                 .dns_resolver(Arc::new(SharedResolver))
                 .connect_timeout(CONNECT_TIMEOUT)
+                .pool_max_idle_per_host(max_idle)
                 .redirect(reqwest::redirect::Policy::none());
             if proxies { builder } else { builder.no_proxy() }
         };

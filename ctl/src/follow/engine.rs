@@ -24,6 +24,8 @@ pub(super) struct Load<'a> {
     pub(super) new: &'a Version,
     /// What the engine has, if that is a version on this node.
     pub(super) previous: Option<&'a Version>,
+    /// The path or hub name that a vLLM returns to if there is no `previous`.
+    pub(super) origin: Option<&'a str>,
     /// What the engine calls the weights that it has, if it has a name for them.
     pub(super) previous_label: Option<String>,
     /// Why the two are not interchangeable.

@@ -292,7 +292,7 @@ impl<'a> Follower<'a> {
         self.health_check = None;
         match fault.kind {
             FaultKind::Down => self.health.close(why, now),
-            FaultKind::Lost | FaultKind::Unexplained => self.health.fail(why, started, now),
+            FaultKind::Lost | FaultKind::Failed => self.health.fail(why, started, now),
             _ => self.health.refuse(why, now),
         }
     }
@@ -390,6 +390,13 @@ impl<'a> Follower<'a> {
         let starting = self.starting.take().map(|version| version.model);
         if self.loaded.is_as_seen(&seen) {
             return Ok(());
+        }
+        // Whoever gave it this adapter may not have reset the cache, such as a `follow` that was killed.
+        if server.protocol() == Protocol::VllmAdapter
+            && seen.path.is_some()
+            && server.caches_by_adapter_name().await?
+        {
+            server.reset_cache().await?;
         }
         let steady = starting.filter(|model| Some(model) == self.turn.wanted());
         self.loaded.identify(store, seen, steady.as_ref()).await;
@@ -498,17 +505,26 @@ impl<'a> Follower<'a> {
             Some(server) => server.settings().await.map_err(|fault| failed(fault.detail))?,
             None => Settings::default(),
         };
+        let is_in_place = self.engine.protocol().reloads_in_place();
         let ignored = &[
             &self.args.ignore,
             (!settings.speculates).then_some(Check::DraftHead).as_slice(),
+            (!is_in_place).then_some(Check::StartupFiles).as_slice(),
         ]
         .concat();
-        if let Some(why) = settings.split_state(ignored) {
+        let stale_cache = settings
+            .stale_adapter_cache(ignored)
+            .filter(|_| !self.loaded.is_empty());
+        if let Some(why) = settings.split_state(ignored).or(stale_cache) {
             return Err((EngineStatus::NeedsRestart, why));
         }
         let difference = self.loaded.difference(&mut profile, ignored).await;
-        match settings.obstacle(ignored).or(difference.clone()) {
-            Some(why) if self.engine.protocol().reloads_in_place() => Err((EngineStatus::NeedsRestart, why)),
+        match settings
+            .obstacle(ignored)
+            .or(difference.clone())
+            .or(profile.obstacle(ignored))
+        {
+            Some(why) if is_in_place => Err((EngineStatus::NeedsRestart, why)),
             _ => Ok(Plan {
                 profile,
                 difference,
@@ -556,9 +572,12 @@ impl<'a> Follower<'a> {
     /// The error also says what the engine has afterwards.
     async fn switch(&mut self, store: &Store, wanted: &Version, plan: Plan) -> Result<(), String> {
         let previous = self.loaded.version.clone();
-        let can_restore = previous
-            .as_ref()
-            .is_some_and(|it| it.model != wanted.model && store.intact(&it.model).is_some());
+        let origin = self.origin().map(str::to_owned);
+        let can_restore = origin.is_some()
+            || previous
+                .as_ref()
+                .is_some_and(|it| it.model != wanted.model && store.intact(&it.model).is_some());
+        let unloads = plan.settings.lacks_adapter_room && !self.loaded.is_empty();
         self.load_time = self
             .load_time
             .max(Duration::from_millis(plan.profile.size_bytes / SLOW_LOAD_RATE));
@@ -579,6 +598,10 @@ impl<'a> Follower<'a> {
                     cut(&name)
                 );
             }
+            if unloads {
+                self.loaded.warning = "warning: requests for the adapter get 404 while it is replaced, because vLLM may not hold all \
+                    of its adapters at a time. Start it with VLLM_SERVER_DEV_MODE=1 and a --max-cpu-loras that fits them".into();
+            }
             if reload.needs_resume() {
                 return Err("the engine has it, but is still paused, because it does not resume".into());
             }
@@ -586,16 +609,25 @@ impl<'a> Follower<'a> {
             return Ok(());
         };
         self.attempts.was_ignored = fault.had_no_effect();
+        let previous = previous
+            .map(|it| it.model.to_string())
+            .or(origin.map(|name| cut(&name).to_string()));
         let outcome = match (reload.weights(), previous, restore_fault) {
             (Weights::Untouched, ..) if fault.had_no_effect() => return Err(fault.detail.clone()),
-            (Weights::Untouched, Some(previous), _) => format!("The engine is back on {}", previous.model),
+            (Weights::Untouched, Some(previous), _) => format!("The engine is back on {previous}"),
             (Weights::Untouched, None, _) => "The engine keeps what it had".into(),
             (_, Some(previous), Some(fault)) => {
-                format!("Returning to {} failed too: {}", previous.model, fault.detail)
+                format!("Returning to {previous} failed too: {}", fault.detail)
             }
             _ => "There is no previous version to return to".into(),
         };
         Err(format!("{}. {outcome}", fault.detail))
+    }
+
+    /// What vLLM loads again after a failure if it has no known version. SGLang rolls back by itself.
+    fn origin(&self) -> Option<&str> {
+        let is_vllm = matches!(self.engine.protocol(), Protocol::Vllm | Protocol::VllmAdapter);
+        self.loaded.origin().filter(|_| is_vllm)
     }
 
     /// Puts an engine that was found with unknown weights back on the version that it had before.
@@ -620,6 +652,7 @@ impl<'a> Follower<'a> {
             pin: &self.args.pin,
             new,
             previous: self.loaded.version.as_ref(),
+            origin: self.origin(),
             previous_label: self.loaded.label(),
             difference,
         };

@@ -105,6 +105,15 @@ impl Loaded {
         self.seen.as_ref()?.label.clone()
     }
 
+    /// The path or hub name that the engine has its weights from, unless they are those of a known version.
+    pub(super) fn origin(&self) -> Option<&str> {
+        let seen = self
+            .seen
+            .as_ref()
+            .filter(|seen| self.version.is_none() && !seen.is_relabeled)?;
+        seen.path.as_deref()
+    }
+
     /// Takes the result of a reload of `new`, and what the engine said afterwards.
     pub(super) fn record(&mut self, weights: Weights, new: &Version, seen: Option<Observation>) {
         (self.seen, self.is_unknown, self.needs_recovery) = (seen, weights == Weights::Unknown, false);

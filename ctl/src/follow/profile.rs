@@ -1,7 +1,10 @@
-//! What must stay the same when an engine replaces its weights in place: tensors, configuration and tokenizer.
+//! What must stay the same when an engine replaces its weights in place: tensors, configuration, tokenizer, and the
+//! other files that it reads only at its start.
 //!
 //! Files are compared by their meaning, because a trainer writes them again in its own way.
 
+mod kind;
+mod startup;
 #[cfg(test)]
 mod tests;
 
@@ -9,6 +12,7 @@ use crate::safetensors::{Tensor, header};
 use mooncake_model_files::{Filter, is_incomplete, walk};
 use mooncake_proto::{digest::Digest, text::cut};
 use serde_json::{Value, json};
+use startup::StartupFiles;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
@@ -64,14 +68,27 @@ pub(super) enum Check {
     DraftModel,
     KvStorage,
     Workers,
+    Quantized,
+    Hybrid,
     /// The tensors of a model's own draft head, which trainers drop. Ignored unless the engine uses them.
     #[value(skip)]
     DraftHead,
+    /// The part of `Config` that lies outside `config.json`. Ignored unless the engine reloads in place.
+    #[value(skip)]
+    StartupFiles,
 }
 
 impl Check {
     /// Those that compare two versions.
     pub(super) const OF_FILES: [Self; 3] = [Self::Tensors, Self::Config, Self::Tokenizer];
+}
+
+/// Explains a check that fails because of the kind of model. `check` is its name for `--ignore`.
+pub(super) fn unreliable(cause: &str, check: &str) -> String {
+    format!(
+        "{cause}, and engines have reloaded such models wrongly without an error. Restart the engine with the directory that \
+         `mooncakectl wait` prints, or check its answers after a reload with `follow --ignore {check}`"
+    )
 }
 
 #[derive(Debug, Default)]
@@ -90,6 +107,9 @@ pub(super) struct Profile {
     tokenizer_end: Option<u64>,
     /// The digest of each part that the version has.
     tokenizer: BTreeMap<&'static str, Digest>,
+    startup: StartupFiles,
+    /// The file that says that the weights are quantized.
+    quantized_by: Option<&'static str>,
 }
 
 impl Profile {
@@ -142,6 +162,8 @@ impl Profile {
         let headers: io::Result<Vec<_>> = weights.iter().map(|name| header(&directory.join(name))).collect();
         profile.tensors.extend(headers.into_iter().flatten().flatten());
         profile.set_settings(document("config.json").unwrap_or_default());
+        profile.startup = StartupFiles::read(&present, bytes);
+        profile.quantized_by = kind::quantized_by(&profile.settings, &present);
         // Some tools save the tied copy too, which engines skip.
         let tied = profile
             .settings
@@ -220,16 +242,39 @@ impl Profile {
         }
     }
 
+    /// Why no engine can be trusted to reload this model in place.
+    pub(super) fn obstacle(&self, ignored: &[Check]) -> Option<String> {
+        if let Some(file) = self.quantized_by.filter(|_| !ignored.contains(&Check::Quantized)) {
+            return Some(unreliable(
+                &format!("its weights are quantized, as {file} says"),
+                "quantized",
+            ));
+        }
+        let setting = kind::hybrid_by(&self.settings).filter(|_| !ignored.contains(&Check::Hybrid))?;
+        let cause = format!(
+            "it has state-space or linear-attention layers, as {} in config.json says",
+            cut(setting)
+        );
+        Some(unreliable(&cause, "hybrid"))
+    }
+
     /// Fails with the first reason why this version cannot take the place of `loaded` in a running engine. The engine
-    /// keeps its tokenizer, so a version without one inherits it.
+    /// keeps its tokenizer, so a version without one inherits it, and with it the startup files that it lacks.
     pub(super) fn replace(&mut self, loaded: &Self, ignored: &[Check]) -> Result<(), String> {
+        if self.tokenizer.is_empty() && !loaded.tokenizer.is_empty() {
+            self.startup.inherit(&loaded.startup);
+        }
         if self.tokenizer.is_empty() {
             (self.tokenizer, self.tokenizer_end) = (loaded.tokenizer.clone(), loaded.tokenizer_end);
             self.generation_ends.clone_from(&loaded.generation_ends);
         }
         let results = [
             self.compare_tensors(loaded, ignored),
-            self.compare_settings(loaded),
+            self.compare_settings(loaded)
+                .and_then(|()| match ignored.contains(&Check::StartupFiles) {
+                    true => Ok(()),
+                    false => self.startup.compare(&loaded.startup),
+                }),
             self.compare_tokenizer(loaded),
         ];
         let mut results = Check::OF_FILES

@@ -6,17 +6,18 @@
 #[cfg(test)]
 mod tests;
 
-/// Of a step that brings the engine back into service, and of the replacement of an adapter that requests keep loading.
+/// Of a step that brings the engine back into service or resets its cache, and of the replacement of an adapter that requests keep loading.
 const MAX_TRIES: u32 = 3;
 
 /// How an engine is reloaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Protocol {
-    /// Writes over its weights, and neither waits for requests nor rolls back.
+    /// Writes over its weights, and neither waits for requests nor rolls back. So a load that fails has damaged them, unless
+    /// it [had no effect](Fault::had_no_effect).
     Vllm,
     /// Waits for running requests, and rolls back a load that it rejects.
     Sglang,
-    /// Replaces an adapter in one call.
+    /// Replaces an adapter while it serves, and keeps what the old one has left in its prefix cache.
     VllmAdapter,
     /// Must unload an adapter first, while it is paused, or a request would load the old one again.
     SglangAdapter,
@@ -44,12 +45,13 @@ pub(super) enum Step {
     Pause,
     /// Records in the engine that its weights are unknown.
     Mark,
+    /// Removes the adapter that the target is to replace, unless the engine can replace it in place.
     Unload(Target),
     Load(Target),
-    /// Loads a directory that does not exist. An engine that fails the same way with it never reads weights.
-    Probe,
     /// Asks the engine whether it has the version.
     Verify(Target),
+    /// Discards the keys and values that the target's predecessor has computed.
+    ResetCache(Target),
     /// Replaces the mark with the version's name.
     Label(Target),
     Resume,
@@ -61,16 +63,14 @@ pub(super) enum Step {
 pub(super) enum FaultKind {
     /// Nothing listens at the engine's address.
     Down,
-    /// It has not acted on the request, as with a wrong key.
+    /// It has not acted on the request, as with a wrong key or a loader that cannot reload.
     Ignored,
     /// It has no such route, and so has not acted either.
     NoRoute,
     /// It has responded that the request is wrong.
     Rejected,
-    /// It has failed, perhaps halfway, and says why.
+    /// It has failed, perhaps halfway.
     Failed,
-    /// Like `Failed`, but its text could stand for any failure.
-    Unexplained,
     /// There was no response, so it may still be at work.
     Lost,
     /// The old adapter has been loaded again since it was unloaded.
@@ -113,7 +113,7 @@ pub(super) enum Weights {
 #[derive(Clone, Debug)]
 pub(super) struct Reload {
     protocol: Protocol,
-    /// The previous version is still there to be loaded.
+    /// What the engine had before is still there to be loaded.
     can_restore: bool,
     initial: Weights,
     weights: Weights,
@@ -139,6 +139,7 @@ impl Reload {
             weights,
             next: Some(match protocol {
                 Protocol::Vllm | Protocol::SglangAdapter => Step::Pause,
+                Protocol::VllmAdapter => Step::Unload(Target::New),
                 _ => Step::Load(Target::New),
             }),
             is_paused: is_disabled,
@@ -199,7 +200,10 @@ impl Reload {
             ) => Some(Step::Load(target)),
             // vLLM can only say what it was told.
             (Step::Load(target), Ok(())) if self.protocol != Protocol::Vllm => Some(Step::Verify(target)),
-            (Step::Load(target) | Step::Verify(target), Ok(())) => {
+            (Step::Verify(target), Ok(())) if self.protocol == Protocol::VllmAdapter => {
+                Some(Step::ResetCache(target))
+            }
+            (Step::Load(target) | Step::Verify(target) | Step::ResetCache(target), Ok(())) => {
                 self.weights = match target {
                     Target::New => Weights::Changed,
                     Target::Previous => Weights::Untouched,
@@ -215,13 +219,11 @@ impl Reload {
                     ..
                 }),
             ) if self.try_again() => Some(Step::Pause),
-            (Step::Probe, result) => {
-                if result.err() == self.fault {
-                    self.set_refused();
-                }
-                self.settle()
+            (Step::ResetCache(_) | Step::Label(_) | Step::Resume | Step::Disable, Err(_))
+                if self.try_again() =>
+            {
+                Some(step)
             }
-            (Step::Label(_) | Step::Resume | Step::Disable, Err(_)) if self.try_again() => Some(step),
             // The weights are right, so a wrong label is no reason to stay paused.
             (Step::Label(_), _) => {
                 self.is_marked = false;
@@ -245,38 +247,33 @@ impl Reload {
         self.tries < MAX_TRIES
     }
 
-    /// No load has written anything.
-    fn set_refused(&mut self) {
-        (self.weights, self.restore_fault) = (self.initial, None);
-    }
-
     fn fail(&mut self, fault: Fault) -> Option<Step> {
         let is_first = self.fault.is_none();
         let is_alike = self.fault.as_ref().is_none_or(|first| *first == fault);
         let was_loading = matches!(self.next, Some(Step::Load(_))) && !fault.had_no_effect();
-        // Memory can run out at any point of a load, and always at the same one.
-        let (kind, is_exhausted) = (fault.kind, fault.detail.to_lowercase().contains("out of memory"));
+        let kind = fault.kind;
         *if is_first {
             &mut self.fault
         } else {
             &mut self.restore_fault
         } = Some(fault);
         // An engine that has not taken the first step cannot take a load either.
-        let has_begun =
-            was_loading || self.weights != self.initial || matches!(self.next, Some(Step::Verify(_)));
+        let has_begun = was_loading
+            || self.weights != self.initial
+            || matches!(self.next, Some(Step::Verify(_) | Step::ResetCache(_)));
         if is_first && has_begun && self.can_restore {
             self.tries = 0;
             return Some(match self.protocol {
-                Protocol::SglangAdapter => Step::Unload(Target::Previous),
+                Protocol::SglangAdapter | Protocol::VllmAdapter => Step::Unload(Target::Previous),
                 _ => Step::Load(Target::Previous),
             });
         }
         match (self.protocol, kind) {
             _ if !was_loading => {}
-            (Protocol::Vllm, FaultKind::Rejected | FaultKind::Failed) if is_alike && !is_exhausted => {
-                return Some(Step::Probe);
+            // It rejects every version for one reason, so no load has written anything.
+            (Protocol::Sglang, FaultKind::Rejected) if is_alike => {
+                (self.weights, self.restore_fault) = (self.initial, None)
             }
-            (Protocol::Sglang, FaultKind::Rejected) if is_alike => self.set_refused(),
             // It ends with one version or the other, and then says which.
             (Protocol::Sglang, FaultKind::Lost) if is_alike && self.initial != Weights::Unknown => {
                 return None;

@@ -4,11 +4,11 @@ use super::{
     FollowArgs,
     engine::Load,
     reload::{Fault, FaultKind, Protocol, Step, Target},
-    settings::Settings,
+    settings::{self, Settings},
     version::label,
 };
 use crate::error::Failure;
-use mooncake_api_client::{Credentials, http};
+use mooncake_api_client::http;
 use mooncake_proto::text::cut;
 use mooncake_runtime::input;
 use reqwest::{Client, RequestBuilder, Response};
@@ -32,6 +32,8 @@ const MAX_REASON_CHARS: usize = 300;
 const UNLABELED: &str = "default";
 /// Starts the weight version while the weights are unknown. The version that they had before follows it.
 const MARK: &str = "mooncake-loading";
+/// Parts of the errors with which vLLM 0.36 and 0.30 say that their loader cannot reload, before they write a weight.
+const VLLM_REFUSALS: [&str; 2] = ["does not support iterating weights", "Model reloading with"];
 
 /// What a server says about its model.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,7 +104,8 @@ impl Server {
         let Some(url) = args.sglang.as_ref().or(args.vllm.as_ref()) else {
             return Ok(None);
         };
-        let (direct, proxied) = http::clients(&Credentials::default(), url.scheme() == "https")?;
+        // After an error, vLLM closes the connection without announcing it, which would lose the next request.
+        let (direct, proxied) = http::unpooled_clients(url.scheme() == "https")?;
         let admin_key = key(args.admin_key_file.as_deref(), "SGLANG_ADMIN_API_KEY")?;
         Ok(Some(Self {
             is_vllm: args.vllm.is_some(),
@@ -135,9 +138,7 @@ impl Server {
 
     pub(super) async fn settings(&self) -> Result<Settings, Fault> {
         if self.is_vllm {
-            return Ok(Settings::of_vllm(&if_routed(
-                self.get("server_info?config_format=json").await,
-            )?));
+            return self.vllm_settings().await;
         }
         let (info, route) = (
             if_routed(self.get("server_info").await)?,
@@ -151,11 +152,41 @@ impl Server {
         Ok(Settings::of_sglang(&info, hicache.as_ref()))
     }
 
+    async fn vllm_settings(&self) -> Result<Settings, Fault> {
+        let info = if_routed(self.get("server_info?config_format=json").await)?;
+        if self.lora.is_none() {
+            return Ok(Settings::of_vllm(&info));
+        }
+        let mut settings = Settings::of_vllm_adapter(&info, self.adapters().await?.len());
+        if self.caches_by_adapter_name().await? {
+            // The route takes only POST, so this changes nothing.
+            let probed = self.get("reset_prefix_cache").await;
+            settings.caches_by_adapter_name = true;
+            settings.lacks_cache_reset = probed.is_err_and(|fault| fault.kind == FaultKind::NoRoute);
+        }
+        Ok(settings)
+    }
+
+    /// Whether vLLM would use one adapter's keys and values for its successor.
+    pub(super) async fn caches_by_adapter_name(&self) -> Result<bool, Fault> {
+        let release = if_routed(self.get("version").await)?;
+        Ok(release["version"]
+            .as_str()
+            .is_some_and(settings::caches_by_adapter_name))
+    }
+
+    /// Makes vLLM compute all keys and values again, also those of running requests. Without the route, this does nothing.
+    pub(super) async fn reset_cache(&self) -> Result<(), Fault> {
+        let reset = self
+            .post("reset_prefix_cache?reset_running_requests=true", json!({}))
+            .await;
+        if_routed(reset.map(|()| Value::Null)).map(drop)
+    }
+
     pub(super) async fn observe(&self) -> Result<Observation, Fault> {
         let mut seen = Observation::default();
         if let Some(name) = &self.lora {
-            let mut adapters = self.models().await?;
-            adapters.retain(|card| !card["parent"].is_null());
+            let adapters = self.adapters().await?;
             seen.path = adapters
                 .iter()
                 .find(|card| card["id"] == **name)
@@ -186,7 +217,7 @@ impl Server {
         match seen.path {
             Some(_) => Ok(seen),
             None => Err(Fault::new(
-                FaultKind::Failed,
+                FaultKind::Rejected,
                 format!(
                     "{} does not say which model it has. Is it the right kind of server?",
                     self.url
@@ -216,6 +247,12 @@ impl Server {
         self.models()
             .await
             .is_ok_and(|cards| cards.iter().any(|card| card["id"] == name))
+    }
+
+    async fn adapters(&self) -> Result<Vec<Value>, Fault> {
+        let mut cards = self.models().await?;
+        cards.retain(|card| !card["parent"].is_null());
+        Ok(cards)
     }
 
     async fn models(&self) -> Result<Vec<Value>, Fault> {
@@ -273,6 +310,7 @@ impl Server {
             Target::Previous => (
                 load.previous
                     .map(|it| it.path.to_string_lossy())
+                    .or(load.origin.map(Into::into))
                     .unwrap_or_default(),
                 previous_label.clone(),
             ),
@@ -288,15 +326,16 @@ impl Server {
             Step::Resume => self.resume().await,
             Step::Mark => set_label(format!("{MARK} {previous_label}")).await,
             Step::Label(target) => set_label(describe(target).1).await,
-
+            Step::Unload(_) if self.is_vllm && !self.settings().await?.lacks_adapter_room => Ok(()),
             Step::Unload(_) => {
-                self.post("unload_lora_adapter", json!({"lora_name": self.lora}))
-                    .await
+                let route = if self.is_vllm {
+                    "v1/unload_lora_adapter"
+                } else {
+                    "unload_lora_adapter"
+                };
+                self.post(route, json!({"lora_name": self.lora})).await
             }
-            Step::Probe => {
-                self.load(&load.new.path.join(".no-weights").to_string_lossy(), UNLABELED)
-                    .await
-            }
+            Step::ResetCache(_) => self.reset_cache().await,
             // SGLang would refuse the name only after it has loaded the adapter, and never free that.
             Step::Load(_)
                 if self.protocol() == Protocol::SglangAdapter && self.has_adapter().await == Some(true) =>
@@ -367,15 +406,7 @@ impl Server {
         let Err(mut fault) = self.receive(route, sent).await else {
             return Ok(());
         };
-        if fault.detail.contains(path) {
-            // Such a text can be the same for every failure.
-            fault.kind = if fault.kind == FaultKind::Failed {
-                FaultKind::Unexplained
-            } else {
-                fault.kind
-            };
-            fault.detail = fault.detail.replace(path, "DIR");
-        }
+        fault.detail = fault.detail.replace(path, "DIR");
         if self.protocol() == Protocol::SglangAdapter
             && fault.kind == FaultKind::Rejected
             && self.has_adapter().await == Some(true)
@@ -451,16 +482,16 @@ impl Server {
             .into_iter()
             .filter_map(Value::as_str)
             .find(|reason| !reason.is_empty());
-        let is_explained = reason.is_some_and(|reason| {
-            reason.len() <= MAX_REASON_CHARS
-                && !reason.eq_ignore_ascii_case(status.canonical_reason().unwrap_or_default())
-        });
+        let text = String::from_utf8_lossy(&bytes);
+        let reason = reason.unwrap_or(&text);
         let (kind, advice) = match (status.as_u16(), self.protocol()) {
             (401 | 403, _) if self.is_vllm => (FaultKind::Ignored, ". Pass its key with --api-key-file"),
             (401 | 403, _) => (
                 FaultKind::Ignored,
                 ". Start SGLang with --admin-api-key, and pass its keys with --admin-key-file and --api-key-file",
             ),
+            // The route exists, and the adapter does not.
+            (404, _) if body["error"]["type"] == "NotFoundError" => (FaultKind::Rejected, ""),
             (404, Protocol::Vllm) => (FaultKind::NoRoute, ". Start vLLM with VLLM_SERVER_DEV_MODE=1"),
             (404, Protocol::VllmAdapter) => (
                 FaultKind::NoRoute,
@@ -469,12 +500,13 @@ impl Server {
             (404, _) => (FaultKind::NoRoute, ". Check that this is SGLang's own address"),
             // From a proxy, behind which the engine may still be at work.
             (502 | 504, _) => (FaultKind::Lost, ""),
-            (500.., _) if is_explained => (FaultKind::Failed, ""),
-            (500.., _) => (FaultKind::Unexplained, ""),
+            (_, Protocol::Vllm) if VLLM_REFUSALS.iter().any(|part| reason.contains(part)) => (
+                FaultKind::Ignored,
+                ". Restart vLLM with the new directory, or with another --load-format",
+            ),
+            (500.., _) => (FaultKind::Failed, ""),
             _ => (FaultKind::Rejected, ""),
         };
-        let text = String::from_utf8_lossy(&bytes);
-        let reason = reason.unwrap_or(&text);
         let reason = String::from_iter(reason.trim().trim_end_matches('.').chars().take(MAX_REASON_CHARS));
         Err(Fault::new(
             kind,

@@ -1,11 +1,13 @@
 //! What a server's own settings mean for a reload.
 
-use super::profile::Check;
+use super::profile::{Check, unreliable};
 use mooncake_proto::text::cut;
 use serde_json::Value;
 
 /// Parts of the names of vLLM's connectors that store keys and values. The others only pass them between engines.
 const STORING_CONNECTORS: [&str; 6] = ["Store", "Storage", "LMCache", "HF3FS", "FlexKV", "Example"];
+/// The last release of vLLM whose prefix cache knows an adapter only by its name.
+const LAST_CACHING_BY_NAME: [u32; 2] = [0, 30];
 
 /// `None` stands for what the server does not say.
 #[derive(Debug, Default, PartialEq)]
@@ -19,7 +21,13 @@ pub(super) struct Settings {
     pub(super) speculates: bool,
     /// It can release its memory on request.
     pub(super) can_sleep: bool,
+    /// vLLM lists more adapters than it can hold. A queued request could then load a replaced adapter again, under the number
+    /// that it shares with its successor.
+    pub(super) lacks_adapter_room: bool,
+    pub(super) caches_by_adapter_name: bool,
+    pub(super) lacks_cache_reset: bool,
     tokenizer_workers: u64,
+    quantization: Option<String>,
     draft_model: Option<String>,
     kv_storage: Option<String>,
 }
@@ -36,6 +44,12 @@ fn storing_connector(connector: &Value) -> Option<String> {
         .filter(|name| has_tiers || STORING_CONNECTORS.iter().any(|part| name.contains(part)))
 }
 
+/// Takes vLLM's release. One that is not understood may be old.
+pub(super) fn caches_by_adapter_name(release: &str) -> bool {
+    let mut numbers = release.split('.').map(|number| number.parse().unwrap_or(0));
+    [(); 2].map(|()| numbers.next().unwrap_or(0)) <= LAST_CACHING_BY_NAME
+}
+
 impl Settings {
     /// From `/server_info`, and from `/hicache/storage-backend`, which also shows a backend that was attached later.
     pub(super) fn of_sglang(info: &Value, hicache: Option<&Value>) -> Self {
@@ -45,12 +59,15 @@ impl Settings {
             nodes: info.is_object().then(|| info["nnodes"].as_u64().unwrap_or(1)),
             pages_adapters: info.get("max_loaded_loras").map(|limit| !limit.is_null()),
             speculates: !info["speculative_algorithm"].is_null(),
-            can_sleep: false,
+            quantization: text(&info["quantization"])
+                .filter(|method| method != "unquant")
+                .or(text(&info["torchao_config"])),
             tokenizer_workers: info["tokenizer_worker_num"].as_u64().unwrap_or(1),
             served_name: unless_model("served_model_name"),
             draft_model: unless_model("speculative_draft_model_path"),
             kv_storage: text(backend.unwrap_or(&info["hicache_storage_backend"]))
                 .or((info["enable_lmcache"] == true).then(|| "LMCache".into())),
+            ..Self::default()
         }
     }
 
@@ -73,9 +90,34 @@ impl Settings {
             nodes: is_placed.then(|| parallel["nnodes"].as_u64().unwrap_or(1)),
             draft_model: text(&speculative["model"])
                 .filter(|path| !is_built_in && config["model_config"]["model"] != **path),
+            quantization: text(&config["model_config"]["quantization"]),
             kv_storage: connectors.find_map(storing_connector),
             ..Self::default()
         }
+    }
+
+    /// For a vLLM that lists this many adapters. One that does not show its settings holds at least one.
+    pub(super) fn of_vllm_adapter(info: &Value, listed: usize) -> Self {
+        let capacity = info["vllm_config"]["lora_config"]["max_cpu_loras"].as_u64();
+        Self {
+            lacks_adapter_room: listed as u64 > capacity.unwrap_or(1),
+            ..Self::of_vllm(info)
+        }
+    }
+
+    /// Why keys and values of an adapter would outlast its replacement.
+    pub(super) fn stale_adapter_cache(&self, ignored: &[Check]) -> Option<String> {
+        let remedy = match (self.lacks_cache_reset, self.lacks_adapter_room) {
+            (true, _) => "Start it with VLLM_SERVER_DEV_MODE=1, so that its cache can be reset",
+            // The requests of an unloaded adapter keep it, and would fill the cache again.
+            (_, true) => "Start it with a --max-cpu-loras that fits all of its adapters",
+            _ => return None,
+        };
+        (self.caches_by_adapter_name && !ignored.contains(&Check::KvStorage)).then(|| {
+            format!(
+                "vLLM up to 0.30 would keep using the old adapter's prefix cache. {remedy}, or upgrade it"
+            )
+        })
     }
 
     /// Why the server cannot take any other adapter or weights.
@@ -101,7 +143,17 @@ impl Settings {
                 cut(path)
             )
         });
-        draft.or(storage.map(|name| {
+        let quantization = self
+            .quantization
+            .as_ref()
+            .filter(|_| !ignored.contains(&Check::Quantized));
+        let quantization = quantization.map(|method| {
+            unreliable(
+                &format!("the engine's weights are quantized ({})", cut(method)),
+                "quantized",
+            )
+        });
+        draft.or(quantization).or(storage.map(|name| {
             format!(
                 "the engine keeps keys and values in external storage ({}), which a reload would leave stale, or empty for other models too",
                 cut(name)
@@ -128,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_separate_draft_model_and_external_storage_are_obstacles() {
+    fn only_a_separate_draft_model_external_storage_and_quantization_are_obstacles() {
         let sglang =
             |name: &str, value: &str| Settings::of_sglang(&json!({"model_path": "/m", name: value}), None);
         let vllm = |name: &str, value| Settings::of_vllm(&json!({"vllm_config": {name: value}}));
@@ -142,6 +194,14 @@ mod tests {
             )
         };
         for (settings, obstacle) in [
+            (sglang("quantization", "fp8"), Some(Check::Quantized)),
+            (sglang("torchao_config", "int4wo-128"), Some(Check::Quantized)),
+            (sglang("quantization", "unquant"), None),
+            (
+                vllm("model_config", json!({"quantization": "fp8"})),
+                Some(Check::Quantized),
+            ),
+            (vllm("model_config", json!({"quantization": null})), None),
             (offloading(json!([])), None),
             (offloading(json!([{"type": "fs"}])), Some(Check::KvStorage)),
             (sglang("speculative_draft_model_path", "/m"), None),
@@ -187,6 +247,49 @@ mod tests {
                 "{settings:?}"
             );
             assert_eq!(settings.obstacle(obstacle.as_slice()), None, "{settings:?}");
+        }
+    }
+
+    #[test]
+    fn adapters_have_room_only_if_all_fit_max_cpu_loras() {
+        let two = json!({"vllm_config": {"lora_config": {"max_loras": 1, "max_cpu_loras": 2}}});
+        for (info, listed, lacks_room) in [
+            (&two, 2, false),
+            (&two, 3, true),
+            (&Value::Null, 1, false),
+            (&Value::Null, 2, true),
+        ] {
+            assert_eq!(
+                Settings::of_vllm_adapter(info, listed).lacks_adapter_room,
+                lacks_room,
+                "{listed} in {info}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_old_vllm_replaces_an_adapter_only_in_place_and_with_a_cache_reset() {
+        for (release, lacks_cache_reset, lacks_adapter_room, remedy) in [
+            ("0.30.1rc1", false, false, None),
+            ("0.30.0", true, false, Some("VLLM_SERVER_DEV_MODE")),
+            ("0.9.2", false, true, Some("--max-cpu-loras")),
+            ("dev", true, true, Some("VLLM_SERVER_DEV_MODE")),
+            ("0.31.0", true, true, None),
+            ("1.0.0", true, true, None),
+        ] {
+            let settings = Settings {
+                caches_by_adapter_name: caches_by_adapter_name(release),
+                lacks_cache_reset,
+                lacks_adapter_room,
+                ..Settings::default()
+            };
+            let why = settings.stale_adapter_cache(&[]);
+            assert_eq!(why.is_some(), remedy.is_some(), "{release}");
+            assert!(
+                why.unwrap_or_default().contains(remedy.unwrap_or_default()),
+                "{release}"
+            );
+            assert_eq!(settings.stale_adapter_cache(&[Check::KvStorage]), None);
         }
     }
 }

@@ -7,6 +7,7 @@ use mooncake_proto::{
     text::{escape, escape_json},
 };
 use std::{
+    collections::BTreeSet,
     fs::File,
     path::{Path, PathBuf},
     sync::Arc,
@@ -96,7 +97,11 @@ impl Store {
     pub(super) fn identify(&self, seen: &Observation, steady: Option<&ModelRef>) -> Identity<'_> {
         let versions = || self.catalog.versions.iter();
         let directories = |entries: &mut dyn Iterator<Item = &Entry>| {
-            Identity::OneOf(entries.map(|entry| self.root.join(&entry.path)).collect())
+            // A pull leaves a commit as several subsets, which the engine has read together.
+            let loadable = entries.filter(|entry| !entry.lacks_weights);
+            let paths =
+                loadable.map(|entry| self.root.join(entry.commit_path.as_ref().unwrap_or(&entry.path)));
+            Identity::OneOf(BTreeSet::from_iter(paths).into_iter().collect())
         };
         if let Some(entry) = versions().find(|entry| Some(label(&entry.model)) == seen.label) {
             return Identity::Version(entry);
@@ -163,5 +168,31 @@ mod tests {
             };
             assert_eq!(store.identify(&seen, steady), expected, "{seen:?}");
         }
+    }
+
+    #[test]
+    fn a_pulled_model_is_its_joined_commit_and_never_a_subset_without_weights() {
+        let versions = [
+            ("config", true, None),
+            ("shard-1", false, Some("commit")),
+            ("shard-2", false, Some("commit")),
+        ];
+        let versions = versions.map(|(path, lacks_weights, commit_path)| {
+            let model = json!({"model_id": "o/m", "revision": path, "format": "f", "provider": "p"});
+            json!({"model": model, "path": path, "intact": true, "commit": "", "pins": [], "pulled_as": [],
+                "lacks_weights": lacks_weights, "commit_path": commit_path})
+        });
+        let store = Store {
+            catalog: serde_json::from_value(json!({"root": "", "versions": versions})).unwrap(),
+            root: "/store".into(),
+        };
+        let seen = Observation {
+            path: Some("o/m".into()),
+            ..Observation::default()
+        };
+        assert_eq!(
+            store.identify(&seen, None),
+            Identity::OneOf(vec!["/store/commit".into()])
+        );
     }
 }

@@ -1,6 +1,7 @@
 use super::*;
 
-/// A small model, with the values at these pointers into `{FILE: CONTENT}` replaced. Null removes a file.
+/// A small model, with the values at these pointers into `{FILE: CONTENT}` replaced. Null removes a file,
+/// and a colon in its name stands for a slash.
 fn profile(changes: &[(&str, Value)]) -> Result<Profile, String> {
     let mut files = json!({
         "w": {"a": {"dtype": "BF16", "shape": [2, 2], "data_offsets": [0, 8]}},
@@ -9,6 +10,12 @@ fn profile(changes: &[(&str, Value)]) -> Result<Profile, String> {
         "generation_config.json": {"eos_token_id": 1},
         "model.safetensors.index.json": null,
         "tokenizer_config.json": {"chat_template": "t"},
+        "modules.json": [{"path": ""}, {"path": "1_Pooling"}, {"path": "2_Dense"}],
+        "1_Pooling:config.json": {"pooling_mode": "mean"},
+        "2_Dense:pytorch_model.bin": "head",
+        "eval:results.json": {"loss": 2},
+        "preprocessor_config.json": {"size": {"height": 224}, "image_processor_type": "Slow"},
+        "hf_quant_config.json": null,
     });
     for (pointer, value) in changes {
         *files.pointer_mut(pointer).unwrap() = value.clone();
@@ -28,7 +35,9 @@ fn profile(changes: &[(&str, Value)]) -> Result<Profile, String> {
             ),
             name => (name, text),
         };
-        std::fs::write(dir.path().join(name), bytes).unwrap();
+        let path = dir.path().join(name.replace(':', "/"));
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, bytes).unwrap();
     }
     Profile::read_now(dir.path())
 }
@@ -198,4 +207,110 @@ fn a_trainer_may_add_only_the_tokenizers_own_end_token() {
     };
     assert_eq!(ending(2).replace(&ending(0), &[]), Ok(()));
     assert!(ending(3).replace(&ending(0), &[]).is_err());
+}
+
+#[test]
+fn files_that_an_engine_reads_only_at_its_start_must_keep_their_meaning() {
+    let loaded = profile(&[]).unwrap();
+    for (pointer, value, expected) in [
+        (
+            "/1_Pooling:config.json/pooling_mode",
+            json!("cls"),
+            "1_Pooling/config.json has changed",
+        ),
+        (
+            "/2_Dense:pytorch_model.bin",
+            json!("trained"),
+            "2_Dense/pytorch_model.bin has changed",
+        ),
+        (
+            "/modules.json/0",
+            json!({"path": "", "type": "Other"}),
+            "modules.json has changed",
+        ),
+        ("/modules.json", Value::Null, "has changed"),
+        (
+            "/generation_config.json",
+            json!({"top_k": 1}),
+            "top_k in generation_config.json was absent, and is 1.",
+        ),
+        (
+            "/preprocessor_config.json/size/height",
+            json!(448),
+            "size/height in preprocessor_config.json was 224",
+        ),
+    ] {
+        let mut new = profile(&[(pointer, value)]).unwrap();
+        let why = new.replace(&loaded, &[]).unwrap_err();
+        assert!(why.contains(expected), "{pointer}: {why}");
+        for check in [Check::Config, Check::StartupFiles] {
+            assert_eq!(new.replace(&loaded, &[check]), Ok(()), "{pointer}");
+        }
+    }
+    let resaved = [
+        ("/eval:results.json/loss", json!(1)),
+        (
+            "/generation_config.json",
+            json!({"temperature": 1, "do_sample": true, "transformers_version": "5.2"}),
+        ),
+        (
+            "/preprocessor_config.json",
+            json!({"size": {"height": 224.0}, "image_processor_type": "Fast", "do_pad": null}),
+        ),
+    ];
+    assert_eq!(compare(&resaved), Ok(()));
+}
+
+#[test]
+fn only_a_version_without_a_tokenizer_inherits_sampling_defaults() {
+    let sampling = || ("/generation_config.json", json!({"temperature": 0.6}));
+    let (loaded, none) = (profile(&[sampling()]).unwrap(), || {
+        ("/generation_config.json", Value::Null)
+    });
+    assert!(profile(&[none()]).unwrap().replace(&loaded, &[]).is_err());
+    let mut bare = profile(&[none(), ("/tokenizer.json", Value::Null)]).unwrap();
+    assert_eq!(bare.replace(&loaded, &[]), Ok(()));
+    assert_eq!(profile(&[sampling()]).unwrap().replace(&bare, &[]), Ok(()));
+}
+
+#[test]
+fn quantized_and_hybrid_models_are_obstacles_until_ignored() {
+    let (quantized, hybrid) = (Some(Check::Quantized), Some(Check::Hybrid));
+    for (config, obstacle) in [
+        (json!({"quantization_config": {"quant_method": "fp8"}}), quantized),
+        (
+            json!({"text_config": {"quantization_config": {"bits": 4}}}),
+            quantized,
+        ),
+        (json!({"quantization_config": null}), None),
+        (
+            json!({"hybrid_override_pattern": "M-M*-", "ssm_state_size": 16}),
+            hybrid,
+        ),
+        (json!({"mamba_d_state": 16}), hybrid),
+        (json!({"linear_attn_config": {"head_dim": 128}}), hybrid),
+        (
+            json!({"text_config": {"layer_types": ["linear_attention", "full_attention"]}}),
+            hybrid,
+        ),
+        (
+            json!({"text_config": {"mamba_d_state": 16}, "layer_types": ["full_attention"]}),
+            hybrid,
+        ),
+        (json!({"attn_type_list": [0, 1]}), hybrid),
+        (json!({"attn_type_list": [1, 1]}), None),
+        (json!({"mamba_d_state": 16, "layer_types": ["attention"]}), None),
+        (
+            json!({"layer_types": ["sliding_attention"], "rope_scaling": {"type": "linear"}, "conv_kernel": [3]}),
+            None,
+        ),
+    ] {
+        let model = profile(&[("/config.json", config.clone())]).unwrap();
+        assert_eq!(model.obstacle(&[]).is_some(), obstacle.is_some(), "{config}");
+        assert_eq!(model.obstacle(obstacle.as_slice()), None, "{config}");
+    }
+    let why = profile(&[("/hf_quant_config.json", json!({}))])
+        .unwrap()
+        .obstacle(&[]);
+    assert!(why.unwrap().contains("as hf_quant_config.json says"));
 }

@@ -10,16 +10,7 @@ const PROTOCOLS: [Protocol; 5] = [
     Protocol::SglangAdapter,
     Protocol::Command,
 ];
-const FAULTS: [FaultKind; 8] = [
-    Down,
-    Ignored,
-    NoRoute,
-    Rejected,
-    Failed,
-    Unexplained,
-    Lost,
-    Occupied,
-];
+const FAULTS: [FaultKind; 7] = [Down, Ignored, NoRoute, Rejected, Failed, Lost, Occupied];
 
 #[derive(Clone, Debug)]
 struct Engine {
@@ -28,6 +19,8 @@ struct Engine {
     has: Option<Target>,
     is_paused: bool,
     is_marked: bool,
+    /// Its prefix cache has entries of another adapter than the one that it has.
+    is_cache_stale: bool,
     /// Numbers the errors that depend on the weights.
     errors: u32,
 }
@@ -39,6 +32,7 @@ impl Engine {
             has: Some(Target::Previous),
             is_paused: false,
             is_marked: false,
+            is_cache_stale: false,
             errors: 0,
         }
     }
@@ -76,14 +70,15 @@ impl Engine {
                     "requests see the load"
                 );
                 self.has = Some(target);
+                self.is_cache_stale = self.protocol == Protocol::VllmAdapter;
                 self.is_marked &= self.protocol == Protocol::Vllm;
             }
             (Step::Load(_), ..) => self.has = None,
             (Step::Verify(target), None, _) if self.has != Some(target) => {
                 return Err(Fault::new(Failed, "another"));
             }
-            (Step::Probe, None, _) => return Err(Fault::new(Failed, "no such directory")),
-            (Step::Verify(_) | Step::Probe, ..) => {}
+            (Step::Verify(_), ..) => {}
+            (Step::ResetCache(_), ..) => self.is_cache_stale = false,
         }
         fault.map_or(Ok(()), Err)
     }
@@ -121,6 +116,10 @@ impl Engine {
             Weights::Untouched => self.has == Some(Target::Previous) && reload.faults().0.is_some(),
             Weights::Unknown => !self.is_in_place() || reload.is_disabled() || self.has.is_some(),
         };
+        assert!(
+            !self.is_cache_stale || reload.weights() == Weights::Unknown,
+            "{self:?} {reload:?}"
+        );
         let is_stuck = self.is_paused && !reload.is_disabled() && !reload.needs_resume();
         assert!(
             reload.next().is_none() && is_right && !is_stuck,
@@ -178,33 +177,74 @@ fn any_sequence_of_faults_ends_with_a_known_version_or_out_of_service() {
     }
 }
 
+/// The steps of a reload in which `fails` gives the fault of each, and the weights at its end.
+fn run(
+    protocol: Protocol,
+    can_restore: bool,
+    fails: impl Fn(Step) -> Option<FaultKind>,
+) -> (Vec<Step>, Weights) {
+    let (mut reload, mut steps) = (Reload::new(protocol, Weights::Untouched, can_restore), Vec::new());
+    while let Some(step) = reload.next() {
+        reload.advance(fails(step).map_or(Ok(()), |kind| Err(Fault::new(kind, "the same text"))));
+        steps.push(step);
+    }
+    (steps, reload.weights())
+}
+
 #[test]
-fn vllm_resumes_only_if_it_fails_alike_without_any_weights() {
-    for (kind, detail, probed, weights) in [
-        (Failed, "cannot reload", "cannot reload", Weights::Untouched),
-        (Failed, "wrong shape", "no such directory", Weights::Unknown),
-        (Unexplained, "500", "500", Weights::Unknown),
+fn failed_vllm_load_has_damaged_the_weights_unless_it_was_refused() {
+    use {Step::*, Target::*};
+    for (new, previous, can_restore, rest, weights) in [
+        (
+            Ignored,
+            None,
+            true,
+            &[Label(Previous), Resume][..],
+            Weights::Untouched,
+        ),
         (
             Failed,
-            "CUDA out of memory",
-            "CUDA out of memory",
+            None,
+            true,
+            &[Load(Previous), Label(Previous), Resume],
+            Weights::Untouched,
+        ),
+        (
+            Failed,
+            Some(Failed),
+            true,
+            &[Load(Previous), Disable],
             Weights::Unknown,
         ),
+        (
+            Failed,
+            Some(Ignored),
+            true,
+            &[Load(Previous), Disable],
+            Weights::Unknown,
+        ),
+        (Rejected, None, false, &[Disable], Weights::Unknown),
     ] {
-        let (mut reload, mut last) = (Reload::new(Protocol::Vllm, Weights::Untouched, true), None);
-        while let Some(step) = reload.next() {
-            reload.advance(match step {
-                Step::Load(_) => Err(Fault::new(kind, detail)),
-                Step::Probe => Err(Fault::new(kind, probed)),
-                _ => Ok(()),
-            });
-            last = Some(step);
-        }
-        let expected = if weights == Weights::Unknown {
-            Step::Disable
-        } else {
-            Step::Resume
-        };
-        assert_eq!((reload.weights(), last), (weights, Some(expected)), "{detail}");
+        let ended = run(Protocol::Vllm, can_restore, |step| match step {
+            Load(New) => Some(new),
+            Load(Previous) => previous,
+            _ => None,
+        });
+        assert_eq!(ended, ([&[Pause, Mark, Load(New)], rest].concat(), weights));
     }
+}
+
+#[test]
+fn vllm_adapter_is_taken_back_if_the_cache_cannot_be_reset() {
+    use {Step::*, Target::*};
+    let replace = |target| [Unload(target), Load(target), Verify(target), ResetCache(target)];
+    assert_eq!(
+        run(Protocol::VllmAdapter, true, |_| None),
+        (replace(New).to_vec(), Weights::Changed)
+    );
+    let ended = run(Protocol::VllmAdapter, true, |step| {
+        (step == ResetCache(New)).then_some(Rejected)
+    });
+    let steps = [&replace(New)[..], &[ResetCache(New); 2], &replace(Previous)].concat();
+    assert_eq!(ended, (steps, Weights::Untouched));
 }
