@@ -29,6 +29,7 @@ class Cluster:
         self.directory, self.secure, self.processes = directory, secure, []
         self.scheme, self.token, self.pki = "https" if secure else "http", None, directory / "pki"
         self.api, self.hubs, self.options = address(), {"warm": address(), "cold": address()}, []
+        self.node_addresses = {name: address() for name in self.hubs}
 
     def __enter__(self) -> Self:
         rpc, master = address(), []
@@ -43,7 +44,7 @@ class Cluster:
         self.start("mooncake_master", "master", "--node-id=1", "--bootstrap", "--data-dir=master", *master)
         for name, flags in (("warm", ["--hub-cache"]), ("cold", ["--hub-pull-through", f"--download-limit={COLD_RATE}"])):
             flags += [f"--node-id={name}:1", f"--root={self.directory / name}", f"--masters={rpc}", *self.tls("node")]
-            flags += [f"--data-address={address()}", f"--http-address={address()}", f"--hub-address={self.hubs[name]}"]
+            flags += [f"--data-address={address()}", f"--http-address={self.node_addresses[name]}", f"--hub-address={self.hubs[name]}"]
             self.start("mooncake_client", name, *(f"--allow-source={at}" for at in ("hf://", "push://", "s3://models", self.directory)), *flags)
         return self
 

@@ -4,6 +4,7 @@ mod budget;
 mod engine;
 mod order;
 mod rollouts;
+mod vllm;
 
 use crate::{JOB, fleet::Fleet, pushes::ACCEPTS};
 use anyhow::Result;
@@ -14,6 +15,8 @@ use serde_json::json;
 use std::{fs, path::Path, time::Duration};
 
 const BYTES: usize = 1 << 20;
+/// The limit under which `follow` asks for no turn, and repeats a failed load by itself.
+const UNLIMITED: &str = "--max-reloading=100%";
 
 impl Fleet {
     /// Gives the pin `chat` new weights of this size, and returns their directory on node 0.
@@ -27,6 +30,11 @@ impl Fleet {
             "{}/local/chat/{revision}/safetensors",
             self.cluster.roots[0].display()
         ))
+    }
+
+    /// Creates the pin `chat` without a limit on reloads.
+    async fn first_version(&self, flags: &str) -> Result<String> {
+        self.next_version(BYTES, &format!("{UNLIMITED} {flags}")).await
     }
 
     fn follow(&self, name: &str, flags: &[&str]) -> Result<Process> {
@@ -68,7 +76,7 @@ async fn until(engine: &Shared, what: &str, check: impl Fn(&Engine) -> bool) -> 
 
 async fn follows_switches_failures_and_restarts(kind: &str) -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
-    let v1 = fleet.next_version(BYTES, "--keep=4").await?;
+    let v1 = fleet.first_version("--keep=4").await?;
     let (engine, url) = engine::start(&v1).await?;
     let _follow = fleet.follow_server(kind, &url, &[])?;
     fleet.shows("loaded", &v1).await?;
@@ -151,7 +159,7 @@ async fn adapters_are_replaced_whatever_their_shapes_and_a_wrong_key_is_explaine
     ];
     sglang.lock().is_busy = true;
     for bytes in [BYTES, 2 * BYTES] {
-        let version = Some(fleet.next_version(bytes, "").await?);
+        let version = Some(fleet.next_version(bytes, UNLIMITED).await?);
         for engine in [&sglang, &vllm] {
             until(engine, "the adapter is loaded", |engine| {
                 engine.adapter == version && !engine.is_paused
@@ -177,7 +185,7 @@ async fn a_command_gets_values_as_text_and_without_one_each_version_is_printed()
     plain.wait_log("waiting for pin chat", JOB).await?;
     let mut previous = String::new();
     for (bytes, restart) in [(BYTES, ""), (BYTES, ""), (2 * BYTES, "restart")] {
-        let version = fleet.next_version(bytes, "").await?;
+        let version = fleet.next_version(bytes, UNLIMITED).await?;
         command
             .wait_log(&format!("chat <{previous}> <{version}> {restart}."), JOB)
             .await?;
@@ -194,7 +202,7 @@ async fn a_command_gets_values_as_text_and_without_one_each_version_is_printed()
 #[tokio::test]
 async fn the_loaded_version_outlives_its_place_in_the_pin_and_a_kill_of_follow() -> Result<()> {
     let fleet = Fleet::start(&[&format!("{ACCEPTS} --max-store-size=3500KiB --evict")]).await?;
-    let loaded = fleet.next_version(BYTES, "--keep=1").await?;
+    let loaded = fleet.first_version("--keep=1").await?;
     let (_engine, url) = engine::start(&loaded).await?;
     let mut follow = fleet.follow_server("sglang", &url, &[])?;
     fleet.shows("loaded", &loaded).await?;
@@ -212,7 +220,7 @@ async fn the_loaded_version_outlives_its_place_in_the_pin_and_a_kill_of_follow()
 #[tokio::test]
 async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
-    let v1 = fleet.next_version(BYTES, "--keep=5").await?;
+    let v1 = fleet.first_version("--keep=5").await?;
     let (engine, url) = engine::start(&v1).await?;
     let mut follow = fleet.follow_server("vllm", &url, &[])?;
     fleet.shows("loaded", &v1).await?;
@@ -227,6 +235,10 @@ async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
     })
     .await?;
     assert!(engine.lock().weights == v1 && !engine.lock().is_paused);
+    assert!(
+        engine.lock().loads.iter().all(|load| load.2 != v1),
+        "a refusal needs no restoring"
+    );
     assert!(fleet.ok("pin list").await?.contains("1 failed"));
 
     engine.lock().cannot_reload = false;
@@ -260,7 +272,7 @@ async fn vllm_serves_again_after_a_refusal_a_signal_and_a_kill() -> Result<()> {
 #[tokio::test]
 async fn settings_decide_whether_and_when_an_engine_reloads() -> Result<()> {
     let fleet = Fleet::launch(1, crate::fleet::SHORT_GRACE, &[ACCEPTS, ""]).await?;
-    let v1 = fleet.next_version(BYTES, "--min-ready=1").await?;
+    let v1 = fleet.first_version("--min-ready=1").await?;
     let (engine, url) = engine::start(&v1).await?;
     engine.lock().settings =
         json!({"hicache_storage_backend": "file", "served_model_name": "chat", "nnodes": 2});
@@ -304,7 +316,7 @@ async fn settings_decide_whether_and_when_an_engine_reloads() -> Result<()> {
 #[tokio::test]
 async fn sglang_is_out_of_service_only_while_its_weights_are_unknown() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
-    let v1 = fleet.next_version(BYTES, "").await?;
+    let v1 = fleet.first_version("").await?;
     let (engine, url) = engine::start(&v1).await?;
     // As a failed reload leaves it.
     engine.lock().label = Some("mooncake-loading".into());
@@ -331,7 +343,7 @@ async fn sglang_is_out_of_service_only_while_its_weights_are_unknown() -> Result
 #[tokio::test]
 async fn a_sleeping_vllm_is_left_alone() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
-    let (engine, url) = engine::start(&fleet.next_version(BYTES, "").await?).await?;
+    let (engine, url) = engine::start(&fleet.first_version("").await?).await?;
     engine.lock().settings = json!({"vllm_config": {"model_config": {"enable_sleep_mode": true}}});
     engine.lock().is_paused = true;
     let v2 = fleet.next_version(BYTES, "").await?;
@@ -357,7 +369,7 @@ async fn a_sleeping_vllm_is_left_alone() -> Result<()> {
 #[tokio::test]
 async fn a_command_is_told_when_its_restart_undoes_an_update() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
-    let v1 = fleet.next_version(BYTES, "").await?;
+    let v1 = fleet.first_version("").await?;
     let script =
         format!(r#"echo "$MOONCAKE_MODEL_PATH $MOONCAKE_NEEDS_RESTART"; [ "$MOONCAKE_MODEL_PATH" = {v1} ]"#);
     let follow = fleet.follow("exec", &["--exec", &script])?;
@@ -372,7 +384,7 @@ async fn a_command_is_told_when_its_restart_undoes_an_update() -> Result<()> {
 #[tokio::test]
 async fn a_load_that_has_timed_out_is_not_overtaken_by_the_return_to_the_previous_version() -> Result<()> {
     let fleet = Fleet::start(&[ACCEPTS]).await?;
-    let v1 = fleet.next_version(BYTES, "").await?;
+    let v1 = fleet.first_version("").await?;
     let (engine, url) = engine::start(&v1).await?;
     let follow = fleet.follow_server("vllm", &url, &["--load-timeout=3s"])?;
     engine.lock().load_time = Duration::from_secs(4);

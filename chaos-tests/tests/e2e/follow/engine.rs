@@ -1,10 +1,11 @@
-//! A mock of the reload routes of SGLang and vLLM. `./test.sh engines` runs a real SGLang.
+//! A mock of the reload routes of SGLang and vLLM. `./test.sh engines` runs the real engines.
 
 use anyhow::Result;
 use axum::{
     Json, Router,
-    extract::State,
+    extract::{ConnectInfo, State, connect_info::Connected},
     http::{HeaderMap, Method, StatusCode, Uri},
+    serve::IncomingStream,
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -12,6 +13,7 @@ use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 pub(super) const KEY: &str = "admin-key";
@@ -24,6 +26,16 @@ pub(super) struct Engine {
     pub(super) weights: String,
     pub(super) label: Option<String>,
     pub(super) adapter: Option<String>,
+    /// vLLM's worker knows the adapter by this number, which a replacement in place keeps.
+    pub(super) adapter_number: u32,
+    /// How many adapters it lists beside `adapter`.
+    pub(super) other_adapters: usize,
+    /// vLLM's prefix cache has entries of an adapter that has been replaced.
+    pub(super) is_cache_stale: bool,
+    /// vLLM lacks the route that resets that cache, as it does outside its development mode.
+    pub(super) lacks_cache_reset: bool,
+    /// What `/version` says.
+    pub(super) release: &'static str,
     pub(super) is_paused: bool,
     /// Loading this directory fails halfway.
     pub(super) breaks_on: Option<String>,
@@ -50,16 +62,31 @@ pub(super) struct Engine {
 
 pub(super) type Shared = Arc<Mutex<Engine>>;
 
+/// After a response with status 500, vLLM closes the connection without having announced that.
+#[derive(Clone, Default)]
+struct Connection {
+    is_closing: Arc<Mutex<bool>>,
+}
+
+impl Connected<IncomingStream<'_, TcpListener>> for Connection {
+    fn connect_info(_: IncomingStream<'_, TcpListener>) -> Self {
+        Self::default()
+    }
+}
+
 /// Returns its URL too.
 pub(super) async fn start(path: &str) -> Result<(Shared, String)> {
     let engine = Shared::default();
     engine.lock().restart(path);
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
     let url = format!("http://{}", listener.local_addr()?);
     tokio::spawn(
         axum::serve(
             listener,
-            Router::new().fallback(respond).with_state(engine.clone()),
+            Router::new()
+                .fallback(respond)
+                .with_state(engine.clone())
+                .into_make_service_with_connect_info::<Connection>(),
         )
         .with_graceful_shutdown(engine.lock().crash.clone().cancelled_owned())
         .into_future(),
@@ -72,6 +99,7 @@ impl Engine {
         *self = Self {
             path: path.into(),
             weights: path.into(),
+            release: "0.36.0",
             settings: json!({"vllm_config": {}}),
             ..Self::default()
         };
@@ -101,10 +129,13 @@ impl Engine {
                 self.load(&body["kwargs"]["weights_path"])?
             }
             "/update_weight_version" => self.label = text(&body["new_version"]),
-            "/unload_lora_adapter" => drop(self.adapter.take()?),
+            "/reset_prefix_cache?reset_running_requests=true" => self.is_cache_stale = false,
+            "/unload_lora_adapter" | "/v1/unload_lora_adapter" => drop(self.adapter.take()?),
             "/load_lora_adapter" | "/v1/load_lora_adapter"
                 if self.adapter.is_none() || body["load_inplace"] == true =>
             {
+                self.is_cache_stale |= self.adapter_number > 0;
+                self.adapter_number += u32::from(self.adapter.is_none());
                 self.adapter = text(&body["lora_path"])
             }
             _ => return None,
@@ -115,11 +146,16 @@ impl Engine {
 
 async fn respond(
     State(engine): State<Shared>,
+    ConnectInfo(connection): ConnectInfo<Connection>,
     method: Method,
     uri: Uri,
     headers: HeaderMap,
     body: String,
 ) -> (StatusCode, Json<Value>) {
+    // `follow` takes this status for a lost request.
+    if *connection.is_closing.lock() {
+        return (StatusCode::BAD_GATEWAY, Json(Value::Null));
+    }
     let body: Value = serde_json::from_str(&body).unwrap_or_default();
     if let Some(path) = body.get("model_path").or(body.pointer("/kwargs/weights_path")) {
         let (start, load_time) = (Instant::now(), engine.lock().load_time);
@@ -139,7 +175,16 @@ async fn respond(
     if uri.path().starts_with("/health") && engine.unhealthy_with.as_ref() == Some(&engine.weights) {
         return (StatusCode::SERVICE_UNAVAILABLE, Json(Value::Null));
     }
+    if uri.path() == "/reset_prefix_cache" && (engine.lacks_cache_reset || method == Method::GET) {
+        let status = match engine.lacks_cache_reset {
+            true => StatusCode::NOT_FOUND,
+            false => StatusCode::METHOD_NOT_ALLOWED,
+        };
+        return (status, Json(json!({"detail": status.canonical_reason()})));
+    }
     if method == Method::GET {
+        let others = (0..engine.other_adapters)
+            .map(|at| json!({"id": at.to_string(), "root": "other", "parent": "base"}));
         let adapter = engine
             .adapter
             .iter()
@@ -147,13 +192,15 @@ async fn respond(
         let cards = Vec::from_iter(
             [json!({"id": "base", "root": engine.path})]
                 .into_iter()
-                .chain(adapter),
+                .chain(adapter)
+                .chain(others),
         );
         let label = engine.label.as_deref().unwrap_or("default");
         return (
             StatusCode::OK,
             Json(
-                json!({"model_path": engine.path, "weight_version": label, "data": cards, "is_paused": engine.is_paused, "is_sleeping": engine.is_paused}),
+                json!({"model_path": engine.path, "weight_version": label, "data": cards, "version": engine.release,
+                    "is_paused": engine.is_paused, "is_sleeping": engine.is_paused}),
             ),
         );
     }
@@ -165,12 +212,24 @@ async fn respond(
     }
     engine.calls.push(uri.to_string());
     let message = if engine.cannot_reload {
-        "unsupported"
+        "load_format='unsupported' does not support iterating weights by checkpoint name"
     } else {
         "out of memory"
     };
     match engine.post(&uri.to_string(), &body) {
         Some(()) => (StatusCode::OK, Json(json!({"success": true}))),
+        // vLLM's Rust frontend numbers its errors.
+        None if uri.path() == "/collective_rpc" => {
+            *connection.is_closing.lock() = true;
+            let message = format!(
+                "collective_rpc failed (call_id={}): {message}",
+                engine.calls.len()
+            );
+            (
+                StatusCode::INTERNAL_SERVER_ERROR,
+                Json(json!({"error": {"message": message}})),
+            )
+        }
         None => (
             StatusCode::BAD_REQUEST,
             Json(json!({"success": false, "message": message})),
