@@ -27,6 +27,8 @@ from remote import Site, sh, until
 MODEL, PYTHON = Path(os.environ["MODEL"]), PROGRAMS / "sglang/bin/python"
 ENGINE, KEY, PROMPT = "http://127.0.0.1:30000", "admin-key", "The capital of France is"
 STORE = ["--max-store-size=1700MB", "--evict"]
+# A reload then needs no turn, so it goes on while the cluster has no leader.
+UNLIMITED = "--max-reloading=100%"
 # SGLang's wheel runs on a CPU if its kernels are never called.
 NO_KERNELS = """
 def __getattr__(name):
@@ -156,7 +158,7 @@ def from_the_trainer_to_sglang() -> None:
         Site(Path(directory), [["--allow-source=push://", *STORE], STORE]) as site,
     ):
         python = site.install_wheel(PYTHON)
-        first = site.push(MODEL, "--pin=chat", "--all", "--keep=4", "--watch")["model_ref"]["revision"]
+        first = site.push(MODEL, "--pin=chat", "--all", "--keep=4", UNLIMITED, "--watch")["model_ref"]["revision"]
         path = sh(
             python, "-c", f"import mooncake_distribution as m; print(m.wait('chat', root='{site.root(1)}', timeout=60))"
         ).strip()
@@ -213,7 +215,7 @@ def each_step_answers() -> None:
         Site(Path(directory), [["--allow-source=push://", *STORE], STORE]) as site,
     ):
         python = site.install_wheel(PYTHON)
-        site.push(MODEL, "--pin=chat", "--all", "--watch")
+        site.push(MODEL, "--pin=chat", "--all", UNLIMITED, "--watch")
         follow(site)
         path = site.ctl("wait", "chat", f"--root={site.root(1)}").strip()
         with sglang(site, path, "--served-model-name=chat"):
