@@ -16,6 +16,11 @@ use crate::{
 };
 use anyhow::Result;
 use rand::{RngExt, seq::IndexedRandom};
+use std::time::Duration;
+
+/// A node notices the loss within 3 s, and accepts only its earlier masters for 10 s. It may then pause for 3 s, and spend 2 s on
+/// each of their names and addresses before it dials the successor again.
+const JOIN_LIMIT: Duration = Duration::from_secs(40);
 
 pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     back_up(scenario)?;
@@ -33,7 +38,7 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     earlier.retain(|host| *host != successor);
     (scenario.successor, scenario.active) = (Some(successor), vec![Fault::PowerLoss(earlier.clone())]);
     let start = now();
-    if !scenario.run_until(2 * SETTLE, |scenario| {
+    if !scenario.run_until(JOIN_LIMIT, |scenario| {
         let has_node = scenario.nodes.values().any(|node| node.lock().epoch > 0);
         has_node && scenario.probes.has_served_since(successor, start)
     }) {
