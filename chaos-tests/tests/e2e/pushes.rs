@@ -542,7 +542,10 @@ async fn a_pushed_pin_keeps_its_steps_in_the_history_and_its_origin_in_a_pin_fil
     assert_eq!(history["events"].as_array().unwrap().last().unwrap()["step"], 1);
 
     let file = fleet.cluster.dir().join("pins.yaml");
-    fs::write(&file, "pins: [{name: chat, source: 'pin://chat', all: true}]")?;
+    fs::write(
+        &file,
+        "pins: [{name: chat, source: 'pin://chat', all: true, max_reloading: 100%}]",
+    )?;
     let apply = format!("apply -f {}", file.display());
     for change in [
         "keep would change from 1 to 2",

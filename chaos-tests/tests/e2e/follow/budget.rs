@@ -207,8 +207,13 @@ async fn a_hung_load_fails_at_its_timeout_and_a_plain_rollback_returns_to_the_go
         .prints("pin get chat", "it has not finished within --load-timeout")
         .await?;
     fleet.prints("pin list", "2/3 serving").await?;
+    // The engine that holds the turn tries the next version, and no other does.
     fleet.next_version(BYTES, "").await?;
-    fleet.prints("pin list", "budget spent").await?;
+    eventually("the next version is stopped too", async || {
+        Ok(fleet.ok("pin history chat").await?.matches(" stopped ").count() == 2)
+    })
+    .await?;
+    fleet.prints("pin list", "2/3 serving").await?;
     let pin = fleet.json("pin rollback chat").await?;
     assert!(good.contains(pin["current"]["model_ref"]["revision"].as_str().unwrap()));
     let history = fleet.json("pin history chat").await?;
@@ -221,7 +226,7 @@ async fn a_hung_load_fails_at_its_timeout_and_a_plain_rollback_returns_to_the_go
     );
     assert_eq!(
         actions[..5],
-        ["rolled_back", "deployed", "updated", "stopped", "deployed"]
+        ["rolled_back", "stopped", "deployed", "updated", "stopped"]
     );
     eventually("the one that works is back", async || {
         Ok((engines.count(|it| it.weights == good) == 3).then_some(()))
