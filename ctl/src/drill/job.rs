@@ -249,32 +249,37 @@ fn pick_nodes(
             "node {node} has less than {needed} free, and might evict a model. Name other nodes with --to"
         ));
     }
-    let Some(seed) = nodes
-        .iter()
-        .find(|node| node.node_id == *seed)
-        .filter(|_| named.is_empty())
-    else {
-        return Ok(named.into());
-    };
-    let distance = |node: &NodeEntry| {
-        let addresses = node.data_address.bytes().zip(seed.data_address.bytes());
-        let shared = addresses.take_while(|(a, b)| a == b).count();
-        (
-            Location::of(&node.labels).distance(&Location::of(&seed.labels)),
-            std::cmp::Reverse(shared),
-        )
-    };
     let is_in_service = |node: &NodeEntry| node.status == NodeStatus::Up && !node.draining && !node.cordoned;
-    let peers = nodes
+    let others = nodes
         .iter()
-        .filter(|node| node.node_id != seed.node_id && is_in_service(node) && has_space(node));
-    let least = peers.clone().map(distance).min();
-    let nearest = peers.filter(|node| Some(distance(node)) == least).take(MAX_PEERS);
-    Ok([seed]
-        .into_iter()
-        .chain(nearest)
-        .map(|node| node.node_id.clone())
-        .collect())
+        .filter(|node| node.node_id != *seed && is_in_service(node));
+    let picked = match nodes.iter().find(|node| node.node_id == *seed) {
+        Some(seed) if named.is_empty() => {
+            let peers = others.clone().filter(|node| has_space(node));
+            let least = peers.clone().map(|node| distance(node, seed)).min();
+            let nearest = peers
+                .filter(|node| Some(distance(node, seed)) == least)
+                .take(MAX_PEERS);
+            Vec::from_iter([seed].into_iter().chain(nearest).map(|node| node.node_id.clone()))
+        }
+        _ => named.into(),
+    };
+    // The leader would choose a node for the second copy, even a full one.
+    if picked.iter().all(|node| node == seed) && others.count() > 0 {
+        return Err(format!(
+            "the job needs a node beside {seed} that has {} free. Name one with --to",
+            bytes(needed)
+        ));
+    }
+    Ok(picked)
+}
+
+/// By the labels, and then by the common start of the addresses.
+fn distance(node: &NodeEntry, seed: &NodeEntry) -> impl Ord {
+    let addresses = node.data_address.bytes().zip(seed.data_address.bytes());
+    let shared = addresses.take_while(|(a, b)| a == b).count();
+    let by_labels = Location::of(&node.labels).distance(&Location::of(&seed.labels));
+    (by_labels, std::cmp::Reverse(shared))
 }
 
 impl Job<'_> {
@@ -376,5 +381,13 @@ mod tests {
         assert_eq!(pick(&[]), Ok(vec![id("10.1.0.1:1"), id("10.1.0.4:1")]));
         assert_eq!(pick(&[id("10.2.0.1:1")]), Ok(vec![id("10.2.0.1:1")]));
         assert!(pick(&[id("10.1.0.3:1")]).unwrap_err().contains("might evict"));
+        assert!(
+            pick(&[id("10.1.0.1:1")])
+                .unwrap_err()
+                .contains("needs a node beside")
+        );
+        let pick = |nodes: &[NodeEntry]| pick_nodes(nodes, &id("10.1.0.4:1"), &[], 8 << 20);
+        assert!(pick(&nodes[2..4]).unwrap_err().contains("needs a node beside"));
+        assert_eq!(pick(&nodes[3..4]), Ok(vec![id("10.1.0.4:1")]));
     }
 }

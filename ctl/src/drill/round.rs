@@ -178,9 +178,12 @@ impl Play<'_> {
         if injected.is_ok() {
             sleep(args.duration).await;
             // Healing would release the nodes and callers that are stuck on the old leader, before they count as late.
-            let patience = args.limits.max_reconnect + args.limits.max_hang;
+            let limits = &args.limits;
+            let patience = limits.max_reconnect.max(limits.max_staging) + limits.max_hang;
             self.until(|events| {
-                let is_settled = events.reconnected.is_some() && (!has_job || self.callers.is_settled());
+                let has_judged_nodes =
+                    events.reconnected.is_some() || events.faulted.elapsed() > limits.max_reconnect;
+                let is_settled = has_judged_nodes && (!has_job || self.callers.is_settled());
                 is_settled || events.successor.is_none() || events.faulted.elapsed() > patience
             })
             .await;

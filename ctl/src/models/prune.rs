@@ -1,6 +1,6 @@
 //! `models prune`.
 //!
-//! Versions are grouped by commit and ordered by their newest member, and all groups down to the Nth that is staged stay. An
+//! Versions are grouped by commit and ordered by their newest member, and all groups down to the Nth that is whole stay. An
 //! older group is deleted unless one of its members has no recorded time, has a name, or is needed by a pin or a job.
 
 use super::{args::PruneArgs, await_removal, commit, confirm, linking_nodes};
@@ -12,6 +12,7 @@ use crate::{
         table::{cell, render, table},
     },
 };
+use mooncake_model_files::{Declarations, is_only_configuration, lacks_shards};
 use mooncake_proto::{
     api::{DeleteModel, ModelDeleted, ModelView, PlacementState, ProblemCode, RefView},
     ids::ModelRef,
@@ -34,8 +35,52 @@ struct Kept {
     reason: String,
 }
 
-/// The versions of one commit, and why they stay, if they do.
-type Group<'a> = (Vec<&'a ModelView>, Option<String>);
+/// The versions of one commit.
+type Group<'a> = Vec<&'a ModelView>;
+
+/// What the staged versions of a commit add up to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Content {
+    /// Nothing is staged, or a shard is missing.
+    Incomplete,
+    Configuration,
+    Weights,
+}
+
+impl Content {
+    /// `files` are paths and sizes.
+    fn of(files: &[(&str, u64)]) -> Self {
+        if files.is_empty() || lacks_shards(files, &Declarations::default()) {
+            Self::Incomplete
+        } else if is_only_configuration(files) {
+            Self::Configuration
+        } else {
+            Self::Weights
+        }
+    }
+
+    async fn read(api: &Api, group: &Group<'_>) -> Result<Self, Failure> {
+        let mut sizes = BTreeMap::new();
+        for view in group {
+            if view
+                .placements
+                .iter()
+                .any(|copy| copy.state == PlacementState::Staged)
+            {
+                let files = api.manifest(&view.model_ref, usize::MAX).await?.files;
+                sizes.extend(
+                    files
+                        .into_iter()
+                        .flatten()
+                        .filter_map(|file| file.path.zip(file.size_bytes)),
+                );
+            }
+        }
+        Ok(Self::of(&Vec::from_iter(
+            sizes.iter().map(|(path, size)| (&**path, *size)),
+        )))
+    }
+}
 
 pub(super) async fn run(api: &Api, args: &PruneArgs, format: Format) -> Result<(), Failure> {
     let mut report = plan(api, args).await?;
@@ -120,7 +165,11 @@ async fn plan(api: &Api, args: &PruneArgs) -> Result<Report, Failure> {
         dry_run: true,
         ..Report::default()
     };
-    for (group, reason) in select(&versions, &refs, args.keep) {
+    let mut groups = Vec::new();
+    for group in by_commit(&versions) {
+        groups.push((Content::read(api, &group).await?, group));
+    }
+    for (group, reason) in select(groups, &refs, args.keep) {
         let outcome = match reason {
             Some(reason) => Err(reason),
             None => preview(api, &group).await?,
@@ -155,8 +204,8 @@ async fn preview(api: &Api, group: &[&ModelView]) -> Result<Result<Vec<ModelDele
     Ok(Ok(deletions))
 }
 
-/// Groups the versions, newest first, and judges them by their times and names.
-fn select<'a>(versions: &'a [ModelView], refs: &[RefView], keep: usize) -> Vec<Group<'a>> {
+/// Newest first.
+fn by_commit(versions: &[ModelView]) -> Vec<Group<'_>> {
     let mut commits = BTreeMap::<_, Vec<_>>::new();
     for view in versions {
         let model = &view.model_ref;
@@ -169,17 +218,28 @@ fn select<'a>(versions: &'a [ModelView], refs: &[RefView], keep: usize) -> Vec<G
     let mut groups = Vec::from_iter(commits.into_values());
     // These times have one width and one zone, so they sort as text.
     groups.sort_by_cached_key(|group| Reverse(group.iter().map(|view| view.created_at.clone()).max()));
+    groups
+}
+
+/// Says why each group stays, if it does.
+fn select<'a>(
+    groups: Vec<(Content, Group<'a>)>,
+    refs: &[RefView],
+    keep: usize,
+) -> Vec<(Group<'a>, Option<String>)> {
+    // A configuration is whole only in a repository that has no weights, such as a tokenizer's.
+    let whole = groups
+        .iter()
+        .fold(Content::Configuration, |most, (content, _)| most.max(*content));
     let mut staged = 0;
-    let judge = |group: Vec<&'a ModelView>| {
+    let judge = |(content, group): (Content, Group<'a>)| {
         let is_member = |model: &ModelRef| group.iter().any(|view| view.model_ref == *model);
         let named = Vec::from_iter(refs.iter().filter(|named| named.versions.iter().any(is_member)));
         let reason = if group.iter().any(|view| view.created_at.is_none()) {
             Some("its age is unknown".into())
         } else if staged < keep {
-            let mut copies = group.iter().flat_map(|view| &view.placements);
             // A failed or incomplete version must not take the place of one that engines can load.
-            let counts = copies.any(|copy| copy.state == PlacementState::Staged)
-                && named.iter().all(|named| named.passed_over_by.is_empty());
+            let counts = content == whole && named.iter().all(|named| named.passed_over_by.is_empty());
             staged += usize::from(counts);
             Some(match counts {
                 true => format!("it is among the newest {keep}"),
@@ -217,43 +277,53 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn version(revision: &str, day: Option<u8>, state: &str) -> ModelView {
+    fn version(revision: &str, day: Option<u8>) -> ModelView {
         let view = json!({
             "model_ref": {"model_id": "m", "revision": revision, "format": "f", "provider": "huggingface"},
             "generation": 1, "manifest_digest": "", "sealed": true, "digest_algorithm": "", "block_size_bytes": 1,
-            "total_size_bytes": 1, "files": 1, "objects": 1, "placements": [{"node_id": "n:1", "state": state}],
+            "total_size_bytes": 1, "files": 1, "objects": 1, "placements": [],
             "created_at": day.map(|day| format!("2027-01-0{day}T00:00:00.000Z")),
         });
         serde_json::from_value(view).unwrap()
     }
 
     #[test]
-    fn only_staged_commits_count_and_only_older_ones_without_a_name_go() {
+    fn only_whole_commits_count_and_only_older_ones_without_a_name_go() {
         let subset = |digit: &str| format!("{}-{}", "a".repeat(40), digit.repeat(12));
         let versions = [
-            version("unknown", None, "staged"),
-            version("old", Some(1), "failed"),
-            version("tagged", Some(2), "staged"),
-            version("middle", Some(3), "staged"),
-            version(&subset("1"), Some(4), "staged"),
-            version(&subset("2"), Some(5), "staged"),
-            version("failed", Some(6), "failed"),
+            version("unknown", None),
+            version("old", Some(1)),
+            version("tagged", Some(2)),
+            version("middle", Some(3)),
+            version(&subset("1"), Some(4)),
+            version(&subset("2"), Some(5)),
+            version("failed", Some(6)),
+            version("shard", Some(7)),
+            version("config", Some(8)),
         ];
         let refs = [RefView {
             versions: vec![versions[2].model_ref.clone()],
             ..RefView::default()
         }];
-        let deleted = |keep| {
-            let groups = select(&versions, &refs, keep).into_iter();
-            let unwanted = groups.filter(|(_, reason)| reason.is_none());
-            Vec::from_iter(
-                unwanted
-                    .flat_map(|(group, _)| group)
-                    .map(|view| &*view.model_ref.revision),
-            )
+        let deleted = |keep, usual| {
+            let content = |group: &Group<'_>| match &*group[0].model_ref.revision {
+                "old" | "failed" => Content::of(&[]),
+                "shard" => Content::of(&[("model-00001-of-00002.safetensors", 9)]),
+                "config" => Content::of(&[("config.json", 9)]),
+                _ => Content::of(&[(usual, 9)]),
+            };
+            let groups = by_commit(&versions)
+                .into_iter()
+                .map(|group| (content(&group), group));
+            let judged = select(groups.collect(), &refs, keep).into_iter();
+            let unwanted = judged
+                .filter(|(_, reason)| reason.is_none())
+                .flat_map(|(group, _)| group);
+            Vec::from_iter(unwanted.map(|view| &*view.model_ref.revision))
         };
-        assert_eq!(deleted(1), ["middle", "old"]);
-        assert_eq!(deleted(2), ["old"]);
-        assert!(deleted(4).is_empty());
+        assert_eq!(deleted(1, "model.safetensors"), ["middle", "old"]);
+        assert_eq!(deleted(2, "model.safetensors"), ["old"]);
+        assert!(deleted(4, "model.safetensors").is_empty());
+        assert_eq!(deleted(2, "tokenizer.json"), ["middle", "old"]);
     }
 }

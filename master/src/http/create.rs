@@ -146,6 +146,12 @@ fn validate(
         .as_ref()
         .filter(|it| it.files.iter().flatten().any(is_pushed));
     let is_push = pushed.map(push::check_files).transpose()?.is_some();
+    if is_push && job.seeds.is_some_and(|seeds| seeds > 1) {
+        return Err(ApiError::invalid(
+            "/seeds",
+            "a push uploads to one seed. Omit this field",
+        ));
+    }
     let (base, chosen_by) = (job.base.take(), job.chosen_by.take().unwrap_or_default());
     let (dry_run, is_incomplete) = (job.dry_run == Some(true), job.incomplete == Some(true));
     let (seed, targets) = (job.seed_node_id.clone(), job.target_nodes.clone());
