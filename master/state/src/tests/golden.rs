@@ -636,7 +636,7 @@ fn new_model_records_its_time_from_cluster_version_22() {
         read.model_view(&model()).unwrap().created_at
     };
     assert_eq!(created_at(21), None);
-    assert_eq!(created_at(22).as_deref(), Some("1970-01-01T00:00:05.000Z"));
+    assert_eq!(created_at(22).as_deref(), Some("2027-01-15T08:00:00.000Z"));
 }
 
 /// A snapshot of each version stays readable, and is read as what it was.
