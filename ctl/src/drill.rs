@@ -110,6 +110,8 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
         ));
     }
     let cluster = check_safe(&api).await?;
+    let jobs = Jobs::new(cli, &api, &args.job);
+    jobs.check_arguments().await?;
     if !args.yes {
         let action = args
             .fault
@@ -125,7 +127,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
     let drill = Drill {
         poller: Api::connect(&cli.endpoints(), POLL_TIMEOUT, cli.credentials.get()?)?,
         fault: Fault::new(args.fault.clone(), args.heal.clone()),
-        jobs: Jobs::new(cli, &api, &args.job),
+        jobs,
         registers: Registers::new(&api),
         api: &api,
         cli,

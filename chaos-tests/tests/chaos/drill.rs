@@ -178,10 +178,16 @@ async fn is_incomplete_until_it_has_a_source_that_the_nodes_may_read() -> Result
         Vec::from_iter((0..8 << 20).map(|_| rand::random::<u8>())),
     )?;
     let source = format!("--source={}/w.bin", bed.serve(&folder).await?.url);
+    for typo in ["--source=/not/allowed", "--to=nobody:1"] {
+        let (code, _, error) = bed
+            .cluster
+            .ctl(&[0], &["cluster", "drill", "--yes", typo])
+            .await?;
+        assert!(code == 2 && !error.contains("taking away"), "{code}: {error}");
+    }
     for (flags, verdict, staging) in [
-        ("", "incomplete", "Add push://"),
+        ("", "incomplete", "has push:// in its allow_source"),
         ("--no-push", "incomplete", "without --no-push"),
-        ("--source=file:///etc/hostname", "incomplete", "allow"),
         (&source, "passed", "8.0 MiB were on 2 node(s)"),
     ] {
         let drill = Drill::start(&bed, bed.url(), None, &format!("--duration=1s {flags}"))?;

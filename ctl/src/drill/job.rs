@@ -38,14 +38,13 @@ const SPARE_BYTES: u64 = 64 << 20;
 /// The nodes that the drill picks beside the seed.
 const MAX_PEERS: usize = 2;
 const POLL: Duration = Duration::from_millis(100);
-const HOW_TO_ALLOW: &str =
-    "Add push:// to the allow_source of a node, or name a source that the nodes may read with --source";
+const NAME_A_SOURCE: &str = "name a source that the nodes may read with --source";
 
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "The job")]
 pub(super) struct JobArgs {
     /// Distribute this source, which must take long enough to span the fault [default: 8 MiB that the drill uploads to a node with push://]
-    #[arg(long)]
+    #[arg(long, value_parser = parse_source)]
     source: Option<String>,
     /// The job's nodes [default: the seed, and one or two of its nearest nodes]
     #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node)]
@@ -53,6 +52,14 @@ pub(super) struct JobArgs {
     /// Create no job. The verdict is then INCOMPLETE, with exit code 0
     #[arg(long, conflicts_with_all = ["source", "to"])]
     pub(super) no_push: bool,
+}
+
+/// A URL, or a path that means the same on the nodes.
+fn parse_source(text: &str) -> std::io::Result<String> {
+    match text.contains("://") {
+        true => Ok(text.into()),
+        false => Ok(std::path::absolute(text)?.to_string_lossy().into()),
+    }
 }
 
 /// Creates and removes the drill's jobs.
@@ -68,6 +75,13 @@ pub(super) struct Job<'a> {
     request: Request,
     pub(super) created: JobDetails,
     pub(super) size_bytes: u64,
+    upload: Option<(Arc<Uploader>, TempDir)>,
+}
+
+/// A job that has yet to be sent.
+struct Plan {
+    request: Request,
+    size_bytes: u64,
     upload: Option<(Arc<Uploader>, TempDir)>,
 }
 
@@ -96,11 +110,47 @@ impl<'a> Jobs<'a> {
         }
     }
 
+    /// Refuses a mistyped `--source` or `--to`, before that costs an election.
+    pub(super) async fn check_arguments(&self) -> Result<(), Failure> {
+        if self.args.source.is_some() || !self.args.to.is_empty() {
+            self.plan().await?;
+        }
+        Ok(())
+    }
+
     /// The error says why no job can run, and how to allow one.
     pub(super) async fn create(&self) -> Result<Job<'a>, String> {
         if self.args.no_push {
             return Err("run the drill without --no-push".into());
         }
+        self.submit().await.map_err(|error| match error {
+            Failure::Refused(problem) if self.args.source.is_none() => match problem.code {
+                ProblemCode::NoMatchingNodes => {
+                    format!("no node in service accepts pushes. Put one in service that has push:// in its allow_source, or {NAME_A_SOURCE}")
+                }
+                _ => format!("the masters refused the upload: {}. If they run 0.6.0, {NAME_A_SOURCE}", problem.detail),
+            },
+            error => error.to_string(),
+        })
+    }
+
+    async fn submit(&self) -> Result<Job<'a>, Failure> {
+        let Plan {
+            request,
+            size_bytes,
+            upload,
+        } = self.plan().await?;
+        self.has_created.set(true);
+        Ok(Job {
+            api: self.api,
+            created: request.send(self.api).await?,
+            request,
+            size_bytes,
+            upload,
+        })
+    }
+
+    async fn plan(&self) -> Result<Plan, Failure> {
         // Each round has a version of its own, because a hub's revision cannot be chosen.
         let unique = uuid::Uuid::new_v4();
         let name = ModelArgs {
@@ -109,24 +159,13 @@ impl<'a> Jobs<'a> {
             ..ModelArgs::default()
         };
         let id = format!("drill-{unique}");
-        let created = match &self.args.source {
-            Some(source) => self.create_from_source(id, &name, source).await,
-            None => self.create_from_upload(id, &name).await,
-        };
-        created.map_err(
-            |error| match error.is(ProblemCode::NoMatchingNodes) && self.args.source.is_none() {
-                true => format!("no node in service accepts pushes. {HOW_TO_ALLOW}"),
-                false => error.to_string(),
-            },
-        )
+        match &self.args.source {
+            Some(source) => self.plan_download(id, &name, source).await,
+            None => self.plan_upload(id, &name).await,
+        }
     }
 
-    async fn create_from_source(
-        &self,
-        id: String,
-        name: &ModelArgs,
-        source: &str,
-    ) -> Result<Job<'a>, Failure> {
+    async fn plan_download(&self, id: String, name: &ModelArgs, source: &str) -> Result<Plan, Failure> {
         let mut request = SourceJob::default();
         (request.source, request.model, request.dry_run) = (source.into(), name.name(), true);
         request.target_nodes = self.named_nodes();
@@ -134,10 +173,14 @@ impl<'a> Jobs<'a> {
         let preview = self.api.create_source_job(&request).await?;
         (request.job_id, request.count, request.dry_run) = (Some(id), None, false);
         (request.seed_node_id, request.target_nodes) = self.nodes(&preview).await?;
-        self.submit(Request::Source(request.into()), &preview, None).await
+        Ok(Plan {
+            request: Request::Source(request.into()),
+            size_bytes: preview.total_size_bytes,
+            upload: None,
+        })
     }
 
-    async fn create_from_upload(&self, id: String, name: &ModelArgs) -> Result<Job<'a>, Failure> {
+    async fn plan_upload(&self, id: String, name: &ModelArgs) -> Result<Plan, Failure> {
         let dir = tempfile::tempdir().map_err(Failure::usage)?;
         // No node has this content already, and it does not compress.
         let mut digest = Digest::sha256(id.as_bytes());
@@ -162,12 +205,11 @@ impl<'a> Jobs<'a> {
         (request.job_id, request.model) = (Some(id), Some(manifest::model_of(&push.manifest)));
         (request.seed_node_id, request.target_nodes) = self.nodes(&preview).await?;
         request.manifest = Some(push.manifest);
-        self.submit(
-            Request::Manifest(request.into()),
-            &preview,
-            Some((uploader.into(), dir)),
-        )
-        .await
+        Ok(Plan {
+            request: Request::Manifest(request.into()),
+            size_bytes: preview.total_size_bytes,
+            upload: Some((uploader.into(), dir)),
+        })
     }
 
     fn named_nodes(&self) -> Option<Vec<String>> {
@@ -183,22 +225,6 @@ impl<'a> Jobs<'a> {
             Some(seed.to_string()),
             Some(targets.iter().map(NodeId::to_string).collect()),
         ))
-    }
-
-    async fn submit(
-        &self,
-        request: Request,
-        preview: &JobPreview,
-        upload: Option<(Arc<Uploader>, TempDir)>,
-    ) -> Result<Job<'a>, Failure> {
-        self.has_created.set(true);
-        Ok(Job {
-            api: self.api,
-            created: request.send(self.api).await?,
-            request,
-            size_bytes: preview.total_size_bytes,
-            upload,
-        })
     }
 
     /// Cancels the model's jobs and deletes its versions, including those of a drill that was killed.

@@ -209,7 +209,10 @@ impl Play<'_> {
         if informed.iter().any(|(_, term)| *term <= events.term)
             && last.as_ref().is_ok_and(|job| job.last_error.is_none())
         {
-            return Err("the job completed under the old leader. Name a larger --source, or none".into());
+            return Err(match events.successor {
+                Some(_) => "the job completed under the old leader. Name a larger --source, or none".into(),
+                None => "no other master took over during the job".into(),
+            });
         }
         Ok(JobEvents {
             created: job.created.clone(),

@@ -176,7 +176,11 @@ impl Round {
         ];
         checks.extend(match &events.job {
             Ok(job) => vec![staging(job, limits), retry(job), callers(job, limits)],
-            Err(why) => vec![Check::skipped("staging", why)],
+            Err(why) => vec![
+                Check::skipped("staging", why),
+                Check::skipped("retry", "there was no job"),
+                Check::skipped("callers", "there was no job"),
+            ],
         });
         Self {
             round,
