@@ -193,8 +193,8 @@ impl<'a> Jobs<'a> {
             std::fs::write(dir.path().join(file), content).map_err(Failure::usage)?;
         }
         let mut push = PushRequest::default();
-        push.manifest = manifest::create(dir.path(), name, &FilterArgs::default())?;
         (push.target_nodes, push.dry_run) = (self.named_nodes(), true);
+        push.manifest = manifest::create(dir.path(), name, &FilterArgs::default())?;
         push.count = push.target_nodes.is_none().then_some(1);
         let files = Files::take(&mut push.manifest);
         let preview: JobPreview = self.api.create_push(&push).await?;

@@ -86,7 +86,10 @@ impl Fleet {
         self.current = version(revision);
         self.reloads.is_finished = false;
         match self.reloads.good.as_ref() == Some(&self.current) {
-            true => self.resume(),
+            true => {
+                self.reloads.candidate = None;
+                self.resume();
+            }
             false => self.reloads.resume(SUPPORTED_CLUSTER_VERSION),
         }
         for engine in 0..self.engines.len() {

@@ -69,9 +69,10 @@ impl Apply<'_> {
             record.order = record.order.max(began.min(self.index));
         }
         record.reloads.limit = change.max_reloading.unwrap_or(record.reloads.limit);
+        let stays_stopped = record.reloads.failure.is_some() && state.has_safe_defaults();
         let forgets = !record.reloads.limit.is_limited()
             && (state.reloads(name).limit.is_limited() || !state.has_good_versions())
-            && !(record.reloads.failure.is_some() && state.has_safe_defaults());
+            && !stays_stopped;
         if change.resume_reloads || forgets {
             if record.reloads.failure.is_some() && state.has_reload_budgets() {
                 record.add_event(self.event(PinAction::Resumed, record.pin.current.content.model.clone()));
