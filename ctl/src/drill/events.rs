@@ -53,7 +53,7 @@ pub(super) struct Events {
     pub healed: Option<Instant>,
     /// The first leader of a later term.
     pub successor: Option<u64>,
-    /// Of the new leader, until it had as many nodes as the old one, or the fault was healed.
+    /// Of the successor, until it had as many nodes as the old one, or the fault was healed.
     pub nodes_after: Option<Attendance>,
     pub reconnected: Option<Instant>,
     /// Since when the cluster has tolerated as many failures as before.
@@ -99,8 +99,12 @@ impl Events {
         }
         // Nodes that leave later are not the failover's fault.
         if self.successor.is_some() && self.reconnected.is_none() && self.healed.is_none() {
-            let nodes = self.nodes_after.insert(Attendance::of(report));
+            let nodes = Attendance::of(report);
             self.reconnected = (nodes.connected >= self.nodes_before).then_some(now);
+            // A leader that the nodes cannot reach hands over, and the next one is not to blame for their delay.
+            if self.successor == Some(nodes.leader) {
+                self.nodes_after = Some(nodes);
+            }
         }
         self.recovered = (report.failure_tolerance >= self.tolerance).then(|| self.recovered.unwrap_or(now));
     }

@@ -176,6 +176,7 @@ impl Play<'_> {
         let Drill { fault, api, args, .. } = self.drill;
         let injected = fault.inject(api, leader, number).await;
         if injected.is_ok() {
+            let began = Instant::now();
             sleep(args.duration).await;
             // Healing would release the nodes and callers that are stuck on the old leader, before they count as late.
             let limits = &args.limits;
@@ -184,7 +185,10 @@ impl Play<'_> {
                 let has_judged_nodes =
                     events.reconnected.is_some() || events.faulted.elapsed() > limits.max_reconnect;
                 let is_settled = has_judged_nodes && (!has_job || self.callers.is_settled());
-                is_settled || events.successor.is_none() || events.faulted.elapsed() > patience
+                match events.successor {
+                    Some(_) => is_settled || events.faulted.elapsed() > patience,
+                    None => began.elapsed() > limits.max_gap,
+                }
             })
             .await;
         }
