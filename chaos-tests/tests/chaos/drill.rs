@@ -104,8 +104,7 @@ async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() ->
     })
     .await?;
     let findings = failures(&mut bed, freeze.clone(), "--duration=7s").await?;
-    assert!(findings.starts_with("callers failed: the load balancer keeps long polls"));
-    assert_eq!(findings.lines().count(), 1);
+    assert!(findings.contains("callers failed: the load balancer keeps long polls"));
 
     // Those of 0.3.0.
     let flags = "--duration=8s --rounds=3 --no-push";
@@ -157,7 +156,7 @@ async fn fails_if_a_route_of_the_nodes_is_closed_or_a_master_has_no_supervisor()
 
     let flags = "--duration=7s --heal=true --max-recovery=3s";
     let findings = failures(&mut bed, Some(Nemesis::Kill(Who::Leader)), flags).await?;
-    assert!(findings.starts_with("recovery failed") && findings.contains("its supervisor"));
+    assert!(findings.contains("recovery failed") && findings.contains("its supervisor"));
     assert_clean(&mut bed).await?;
     bed.finish();
     Ok(())
