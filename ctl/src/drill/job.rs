@@ -72,13 +72,11 @@ pub(super) struct Jobs<'a> {
 
 pub(super) struct Job<'a> {
     api: &'a Api,
-    request: Request,
+    plan: Plan,
     pub(super) created: JobDetails,
-    pub(super) size_bytes: u64,
-    upload: Option<(Arc<Uploader>, TempDir)>,
 }
 
-/// A job that has yet to be sent.
+/// What a job is created from.
 struct Plan {
     request: Request,
     size_bytes: u64,
@@ -135,18 +133,12 @@ impl<'a> Jobs<'a> {
     }
 
     async fn submit(&self) -> Result<Job<'a>, Failure> {
-        let Plan {
-            request,
-            size_bytes,
-            upload,
-        } = self.plan().await?;
+        let plan = self.plan().await?;
         self.has_created.set(true);
         Ok(Job {
             api: self.api,
-            created: request.send(self.api).await?,
-            request,
-            size_bytes,
-            upload,
+            created: plan.request.send(self.api).await?,
+            plan,
         })
     }
 
@@ -313,9 +305,13 @@ impl Job<'_> {
         &self.created.job_id
     }
 
+    pub(super) fn size_bytes(&self) -> u64 {
+        self.plan.size_bytes
+    }
+
     /// Uploads what is not withheld, for as long as it is polled.
     pub(super) async fn feed(&self) -> Infallible {
-        let Some((uploader, _)) = &self.upload else {
+        let Some((uploader, _)) = &self.plan.upload else {
             return pending().await;
         };
         let find_seed = async {
@@ -337,7 +333,7 @@ impl Job<'_> {
 
     /// Waits until the seed has the first file. The error says why it does not get it.
     pub(super) async fn until_in_flight(&self, limit: Duration) -> Result<(), String> {
-        let Some((uploader, _)) = &self.upload else {
+        let Some((uploader, _)) = &self.plan.upload else {
             return Ok(());
         };
         let (began, seed) = (Instant::now(), &self.created.seed_node_id);
@@ -360,14 +356,16 @@ impl Job<'_> {
 
     /// Lets the job end.
     pub(super) fn release(&self) {
-        self.upload
+        self.plan
+            .upload
             .iter()
             .for_each(|(uploader, _)| uploader.withhold(None));
     }
 
     /// Sends the request again, as a caller does that has lost the response.
     pub(super) async fn retry(&self) -> Result<JobDetails, String> {
-        self.request
+        self.plan
+            .request
             .send(self.api)
             .await
             .map_err(|error| error.to_string())
@@ -376,7 +374,7 @@ impl Job<'_> {
 
 impl Drop for Job<'_> {
     fn drop(&mut self) {
-        self.upload.iter().for_each(|(uploader, _)| uploader.pause());
+        self.plan.upload.iter().for_each(|(uploader, _)| uploader.pause());
     }
 }
 

@@ -220,7 +220,7 @@ impl Play<'_> {
         }
         Ok(JobEvents {
             created: job.created.clone(),
-            size_bytes: job.size_bytes,
+            size_bytes: job.size_bytes(),
             retried,
             last: last.unwrap_or_else(|error| JobDetails {
                 last_error: Some(error.to_string()),

@@ -141,28 +141,33 @@ impl Health {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use EngineAvailability::{Available, Reloading, Starting, Unavailable};
+
+    /// The words of a story, in which `fail*3` stands for three times `fail`.
+    pub(in crate::follow) fn expand(events: &str) -> impl Iterator<Item = &str> {
+        events.split_whitespace().flat_map(|event| {
+            let (event, count) = event.split_once('*').unwrap_or((event, "1"));
+            std::iter::repeat_n(event, count.parse().unwrap())
+        })
+    }
 
     /// Each event takes 10 s.
     fn after(events: &str) -> EngineAvailability {
         let (mut health, mut now) = (Health::new(Duration::from_secs(100)), Instant::now());
-        for event in events.split_whitespace() {
-            let (event, count) = event.split_once('*').unwrap_or((event, "1"));
-            for _ in 0..count.parse().unwrap() {
-                let started = now;
-                now += Duration::from_secs(10);
-                match event {
-                    "pass" => health.pass(now),
-                    "fail" => health.fail("503".into(), started, now),
-                    "close" => health.close("refused".into(), now),
-                    "refuse" => health.refuse("401".into(), now),
-                    "restart" => health.restart(),
-                    "started" => health.end_start(),
-                    "reload" | "load" => health.begin_load(event == "load"),
-                    _ => unreachable!("{event}"),
-                }
+        for event in expand(events) {
+            let started = now;
+            now += Duration::from_secs(10);
+            match event {
+                "pass" => health.pass(now),
+                "fail" => health.fail("503".into(), started, now),
+                "close" => health.close("refused".into(), now),
+                "refuse" => health.refuse("401".into(), now),
+                "restart" => health.restart(),
+                "started" => health.end_start(),
+                "reload" | "load" => health.begin_load(event == "load"),
+                _ => unreachable!("{event}"),
             }
         }
         health.availability()

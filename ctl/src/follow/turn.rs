@@ -206,6 +206,7 @@ impl Stop {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::follow::health::tests::expand;
     use mooncake_proto::api::EngineAvailability;
 
     const TICKET: u64 = 7;
@@ -229,51 +230,48 @@ mod tests {
         turn.ask(|| TICKET);
         turn.begin_load();
         health.begin_load(false);
-        for event in events.split_whitespace() {
-            let (event, count) = event.split_once('*').unwrap_or((event, "1"));
-            for _ in 0..count.parse().unwrap() {
-                let started = now;
-                now += Duration::from_secs(10);
-                match event {
-                    "loaded" | "refused" => turn.end_load(event == "loaded", now),
-                    "pass" => health.pass(now),
-                    "fail" => health.fail("503".into(), started, now),
-                    "close" => health.close("refused".into(), now),
-                    "restart" => turn.note_restart(),
-                    "switch" => turn.want(version("next")),
-                    "resume" => granted.clear(),
-                    "killed" => {
-                        (turn, health) = (Turn::new(turn.min_healthy, limit), Health::new(limit));
-                        turn.want(version("new"));
-                        turn.inherit(TICKET);
-                    }
-                    "stop" | "stop-unanswered" => {
-                        let mut last = report.clone();
-                        let stop = Stop {
-                            was_loading: turn.stage == Stage::Loading(TICKET),
-                            was_responding: event == "stop",
-                            report,
-                        };
-                        stop.conclude(&mut last);
-                        return name(&last);
-                    }
-                    "wait" => {}
-                    _ => unreachable!("{event}"),
+        for event in expand(events) {
+            let started = now;
+            now += Duration::from_secs(10);
+            match event {
+                "loaded" | "refused" => turn.end_load(event == "loaded", now),
+                "pass" => health.pass(now),
+                "fail" => health.fail("503".into(), started, now),
+                "close" => health.close("refused".into(), now),
+                "restart" => turn.note_restart(),
+                "switch" => turn.want(version("next")),
+                "resume" => granted.clear(),
+                "killed" => {
+                    (turn, health) = (Turn::new(turn.min_healthy, limit), Health::new(limit));
+                    turn.want(version("new"));
+                    turn.inherit(TICKET);
                 }
-                turn.judge(&Facts {
-                    health: &health,
-                    granted: &granted,
-                    is_starting: health.availability() == EngineAvailability::Starting,
-                    is_whole: true,
-                    has_wanted: turn.wanted == version("new"),
-                    now,
-                });
-                turn.describe(&mut report);
-                (report.model_ref, report.is_reloaded) = (turn.given.clone(), Some(true));
-                report.status = health
-                    .failure()
-                    .map_or(EngineStatus::Loading, |_| EngineStatus::Unreachable);
+                "stop" | "stop-unanswered" => {
+                    let mut last = report.clone();
+                    let stop = Stop {
+                        was_loading: turn.stage == Stage::Loading(TICKET),
+                        was_responding: event == "stop",
+                        report,
+                    };
+                    stop.conclude(&mut last);
+                    return name(&last);
+                }
+                "wait" => {}
+                _ => unreachable!("{event}"),
             }
+            turn.judge(&Facts {
+                health: &health,
+                granted: &granted,
+                is_starting: health.availability() == EngineAvailability::Starting,
+                is_whole: true,
+                has_wanted: turn.wanted == version("new"),
+                now,
+            });
+            turn.describe(&mut report);
+            (report.model_ref, report.is_reloaded) = (turn.given.clone(), Some(true));
+            report.status = health
+                .failure()
+                .map_or(EngineStatus::Loading, |_| EngineStatus::Unreachable);
         }
         name(&report)
     }

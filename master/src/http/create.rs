@@ -146,7 +146,7 @@ fn validate(
         .as_ref()
         .filter(|it| it.files.iter().flatten().any(is_pushed));
     let is_push = pushed.map(push::check_files).transpose()?.is_some();
-    if is_push && job.seeds.is_some_and(|seeds| seeds > 1) {
+    if is_push && extra_seeds > 0 {
         return Err(ApiError::invalid(
             "/seeds",
             "a push uploads to one seed. Omit this field",
