@@ -185,8 +185,9 @@ pub struct Flags {
     #[arg(long, value_name = "SIZE", value_parser = units::positive_size)]
     pub(crate) max_store_size: Option<u64>,
 
-    /// When space is short, delete the least recently used models. Never deletes a model that is in use, is needed
-    /// by a job or pin, or is the last copy, unless that is an old version of a pin
+    /// When space is short, delete the least recently used models. Never deletes a model that is in use or that a
+    /// job or pin needs. Keeps a version's last copy, unless only pull-through asked for it, or only pins that have
+    /// moved on from it and do not set --keep-last-copy
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, action = ArgAction::Set)]
     #[arg(default_value_t = false, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     pub(crate) evict: bool,
