@@ -213,18 +213,26 @@ async fn ask_unless_unrelated(handle: &Handle, address: &str) -> Option<pb::Prob
     response.ok().filter(|_| may_be_related)
 }
 
-/// A responder whose membership lacks `own_disk_id`, and has a quorum among the responders.
+/// A responder whose membership has a quorum among the responders, and no member that knows `own_disk_id`. All members count,
+/// because the responder may only lag behind this master's addition, as this master itself does at first.
 fn rival_with_quorum(responses: &[pb::ProbeResponse], own_disk_id: &str) -> Option<NodeId> {
+    let knows_me =
+        |membership: &pb::Membership| membership.nodes.iter().any(|node| node.disk_id == own_disk_id);
+    let response_of = |node: &pb::Node| responses.iter().find(|response| response.disk_id == node.disk_id);
     let is_rival = |membership: &pb::Membership| {
         let responds = |id: &&NodeId| {
             let node = membership.nodes.iter().find(|node| node.id == **id);
-            node.is_some_and(|node| responses.iter().any(|response| response.disk_id == node.disk_id))
+            node.and_then(response_of).is_some()
         };
         let has_quorum =
             |voters: &pb::VoterSet| voters.ids.iter().filter(responds).count() > voters.ids.len() / 2;
+        let of_members = membership
+            .nodes
+            .iter()
+            .filter_map(|node| response_of(node)?.membership.as_ref());
         !membership.configs.is_empty()
             && membership.configs.iter().all(has_quorum)
-            && membership.nodes.iter().all(|node| node.disk_id != own_disk_id)
+            && !of_members.chain([membership]).any(knows_me)
     };
     let rival = responses
         .iter()
@@ -273,6 +281,22 @@ mod tests {
             (vec![member("new", 2), member("new", 3)], None),
         ] {
             assert_eq!(rival_with_quorum(&responses, "new1"), expected, "{responses:?}");
+        }
+    }
+
+    #[test]
+    fn members_that_lag_behind_an_addition_are_no_rival() {
+        let member = |node_id, count| pb::ProbeResponse {
+            node_id,
+            disk_id: format!("new{node_id}"),
+            membership: Some(membership("new", count)),
+            ..Default::default()
+        };
+        for responses in [
+            vec![member(4, 1), member(1, 4)],
+            vec![member(4, 3), member(2, 3), member(3, 3), member(1, 4)],
+        ] {
+            assert_eq!(rival_with_quorum(&responses, "new4"), None, "{responses:?}");
         }
     }
 
