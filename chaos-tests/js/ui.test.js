@@ -53,8 +53,23 @@ const button = (scope, name) => scope.getByRole("button", { name, exact: true })
 const see = (scope, text) => scope.getByText(text).filter({ visible: true }).first().waitFor();
 const rowOf = (scope, hasText) => scope.getByRole("row").filter({ hasText }).first();
 
-/** Saves a screenshot and checks accessibility. */
+/** The controls and statuses that are cut off, or that only scrolling sideways reveals. */
+const outOfView = () =>
+  [...document.querySelectorAll("button, input, a, .badge, .cell, .error, .notice")]
+    .filter((element) => element.checkVisibility() && !element.closest(".id"))
+    .filter((element) => {
+      const limit = (element.closest(".scroll, dialog") ?? document.body).getBoundingClientRect().right;
+      return element.getBoundingClientRect().right > Math.min(limit, innerWidth) + 1;
+    })
+    .map((element) => element.outerHTML);
+
+/** Saves screenshots, and checks accessibility and that the view fits a phone. */
 async function inspect(page, name) {
+  await page.setViewportSize({ width: 390, height: 800 });
+  await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}-narrow.png`, fullPage: true });
+  assert.deepEqual(await page.evaluate(outOfView), []);
+  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+  await page.setViewportSize({ width: 1280, height: 900 });
   await page.screenshot({ path: `${process.env.SCREENSHOTS}/${name}.png`, fullPage: true });
   await page.evaluate(`if (!window.axe) { ${axe.source} }`);
   const { violations } = await page.evaluate('axe.run({ runOnly: ["wcag2a", "wcag2aa"] , preload: false })');
@@ -165,15 +180,29 @@ test("a cluster with TLS and tokens", async (t) => {
     await inspect(page, "dark");
     await page.getByLabel("Jobs to show").selectOption("Failed");
     await eventually(async () => (await region("Jobs").locator("tbody tr").count()) === 1);
-    await page.setViewportSize({ width: 390, height: 800 });
-    assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
-    await page.setViewportSize({ width: 1280, height: 900 });
   });
 
-  await step("no quorum, no master, recovery and sign-out", async () => {
+  await step("a pin is deleted through another master", async () => {
+    await link(region("Pins"), "chat").click();
+    await button(dialog, "Delete").click();
+    await see(dialog, "its links on 2 nodes");
+    await button(dialog, "Delete pin").click();
+    await see(page, "No pins yet");
+    assert.equal(await page.getByRole("dialog").count(), 0);
+  });
+
+  await step("without a quorum nothing looks live; then no master, recovery and sign-out", async () => {
     const leader = await cluster.leader();
+    await page.setViewportSize({ width: 1280, height: 400 });
+    await rowOf(region("Nodes"), "gpu-3").scrollIntoViewIfNeeded();
     cluster.masters.find((master) => master !== home && master !== leader).process.kill("SIGKILL");
     await see(page.getByRole("alert"), "No quorum");
+    await see(page, /the last update was \d+ s ago/);
+    const { y } = await page.locator("#notices").boundingBox();
+    assert.ok(y >= 0 && y < 100 && (await page.evaluate(() => scrollY)) > 400, `the notice is at ${y}`);
+    assert.deepEqual(await region("Nodes").locator(".badge").allTextContents(), Array(3).fill("last seen up"));
+    assert.equal(await page.locator("#nodes .good, #summary .good").count(), 0);
+    assert.doesNotMatch(await page.locator("main").textContent(), /iB free/);
     assert.ok(await button(page, "Distribute").isDisabled());
     await inspect(page, "no-quorum");
     leader.process.kill("SIGKILL");
@@ -235,16 +264,14 @@ test("two teams: links, pins, reasons for waiting, nodes and scoped tokens", asy
       await button(dialog, "Update").click();
       await cluster.ctl("pin", "update", "chat", "--priority=4", "--seeds=2", "--keep=3");
       const before = await settings();
-      await button(dialog, "Update pin").click();
-      await see(dialog.getByRole("alert"), "was changed in the meantime");
-      await close();
-      await see(dialog, "Priority");
-      await button(dialog, "Update").click();
       await dialog.getByLabel("Revision").fill("v2");
       await button(dialog, "Update pin").click();
       await see(dialog.getByRole("alert"), "Give the source too");
       await dialog.getByLabel("Source").fill("hf://team-a/chat");
       await inspect(page, "pin-update");
+      await button(dialog, "Update pin").click();
+      await see(dialog.getByRole("alert"), "was changed in the meantime. Versions to keep is now 3");
+      assert.equal(await dialog.getByLabel("Revision").inputValue(), "v2");
       await button(dialog, "Update pin").click();
       await isLinked("v2");
       assert.deepEqual(await settings(), before);
@@ -264,7 +291,7 @@ test("two teams: links, pins, reasons for waiting, nodes and scoped tokens", asy
       ["s3://o/m", "v1", { source: "s3://o/m", revision: "v1" }],
     ]) {
       const values = { source, revision, include: "", exclude: "" };
-      const request = await page.evaluate(async (given) => (await import("./forms.js")).parseContent(given), values);
+      const request = await page.evaluate(async (given) => (await import("./fields.js")).parseContent(given), values);
       assert.deepEqual([request.source, request.model.revision], [expected.source, expected.revision]);
     }
   });
@@ -421,14 +448,188 @@ test("the page leads with the health of pins, folds retries and promotes a held 
   await see(rowOf(region("Nodes"), "gpu-1"), "cordoned");
   assert.deepEqual(await region("Models").locator("th .cells > span").allTextContents(), ["1", "2", "3", "4"]);
   await inspect(page, "pins-first");
-  await page.setViewportSize({ width: 390, height: 800 });
-  await inspect(page, "pins-first-narrow");
-  assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
-  assert.ok(await page.locator("#pins").evaluate((pins) => pins.scrollWidth <= pins.clientWidth));
   await button(region("Pins"), "Promote").press("Enter");
   await button(dialog, "Promote").click();
   await see(rowOf(region("Versions"), "chat-v2"), "current");
   assert.deepEqual(faults, []);
+});
+
+test("stale verdicts go, forms keep their values, and actions can be undone", async (t) => {
+  const cluster = await new Cluster().start(t, { masters: 1 });
+  cluster.env.HF_ENDPOINT = await startHub(t);
+  for (let i = 0; i < 3; i++) await cluster.addNode("--allow-source=hf://", "--download-limit=2MiB/s");
+  const master = await cluster.leader();
+  const { page, region, step, dialog } = await open(t, cluster, master);
+  const visit = (fragment) => page.evaluate((hash) => (location.hash = hash), fragment);
+  const confirm = async (name) => {
+    await button(dialog, name).click();
+    await button(dialog, name).click();
+    await page.locator("dialog form").waitFor({ state: "detached" });
+  };
+  const fill = async (values) => {
+    for (const [label, value] of Object.entries(values)) await dialog.getByLabel(label).fill(value);
+  };
+  const errorOf = (label) =>
+    dialog
+      .locator(".field")
+      .filter({ has: page.getByLabel(label) })
+      .getByRole("alert");
+  const pin = async (name) => JSON.parse(await cluster.ctl("pin", "get", name, "--json"));
+
+  await step("a drain's verdict goes when the other copy does, and the last copy is called that", async () => {
+    const source = cluster.source("shared", 1);
+    await cluster.ctl("distribute", source, "--revision=r1", "--to=gpu-1:50052,gpu-2:50052", "--watch");
+    await visit("#node=gpu-1:50052");
+    await confirm("Drain");
+    // The first check has the other copy reread.
+    await eventually(async () => {
+      await confirm("Check drain");
+      return dialog
+        .getByText("the node can be stopped")
+        .waitFor({ timeout: 3000 })
+        .then(() => true);
+    });
+    await cluster.ctl("nodes", "undrain", "gpu-1:50052");
+    await dialog.getByText("can be stopped").waitFor({ state: "detached" });
+    await page.keyboard.press("Escape");
+    await link(region("Models"), "shared").click();
+    await button(rowOf(dialog, "gpu-1"), "Delete").click();
+    await see(dialog, "It stays on 1 other node");
+    await cluster.ctl("models", "delete", "shared@r1", "--from=gpu-2:50052", "--yes");
+    await button(dialog, "Delete").click();
+    await see(dialog.getByRole("alert"), "Nothing was deleted");
+    await see(dialog, "This is the last copy");
+    await button(dialog, "Delete").click();
+    await see(page, "No models yet");
+    assert.equal(await page.getByRole("dialog").count(), 0);
+  });
+
+  await step("cordon and uncordon", async () => {
+    await visit("#node=gpu-3:50052");
+    await confirm("Cordon");
+    await see(region("Fleet"), "1 cordoned");
+    await see(region("Fleet"), "2 up");
+    await confirm("Drain");
+    await button(dialog, "Undrain").click();
+    await see(dialog, "until you uncordon it");
+    await button(dialog, "Undrain").click();
+    await page.locator("dialog form").waitFor({ state: "detached" });
+    await confirm("Uncordon");
+    await see(region("Fleet"), "3 up");
+    await page.keyboard.press("Escape");
+  });
+
+  await step("errors stand beside their fields, in the form's words", async () => {
+    await button(page, "Distribute").click();
+    for (const [targets, text] of [
+      ["all", "Leave Targets empty for all nodes"],
+      ["gpu-9:50052", "The Nodes table lists them"],
+      ["pool=none", "match these labels"],
+    ]) {
+      await fill({ Source: "hf://team-a/chat", Targets: targets });
+      await button(dialog, "Preview").click();
+      await see(errorOf("Targets"), text);
+      assert.doesNotMatch(await dialog.textContent(), /`|\/api\/|target_nodes|selector/);
+    }
+    await button(dialog, "Close").click();
+    await button(page, "Create pin").click();
+    const valid = { "Pin name": "chat", Source: "hf://team-a/chat", Targets: "", Weights: "", "Versions to keep": "" };
+    for (const [label, value] of [
+      ["Pin name", "Chat!"],
+      ["Source", "hf:/team-a"],
+      ["Weights", "gguf:"],
+      ["Versions to keep", "5000"],
+    ]) {
+      await fill({ ...valid, [label]: value });
+      await button(dialog, "Create pin").click();
+      await see(errorOf(label), /./);
+      assert.doesNotMatch(await errorOf(label).textContent(), /`|--|^\//);
+    }
+    await inspect(page, "field-error");
+    await fill({ ...valid, "Model name": "team/chat", "Number of nodes": "2" });
+  });
+
+  await step("a preview names the number of nodes, and an update keeps the model's name", async () => {
+    await button(dialog, "Preview").click();
+    await see(dialog, "on 2 nodes");
+    await button(dialog, "Create pin").click();
+    await see(dialog.getByRole("status"), "ready");
+    assert.equal((await pin("chat")).max_reloading, "25%");
+    await button(dialog, "Update").click();
+    await fill({ Source: "hf://team-a/chat@v2", "Number of nodes": "1" });
+    await button(dialog, "Preview").click();
+    await see(dialog, /team\/chat@.* on 1 node$/);
+    await button(dialog, "Update pin").click();
+    await see(rowOf(region("Versions"), "team/chat@v2"), "current");
+    await page.keyboard.press("Escape");
+  });
+
+  await step("the filter accepts every name that the page shows", async () => {
+    const shown = link(region("Models"), "team/chat@v2");
+    const names = [await shown.textContent(), await shown.locator("span").getAttribute("title"), "team/chat@v2"];
+    for (const name of [...names, await link(region("Jobs"), "team/chat").textContent()]) {
+      await page.getByLabel("Filter models").fill("none");
+      await see(region("Models"), "No model matches");
+      await page.getByLabel("Filter models").fill(name);
+      await shown.waitFor();
+      assert.equal(await link(region("Models"), "team/chat@main").count(), 0);
+    }
+  });
+
+  await step("a request outlasts its form, and opens nothing", async () => {
+    let resolve;
+    const mayGoOn = new Promise((done) => (resolve = done));
+    await page.route("**/api/v1/pins", (route) => mayGoOn.then(() => route.continue()), { times: 1 });
+    await button(page, "Create pin").click();
+    await fill({ "Pin name": "large", Source: cluster.source("large", 96) });
+    await button(dialog, "Create pin").click();
+    await see(dialog, "Working…");
+    await button(dialog, "Close").click();
+    await see(page, "the request goes on");
+    await button(page, "Distribute").click();
+    resolve();
+    await see(page, "Create a pin: done");
+    assert.deepEqual(await page.locator("dialog[open] h2").allTextContents(), ["Distribute a model"]);
+    await button(dialog, "Close").click();
+    await button(page, "Show").click();
+    await see(dialog, "Pin large");
+    await page.keyboard.press("Escape");
+  });
+
+  await step("a pin's job says that it is retried, and deleting the pin stops it", async () => {
+    await link(rowOf(region("Jobs"), "large"), "").click();
+    await see(region("Placements"), "acquiring");
+    const job = new URL(page.url()).hash;
+    await button(dialog, "Cancel job").click();
+    await see(dialog, "retries with a new job");
+    await link(dialog, "pin large").click();
+    await button(dialog, "Delete").click();
+    await inspect(page, "pin-delete");
+    await button(dialog, "Delete pin").click();
+    await rowOf(region("Pins"), "large").waitFor({ state: "detached" });
+    await visit(job);
+    await see(dialog.getByRole("status"), "canceled");
+    assert.deepEqual(await region("Placements").locator(".badge").allTextContents(), Array(3).fill("stopped"));
+    assert.equal(await region("Placements").getByRole("progressbar").count(), 0);
+    await page.keyboard.press("Escape");
+  });
+
+  await step("the list of jobs says that it is incomplete", async () => {
+    assert.equal(await page.getByText("Older jobs are left out").count(), 0);
+    const source = cluster.source("repeated", 0);
+    for (let i = 0; i < 50; i++) await cluster.ctl("distribute", source, "--to=gpu-1:50052");
+    const command = await region("Jobs").locator("p.muted code").textContent();
+    const { jobs } = JSON.parse(await cluster.ctl(...command.split(" ").slice(1), "--json"));
+    assert.ok(jobs.length > 50);
+  });
+
+  await step("a master that hangs is noticed before its requests time out", async () => {
+    master.process.kill("SIGSTOP");
+    await see(page.getByRole("alert"), "slow to respond");
+    await see(rowOf(region("Nodes"), "gpu-1"), "last seen up");
+    master.process.kill("SIGCONT");
+    await see(region("Fleet"), "3 up");
+  });
 });
 
 test("a pin's details show what its engines have loaded", async (t) => {

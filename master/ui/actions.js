@@ -1,9 +1,13 @@
-// The dialogs that change jobs, models and nodes.
+// The dialogs that change jobs and models.
 
-import { JOBS, asApiError, newJobId, post } from "./api.js";
+import { JOBS, get, newJobId, post, unless } from "./api.js";
 import { h } from "./dom.js";
-import { contentFields, openForm, parseContent, parseTargets, previewRow, sourceField, targetsField } from "./forms.js";
-import { bytes, count, fullName } from "./widgets.js";
+import { contentFields, parseContent, parseTargets, sourceField, targetsField } from "./fields.js";
+import { openForm, previewRow } from "./forms.js";
+import { state } from "./state.js";
+import { bytes, count, fullName, link } from "./widgets.js";
+
+const LOSS = "The model can then only be downloaded from its source again, if that still has it.";
 
 /**
  * @param {string} path
@@ -33,7 +37,17 @@ export function distribute() {
 
 /** @param {JobBase} job */
 export function cancelJob(job) {
-  const content = [h("p", {}, `Stops distributing ${fullName(job.model_ref)}. Staged copies are kept.`)];
+  const content = [
+    h("p", {}, `Cancels this job for ${fullName(job.model_ref)}. Staged copies are kept.`),
+    job.pin &&
+      h(
+        "p.notice.warn",
+        {},
+        "Its pin retries with a new job within seconds. To stop the transfer, roll back or delete the ",
+        link({ pin: job.pin }, `pin ${job.pin}`),
+        ".",
+      ),
+  ];
   openForm({ title: `Cancel ${job.job_id}?`, button: "Cancel job", destructive: true, content }, async () => {
     await post(`${JOBS}/${job.job_id}/cancel`, {});
   });
@@ -55,72 +69,43 @@ export function verifyModel({ model_ref }) {
   openForm({ title: "Verify this model?", button: "Start job", content }, () => startJob("models/verify", body));
 }
 
-/**
- * @param {ModelBase} model
- * @param {string} [node] Default: every node.
- */
-export function deleteModel({ model_ref, generation, total_size_bytes }, node) {
+/** @param {ModelBase} model */
+export function deleteModel({ model_ref, generation, total_size_bytes }) {
   const content = [
-    h(
-      "p",
-      {},
-      `Removes ${fullName(model_ref)}, ${bytes(total_size_bytes)}, from `,
-      h("strong", {}, node ?? "every node"),
-      ".",
-    ),
-    h(
-      "p",
-      {},
-      "This cannot be undone. Once the last copy is gone, the model must be downloaded from its source again.",
-    ),
+    h("p", {}, `Removes ${fullName(model_ref)}, ${bytes(total_size_bytes)}, from `, h("strong", {}, "every node"), "."),
+    h("p.notice.warn", {}, `No copy will be left. ${LOSS}`),
   ];
-  openForm(
-    { title: node ? "Delete this copy?" : "Delete this model?", button: "Delete", destructive: true, content },
-    async () => {
-      try {
-        await post("models/delete", { model: model_ref, generation, ...(node ? { nodes: [node] } : { all: true }) });
-      } catch (error) {
-        // An earlier attempt may have succeeded without a response.
-        if (asApiError(error).code !== "model_not_found") throw error;
-      }
-    },
+  openForm({ title: "Delete this model?", button: "Delete", destructive: true, content }, () =>
+    post("models/delete", { model: model_ref, generation, all: true }).then(() => {}, unless("model_not_found")),
   );
 }
 
-/** @param {DrainProgress} progress */
-function drainNotes({ jobs, only_copies, blocked = [] }) {
-  const remaining = [
-    jobs.length > 0 && count(jobs.length, "unfinished job"),
-    only_copies.length > 0 && `${count(only_copies.length, "model")} without a checked copy elsewhere`,
-  ].filter(Boolean);
-  const verdict =
-    remaining.length > 0 ? `do not stop the node yet. It has ${remaining.join(" and ")}` : "the node can be stopped";
-  return [
-    `Checked at ${new Date().toLocaleTimeString()}: ${verdict}.`,
-    ...blocked.slice(0, 5).map(({ model_ref, reason }) => `Blocked by ${fullName(model_ref)}: ${reason}`),
-  ];
-}
+/** @type {(model: Model | undefined, node: string) => number} */
+const otherCopies = (model, node) =>
+  model?.placements.filter((copy) => copy.state === "staged" && copy.node_id !== node).length ?? 0;
 
 /**
- * Repeating a drain checks the other copies again, and is the only way to learn its progress.
- * @param {NodeView} node
+ * @param {Model} model
+ * @param {string} node
  */
-export function drainNode({ node_id, draining }) {
-  const text = draining
-    ? "Keeps the node draining, and checks whether it can be stopped."
-    : "Keeps new jobs off the node, and replicates the models that no other node has. Nothing is deleted.";
-  const [title, button] = draining ? [`Check the drain of ${node_id}?`, "Check drain"] : [`Drain ${node_id}?`, "Drain"];
-  openForm({ title, button, content: [h("p", {}, text)] }, async () => ({
-    show: { node: node_id },
-    notes: drainNotes(await post(`nodes/${encodeURIComponent(node_id)}/drain`, {})),
-  }));
-}
-
-/** @param {NodeView} node */
-export function undrainNode({ node_id }) {
-  const content = [h("p", {}, "Returns the node to service, so that jobs and pins can target it again.")];
-  openForm({ title: `Undrain ${node_id}?`, button: "Undrain", content }, async () => {
-    await post(`nodes/${encodeURIComponent(node_id)}/undrain`, {});
-    return { show: { node: node_id } };
+export function deleteCopy(model, node) {
+  const { model_ref, generation, total_size_bytes } = model;
+  const consequence = h("p.notice.warn", { "aria-live": "polite" });
+  let others = otherCopies(model, node);
+  const describe = () =>
+    (consequence.textContent = others
+      ? `It stays on ${count(others, "other node")}.`
+      : `This is the last copy. ${LOSS}`);
+  describe();
+  const what = `Removes ${fullName(model_ref)}, ${bytes(total_size_bytes)}, from `;
+  const content = [h("p", {}, what, h("strong", {}, node), "."), consequence];
+  openForm({ title: "Delete this copy?", button: "Delete", destructive: true, content }, async () => {
+    const promised = others;
+    others = otherCopies((await get("models", model_ref)).models[0], node);
+    describe();
+    if (promised && !others) throw new Error("The other copies have gone meanwhile. Nothing was deleted.");
+    const body = { model: model_ref, generation, nodes: [node] };
+    const deleted = await post("models/delete", body).catch(unless("model_not_found"));
+    return state.selected?.model && (deleted?.name_freed ?? true) ? { show: null } : undefined;
   });
 }

@@ -21,11 +21,12 @@ export class ApiError extends Error {
    * @param {number} status 0 if there was no response.
    * @param {Problem} problem
    */
-  constructor(status, { code, detail, errors }) {
-    super(errors?.map((error) => `${error.pointer}: ${error.detail}`).join("\n") || detail || `HTTP ${status}`);
+  constructor(status, { code, detail, errors = [] }) {
+    super(errors.map((error) => error.detail).join("\n") || detail || `HTTP ${status}`);
     this.status = status;
     this.code = code;
-    this.stillListing = errors?.some((error) => error.code === "still_listing") ?? false;
+    this.errors = errors;
+    this.stillListing = errors.some((error) => error.code === "still_listing");
     this.transient = status === 0 || status === 429 || status >= 502;
   }
 }
@@ -66,10 +67,11 @@ export async function failOver() {
 }
 
 /**
+ * @param {string} method
  * @param {string} path
  * @param {object} [body]
  */
-async function request(path, body) {
+async function request(method, path, body) {
   const headers = new Headers();
   if (getToken()) headers.set("Authorization", `Bearer ${getToken()}`);
   if (body) headers.set("Content-Type", "application/json");
@@ -77,11 +79,11 @@ async function request(path, body) {
   let response;
   try {
     response = await fetch(url, {
-      method: body ? "POST" : "GET",
+      method,
       headers,
       body: JSON.stringify(body),
       redirect: "error",
-      signal: AbortSignal.timeout(body ? WRITE_TIMEOUT_MS : READ_TIMEOUT_MS),
+      signal: AbortSignal.timeout(method === "GET" ? READ_TIMEOUT_MS : WRITE_TIMEOUT_MS),
     });
     if (response.ok) return await response.json();
   } catch {
@@ -94,18 +96,33 @@ async function request(path, body) {
  * @param {string} path
  * @param {Record<string, string>} [query]
  */
-export const get = (path, query) => request(`${path}?${new URLSearchParams(query)}`);
+export const get = (path, query) => request("GET", `${path}?${new URLSearchParams(query)}`);
+
+/** @type {(path: string, body: object) => Promise<any>} */
+export const post = (path, body) => write("POST", path, body);
+
+/** @param {string} path */
+export const remove = (path) => write("DELETE", path);
 
 /**
- * Retries through a leader change, so `body` must make the request idempotent.
- * @param {string} path
- * @param {object} body
+ * For a deletion, whose earlier attempt may have succeeded without a response.
+ * @param {string} code
  */
-export async function post(path, body) {
+export const unless = (code) => (/** @type {unknown} */ error) => {
+  if (asApiError(error).code !== code) throw error;
+};
+
+/**
+ * Retries through a leader change, so the request must be idempotent.
+ * @param {string} method
+ * @param {string} path
+ * @param {object} [body]
+ */
+async function write(method, path, body) {
   const deadline = Date.now() + LISTING_TIMEOUT_MS;
   for (let attempt = 0; ;) {
     try {
-      return await request(path, body);
+      return await request(method, path, body);
     } catch (error) {
       if (asApiError(error).stillListing && Date.now() < deadline) continue;
       if (!asApiError(error).transient || ++attempt === WRITE_ATTEMPTS) throw error;

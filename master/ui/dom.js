@@ -20,6 +20,12 @@ export function h(selector, { onclick, fill, ...attributes } = {}, ...children) 
   return element;
 }
 
+/**
+ * A message from the masters, whose commands are between backticks.
+ * @param {string} text
+ */
+export const prose = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
 /** @param {string} id */
 export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 

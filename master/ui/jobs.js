@@ -1,7 +1,7 @@
 // The job list and the details of one job.
 
 import { cancelJob, retryJob } from "./actions.js";
-import { h } from "./dom.js";
+import { h, prose } from "./dom.js";
 import { fragmentFor, may, state } from "./state.js";
 import { waitGroups, waitLine } from "./waiting.js";
 import {
@@ -15,9 +15,11 @@ import {
   count,
   duration,
   empty,
+  errorText,
   facts,
   fullName,
   link,
+  liveBadge,
   modelLink,
   number,
   outcome,
@@ -32,7 +34,7 @@ export function progress(
   label = "Job progress",
 ) {
   const parts = [`${bytes(bytes_staged)} of ${bytes(bytes_total)}`];
-  if (bytes_per_second > 0) {
+  if (bytes_per_second > 0 && !state.problem) {
     parts.push(`${bytes(bytes_per_second)}/s`, `${duration((bytes_total - bytes_staged) / bytes_per_second)} left`);
   }
   const done = status === "completed" ? 1 : bytes_staged / (bytes_total || 1);
@@ -40,11 +42,15 @@ export function progress(
 }
 
 /** @param {JobBase} job */
+const hasEnded = (job) => ["completed", "failed", "canceled"].includes(job.status);
+
+/** @param {JobBase} job */
+const statusBadge = (job) => (hasEnded(job) ? badge : liveBadge)(job.status);
+
+/** @param {JobBase} job */
 function jobAction(job) {
   if (job.status === "completed") return null;
-  return ["failed", "canceled"].includes(job.status)
-    ? action("Retry", () => retryJob(job))
-    : action("Cancel job", () => cancelJob(job));
+  return hasEnded(job) ? action("Retry", () => retryJob(job)) : action("Cancel job", () => cancelJob(job));
 }
 
 /**
@@ -82,9 +88,9 @@ export const jobTable = (list, jobs) =>
           job.retries ? h("p.muted", {}, link({ pin: job.pin }, count(job.retries, "earlier failure"))) : null,
         ),
         modelLink(job.model_ref),
-        badge(job.status),
+        statusBadge(job),
         job.status === "failed"
-          ? h("p.error", {}, job.last_error)
+          ? errorText(job.last_error)
           : h("div", {}, progress(job), job.wait && waitLine(job.wait, true)),
         `${number(job.progress.placements_staged)} / ${number(job.progress.placements_total)}`,
         ago(job.created_at),
@@ -93,9 +99,14 @@ export const jobTable = (list, jobs) =>
     ),
   );
 
+/** @param {string} options Those that select the same jobs on the command line. */
+export const omissionNote = (options) =>
+  h("p.muted", {}, ...prose(`Older jobs are left out. To list them, run \`mooncakectl jobs ${options}\`.`));
+
 /** @param {Data} data */
-export function jobList({ jobs }) {
-  if (jobs.length > 0) return jobTable("jobs", foldRetries(jobs));
+export function jobList({ jobs, omits_jobs }) {
+  const options = state.filters.jobs ? "--status failed --limit 1000" : "--limit 1000";
+  if (jobs.length > 0) return h("div", {}, jobTable("jobs", foldRetries(jobs)), omits_jobs && omissionNote(options));
   if (state.filters.jobs) return empty("No failed jobs.");
   return empty(`No jobs yet.${may("download") ? " Choose Distribute to put a model on your nodes." : ""}`);
 }
@@ -137,16 +148,20 @@ function placementTable(job) {
     (placement) => {
       const { node_id: node } = placement;
       const wait = waits.get(node);
+      // A job that has ended keeps the last state of each node.
+      const isFinal = ["staged", "failed"].includes(placement.state);
+      const status = hasEnded(job) && !isFinal ? "stopped" : placement.state;
       return row(
         node,
         h("span", {}, link({ node }, node), node === job.seed_node_id && h("small", {}, " seed")),
-        badge(placement.state),
-        h(
-          "div.row",
-          {},
-          bar(node, placement.staged_bytes / size, placement.state),
-          h("small", {}, placement.state === "acquiring" && timeLeft(node, size)),
-        ),
+        (isFinal || hasEnded(job) ? badge : liveBadge)(status),
+        status !== "stopped" &&
+          h(
+            "div.row",
+            {},
+            bar(node, placement.staged_bytes / size, status),
+            h("small", {}, status === "acquiring" && !state.problem && timeLeft(node, size)),
+          ),
         wait ? waitLine(wait, false) : outcome(placement),
       );
     },
@@ -165,7 +180,7 @@ export const jobDetails = (job) => [
   h(
     "div.row",
     {},
-    h("span", { role: "status" }, badge(job.status)),
+    h("span", { role: "status" }, statusBadge(job)),
     h("span.push", {}, link({ model: job.model_ref }, fullName(job.model_ref))),
     jobAction(job),
   ),
@@ -179,7 +194,7 @@ export const jobDetails = (job) => [
     Priority: job.priority !== 0 && String(job.priority),
   }),
   job.transfer && transfer(job.transfer),
-  job.status === "failed" && h("p.notice", {}, job.last_error),
+  job.status === "failed" && h("p.notice", {}, ...prose(job.last_error ?? "")),
   // A stale read has only the text.
   job.waiting ? waitGroups(job.waiting) : job.waiting_for && h("p.notice.warn", {}, `Waiting: ${job.waiting_for}`),
   placementTable(job),

@@ -2,14 +2,15 @@
 
 import { distribute } from "./actions.js";
 import { setToken } from "./api.js";
-import { byId, h, input, update } from "./dom.js";
+import { byId, h, input, prose, update } from "./dom.js";
 import { closeForms } from "./forms.js";
 import { jobDetails, jobList } from "./jobs.js";
 import { legend, modelDetails, modelGrid } from "./models.js";
 import { nodeDetails, nodeList } from "./nodes.js";
+import { notices } from "./notices.js";
 import { createPin } from "./pin-actions.js";
 import { pinDetails, pinList } from "./pins.js";
-import { changes, followFragment, refresh, select, setFilter, signOut, state } from "./state.js";
+import { changes, currentNotes, followFragment, refresh, select, setFilter, signOut, state } from "./state.js";
 import { summary } from "./summary.js";
 import { action, badge, duration, empty, fullName } from "./widgets.js";
 
@@ -67,8 +68,9 @@ function renderDetails() {
   update(
     dialog,
     h("header", {}, h("h2", { id: "details-title" }, title), h("button", { onclick: () => select(null) }, "Close")),
-    h("p.notice", { role: "alert" }, state.problem || error),
-    h("p.notice.warn", { "aria-live": "polite" }, state.notes.join("\n")),
+    h("div.notices", {}, ...notices()),
+    h("p.notice", { role: "alert" }, ...prose((!state.problem && error) || "")),
+    h("p.notice.warn", { "aria-live": "polite" }, ...prose(currentNotes().join("\n"))),
     ...(content ?? [!error && empty("Loading…")]),
   );
   if (!dialog.open) dialog.showModal();
@@ -80,7 +82,8 @@ function render() {
   const { data } = state;
   byId("sign-in").hidden = !state.needsToken;
   byId("dashboard").hidden = !data;
-  update(byId("banner"), state.problem);
+  document.body.classList.toggle("stale", Boolean(state.problem));
+  update(byId("notices"), ...notices());
   update(byId("sign-in-error"), state.tokenError);
   const views = {
     toolbar,
@@ -127,6 +130,8 @@ document.onvisibilitychange = () => {
   if (!document.hidden && !state.needsToken) refresh();
 };
 changes.addEventListener("change", render);
+// The age of the data grows, also while a reload hangs.
+setInterval(() => state.problem && render(), 1000);
 update(byId("legend"), ...legend());
 update(byId("toolbar"), h("small", {}, "Connecting…"));
 refresh();

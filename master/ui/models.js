@@ -1,6 +1,6 @@
 // The grid of models and nodes, and the copies of one model.
 
-import { deleteModel, verifyModel } from "./actions.js";
+import { deleteCopy, deleteModel, verifyModel } from "./actions.js";
 import { h } from "./dom.js";
 import { matchesFilter } from "./nodes.js";
 import { newestFirst, roleBadges, versionLink } from "./pins.js";
@@ -104,14 +104,14 @@ function gridColumns(nodes) {
   return { columns, heading: h("div.cells", {}, ...names) };
 }
 
-/** @type {(key: string, title: Node | string) => Node} */
+/** @type {(key: string, title: Node | string) => HTMLElement} */
 const groupRow = (key, title) => h("tr", { "data-key": key }, h("th", { colspan: 5 }, title));
 
 /** @param {Data} data */
 export function modelGrid({ models, matching_models, nodes, pins }) {
   if (matching_models === 0) return empty(state.filters.models ? "No model matches the filter." : "No models yet.");
   const { columns, heading } = gridColumns(nodes);
-  /** @type {(model: GridRow, group: string, name: Node) => Node} */
+  /** @type {(model: GridRow, group: string, name: Node) => HTMLElement} */
   const modelRow = (model, group, name) =>
     row(
       `${group} ${fullName(model.model_ref)}`,
@@ -164,7 +164,7 @@ export function modelDetails(model) {
         link({ node: copy.node_id }, copy.node_id),
         badge(copy.state),
         outcome(copy),
-        action("Delete", () => deleteModel(model, copy.node_id)),
+        action("Delete", () => deleteCopy(model, copy.node_id)),
       ),
   );
   const digest = model.root ? `root digest ${model.root}` : "not fully downloaded";

@@ -1,8 +1,9 @@
 // The node table and the details of one node.
 
-import { deleteModel, drainNode, undrainNode } from "./actions.js";
+import { deleteCopy } from "./actions.js";
 import { h } from "./dom.js";
-import { jobTable } from "./jobs.js";
+import { jobTable, omissionNote } from "./jobs.js";
+import { cordonNode, drainNode, uncordonNode, undrainNode } from "./node-actions.js";
 import { setFilter, state } from "./state.js";
 import {
   action,
@@ -13,23 +14,27 @@ import {
   byUrgency,
   bytes,
   empty,
+  errorText,
   facts,
   labelText,
   link,
+  liveBadge,
   modelLink,
   number,
   outcome,
   pagedTable,
+  rate,
   row,
 } from "./widgets.js";
 
 /** @param {NodeView} node */
-export const nodeStatus = (node) => (node.status === "up" && node.draining ? "draining" : node.status);
+export const nodeStatus = ({ status, draining, cordoned }) =>
+  status !== "up" ? status : draining ? "draining" : cordoned ? "cordoned" : "up";
 
 /** @param {NodeView} node */
-const statusBadges = (node) => node.summary.split(",").map((word) => badge(word));
+const statusBadges = (node) => node.summary.split(",").map((word) => liveBadge(word));
 
-export const STATUSES = ["down", "suspected", "draining", "up"];
+export const STATUSES = ["down", "suspected", "draining", "cordoned", "up"];
 
 /**
  * Sort keys by column. Ties keep the order of the response, which is by id.
@@ -45,8 +50,7 @@ const ORDERS = {
 
 /** @param {NodeView} node */
 export function matchesFilter(node) {
-  const text =
-    `${node.node_id} ${nodeStatus(node)} ${node.cordoned ? "cordoned" : ""} ${labelText(node.labels)}`.toLowerCase();
+  const text = `${node.node_id} ${node.summary} ${labelText(node.labels)}`.toLowerCase();
   return state.filters.nodes
     .toLowerCase()
     .split(/\s+/)
@@ -62,6 +66,18 @@ export function spaceBar(free, staged) {
   const used = 1 - free / (free + staged || 1);
   return bar("Space used", used, used > 0.95 ? "bad" : "");
 }
+
+/**
+ * Only the leader knows how much is free now.
+ * @param {NodeView} node
+ */
+const space = ({ free_bytes, staged_bytes }) =>
+  h(
+    "div.row",
+    {},
+    !state.problem && spaceBar(free_bytes, staged_bytes),
+    h("small", {}, `${bytes(staged_bytes)} staged`, !state.problem && ` · ${bytes(free_bytes)} free`),
+  );
 
 /** @param {Data} data */
 export function nodeList({ nodes }) {
@@ -80,15 +96,10 @@ export function nodeList({ nodes }) {
       node.node_id,
       link({ node: node.node_id }, node.node_id),
       h("div.row", {}, ...statusBadges(node)),
-      h(
-        "div.row",
-        {},
-        spaceBar(node.free_bytes, node.staged_bytes),
-        h("small", {}, `${bytes(node.staged_bytes)} staged · ${bytes(node.free_bytes)} free`),
-      ),
-      node.bytes_per_second ? `${bytes(node.bytes_per_second)}/s` : "–",
+      space(node),
+      rate(node.bytes_per_second),
       number(node.staged_models),
-      h("div", {}, node.transports.join(", "), h("p.error", {}, node.transport_problems?.join(" "))),
+      h("div", {}, node.transports.join(", "), errorText(node.transport_problems?.join(" "))),
       h("small.wrap", {}, labelText(node.labels)),
     ),
   );
@@ -116,7 +127,7 @@ function copyTable(node, { models, next_page_token }) {
             bytes(model.total_size_bytes),
             badge(copy.state),
             outcome(copy),
-            action("Delete", () => deleteModel(model, node)),
+            action("Delete", () => deleteCopy(model, node)),
           ),
         ),
     next_page_token &&
@@ -129,7 +140,7 @@ function copyTable(node, { models, next_page_token }) {
  * @param {Data} data
  */
 export function nodeDetails(id, { nodes }) {
-  const { jobs, models, error } = state.details;
+  const { jobs, omitsJobs, models, error } = state.details;
   const node = nodes.find(({ node_id }) => node_id === id);
   if (!node) return [!error && h("p.notice", {}, "No node with this id is registered.")];
   return [
@@ -139,17 +150,15 @@ export function nodeDetails(id, { nodes }) {
       h("span.row.push", { role: "status" }, ...statusBadges(node)),
       action(node.draining ? "Check drain" : "Drain", () => drainNode(node), "drain"),
       node.draining && action("Undrain", () => undrainNode(node), "drain"),
+      node.cordoned
+        ? action("Uncordon", () => uncordonNode(node), "drain")
+        : action("Cordon", () => cordonNode(node), "drain"),
     ),
-    h(
-      "div.row",
-      {},
-      spaceBar(node.free_bytes, node.staged_bytes),
-      h("small", {}, `${bytes(node.staged_bytes)} staged · ${bytes(node.free_bytes)} free`),
-    ),
+    space(node),
     facts({
       Version: node.version,
       "Status changed": ago(node.since),
-      Receiving: node.bytes_per_second ? `${bytes(node.bytes_per_second)}/s` : "–",
+      Receiving: rate(node.bytes_per_second),
       "Concurrent transfers": node.max_transfers ? `Up to ${number(node.max_transfers)}` : null,
       Transport: node.transports.join(", "),
       "Data address": node.data_address,
@@ -168,6 +177,7 @@ export function nodeDetails(id, { nodes }) {
               jobs.toSorted((a, b) => Number(!!a.finished_at) - Number(!!b.finished_at)),
             )
           : empty("No jobs."),
+        omitsJobs && omissionNote(`--node ${id}`),
       ),
     models && copyTable(id, models),
   ];

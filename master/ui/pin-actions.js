@@ -1,18 +1,9 @@
 // The dialogs that change pins.
 
-import { ApiError, post } from "./api.js";
+import { asApiError, get, post, remove, unless } from "./api.js";
 import { h } from "./dom.js";
-import {
-  contentFields,
-  field,
-  openForm,
-  pair,
-  parseContent,
-  parseTargets,
-  previewRow,
-  sourceField,
-  targetsField,
-} from "./forms.js";
+import { contentFields, pair, parseContent, parseTargets, sourceField, targetsField } from "./fields.js";
+import { FieldError, field, openForm, previewRow, warningTexts } from "./forms.js";
 import { may } from "./state.js";
 import { count, fullName, labelText } from "./widgets.js";
 
@@ -21,14 +12,24 @@ import { count, fullName, labelText } from "./widgets.js";
 /** @param {PinSettings} settings */
 const targetsText = ({ target_nodes, selector }) => target_nodes?.join(", ") ?? labelText(selector ?? {});
 
-/** @param {PinSettings} settings */
-const settingsFields = (settings) => [
-  targetsField(targetsText(settings)),
+/** As in mooncakectl, so that one bad version cannot take every engine. */
+const NEW_PIN = { targets: "", count: "", keep: "", max_reloading: "25%" };
+
+/** @param {typeof NEW_PIN} values */
+const settingsFields = ({ targets, count, keep, max_reloading }) => [
+  targetsField(targets),
   pair(
-    field("Number of nodes", "count", "All targets", { type: "number", min: 1, value: settings.count ?? "" }),
-    field("Versions to keep", "keep", "2", { type: "number", min: 1, value: settings.keep ?? "" }),
+    field("Number of nodes", "count", "All targets", { type: "number", min: 1, value: count }),
+    field("Versions to keep", "keep", "2", { type: "number", min: 1, value: keep }),
   ),
+  field("Engines that reloads may take", "max_reloading", "2, or 25%", { required: true, value: max_reloading }),
 ];
+
+/** @param {Values} values */
+function parseMaxReloading({ max_reloading }) {
+  if (/^([1-9]\d{0,5}|([1-9]\d?|100)%)$/.test(max_reloading)) return max_reloading;
+  throw new FieldError("max_reloading", "Give a number of engines such as 2, or a share from 1% to 100%");
+}
 
 /**
  * The API replaces all settings, so this repeats those that the form does not show.
@@ -48,21 +49,46 @@ function parseSettings(values, before) {
 }
 
 /**
- * The text for the fields that select files.
- * @param {string[]} filters Options such as `--include "*.json"`.
+ * What the pin has for the fields that apply to a source.
+ * @param {PinDetails} pin
  */
-function filterValues(filters) {
-  /** @param {string} name */
+function contentValues({ filters = [], request }) {
+  /** @param {string} name A filter is an option such as `--include "*.json"`. */
   const text = (name) =>
     filters
       .filter((option) => option.startsWith(`--${name} `))
       .map((option) => option.slice(name.length + 3).replace(/^"([^\s\\]+)"$/, "$1"))
       .join(" ");
-  return { include: text("include"), exclude: text("exclude"), weights: text("weights") };
+  const model_id = request?.model?.model_id ?? "";
+  return { model_id, revision: "", include: text("include"), exclude: text("exclude"), weights: text("weights") };
 }
 
+/** @param {PinDetails} pin */
+const settingsValues = ({ settings, max_reloading = "100%" }) => ({
+  targets: targetsText(settings),
+  count: String(settings.count ?? ""),
+  keep: String(settings.keep ?? ""),
+  max_reloading,
+});
+
 /**
- * Changes a pin only if it is still as the form showed it.
+ * Gives the fields that the user has not edited the pin's new values, and returns the labels of those that had changed.
+ * @param {HTMLElement} form
+ * @param {PinDetails[]} pins Before and after someone else's change.
+ */
+function rebase(form, ...pins) {
+  /** @type {Values[]} */
+  const [before, after] = pins.map((pin) => ({ ...contentValues(pin), ...settingsValues(pin) }));
+  const changed = [...form.querySelectorAll("input")].filter(({ name }) => before[name] !== after[name]);
+  for (const input of changed) if (input.value.trim() === before[input.name].trim()) input.value = after[input.name];
+  return changed.map(({ name, labels }) => `${labels?.[0].textContent} is now ${after[name] || "empty"}.`);
+}
+
+/** @param {unknown} error */
+const isConflict = (error) => asApiError(error).code === "pin_conflict";
+
+/**
+ * Changes a pin only if it is still as the confirmation showed it.
  * @param {Pin} pin
  * @param {string} path
  * @param {object} body
@@ -71,8 +97,8 @@ async function change(pin, path, body) {
   try {
     return await post(path, { ...body, if_generation: pin.generation });
   } catch (error) {
-    if (!(error instanceof ApiError && error.code === "pin_conflict")) throw error;
-    throw new Error(`${error.message}\nClose this form to see the pin as it is now.`, { cause: error });
+    if (!isConflict(error)) throw error;
+    throw new Error(`${asApiError(error).message}\nClose this form to see the pin as it is now.`, { cause: error });
   }
 }
 
@@ -88,41 +114,74 @@ function openPinForm(title, button, fields, apply) {
     const model = fullName((pin.pending ?? pin.current).model_ref);
     return { summary: `The pin would be ${outcome}: ${model} on ${count(pin.nodes, "node")}`, warnings };
   });
-  openForm({ title, button, content: [...fields, preview] }, async (values) => {
+  return openForm({ title, button, content: [...fields, preview] }, async (values) => {
     const { pin, warnings } = await apply(values, false);
-    return { show: { pin: pin.name }, notes: warnings.map((warning) => `Warning: ${warning.detail}`) };
+    return { show: { pin: pin.name }, notes: warningTexts(warnings) };
   });
 }
 
 export function createPin() {
   const name = field("Pin name", "name", "Lowercase, such as chat", { required: true });
-  const fields = [name, sourceField(true), ...contentFields(), ...settingsFields({})];
-  openPinForm("Create a pin", "Create pin", fields, (values, dry_run) =>
-    post("pins", {
-      name: values.name,
-      ...parseContent(values),
-      settings: parseSettings(values, {}),
-      if_generation: 0,
-      dry_run,
-    }),
-  );
+  const fields = [name, sourceField(true), ...contentFields(), ...settingsFields(NEW_PIN)];
+  openPinForm("Create a pin", "Create pin", fields, async (values, dry_run) => {
+    const request = { name: values.name, ...parseContent(values), settings: parseSettings(values, {}), dry_run };
+    try {
+      return await post("pins", { ...request, max_reloading: parseMaxReloading(values), if_generation: 0 });
+    } catch (error) {
+      throw isConflict(error)
+        ? new FieldError("name", "A pin has this name already. Update it, or choose another")
+        : error;
+    }
+  });
 }
 
 /** @param {PinDetails} pin */
 export function updatePin(pin) {
-  const filters = filterValues(pin.filters ?? []);
   const hint = h("small", {}, "Give a source to deploy another version. Without one, only the settings change.");
   const fields = [
-    ...(may("download") ? [hint, sourceField(false), ...contentFields(filters)] : []),
-    ...settingsFields(pin.settings),
+    ...(may("download") ? [hint, sourceField(false), ...contentFields(contentValues(pin))] : []),
+    ...settingsFields(settingsValues(pin)),
   ];
-  openPinForm(`Update pin ${pin.name}`, "Update pin", fields, async (values, dry_run) => {
-    const untouched = Object.entries({ ...filters, model_id: "", revision: "" });
-    if (!values.source && untouched.some(([name, text]) => (values[name] ?? text) !== text)) {
-      throw new Error("Give the source too: the name, revision and file selection apply to a source");
+  const form = openPinForm(`Update pin ${pin.name}`, "Update pin", fields, async (values, dry_run) => {
+    if (!values.source && Object.entries(contentValues(pin)).some(([name, text]) => (values[name] ?? text) !== text)) {
+      throw new FieldError("source", "Give the source too: the name, revision and file selection apply to a source");
     }
-    const content = values.source ? parseContent(values) : {};
-    return change(pin, "pins", { name: pin.name, ...content, settings: parseSettings(values, pin.settings), dry_run });
+    const request = {
+      name: pin.name,
+      ...(values.source && parseContent(values)),
+      settings: parseSettings(values, pin.settings),
+      max_reloading: parseMaxReloading(values),
+    };
+    try {
+      return await post("pins", { ...request, if_generation: pin.generation, dry_run });
+    } catch (error) {
+      const before = pin;
+      if (isConflict(error)) pin = await get(`pins/${pin.name}`);
+      if (pin.generation === before.generation) throw error;
+      const [was, latest] = [before, pin].map(({ pending, current }) => fullName((pending ?? current).model_ref));
+      const changes = [...(was === latest ? [] : [`Its version is now ${latest}.`]), ...rebase(form, before, pin)];
+      const advice = "What you typed is kept. Check the form, and submit it again.";
+      throw new Error(["The pin was changed in the meantime.", ...changes, advice].join(" "), { cause: error });
+    }
+  });
+}
+
+/** @param {PinDetails} pin */
+export function deletePin({ name, nodes, engine_health }) {
+  const engines = engine_health?.following ?? 0;
+  const content = [
+    h(
+      "p",
+      {},
+      `Deletes the pin's settings and history, and its links on ${count(nodes, "node")}. Its jobs are canceled.`,
+    ),
+    h("p", {}, "Its models stay on the nodes until they are deleted or evicted, but it can no longer be rolled back."),
+    engines > 0 && h("p.notice.warn", {}, `It is followed by ${count(engines, "engine")}, which will get no updates.`),
+    h("p.notice.warn", {}, "An engine that loads the pin's path cannot start afterwards."),
+  ];
+  openForm({ title: `Delete pin ${name}?`, button: "Delete pin", destructive: true, content }, async () => {
+    await remove(`pins/${name}`).catch(unless("pin_not_found"));
+    return { show: null };
   });
 }
 

@@ -1,8 +1,9 @@
 // The pin table and the details of one pin.
 
-import { h } from "./dom.js";
+import { h, prose } from "./dom.js";
 import { progress } from "./jobs.js";
-import { promotePin, resumePin, rollBackPin, stopReason, updatePin } from "./pin-actions.js";
+import { deletePin, promotePin, resumePin, rollBackPin, stopReason, updatePin } from "./pin-actions.js";
+import { state } from "./state.js";
 import { waitLine } from "./waiting.js";
 import {
   action,
@@ -12,10 +13,12 @@ import {
   bytes,
   count,
   empty,
+  errorText,
   facts,
   isSame,
   labelText,
   link,
+  liveBadge,
   modelLink,
   number,
   pagedTable,
@@ -38,11 +41,12 @@ function targets(settings) {
 export const isDegraded = (pin) => Boolean(pin.engine_health?.degraded || pin.reloads_stopped);
 
 /** @param {PinDetails} pin */
-export const statusBadge = (pin) => badge(pin.summary, isDegraded(pin) ? "bad" : TONES[pin.status]);
+export const statusBadge = (pin) => liveBadge(pin.summary, isDegraded(pin) ? "bad" : TONES[pin.status]);
 
 /** @param {PinDetails} pin */
 const serving = ({ engine_health: health }) =>
   health &&
+  !state.problem &&
   h(
     "p.muted",
     {},
@@ -161,7 +165,7 @@ export function pinList({ pins }) {
         pending && " → ",
         pending && versionLink(pin, pending.model_ref),
         ...transfer(pin),
-        failure && h("p.error", {}, `${failure.node_id}: ${failure.error}`),
+        failure && errorText(`${failure.node_id}: ${failure.error}`),
         ...engineTrouble(pin),
       ),
       h("span.wrap", {}, targets(pin.settings)),
@@ -199,7 +203,9 @@ function versionTable(pin) {
         version.jobs.length > 0 && h("p.muted", {}, "Running: ", ...some(version.jobs, (job) => link({ job }, job))),
         ...version.failures
           .slice(0, 3)
-          .map(({ node_id, job_id, error }) => h("p.error", {}, link({ job: job_id }, node_id), `: ${error}`)),
+          .map(({ node_id, job_id, error }) =>
+            h("p.error", {}, link({ job: job_id }, node_id), ...prose(`: ${error}`)),
+          ),
       ),
       roleBadges(pin, version),
       bytes(version.total_size_bytes),
@@ -235,7 +241,7 @@ const engineTable = (groups) =>
         h(
           "span.row",
           {},
-          badge(
+          liveBadge(
             group.status === "needs_restart" ? "needs a restart" : words(group.status),
             ENGINE_TONES[group.status] ?? "warn",
           ),
@@ -275,6 +281,7 @@ export function pinDetails(pin, history = []) {
       ...remedyButtons(pin),
       promoteButton(pin),
       readOnly ? h("small", {}, readOnly) : action("Update", () => updatePin(pin)),
+      !readOnly && action("Delete", () => deletePin(pin)),
     ),
     ...transfer(pin),
     ...engineTrouble(pin),

@@ -12,12 +12,17 @@ const SIGNERS_MS = 15_000;
 const PROGRESS_SAMPLES = 6;
 /** A list of models names every copy, so a node's is reloaded less often in a large fleet. */
 const MODEL_LIST_MS_PER_NODE = 15;
+/** Data whose reload takes longer than this no longer counts as live. */
+const OVERDUE_MS = 5000;
+const MAX_REPORTS = 5;
 
 export const state = {
   /** @type {Data | null} */
   data: null,
   /** Why the data is not live; empty if it is. */
   problem: "",
+  /** When the leader last supplied the data, in milliseconds since the epoch; 0 if it never has. */
+  liveAt: 0,
   needsToken: false,
   tokenError: "",
   /** @type {number[]} */
@@ -31,6 +36,13 @@ export const state = {
    * @type {string[]}
    */
   notes: [],
+  /** The facts that the notes rest on; empty until the first reload after the action. */
+  basis: "",
+  /**
+   * The requests whose forms were closed before they ended, by form.
+   * @type {Map<object, RequestReport>}
+   */
+  reports: new Map(),
 };
 
 export const changes = new EventTarget();
@@ -75,9 +87,42 @@ export function select(subject, notes = []) {
   if (fragment !== (location.hash || "#")) history.pushState(null, "", fragment);
   else refresh();
   followFragment();
-  state.notes = notes;
+  Object.assign(state, { notes, basis: "" });
   redraw();
 }
+
+/**
+ * Sets or removes what the page says about a request whose form is closed.
+ * @param {object} form
+ * @param {RequestReport} [entry]
+ */
+export function report(form, entry) {
+  if (entry && state.data) state.reports.set(form, entry);
+  else state.reports.delete(form);
+  for (const oldest of [...state.reports.keys()].slice(0, -MAX_REPORTS)) state.reports.delete(oldest);
+  redraw();
+}
+
+/**
+ * What a note about the selected pin or node depends on. Whether a node can be stopped depends on its jobs, and on the
+ * nodes that have its models.
+ * @param {Data} data
+ * @param {Details} details
+ */
+function basisOf({ nodes }, { pin, jobs = [], models }) {
+  if (!models) return JSON.stringify([pin?.generation]);
+  const holders = new Set(models.models.flatMap(({ placements }) => placements.map((copy) => copy.node_id)));
+  const related = nodes.filter(
+    ({ node_id }) => node_id === state.selected?.node || holders.has(node_id) || models.next_page_token,
+  );
+  return JSON.stringify([
+    jobs.filter((job) => !job.finished_at).map((job) => job.job_id),
+    related.map((node) => [node.node_id, node.summary, node.staged_models]),
+  ]);
+}
+
+/** The notes, while the facts are known to be those that they rest on. */
+export const currentNotes = () => (state.basis && !state.problem ? state.notes : []);
 
 /**
  * Consecutive edits of one filter, such as keystrokes, share an entry in the browser's history.
@@ -95,6 +140,7 @@ export function signOut(reason) {
   setToken("");
   latestRefresh++;
   clearTimeout(timer);
+  state.reports.clear();
   Object.assign(state, { data: null, details: {}, notes: [], problem: "", needsToken: true, tokenError: reason });
   redraw();
 }
@@ -142,11 +188,12 @@ async function loadPin(name, consistency) {
  * @param {string} consistency
  */
 async function loadNode(node, consistency) {
-  const { jobs } = await get(JOBS, { node, consistency, limit: "50" });
+  const { jobs, next_page_token } = await get(JOBS, { node, consistency, limit: "50" });
+  const recent = { jobs, omitsJobs: Boolean(next_page_token) };
   const { models, modelsAt = 0 } = state.details;
   if (Date.now() < modelsAt + MODEL_LIST_MS_PER_NODE * (state.data?.nodes.length ?? 0))
-    return { jobs, models, modelsAt };
-  return { jobs, models: await get("models", { node, consistency }), modelsAt: Date.now() };
+    return { ...recent, models, modelsAt };
+  return { ...recent, models: await get("models", { node, consistency }), modelsAt: Date.now() };
 }
 
 /**
@@ -191,7 +238,8 @@ async function load(consistency) {
     loadDetails(consistency),
   ]);
   /** @type {Data} */
-  const data = { ...overview, caller, cluster, pins, jobs: (filtered ?? overview).jobs, time: new Date() };
+  const data = { ...overview, caller, cluster, pins };
+  if (filtered) Object.assign(data, { jobs: filtered.jobs, omits_jobs: Boolean(filtered.next_page_token) });
   return { data, details, problem: "" };
 }
 
@@ -215,7 +263,7 @@ async function loadWithFallback() {
     : "No quorum. Running transfers continue, but nothing can be changed until a majority of the masters is back.";
   return {
     ...loaded,
-    problem: `${reason} Showing the last state known to master ${served_by}. Run mooncakectl doctor.`,
+    problem: `${reason} Showing the last state known to master ${served_by}. Run \`mooncakectl doctor\`.`,
   };
 }
 
@@ -226,16 +274,25 @@ let timer = 0;
 export async function refresh() {
   clearTimeout(timer);
   const id = ++latestRefresh;
+  timer = setTimeout(() => {
+    state.problem ||= "The masters are slow to respond.";
+    redraw();
+  }, OVERDUE_MS);
   const result = await loadWithFallback().catch(asApiError);
   if (id !== latestRefresh) return;
+  clearTimeout(timer);
   if (result instanceof Error) {
     if (result.status === 401) return signOut(getToken() && `Not signed in: ${result.message}.`);
-    const age = state.data ? ` Showing data from ${state.data.time.toLocaleTimeString()}.` : "";
-    state.problem = `${result.transient ? "Cannot reach the cluster" : "Cannot load the data"}. ${result.message}.${age} Retrying…`;
+    state.problem = `${result.transient ? "Cannot reach the cluster" : "Cannot load the data"}. ${result.message}. Retrying…`;
   } else {
-    Object.assign(state, result, { needsToken: false });
-    setMembers(result.data.cluster.members);
-    state.rates = [...state.rates.slice(1), result.data.nodes.reduce((sum, node) => sum + node.bytes_per_second, 0)];
+    const { data, details, problem } = result;
+    Object.assign(state, { data, details, problem, needsToken: false });
+    if (!problem) {
+      const basis = basisOf(data, details);
+      Object.assign(state, { liveAt: Date.now(), basis, notes: [basis, ""].includes(state.basis) ? state.notes : [] });
+    }
+    setMembers(data.cluster.members);
+    state.rates = [...state.rates.slice(1), data.nodes.reduce((sum, node) => sum + node.bytes_per_second, 0)];
   }
   // The response grows with the fleet, so poll a large one less often.
   if (!document.hidden) timer = setTimeout(refresh, Math.max(1000, 2 * (state.data?.nodes.length ?? 0)));

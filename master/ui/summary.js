@@ -1,10 +1,10 @@
 // The cards at the top: pins, masters, nodes, transfer rate and space.
 
-import { h } from "./dom.js";
+import { h, prose } from "./dom.js";
 import { STATUSES, nodeStatus, spaceBar } from "./nodes.js";
 import { isDegraded, statusBadge } from "./pins.js";
 import { state } from "./state.js";
-import { badge, bytes, count, number } from "./widgets.js";
+import { badge, bytes, count, liveBadge, number } from "./widgets.js";
 
 /** `ALIVE_WITHIN` of the API. */
 const ALIVE_WITHIN_MS = 3000;
@@ -52,6 +52,7 @@ function pinHealth(pins) {
   });
   const ready = pins.filter((pin) => pin.status === "ready" && !isDegraded(pin)).length;
   const value = pins.length > 0 ? `${number(ready)} of ${number(pins.length)}` : "None";
+  if (state.problem) return card("Pin health", "Unknown", "", h("div.row", {}, ...badges));
   return card("Pin health", value, pins.length > 0 ? "ready" : "", h("div.row", {}, ...badges));
 }
 
@@ -59,7 +60,7 @@ function pinHealth(pins) {
 export function summary({ cluster, nodes, pins, active_jobs }) {
   const statuses = STATUSES.toReversed().map((status) => {
     const total = nodes.filter((node) => nodeStatus(node) === status).length;
-    const element = badge(status);
+    const element = liveBadge(status);
     element.prepend(`${number(total)} `);
     return total > 0 && element;
   });
@@ -78,7 +79,11 @@ export function summary({ cluster, nodes, pins, active_jobs }) {
       count(active_jobs, "active job"),
       history,
     ),
-    card("Storage", bytes(staged), `staged · ${bytes(free)} free`, spaceBar(free, staged)),
-    ...(cluster.problems ?? []).map(({ cause, remedy }) => h("p.notice.warn", {}, `Degraded: ${cause}. ${remedy}.`)),
+    state.problem
+      ? card("Storage", bytes(staged), "staged", h("div"))
+      : card("Storage", bytes(staged), `staged · ${bytes(free)} free`, spaceBar(free, staged)),
+    ...(cluster.problems ?? []).map(({ cause, remedy }) =>
+      h("p.notice.warn", {}, ...prose(`Degraded: ${cause}. ${remedy}.`)),
+    ),
   ];
 }

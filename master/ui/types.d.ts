@@ -161,12 +161,20 @@ interface Details {
   pin?: PinDetails;
   history?: PinEvent[];
   jobs?: JobEntry[];
+  omitsJobs?: boolean;
   models?: ModelList;
   modelsAt?: number;
 }
 
+/** What the page says about a request whose form is closed. */
+interface RequestReport {
+  text: string;
+  tone: string;
+  /** Opens its result, or its form with the error. */
+  show?: () => void;
+}
+
 interface Data {
-  time: Date;
   caller: Caller;
   cluster: Cluster;
   nodes: NodeView[];
@@ -174,6 +182,7 @@ interface Data {
   matching_models: number;
   jobs: JobEntry[];
   active_jobs: number;
+  omits_jobs: boolean;
   pins: PinDetails[];
 }
 
@@ -222,6 +231,7 @@ interface PinDetails extends Pin {
   progress?: JobBase["progress"];
   wait?: Wait;
   filters?: string[];
+  request?: { model?: { model_id?: string } };
   held?: boolean;
   min_ready?: string;
   max_reloading?: string;

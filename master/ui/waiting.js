@@ -1,6 +1,6 @@
 // Why placements are not finished.
 
-import { h } from "./dom.js";
+import { h, prose } from "./dom.js";
 import { toFragment } from "./links.js";
 import { state } from "./state.js";
 import { badge, count, duration, link, row, some, table, words } from "./widgets.js";
@@ -35,7 +35,7 @@ function explain(waits) {
   const behind = [...new Set(waits.flatMap((wait) => wait.behind_job ?? []))];
   const idle = Math.max(...waits.map((wait) => wait.idle_s));
   return [
-    waits.some((wait) => wait.detail !== detail) ? `For example, ${node_id}: ${text}` : text,
+    ...prose(waits.some((wait) => wait.detail !== detail) ? `For example, ${node_id}: ${text}` : text),
     ...(behind.length > 0 ? [" · behind ", ...some(behind, jobLink)] : []),
     idle >= MIN_IDLE_S && ` · no progress for ${waits.length > 1 ? "up to " : ""}${duration(idle)}`,
   ];

@@ -1,6 +1,6 @@
 // Formatting and the elements that several views share.
 
-import { h } from "./dom.js";
+import { h, prose } from "./dom.js";
 import { fragmentFor, may, redraw, state } from "./state.js";
 
 /** @import {Child} from "./dom.js" */
@@ -113,6 +113,19 @@ const shortName = (model) =>
 /** @param {string} text */
 export const badge = (text, tone = TONES[text] ?? "") => h(`span.badge.${tone}`, {}, text);
 
+/**
+ * A status that can change without the page learning of it while its data is not live.
+ * @param {string} text
+ * @param {string} [tone]
+ */
+export const liveBadge = (text, tone) => (state.problem ? badge(`last seen ${text}`, "") : badge(text, tone));
+
+/** @param {number} bytesPerSecond */
+export const rate = (bytesPerSecond) => (bytesPerSecond && !state.problem ? `${bytes(bytesPerSecond)}/s` : "–");
+
+/** @param {string | null | undefined} text */
+export const errorText = (text) => h("p.error", {}, ...prose(text ?? ""));
+
 /** @param {string} text */
 export const empty = (text) => h("p.empty", {}, text);
 
@@ -153,10 +166,15 @@ export const row = (key, ...cells) => h("tr", { "data-key": key }, ...cells.map(
 
 /**
  * @param {Child[]} headings
- * @param {Node[]} rows
+ * @param {HTMLElement[]} rows
  */
 export function table(headings, rows) {
   const cells = headings.map((heading) => (heading instanceof HTMLTableCellElement ? heading : h("th", {}, heading)));
+  // A narrow screen has no headings, and plain values would mean nothing without them.
+  for (const { children } of rows) {
+    for (const [column, cell] of [...children].entries())
+      if (cell.firstChild instanceof Text) cell.setAttribute("data-label", cells[column].textContent ?? "");
+  }
   return h("table", {}, h("thead", {}, h("tr", {}, ...cells)), h("tbody", {}, ...rows));
 }
 
@@ -189,7 +207,7 @@ export function pager(list, size, total, onchange) {
  * @param {number} size Rows per page.
  * @param {Child[]} headings
  * @param {T[]} items
- * @param {(item: T) => Node} toRow
+ * @param {(item: T) => HTMLElement} toRow
  */
 export function pagedTable(list, size, headings, items, toRow) {
   const controls = pager(list, size, items.length, redraw);
@@ -209,4 +227,4 @@ export function byUrgency(placements) {
 
 /** @param {Placement} placement */
 export const outcome = ({ last_error, local_path }) =>
-  last_error ? h("p.error", {}, last_error) : h("small.wrap", {}, local_path);
+  last_error ? errorText(last_error) : h("small.wrap", {}, local_path);

@@ -7,6 +7,7 @@ use super::{
     jobs::entry,
     json_at,
     params::{Consistency, Params},
+    pins::requested_name,
     read::with_waits,
     routes::{Context, Routes},
 };
@@ -15,10 +16,12 @@ use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{JobEntry, NodeEntry, NodeStatus, PlacementState, Role},
     ids::{ModelRef, NodeId},
+    names::label,
 };
 use mooncake_state::{Live, LiveProgress, ModelVersion, State as Replicated};
 use serde::Serialize;
 use std::{
+    cell::LazyCell,
     cmp::Reverse,
     collections::{HashMap, HashSet},
 };
@@ -45,6 +48,8 @@ struct Overview {
     jobs: Vec<JobEntry>,
     /// The number of unfinished jobs.
     active_jobs: usize,
+    /// Whether there are older jobs than those in `jobs`.
+    omits_jobs: bool,
 }
 
 /// A node and its transfer rate.
@@ -76,7 +81,7 @@ type Transfers = HashMap<ModelRef, HashMap<NodeId, LiveProgress>>;
 #[utoipa::path(
     get, path = "/api/v1/overview", operation_id = "get_overview",
     params(
-        ("search" = Option<String>, Query, description = "Text in any part of a model's name, ignoring case"),
+        ("search" = Option<String>, Query, description = "Words that must all occur in a model's name, branches or tags, ignoring case"),
         ("pins_first" = Option<bool>, Query, description = "Begin with the versions of each pin"),
         ("offset" = Option<u32>, Query, description = "Models to skip"),
         ("limit" = Option<u32>, Query, minimum = 1, maximum = 1000, description = "Models to return; default 100"),
@@ -95,7 +100,7 @@ async fn overview(
     let (limit, pins_first) = (params.limit()?, params.flag("pins_first")?);
     at_most(ctx.slots.overviews.clone(), "overview", move || {
         // Only the live values are read under the lock that the node sessions need.
-        let (index, state, transfers, list, (jobs, active_jobs)) =
+        let (index, state, transfers, list, (jobs, active_jobs, omits_jobs)) =
             with_waits(&ctx, consistency, |state, live, waits| {
                 (
                     state.applied_index,
@@ -105,13 +110,7 @@ async fn overview(
                     jobs(state, live, waits, &access),
                 )
             });
-        let matches = |model: &ModelRef| {
-            access.sees(model)
-                && model
-                    .components()
-                    .iter()
-                    .any(|(_, part)| part.to_lowercase().contains(&search))
-        };
+        let matches = |model: &ModelRef| access.sees(model) && has_words(&state, model, &search);
         let mut matching: Vec<_> = state.artifacts().filter(|(model, _)| matches(model)).collect();
         let pins = state
             .pins()
@@ -137,10 +136,27 @@ async fn overview(
                 .collect(),
             jobs,
             active_jobs,
+            omits_jobs,
         };
         json_at(index, &overview)
     })
     .await
+}
+
+/// Whether each word of `search`, which is in lower case, occurs in one of the names under which the version is shown.
+fn has_words(state: &Replicated, model: &ModelRef, search: &str) -> bool {
+    let names = LazyCell::new(|| {
+        let of_pins = state
+            .pins_of(model)
+            .filter_map(|(pin, _)| requested_name(state, pin, model));
+        let refs = state.requested_names(model).into_iter().chain(of_pins);
+        let labels = refs.map(|name| label(model, Some(name)));
+        let (id, revision) = (&model.model_id, &model.revision);
+        let whole = format!("{id}@{revision} ({}, {})", model.provider, model.format);
+        let names = Vec::from_iter(labels.chain([label(model, None), whole]));
+        names.join(" ").to_lowercase()
+    });
+    search.split_whitespace().all(|word| names.contains(word))
 }
 
 /// The nodes on which an unfinished job of `model` is in the `wanted` state.
@@ -167,27 +183,29 @@ fn transfers(state: &Replicated, live: &dyn Live) -> Transfers {
         .collect()
 }
 
-/// The listed jobs, and the number of unfinished ones.
+/// The listed jobs, the number of unfinished ones, and whether any job is not listed.
 fn jobs(
     state: &Replicated,
     live: &dyn Live,
     waits: &mut Waits<'_>,
     access: &Access,
-) -> (Vec<JobEntry>, usize) {
+) -> (Vec<JobEntry>, usize, bool) {
     let models = state.wanted_models().filter(|model| access.sees(model));
     let mut active = Vec::from_iter(models.flat_map(|model| state.live_jobs_of(model)));
     active.sort_by_key(|(_, job)| Reverse(job.created_ms()));
     let count = active.len();
     active.truncate(MAX_ACTIVE_JOBS);
-    let finished = state
+    let mut finished = state
         .jobs_newest_first(None)
         .filter(|(_, job)| !job.is_live() && access.sees(&job.model));
-    let listed = active.into_iter().chain(finished.take(MAX_FINISHED_JOBS));
+    let listed = active
+        .into_iter()
+        .chain(finished.by_ref().take(MAX_FINISHED_JOBS));
+    let listed = Vec::from_iter(listed.filter_map(|(id, _)| entry(state, live, waits, access, id)));
     (
-        listed
-            .filter_map(|(id, _)| entry(state, live, waits, access, id))
-            .collect(),
+        listed,
         count,
+        count > MAX_ACTIVE_JOBS || finished.next().is_some(),
     )
 }
 

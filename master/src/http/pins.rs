@@ -537,7 +537,7 @@ fn latest_request(state: &Replicated, access: &Access, name: &str, pin: &Pin) ->
 }
 
 /// The branch or tag by which the pin asked for a version that it keeps.
-fn requested_name<'a>(state: &'a Replicated, pin: &str, model: &ModelRef) -> Option<&'a str> {
+pub(super) fn requested_name<'a>(state: &'a Replicated, pin: &str, model: &ModelRef) -> Option<&'a str> {
     match state.pin_request(pin, model)?.0 {
         RefName::Named(name) => Some(name),
         RefName::Default => hub_commit(model).map(|_| MAIN),
