@@ -162,7 +162,7 @@ pub struct Flags {
     #[arg(long, value_name = "MODE", value_enum, ignore_case = true, default_value_t)]
     pub(crate) compression: Compression,
 
-    /// Write models past the page cache. That takes less CPU, but an engine's first read then comes from the disk
+    /// Write models past the page cache. That leaves the cache to others, but an engine's first read then comes from the disk
     #[arg(long, value_name = "MODE", value_enum, ignore_case = true, default_value_t)]
     pub(crate) direct_io: DirectIo,
 

@@ -24,9 +24,9 @@ Examples:
 
 Exit codes:
   0      success (with --watch: the job completed)
-  1      the job failed or was canceled, a drain or wait did not finish, or a check found a problem
+  1      the job failed or was canceled, a drain or --max-wait ran out, or a check found a problem
   2      invalid usage, unreadable input, or a request that the cluster rejected
-  3      no master responded in time
+  3      no master responded in time, or the masters have no quorum
   128+N  interrupted by signal N
 
 Failed requests are retried at the other endpoints. Retries never create a second job.";

@@ -53,7 +53,7 @@ impl From<Error> for Failure {
         match error {
             Error::Refused(problem) => Self::Refused(problem),
             Error::Unreachable(_) => Self::Unreachable(format!(
-                "{error}\nAre the masters running, and are these their HTTP addresses (--endpoint, MOONCAKE_ENDPOINTS)?"
+                "{error}\nAre most of the masters running, and are these their HTTP addresses (--endpoint, MOONCAKE_ENDPOINTS)?"
             )),
             _ => Self::Usage(error.to_string()),
         }

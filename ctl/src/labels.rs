@@ -109,7 +109,7 @@ async fn cordon(api: &Api, node: &NodeId, cordoned: bool, format: Format) -> Res
             "warning: {node} is still draining. Run `mooncakectl nodes undrain {node}`"
         ));
     }
-    let state = if cordoned { "cordoned" } else { "not cordoned" };
+    let state = if cordoned { "cordoned" } else { "uncordoned" };
     output::print(format, &labels, |_| {
         format!("{} is {state}", output::names([node]))
     });

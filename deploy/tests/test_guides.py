@@ -104,7 +104,7 @@ def test_guides(boot: Boot, sandbox: Sandbox, release: Path, hub: str) -> None:
                 nodes.remove(n3)
             wait_for_nodes()
 
-    # The README's `wait`, on a packaged node, with the three variables and a `read` token.
+    # `wait` on a packaged node, with the three variables and a `read` token.
     shutil.copy(home / "engines.token", n1.root / "root/pki/admin.token")
     variables = reader.exports["your workstation"]
     directory = n1.sh(f"{variables}mooncakectl wait chat").strip()

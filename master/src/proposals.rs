@@ -206,7 +206,7 @@ fn log_applied(ctx: &MasterContext, command: &Mutation) {
             tracing::info!(pin = name, %model, "switched a pin to its update")
         }
         Mutation::EvictExpendable { model, node, .. } => {
-            tracing::info!(%model, %node, "evicting an old version of a pin")
+            tracing::info!(%model, %node, "evicting a copy that needs no other")
         }
         Mutation::AdoptModel { model, node, .. } => {
             tracing::info!(%model, %node, "recorded a model that the masters did not know")

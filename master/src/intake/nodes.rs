@@ -9,6 +9,7 @@ use mooncake_proto::{
     api::ProblemCode,
     ids::{ModelRef, NodeId},
     labels,
+    manifest::Faults,
     text::cut,
 };
 use mooncake_state::{JobIntent, State};
@@ -105,5 +106,9 @@ pub(crate) fn known_node(state: &State, pointer: &str, text: &str) -> Result<Nod
             cut(text)
         )
     };
-    node.ok_or_else(|| ApiError::invalid(pointer, detail()))
+    node.ok_or_else(|| {
+        let mut faults = Faults::default();
+        faults.push(pointer, "unknown_node", detail());
+        ApiError::faults(faults)
+    })
 }
