@@ -1,13 +1,13 @@
 // The dialogs that change jobs and models.
 
-import { JOBS, get, newJobId, post, unless } from "./api.js";
+import { JOBS, asApiError, get, newJobId, post } from "./api.js";
 import { h } from "./dom.js";
 import { contentFields, parseContent, parseTargets, sourceField, targetsField } from "./fields.js";
 import { openForm, previewRow } from "./forms.js";
 import { state } from "./state.js";
 import { bytes, count, fullName, link } from "./widgets.js";
 
-const LOSS = "The model can then only be downloaded from its source again, if that still has it.";
+const LOSS = "Without a copy, the model can only be downloaded from its source again, if that still has it.";
 
 /**
  * @param {string} path
@@ -43,7 +43,7 @@ export function cancelJob(job) {
       h(
         "p.notice.warn",
         {},
-        "Its pin retries with a new job within seconds. To stop the transfer, roll back or delete the ",
+        "Its pin retries with a new job. To stop the transfer, roll back or delete the ",
         link({ pin: job.pin }, `pin ${job.pin}`),
         ".",
       ),
@@ -69,6 +69,21 @@ export function verifyModel({ model_ref }) {
   openForm({ title: "Verify this model?", button: "Start job", content }, () => startJob("models/verify", body));
 }
 
+/**
+ * Resolves to nothing if the model is already gone, as after an attempt that succeeded without a response.
+ * @param {{model: ModelRef, generation: number, all?: boolean, nodes?: string[]}} body
+ */
+async function deleteCopies(body) {
+  try {
+    return await post("models/delete", body);
+  } catch (error) {
+    if (asApiError(error).code !== "model_not_found") throw error;
+    const [now] = (await get("models", body.model)).models;
+    if (now && now.generation !== body.generation)
+      throw new Error("The model was deleted and distributed again meanwhile. The new one is kept.", { cause: error });
+  }
+}
+
 /** @param {ModelBase} model */
 export function deleteModel({ model_ref, generation, total_size_bytes }) {
   const content = [
@@ -76,13 +91,21 @@ export function deleteModel({ model_ref, generation, total_size_bytes }) {
     h("p.notice.warn", {}, `No copy will be left. ${LOSS}`),
   ];
   openForm({ title: "Delete this model?", button: "Delete", destructive: true, content }, () =>
-    post("models/delete", { model: model_ref, generation, all: true }).then(() => {}, unless("model_not_found")),
+    deleteCopies({ model: model_ref, generation, all: true }).then(() => {}),
   );
 }
 
-/** @type {(model: Model | undefined, node: string) => number} */
-const otherCopies = (model, node) =>
-  model?.placements.filter((copy) => copy.state === "staged" && copy.node_id !== node).length ?? 0;
+/**
+ * The complete copies on other nodes in service.
+ * @param {Model | undefined} model
+ * @param {string} node
+ */
+function otherCopies(model, node) {
+  const holders = new Set(model?.placements.filter((copy) => copy.state === "staged").map((copy) => copy.node_id));
+  const nodes = state.data?.nodes ?? [];
+  return nodes.filter((it) => it.node_id !== node && holders.has(it.node_id) && it.status === "up" && !it.draining)
+    .length;
+}
 
 /**
  * @param {Model} model
@@ -95,7 +118,7 @@ export function deleteCopy(model, node) {
   const describe = () =>
     (consequence.textContent = others
       ? `It stays on ${count(others, "other node")}.`
-      : `This is the last copy. ${LOSS}`);
+      : `This is the last copy on a node in service. ${LOSS}`);
   describe();
   const what = `Removes ${fullName(model_ref)}, ${bytes(total_size_bytes)}, from `;
   const content = [h("p", {}, what, h("strong", {}, node), "."), consequence];
@@ -105,7 +128,7 @@ export function deleteCopy(model, node) {
     describe();
     if (promised && !others) throw new Error("The other copies have gone meanwhile. Nothing was deleted.");
     const body = { model: model_ref, generation, nodes: [node] };
-    const deleted = await post("models/delete", body).catch(unless("model_not_found"));
+    const deleted = await deleteCopies(body);
     return state.selected?.model && (deleted?.name_freed ?? true) ? { show: null } : undefined;
   });
 }

@@ -105,14 +105,6 @@ export const post = (path, body) => write("POST", path, body);
 export const remove = (path) => write("DELETE", path);
 
 /**
- * For a deletion, whose earlier attempt may have succeeded without a response.
- * @param {string} code
- */
-export const unless = (code) => (/** @type {unknown} */ error) => {
-  if (asApiError(error).code !== code) throw error;
-};
-
-/**
  * Retries through a leader change, so the request must be idempotent.
  * @param {string} method
  * @param {string} path

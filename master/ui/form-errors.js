@@ -32,6 +32,7 @@ const WORDS = [
   [/`?--weights\b`?/g, "Weights"],
   [/`?--keep\b(?!-)`?/g, "Versions to keep"],
   [/\bGET \/api\/v1\/nodes lists them/g, "The Nodes table lists them"],
+  [/\bGET \/api\/v1\/models lists/g, "the Models table lists"],
   [/^give either target_nodes.*/g, "Number of nodes applies to labels or to all nodes. Clear it, or the node ids"],
   [/\bset allow_incomplete \(.*?\)/g, "use `mooncakectl` with `--allow-incomplete`"],
   [/\bthe selector \{\}/g, "Targets"],

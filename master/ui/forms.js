@@ -43,10 +43,11 @@ export function openForm({ title, button, destructive, content }, submit) {
     clearErrors(form);
     try {
       const outcome = await submit(formValues(form));
-      const show = outcome ? () => select(outcome.show, outcome.notes) : undefined;
-      if (!dialog.open) report(form, { text: `${name}: done.`, tone: "good", show: outcome?.show ? show : undefined });
-      if (dialog.open && show) show();
+      if (dialog.open && outcome) select(outcome.show, outcome.notes);
       else refresh();
+      // A verdict may be out of date by the time that it is asked for.
+      const show = outcome?.show ? () => select(outcome.show, outcome.show?.node ? [] : outcome.notes) : undefined;
+      if (!dialog.open) report(form, { text: `${name}: done.`, tone: "good", show });
       dialog.close();
     } catch (error) {
       showError(form, error);

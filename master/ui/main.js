@@ -10,7 +10,7 @@ import { nodeDetails, nodeList } from "./nodes.js";
 import { notices } from "./notices.js";
 import { createPin } from "./pin-actions.js";
 import { pinDetails, pinList } from "./pins.js";
-import { changes, currentNotes, followFragment, refresh, select, setFilter, signOut, state } from "./state.js";
+import { changes, currentNotes, followFragment, refresh, resume, select, setFilter, signOut, state } from "./state.js";
 import { summary } from "./summary.js";
 import { action, badge, duration, empty, fullName } from "./widgets.js";
 
@@ -127,7 +127,7 @@ window.onhashchange = () => {
 };
 dialog.oncancel = () => select(null);
 document.onvisibilitychange = () => {
-  if (!document.hidden && !state.needsToken) refresh();
+  if (!document.hidden && !state.needsToken) resume();
 };
 changes.addEventListener("change", render);
 // The age of the data grows, also while a reload hangs.

@@ -1,6 +1,6 @@
 // The dialogs that change pins.
 
-import { asApiError, get, post, remove, unless } from "./api.js";
+import { asApiError, get, post, remove } from "./api.js";
 import { h } from "./dom.js";
 import { contentFields, pair, parseContent, parseTargets, sourceField, targetsField } from "./fields.js";
 import { FieldError, field, openForm, previewRow, warningTexts } from "./forms.js";
@@ -52,15 +52,23 @@ function parseSettings(values, before) {
  * What the pin has for the fields that apply to a source.
  * @param {PinDetails} pin
  */
-function contentValues({ filters = [], request }) {
+function contentValues({ request, filters = [], pending, current }) {
   /** @param {string} name A filter is an option such as `--include "*.json"`. */
-  const text = (name) =>
+  const shown = (name) =>
     filters
       .filter((option) => option.startsWith(`--${name} `))
-      .map((option) => option.slice(name.length + 3).replace(/^"([^\s\\]+)"$/, "$1"))
-      .join(" ");
-  const model_id = request?.model?.model_id ?? "";
-  return { model_id, revision: "", include: text("include"), exclude: text("exclude"), weights: text("weights") };
+      .map((option) => option.slice(name.length + 3).replace(/^"(.*)"$/, "$1"));
+  // Without its request, as after a push, a pin has only its version's name and an abbreviation of its filters.
+  const { model, include, exclude, weights } = request ?? {
+    model: (pending ?? current).model_ref,
+    include: shown("include"),
+    exclude: shown("exclude"),
+    weights: shown("weights")[0],
+  };
+  /** @param {string[]} patterns */
+  const text = (patterns = []) => patterns.map((it) => (/[\s"]/.test(it) ? JSON.stringify(it) : it)).join(" ");
+  const model_id = model?.model_id ?? "";
+  return { model_id, revision: "", include: text(include), exclude: text(exclude), weights: weights ?? "" };
 }
 
 /** @param {PinDetails} pin */
@@ -153,7 +161,7 @@ export function updatePin(pin) {
       max_reloading: parseMaxReloading(values),
     };
     try {
-      return await post("pins", { ...request, if_generation: pin.generation, dry_run });
+      return await post("pins", { ...request, if_generation: dry_run ? undefined : pin.generation, dry_run });
     } catch (error) {
       const before = pin;
       if (isConflict(error)) pin = await get(`pins/${pin.name}`);
@@ -180,7 +188,10 @@ export function deletePin({ name, nodes, engine_health }) {
     h("p.notice.warn", {}, "An engine that loads the pin's path cannot start afterwards."),
   ];
   openForm({ title: `Delete pin ${name}?`, button: "Delete pin", destructive: true, content }, async () => {
-    await remove(`pins/${name}`).catch(unless("pin_not_found"));
+    await remove(`pins/${name}`).catch((error) => {
+      // An earlier attempt may have succeeded without a response.
+      if (asApiError(error).code !== "pin_not_found") throw error;
+    });
     return { show: null };
   });
 }

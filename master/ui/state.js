@@ -298,3 +298,10 @@ export async function refresh() {
   if (!document.hidden) timer = setTimeout(refresh, Math.max(1000, 2 * (state.data?.nodes.length ?? 0)));
   redraw();
 }
+
+/** Starts polling again after a pause. */
+export function resume() {
+  if (state.data && Date.now() > state.liveAt + OVERDUE_MS) state.problem ||= "Reloading after a pause.";
+  redraw();
+  refresh();
+}

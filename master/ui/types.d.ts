@@ -231,7 +231,7 @@ interface PinDetails extends Pin {
   progress?: JobBase["progress"];
   wait?: Wait;
   filters?: string[];
-  request?: { model?: { model_id?: string } };
+  request?: { model?: { model_id?: string }; include?: string[]; exclude?: string[]; weights?: string };
   held?: boolean;
   min_ready?: string;
   max_reloading?: string;
