@@ -542,11 +542,26 @@ async fn object(
             format!("this node holds nothing of {model}"),
         );
     };
-    let Some(object) = artifact.object(&key) else {
-        return problem(
-            ProblemCode::ObjectNotFound,
-            format!("{model} has no object '{key}'"),
+    let Ok(permit) = http.limits.objects.clone().try_acquire_owned() else {
+        let mut busy = problem(
+            ProblemCode::Overloaded,
+            format!("{MAX_OBJECT_READS} objects are being served; try again"),
         );
+        busy.headers_mut()
+            .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        return busy;
+    };
+    let (copy, id) = (artifact.clone(), key.clone());
+    let (object, permit) = match tokio::task::spawn_blocking(move || (copy.object(&id), permit)).await {
+        Ok((Ok(Some(object)), permit)) => (object, permit),
+        Ok((Ok(None), _)) => {
+            return problem(
+                ProblemCode::ObjectNotFound,
+                format!("{model} has no object '{key}'"),
+            );
+        }
+        Ok((Err(error), _)) => return problem(ProblemCode::Internal, error.to_string()),
+        Err(error) => return problem(ProblemCode::Internal, error.to_string()),
     };
     // Until the seal, the bytes may be from somewhere that the token must not read.
     if !object.held || (caller.scope.is_some() && !artifact.is_published()) {
@@ -557,15 +572,6 @@ async fn object(
             ),
         );
     }
-    let Ok(permit) = http.limits.objects.clone().try_acquire_owned() else {
-        let mut busy = problem(
-            ProblemCode::Overloaded,
-            format!("{MAX_OBJECT_READS} objects are being served; try again"),
-        );
-        busy.headers_mut()
-            .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
-        return busy;
-    };
     let download = Download {
         port: "http",
         model: &model,

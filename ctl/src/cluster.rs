@@ -317,7 +317,7 @@ async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure
 fn check(path: &Path) -> Result<BackupInfo, Failure> {
     let wrong = |why: &dyn std::fmt::Display| Failure::Usage(format!("backup {}: {why}", path.display()));
     let file = File::open(path).map_err(|e| wrong(&e))?;
-    backup::verify(BufReader::new(file)).map_err(|e| wrong(&e))
+    Ok(backup::verify(BufReader::new(file)).map_err(|e| wrong(&e))?.info)
 }
 
 /// Removed with its last use; renamed, there is nothing left to remove.

@@ -1,4 +1,4 @@
-//! Takes a backup of the applied state: the file of [`mooncake_proto::backup`], in memory.
+//! Takes a backup of the applied state, and encodes it as the file of [`mooncake_proto::backup`] while it is being sent.
 //!
 //! Guaranteed: it is the state at one log index, with the membership of that index. Not guaranteed: that it is current;
 //! confirm a read index first where that matters.
@@ -7,31 +7,61 @@ use bytes::Bytes;
 use mooncake_proto::backup::{self, BackupInfo};
 use mooncake_raft_store::{SnapshotMeta, encode_snapshot_meta};
 use mooncake_state::State;
+use std::io;
+use tokio::sync::mpsc;
 
 use crate::consensus::{Handle, SOFTWARE};
+
+/// The most that is handed to the connection at once.
+pub(crate) const PIECE_BYTES: usize = 256 << 10;
+/// How far the encoding may get ahead of the caller.
+const QUEUED_PIECES: usize = 16;
 
 /// A backup, ready to be sent.
 pub(crate) struct Taken {
     /// The last entry in it.
     pub(crate) index: u64,
-    /// Of all parts.
+    /// Of the whole file.
     pub(crate) size_bytes: u64,
-    /// In order.
-    pub(crate) parts: [Bytes; 3],
+    head: Vec<u8>,
+    state: State,
 }
 
-/// Blocking, as long as encoding the state takes.
+/// Blocking, because it measures the state.
 pub(crate) fn take(consensus: &Handle) -> Taken {
     // A copy is cheap; it is encoded without the lock.
     let (meta, state) = consensus.copy_state();
-    let info = describe(&meta, &state, consensus);
-    let state = state.encode_snapshot();
-    let head = backup::head(&info, &encode_snapshot_meta(&meta), state.len() as u64);
-    let digest = backup::digest(&head, &state);
+    let (info, state_bytes) = (describe(&meta, &state, consensus), state.snapshot_bytes());
+    let head = backup::head(&info, &encode_snapshot_meta(&meta), state_bytes);
     Taken {
         index: info.index,
-        size_bytes: backup::size_bytes(&head, state.len() as u64),
-        parts: [head.into(), state.into(), Bytes::copy_from_slice(&digest)],
+        size_bytes: backup::size_bytes(&head, state_bytes),
+        head,
+        state,
+    }
+}
+
+impl Taken {
+    /// Encodes the file on a blocking thread, until it is complete or the receiver is dropped.
+    pub(crate) fn pieces(self) -> mpsc::Receiver<Bytes> {
+        let (pieces, receiver) = mpsc::channel(QUEUED_PIECES);
+        let write = move || backup::write(Pieces(pieces), &self.head, |to| self.state.write_snapshot(to));
+        tokio::task::spawn_blocking(write);
+        receiver
+    }
+}
+
+struct Pieces(mpsc::Sender<Bytes>);
+
+impl io::Write for Pieces {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let piece = &bytes[..bytes.len().min(PIECE_BYTES)];
+        let sent = self.0.blocking_send(Bytes::copy_from_slice(piece));
+        sent.map(|()| piece.len()).map_err(io::Error::other)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

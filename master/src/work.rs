@@ -33,7 +33,7 @@ pub(crate) struct WorkSlots {
     pub statuses: Arc<Semaphore>,
     /// Each makes every member compute that digest.
     pub member_digests: Arc<Semaphore>,
-    /// Each holds an encoded copy of the state until its caller has received it.
+    /// Each holds a thread and a version of the state until its caller has received it.
     pub backups: Arc<Semaphore>,
     pub backup_encodings: Arc<Semaphore>,
     /// Requests that wait for the leader to check a token. They must not use up all request slots.

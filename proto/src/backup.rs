@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
-use std::io::{self, Read};
+use std::io::{self, BufWriter, Read, Write};
 
 const MAGIC: [u8; 8] = *b"MCBACKUP";
 /// Frozen: the only version so far.
@@ -23,7 +23,7 @@ const DIGEST_BYTES: usize = 32;
 const MAX_INFO_BYTES: u32 = 1 << 20;
 /// The largest state that is read: the limit of the masters' own snapshots.
 pub(crate) const MAX_STATE_BYTES: u64 = 8 << 30;
-/// What is read at once.
+/// The size of the buffers for reading and writing.
 const READ_BYTES: usize = 256 << 10;
 
 /// What a backup says of itself. New fields take a default: older files lack them.
@@ -76,7 +76,7 @@ pub enum BackupError {
     Newer(u32),
 }
 
-/// The bytes before the state; the state and then [`digest`] follow.
+/// The bytes before the state.
 pub fn head(info: &BackupInfo, meta: &[u8], state_bytes: u64) -> Vec<u8> {
     let info = serde_json::to_vec(info).expect("plain data always encodes");
     let mut out = Vec::with_capacity(HEADER_BYTES + info.len() + meta.len());
@@ -90,13 +90,31 @@ pub fn head(info: &BackupInfo, meta: &[u8], state_bytes: u64) -> Vec<u8> {
     out
 }
 
-/// The bytes after the state.
-pub fn digest(head: &[u8], state: &[u8]) -> [u8; 32] {
-    Sha256::new()
-        .chain_update(head)
-        .chain_update(state)
-        .finalize()
-        .into()
+/// Writes a whole backup. `state` writes as many bytes as the `head` announces.
+pub fn write(
+    to: impl Write,
+    head: &[u8],
+    state: impl FnOnce(&mut dyn Write) -> io::Result<()>,
+) -> io::Result<()> {
+    let mut hashed = BufWriter::with_capacity(READ_BYTES, Hashed(to, Sha256::new()));
+    hashed.write_all(head)?;
+    state(&mut hashed)?;
+    let Hashed(mut to, hasher) = hashed.into_inner()?;
+    to.write_all(&hasher.finalize())
+}
+
+struct Hashed<W>(W, Sha256);
+
+impl<W: Write> Write for Hashed<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0
+            .write(bytes)
+            .inspect(|written| self.1.update(&bytes[..*written]))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.0.flush()
+    }
 }
 
 /// Size of the whole file.
@@ -111,23 +129,12 @@ pub struct Backup {
     pub info: BackupInfo,
     /// The Raft store's part.
     pub meta: Vec<u8>,
-    /// The state machine's part.
-    pub state: Vec<u8>,
+    /// Where the state machine's part is in the file.
+    pub state: std::ops::Range<u64>,
 }
 
-/// Reads and checks a whole backup.
-pub fn read(from: impl Read) -> Result<Backup, BackupError> {
-    let mut state = Vec::new();
-    let (info, meta) = walk(from, |piece| state.extend_from_slice(piece))?;
-    Ok(Backup { info, meta, state })
-}
-
-/// Checks a whole backup without keeping its state; gives what it says of itself.
-pub fn verify(from: impl Read) -> Result<BackupInfo, BackupError> {
-    walk(from, |_| {}).map(|(info, _)| info)
-}
-
-fn walk(mut from: impl Read, mut state: impl FnMut(&[u8])) -> Result<(BackupInfo, Vec<u8>), BackupError> {
+/// Checks a whole backup, without keeping its state in memory.
+pub fn verify(mut from: impl Read) -> Result<Backup, BackupError> {
     let mut header = [0; HEADER_BYTES];
     take(&mut from, &mut header, "header").map_err(|error| match error {
         BackupError::Damaged(why) => BackupError::Foreign(why),
@@ -161,7 +168,6 @@ fn walk(mut from: impl Read, mut state: impl FnMut(&[u8])) -> Result<(BackupInfo
         let piece = &mut buffer[..usize::try_from(left).map_or(READ_BYTES, |left| left.min(READ_BYTES))];
         take(&mut from, piece, "state")?;
         hasher.update(&*piece);
-        state(piece);
         left -= piece.len() as u64;
     }
     let mut stored = [0; DIGEST_BYTES];
@@ -176,7 +182,9 @@ fn walk(mut from: impl Read, mut state: impl FnMut(&[u8])) -> Result<(BackupInfo
     }
     let info = serde_json::from_slice(&info)
         .map_err(|error| BackupError::Damaged(format!("its description does not decode: {error}")))?;
-    Ok((info, meta))
+    let start = HEADER_BYTES as u64 + u64::from(info_bytes + meta_bytes);
+    let state = start..start + state_bytes;
+    Ok(Backup { info, meta, state })
 }
 
 fn take(from: &mut impl Read, into: &mut [u8], what: &str) -> Result<(), BackupError> {
@@ -211,9 +219,9 @@ mod tests {
     fn file() -> Vec<u8> {
         let (meta, state) = (b"meta", vec![7; 3 * READ_BYTES / 2]);
         let head = head(&info(), meta, state.len() as u64);
-        let digest = digest(&head, &state);
         let size = size_bytes(&head, state.len() as u64);
-        let file = [&head[..], &state, &digest].concat();
+        let mut file = Vec::new();
+        write(&mut file, &head, |to| to.write_all(&state)).unwrap();
         assert_eq!(file.len() as u64, size);
         file
     }
@@ -221,10 +229,10 @@ mod tests {
     #[test]
     fn what_was_written_is_read() {
         let file = file();
-        let backup = read(&file[..]).unwrap();
+        let backup = verify(&file[..]).unwrap();
         assert_eq!((backup.info, &backup.meta[..]), (info(), &b"meta"[..]));
-        assert_eq!(backup.state, vec![7; 3 * READ_BYTES / 2]);
-        assert_eq!(verify(&file[..]).unwrap(), info());
+        let state = &file[backup.state.start as usize..backup.state.end as usize];
+        assert_eq!(state, vec![7; 3 * READ_BYTES / 2]);
     }
 
     #[test]

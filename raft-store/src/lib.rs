@@ -60,7 +60,7 @@ pub use private_dir::create_private_dir;
 pub use probe::DiskProbe;
 pub use runtime::{CALL_TIMEOUT, Runtime};
 pub use snapshot::MAX_SNAPSHOT_BYTES;
-pub use snapshot_file::{SnapshotData, SnapshotFileError, SnapshotReceiver, read_snapshot_file};
+pub use snapshot_file::{Encoder, SnapshotData, SnapshotFileError, SnapshotReceiver};
 pub use state_machine::{Applied, SnapshotBuilder, StateMachineStore, StateReader};
 pub use store::{LogEnd, OpenOptions, SnapshotInbox, Store, WriteCounts};
 pub use types::{

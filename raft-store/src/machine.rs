@@ -1,5 +1,7 @@
 //! The state machine as the store sees it: bytes in, bytes out.
 
+use std::io::{self, BufRead, Write};
+
 use crate::types::{LogId, StoredMembership};
 
 /// A deterministic state machine that the log is applied to.
@@ -38,12 +40,12 @@ pub trait StateMachine: Send + Sync + 'static {
     /// A copy of the whole state. Called under the read lock, and while no entry is applied: it has to be cheap.
     fn image(&self) -> Self::Image;
 
-    /// A copy as bytes. Called on a blocking thread, beside whatever is applied meanwhile.
-    fn encode(image: &Self::Image) -> Vec<u8>;
+    /// Writes a copy as bytes, the same ones each time. Called on a blocking thread, beside whatever is applied meanwhile.
+    fn encode(image: &Self::Image, to: &mut dyn Write) -> io::Result<()>;
 
     /// Reads what [`encode`](Self::encode) wrote; other versions of this program may have written it. Called on a blocking
     /// thread, under the read lock. An error is reported and the process stops.
-    fn decode(&self, snapshot: &[u8]) -> Result<Self::Image, String>;
+    fn decode(&self, snapshot: &mut dyn BufRead) -> Result<Self::Image, String>;
 
     /// Puts a copy in the place of the whole state, and returns what was there. Called under the write lock: it has to be
     /// cheap.

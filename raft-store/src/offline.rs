@@ -18,6 +18,7 @@ use crate::meta::{self, Identity, Meta};
 use crate::private_dir::create_private_dir;
 use crate::records;
 use crate::snapshot::Snapshots;
+use crate::snapshot_file::Encoder;
 use crate::store::{SNAPSHOT_FOLDER, check_whole};
 use crate::types::{Entry, LogId, NodeId, SnapshotMeta, Vote};
 
@@ -34,14 +35,13 @@ const STEPS: usize = 3;
 const READ_BYTES: usize = 4 << 20;
 
 /// How a folder goes on: a snapshot, and a vote that is not below its last entry.
-#[derive(Clone, Debug)]
 pub struct NewLife {
     /// Who voted for whom, in a term that nobody of the old life has seen.
     pub vote: Vote,
     /// What the snapshot covers, the membership included.
     pub meta: SnapshotMeta,
-    /// The state machine's bytes.
-    pub state: Vec<u8>,
+    /// Writes the state machine's bytes.
+    pub state: Box<Encoder>,
 }
 
 /// A data folder, open and checked, that no process runs on.
@@ -123,13 +123,13 @@ impl Offline {
     }
 
     /// The newest snapshot.
-    pub fn snapshot(&self) -> Result<Option<(SnapshotMeta, Vec<u8>)>, OpenError> {
+    pub fn snapshot(&self) -> Result<Option<(SnapshotMeta, impl io::BufRead + use<>)>, OpenError> {
         let Some(current) = self.snapshots.current() else {
             return Ok(None);
         };
         current
             .snapshot
-            .read_all()
+            .state()
             .map(Some)
             .map_err(|error| OpenError::Damaged {
                 path: current.snapshot.path().to_owned(),

@@ -17,7 +17,7 @@ use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::OpenError;
 use crate::private_dir::create_private_dir;
-use crate::snapshot_file::{self, SnapshotData, SnapshotFileError, SnapshotReceiver};
+use crate::snapshot_file::{self, Encoder, SnapshotData, SnapshotFileError, SnapshotReceiver};
 use crate::types::{Snapshot, SnapshotMeta};
 
 const SUFFIX: &str = ".snap";
@@ -56,7 +56,7 @@ pub(crate) struct Snapshots {
     folder: PathBuf,
     /// The newest snapshot. Held for a copy or a swap only, so it may be taken on an async thread.
     current: Mutex<Option<Snapshot>>,
-    /// Held over a whole replacement, on a blocking thread, so that a snapshot that was built and one that was
+    /// Held from a replacement's rename on, on a blocking thread, so that a snapshot that was built and one that was
     /// received meanwhile cannot interleave their steps. Taken before `current`. `false` once the store is closed.
     replacing: Mutex<bool>,
     /// What a crash left behind, to be removed once the store is known to be whole.
@@ -180,38 +180,42 @@ impl Snapshots {
 
     /// Writes a new snapshot and makes it the current one. Blocking. If a newer one came in between (a built one can
     /// be overtaken by a received one), that one stays and is returned.
-    pub(crate) fn store(&self, meta: &SnapshotMeta, state: &[u8]) -> io::Result<Snapshot> {
-        let _replacing = self.begin_replacement()?;
-        if let Some(newer) = self.newer(meta) {
-            return Ok(newer);
-        }
+    pub(crate) fn store(&self, meta: &SnapshotMeta, state: &Encoder) -> io::Result<Snapshot> {
         let partial = self.partial_path();
-        self.step(Step::Create);
-        let mut file = File::options().write(true).create_new(true).open(&partial)?;
-        let written = (|| {
-            self.step(Step::Write);
-            snapshot_file::write(&mut file, meta, state)?;
+        let file = {
+            let _open = self.begin_replacement()?;
+            self.step(Step::Create);
+            File::options().write(true).create_new(true).open(&partial)?
+        };
+        // Without the lock, so that neither a received snapshot nor closing the store waits for the encoding.
+        self.step(Step::Write);
+        let written = snapshot_file::write(&file, meta, state).and_then(|()| {
             self.step(Step::SyncFile);
             file.sync_all()
-        })();
-        if let Err(error) = written {
+        });
+        // If the store is closed, the partial file's name belongs to the next one, which removes it.
+        let _replacing = self.begin_replacement()?;
+        let newer = self.newer(meta);
+        if written.is_err() || newer.is_some() {
             // The disk may be full: do not keep it so. The error that counts is the first.
             let _ = fs::remove_file(&partial);
-            return Err(error);
         }
-        self.publish(&partial, meta)
+        written?;
+        newer.map_or_else(|| self.publish(&partial, meta), Ok)
     }
 
     /// Makes a received (or another store's) snapshot the current one. Blocking. `data` was checked by the caller,
     /// `meta` is its own.
-    pub(crate) fn adopt(&self, meta: &SnapshotMeta, data: &SnapshotData, state: &[u8]) -> io::Result<()> {
+    pub(crate) fn adopt(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
         let ours = data.path().parent() == Some(self.folder.as_path());
         if !(ours && data.is_partial()) {
             // The current one itself (nothing to do), or a file of somebody else, which is copied and not moved.
             return if ours {
                 Ok(())
             } else {
-                self.store(meta, state).map(drop)
+                let data = data.clone();
+                let copy = move |to: &mut dyn io::Write| io::copy(&mut data.state()?.1, to).map(drop);
+                self.store(meta, &copy).map(drop)
             };
         }
         let _replacing = self.begin_replacement()?;

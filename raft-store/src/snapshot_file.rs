@@ -9,7 +9,7 @@
 //! durable; see [`snapshot`](crate::snapshot) for the order of steps.
 
 use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,8 +26,11 @@ const HEADER_BYTES: u64 = 24;
 const DIGEST_BYTES: u64 = 32;
 /// A membership of a few masters is a few hundred bytes; more is not a snapshot of ours.
 const MAX_META_BYTES: u64 = 16 * 1024 * 1024;
-/// What is read at once while a digest is computed.
+/// The size of the buffers for reading and writing.
 const READ_BYTES: usize = 256 * 1024;
+
+/// Writes a state machine's bytes, the same ones each time that it is called.
+pub type Encoder = dyn Fn(&mut dyn Write) -> io::Result<()> + Send + Sync;
 
 /// Why a file is not a good snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -117,13 +120,13 @@ impl SnapshotData {
         self.inner.partial
     }
 
-    /// Reads and checks the whole file; gives its meta and the state's bytes.
-    pub(crate) fn read_all(&self) -> Result<(SnapshotMeta, Vec<u8>), SnapshotFileError> {
-        let (meta, state_at, state_bytes) = self.header()?;
+    /// Checks the whole file, and returns its meta and a reader of the state's bytes.
+    pub(crate) fn state(&self) -> Result<(SnapshotMeta, impl BufRead + use<>), SnapshotFileError> {
+        let (meta, offset, state_bytes) = self.header()?;
         self.check_digest()?;
-        let mut state = vec![0; usize::try_from(state_bytes).map_err(io::Error::other)?];
-        self.inner.file.read_exact_at(&mut state, state_at)?;
-        Ok((meta, state))
+        let data = self.clone();
+        let state = Cursor { data, offset }.take(state_bytes);
+        Ok((meta, BufReader::with_capacity(READ_BYTES, state)))
     }
 
     /// Checks the whole file without keeping it in memory; gives its meta.
@@ -193,19 +196,55 @@ impl SnapshotData {
     }
 }
 
-/// Writes a snapshot's bytes (not yet synced) into `file`.
-pub(crate) fn write(file: &mut File, meta: &SnapshotMeta, state: &[u8]) -> io::Result<()> {
-    let meta = codec::encode_snapshot_meta(meta);
-    let mut header = Vec::with_capacity(HEADER_BYTES as usize + meta.len());
-    header.extend_from_slice(&MAGIC);
-    header.extend_from_slice(&VERSION.to_le_bytes());
-    header.extend_from_slice(&u32::try_from(meta.len()).map_err(io::Error::other)?.to_le_bytes());
-    header.extend_from_slice(&(state.len() as u64).to_le_bytes());
-    header.extend_from_slice(&meta);
-    let digest = Sha256::new().chain_update(&header).chain_update(state).finalize();
-    file.write_all(&header)?;
-    file.write_all(state)?;
-    file.write_all(&digest)
+/// Reads a file that other threads may be reading too.
+struct Cursor {
+    data: SnapshotData,
+    offset: u64,
+}
+
+impl Read for Cursor {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let read = self.data.inner.file.read_at(into, self.offset)?;
+        self.offset += read as u64;
+        Ok(read)
+    }
+}
+
+/// A writer that hands all bytes to a function.
+struct WriteWith<F>(F);
+
+impl<F: FnMut(&[u8]) -> io::Result<()>> Write for WriteWith<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        (self.0)(bytes).map(|()| bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes a snapshot's bytes (not yet synced) into `file`. The state is encoded twice, because the digest begins with its size.
+pub(crate) fn write(mut file: &File, meta: &SnapshotMeta, state: &Encoder) -> io::Result<()> {
+    let mut state_bytes = 0;
+    state(&mut WriteWith(|bytes: &[u8]| {
+        state_bytes += bytes.len() as u64;
+        Ok(())
+    }))?;
+    let (meta, mut hasher) = (codec::encode_snapshot_meta(meta), Sha256::new());
+    let hashed = WriteWith(|bytes: &[u8]| {
+        hasher.update(bytes);
+        file.write_all(bytes)
+    });
+    let mut to = BufWriter::with_capacity(READ_BYTES, hashed);
+    to.write_all(&MAGIC)?;
+    to.write_all(&VERSION.to_le_bytes())?;
+    to.write_all(&u32::try_from(meta.len()).map_err(io::Error::other)?.to_le_bytes())?;
+    to.write_all(&state_bytes.to_le_bytes())?;
+    to.write_all(&meta)?;
+    state(&mut to)?;
+    to.flush()?;
+    drop(to);
+    file.write_all(&hasher.finalize())
 }
 
 /// A snapshot that arrives from another master, written to a partial file as it comes.
@@ -288,9 +327,4 @@ impl Drop for SnapshotReceiver {
             let _ = std::fs::remove_file(&self.path);
         }
     }
-}
-
-/// Reads a whole snapshot file with its digest checked, for tools (backup, restore) that have no store open.
-pub fn read_snapshot_file(path: &Path) -> Result<(SnapshotMeta, Vec<u8>), SnapshotFileError> {
-    SnapshotData::open(path, false)?.read_all()
 }

@@ -99,12 +99,12 @@ impl<M: StateMachine> StateMachineStore<M> {
         let (mut last_applied, mut membership) = (None, StoredMembership::default());
         if let Some(current) = snapshots.current() {
             let path = current.snapshot.path();
-            let (meta, state) = current.snapshot.read_all().map_err(|error| OpenError::Damaged {
+            let (meta, mut state) = current.snapshot.state().map_err(|error| OpenError::Damaged {
                 path: path.to_owned(),
                 record: "the snapshot".into(),
                 detail: error.to_string(),
             })?;
-            let copy = machine.decode(&state).map_err(|detail| OpenError::Restore {
+            let copy = machine.decode(&mut state).map_err(|detail| OpenError::Restore {
                 path: path.to_owned(),
                 detail,
             })?;
@@ -219,13 +219,13 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
         let announced = meta.clone();
         sync_file(snapshots.engine.clone(), move || {
             let installed = (|| {
-                let (meta, state) = snapshot.read_all()?;
+                let (meta, mut state) = snapshot.state()?;
                 if meta != announced {
                     let what = format!("the snapshot's own meta is {meta}, announced was {announced}");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, what));
                 }
                 // Whoever reads the state meanwhile reads the old one: the decoding of a large one takes seconds.
-                let copy = shared.applied.read().machine.decode(&state);
+                let copy = shared.applied.read().machine.decode(&mut state);
                 let copy = copy.map_err(io::Error::other)?;
                 let _old = {
                     let mut applied = shared.applied.write();
@@ -234,7 +234,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
                     applied.machine.replace(copy)
                 };
                 // Only a state that the machine understands gets onto the disk, where the next start depends on it.
-                snapshots.adopt(&meta, &snapshot, &state)?;
+                snapshots.adopt(&meta, &snapshot)?;
                 shared.progress.send_replace(count(&meta.last_log_id));
                 Ok(())
             })();
@@ -266,16 +266,14 @@ impl<M: StateMachine> RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder<M> {
         let snapshots = Arc::clone(&self.snapshots);
         let built = sync_file(snapshots.engine.clone(), move || {
             let began = Instant::now();
-            let state = in_background(move || M::encode(&copy))?;
-            let encoded = began.elapsed();
-            *snapshots.writing_since.lock() = Some(Instant::now());
-            let stored = snapshots.store(&meta, &state)?;
+            *snapshots.writing_since.lock() = Some(began);
+            let encode = move |to: &mut dyn io::Write| M::encode(&copy, to);
+            let stored = in_background(|| snapshots.store(&meta, &encode))??;
             *snapshots.writing_since.lock() = None;
             tracing::info!(
                 index = stored.meta.last_log_id.map_or(0, |id| id.index()),
-                bytes = state.len(),
-                encode_ms = encoded.as_millis(),
-                write_ms = (began.elapsed() - encoded).as_millis(),
+                bytes = stored.snapshot.size_bytes(),
+                took_ms = began.elapsed().as_millis(),
                 "snapshot built"
             );
             Ok(stored)

@@ -114,14 +114,14 @@ pub async fn read(folder: &Path, cluster_id: &str, node_id: u64) -> Result<DiskL
 }
 
 fn base(folder: &Path) -> Result<Option<Base>> {
-    let Some((meta, bytes)) = Offline::open(folder)?.snapshot()? else {
+    let Some((meta, mut bytes)) = Offline::open(folder)?.snapshot()? else {
         return Ok(None);
     };
     let last = meta.last_log_id.context("a snapshot of nothing")?;
     Ok(Some(Base {
         index: last.index(),
         term: last.committed_leader_id().term,
-        state: State::decode_snapshot(&bytes)
+        state: State::read_snapshot(&mut bytes)
             .with_context(|| format!("the snapshot in {}", folder.display()))?,
     }))
 }

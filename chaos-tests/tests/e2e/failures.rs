@@ -130,6 +130,25 @@ async fn a_full_disk_fails_one_follower_and_spares_the_others() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_node_evicts_although_its_disk_has_no_byte_left() -> Result<()> {
+    let small = Tmpfs::mount("32m")?;
+    let mut fleet = crate::fleet::Fleet::prepare(with_small_disk(&small)).await?;
+    fleet.start_masters().await?;
+    fleet.join(0, "").await?;
+    fleet.join(2, "--evict").await?;
+    for name in ["a@1", "b@1", "c@1"] {
+        fleet.stage(name, &[0, 2]).await?;
+    }
+    let mut log = std::fs::File::create(small.0.path().join("other.log"))?;
+    let full = std::io::copy(&mut std::io::repeat(1), &mut log).unwrap_err();
+    assert_eq!(full.kind(), std::io::ErrorKind::StorageFull);
+    let new = fleet.stage("new@1", &[0, 2]).await?;
+    assert!(fleet.has(2, &new));
+    drop(fleet);
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_transfer_into_tmpfs_reserves_its_space_without_allocating_it() -> Result<()> {
     let small = Tmpfs::mount("40m")?;
     let mut bed = Bed::start_with("first", &[("a.bin", 24 << 20)], None, with_small_disk(&small)).await?;

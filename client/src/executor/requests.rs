@@ -196,7 +196,10 @@ impl Executor {
         let slot = shared.inspections.clone().acquire_owned().await;
         blocking(move || {
             let _slot = slot;
-            let manifest = inspect.with_manifest.then(|| artifact.manifest().encode());
+            let manifest = inspect.with_manifest.then(|| artifact.encode_manifest());
+            let manifest = manifest
+                .transpose()
+                .map_err(|error| super::store_failure(&error))?;
             Ok(mooncake_proto::pb::session::CopyInfo {
                 manifest: manifest.unwrap_or_default().into(),
                 seal: artifact.published_seal().map(Into::into),

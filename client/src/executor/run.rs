@@ -58,7 +58,7 @@ const MAX_REPAIRS: u32 = 3;
 /// Concurrent steps of copying from other local models.
 pub(super) const MAX_LOCAL_COPIES: usize = crate::store::MAX_WORKERS;
 /// Rounds of freeing space for one task, and those among them that report no progress.
-const MAX_RECLAIMS: u32 = 64;
+pub(super) const MAX_RECLAIMS: u32 = 64;
 const MAX_IDLE_RECLAIMS: u32 = 3;
 
 /// The resources and concurrency limits that all tasks of a node share.

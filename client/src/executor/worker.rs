@@ -4,7 +4,7 @@ use super::{
     decide::{Action, Ask, Current, Head, Phase, Refusal, decide},
     order::{Assignment, Payload, enqueue},
     reports::{Live, Outcome},
-    run::{Failure, Shared, Task, Work},
+    run::{Failure, MAX_RECLAIMS, Shared, Task, Work},
 };
 use crate::{
     store::{Fence, FenceError},
@@ -19,6 +19,16 @@ use tokio::{
     task::JoinHandle,
 };
 use tokio_util::sync::CancellationToken;
+
+type Obeyed = Result<Result<(), FenceError>, TaskFailure>;
+
+/// How much space must be freed, if that is why a fencing token was not stored.
+fn shortage_bytes(result: &Obeyed) -> Option<u64> {
+    match result {
+        Ok(Err(FenceError::Store(error))) => error.shortage_bytes(),
+        _ => None,
+    }
+}
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -197,10 +207,24 @@ impl Worker {
 
     /// Persists the assignment's fencing token. Returns `false` if the assignment must not be carried out.
     async fn persist_fence(&mut self, assignment: &Assignment) -> bool {
-        let (store, model, fence) = (self.shared.store.clone(), self.model.clone(), assignment.fence);
-        let slot = self.shared.fence_syncs.acquire().await.expect("never closed");
-        let result = blocking(move || store.obey(&model, fence)).await;
-        drop(slot);
+        let fence = assignment.fence;
+        let mut result = self.obey(fence).await;
+        // On a disk that is completely full, a task needs space before it can even start.
+        if matches!(assignment.head().ask, Ask::Task(_)) && shortage_bytes(&result).is_some() {
+            let retries = async {
+                let _reclaiming = self.shared.reclaimer.lock.lock().await;
+                for _ in 0..MAX_RECLAIMS {
+                    result = self.obey(fence).await;
+                    let Some(bytes) = shortage_bytes(&result) else {
+                        break;
+                    };
+                    if !self.shared.reclaim(bytes, false).await.unwrap_or(false) {
+                        break;
+                    }
+                }
+            };
+            self.stop.run_until_cancelled(retries).await;
+        }
         let failure = match result {
             Ok(Ok(())) => {
                 self.accepted_fence = self.accepted_fence.max(fence);
@@ -221,6 +245,12 @@ impl Worker {
                 .refuse(&self.model, assignment.generation, fence, kind, &failure);
         }
         false
+    }
+
+    async fn obey(&self, fence: Fence) -> Obeyed {
+        let (store, model) = (self.shared.store.clone(), self.model.clone());
+        let _slot = self.shared.fence_syncs.acquire().await.expect("never closed");
+        blocking(move || store.obey(&model, fence)).await
     }
 
     fn refuse(&self, head: &Head, refusal: Refusal) {

@@ -184,7 +184,7 @@ impl Store {
         crash::step("begin::before_create_folder");
         fs::create_dir_all(staging).map_err(io_error("create", staging))?;
         crash::step("begin::after_create_folder");
-        let record = layout.staging_record(new.generation);
+        let record = layout.staging_record(new.generation, &new.manifest);
         // Space is checked later, before the data files are created. On a full disk, this write fails with its own error.
         record.write(&staging.join(RECORD))?;
         let data = layout.data_path();
@@ -253,7 +253,9 @@ impl Store {
                 artifact.save_record(&directory).inspect_err(restore)?;
             }
         } else {
-            let record = artifact.layout.staging_record(generation);
+            let record = artifact
+                .layout
+                .staging_record(generation, &*super::manifests::read(&artifact.layout)?);
             record.write(&artifact.layout.staging_path().join(RECORD))?;
         }
         artifact.generation.store(generation, Ordering::Relaxed);

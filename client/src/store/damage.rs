@@ -345,7 +345,7 @@ impl LocalCopy {
             model: self.model().clone(),
             generation: self.generation(),
             seal,
-            manifest: self.manifest().encode(),
+            manifest: self.encode_manifest()?,
             digests,
             files: files.collect(),
             folder: FolderIdentity::of(

@@ -1,6 +1,6 @@
 //! The facts about a local copy that never change: its files, their blocks, and its paths in the store.
 
-use super::{OWN, STAGED, STAGING, journal::Binding, naming, records::StagingRecord};
+use super::{OWN, STAGED, STAGING, journal::Binding, manifests, naming, records::StagingRecord};
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::ModelRef,
@@ -47,7 +47,7 @@ impl Layout {
             published_record_path: own.join(STAGED).join(&key),
             model,
             manifest_digest: manifest.digest(),
-            manifest,
+            manifest: manifests::outline(manifest),
             size_bytes: blocks.total_bytes(),
             blocks,
             algorithm,
@@ -58,6 +58,7 @@ impl Layout {
         &self.model
     }
 
+    /// An [outline](manifests::outline), whose encoding and digest may not be the manifest's.
     pub(super) fn manifest(&self) -> &Arc<Manifest> {
         &self.manifest
     }
@@ -126,13 +127,14 @@ impl Layout {
         }
     }
 
-    pub(super) fn staging_record(&self, generation: u64) -> StagingRecord {
+    /// `manifest` is the whole one.
+    pub(super) fn staging_record(&self, generation: u64, manifest: &Manifest) -> StagingRecord {
         StagingRecord {
             model: self.model.clone(),
             generation,
             block_size: self.blocks.block_size(),
             algorithm: self.algorithm,
-            manifest: self.manifest.encode(),
+            manifest: manifest.encode(),
         }
     }
 }

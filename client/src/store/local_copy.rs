@@ -136,7 +136,12 @@ impl LocalCopy {
         self.generation.load(Ordering::Relaxed)
     }
 
-    /// The manifest that lists the model's files.
+    /// The stored encoding of its manifest. Blocking.
+    pub(crate) fn encode_manifest(&self) -> Result<Vec<u8>, super::StoreError> {
+        Ok(super::manifests::read(&self.layout)?.encode())
+    }
+
+    /// The manifest that lists the model's files. It may lack their object ids, so it must not be encoded.
     pub(crate) fn manifest(&self) -> &Arc<Manifest> {
         self.layout.manifest()
     }

@@ -57,6 +57,7 @@ mod journal;
 mod layout;
 mod local_copy;
 mod locks;
+mod manifests;
 mod min_free;
 mod model_locks;
 mod naming;
@@ -218,9 +219,10 @@ impl Store {
         }
     }
 
-    /// Frees the recent blocks and buffers that are no longer used. Call it every few seconds.
+    /// Frees the recent blocks, manifests and buffers that are no longer used. Call it every few seconds.
     pub(crate) fn trim_memory(&self) {
         self.inner.plumbing.recent.expire(Instant::now());
+        self.inner.plumbing.manifests.expire(Instant::now());
         self.resources().buffers.trim();
     }
 

@@ -2,8 +2,8 @@
 //! are not yet journaled, with the thread that journals them.
 
 use super::{
-    bulk, checker::Checkers, descriptors::Descriptors, local_copy::LocalCopy, recent::RecentBlocks,
-    types::StoreConfig, writers::WriteWatches,
+    bulk, checker::Checkers, descriptors::Descriptors, local_copy::LocalCopy, manifests::WholeManifests,
+    recent::RecentBlocks, types::StoreConfig, writers::WriteWatches,
 };
 use crate::resources::Resources;
 use parking_lot::{Condvar, Mutex};
@@ -34,6 +34,7 @@ pub(crate) struct StoreContext {
     pub(crate) descriptors: Arc<Descriptors>,
     pub(super) resources: Arc<Resources>,
     pub(super) recent: Arc<RecentBlocks>,
+    pub(super) manifests: WholeManifests,
     pub(super) watches: WriteWatches,
     pub(super) checkers: Checkers,
     /// A leaf lock. Held briefly, and never across I/O.
@@ -75,6 +76,7 @@ impl StoreContext {
             recent: RecentBlocks::new(resources.window.clone(), resources.limits.window_bytes),
             descriptors: Descriptors::new(resources.limits.open_files),
             resources,
+            manifests: WholeManifests::default(),
             watches: WriteWatches::new(),
             config,
             own,

@@ -216,16 +216,18 @@ impl LocalCopy {
         known.clone().map(|(_, summary)| summary)
     }
 
-    /// Where an object's bytes are; `None` if the manifest has no such object.
-    pub(crate) fn object(&self, id: &str) -> Option<ObjectRange> {
-        let (file, chunk) = self.manifest().find_object(id)?;
+    /// Where an object's bytes are; `None` if the manifest has no such object. Blocking.
+    pub(crate) fn object(&self, id: &str) -> Result<Option<ObjectRange>, super::StoreError> {
+        let Some((file, chunk)) = self.plumbing.manifests.get(&self.layout)?.find_object(id) else {
+            return Ok(None);
+        };
         let range = self.layout.files()[file].chunk_range(chunk);
         let held = self.locks.state().held().has_object(file, chunk);
-        Some(ObjectRange {
+        Ok(Some(ObjectRange {
             file,
             blocks: self.blocks().overlapping(file, range.clone()),
             range,
             held,
-        })
+        }))
     }
 }

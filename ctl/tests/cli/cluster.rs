@@ -129,10 +129,9 @@ fn backup_file() -> Vec<u8> {
         nodes: 2,
         models: 3,
     };
-    let state = vec![9; 1000];
-    let head = backup::head(&info, b"meta", 1000);
-    let digest = backup::digest(&head, &state);
-    [&head[..], &state, &digest].concat()
+    let (head, mut file) = (backup::head(&info, b"meta", 1000), Vec::new());
+    backup::write(&mut file, &head, |to| to.write_all(&[9; 1000])).unwrap();
+    file
 }
 
 #[tokio::test]

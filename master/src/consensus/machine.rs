@@ -4,6 +4,7 @@
 //! cannot decode ends the process, because skipping it would make the state diverge. So does an unsupported cluster
 //! version. [`Machine::too_old`] reports both cases, in which restarting the same build would not help.
 
+use std::io::{self, BufRead, Write};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -134,12 +135,12 @@ impl StateMachine for Machine {
         self.state.clone()
     }
 
-    fn encode(image: &State) -> Vec<u8> {
-        image.encode_snapshot()
+    fn encode(image: &State, to: &mut dyn Write) -> io::Result<()> {
+        image.write_snapshot(to)
     }
 
-    fn decode(&self, snapshot: &[u8]) -> Result<State, String> {
-        let state = State::decode_snapshot(snapshot).map_err(|error| match error {
+    fn decode(&self, snapshot: &mut dyn BufRead) -> Result<State, String> {
+        let state = State::read_snapshot(snapshot).map_err(|error| match error {
             codec::CodecError::UnknownVersion { .. } => self.give_up(format!(
                 "the snapshot cannot be read by this program ({error}): it was written by a newer version; start that \
                  version on this master"
@@ -182,7 +183,7 @@ mod tests {
 
         let (mut other, changes) = Machine::new(Versions::default());
         let mut changes = changes.subscribe();
-        let copy = other.decode(&Machine::encode(&machine.image())).unwrap();
+        let copy = other.decode(&mut &machine.image().encode_snapshot()[..]).unwrap();
         other.replace(copy);
         assert_eq!(other.state().digest(), machine.state().digest());
         assert!(matches!(changes.try_recv().unwrap(), Change::Everything));
@@ -192,7 +193,7 @@ mod tests {
     fn a_bad_snapshot_keeps_the_old_state() {
         let (mut machine, _changes) = Machine::new(Versions::default());
         machine.apply(log_id(1, 1), &tick(5_000)).unwrap();
-        assert!(machine.decode(&[1, 2, 3]).is_err());
+        assert!(machine.decode(&mut &[1, 2, 3][..]).is_err());
         assert!(machine.too_old().is_none(), "it is damaged, and not new");
         assert_eq!(machine.state().time_ms(), 5_000);
     }
@@ -205,7 +206,7 @@ mod tests {
         assert_eq!(machine.too_old().map(|said| said.to_string()), Some(why));
 
         let (machine, _changes) = Machine::new(Versions::default());
-        let why = machine.decode(&[200, 1, 2, 3]).unwrap_err();
+        let why = machine.decode(&mut &[200, 1, 2, 3][..]).unwrap_err();
         assert!(why.contains("written by a newer version"), "{why}");
         assert_eq!(machine.too_old().map(|said| said.to_string()), Some(why));
 

@@ -37,8 +37,6 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use utoipa_axum::routes;
 
-/// What is handed to the connection at once.
-const PIECE_BYTES: usize = 256 << 10;
 /// Longest time in which a caller takes no piece: then it has gone, and the copy of the state with it.
 const PIECE_PATIENCE: Duration = Duration::from_secs(60);
 /// What a caller may take for a whole backup: this, and the time of its size at [`LEAST_BYTES_PER_S`]. There is room for few
@@ -245,16 +243,12 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
         backup::take(&ctx.consensus)
     })
     .await?;
-    let backup::Taken {
-        index,
-        size_bytes,
-        parts,
-    } = made;
+    let (index, size_bytes) = (made.index, made.size_bytes);
     tracing::info!(index, size_bytes, "a backup is taken");
     let (pieces, stream) = mpsc::channel::<Result<Bytes, Infallible>>(2);
     tokio::spawn(async move {
         let _permit = permit;
-        match send(parts, pieces).await {
+        match send(made.pieces(), size_bytes, pieces).await {
             Ok(()) => drop(tokio::task::spawn_blocking(move || stats.record_backup())),
             // What was sent is too short, and the reader sees that.
             Err(why) => tracing::warn!(index, why, "a backup did not reach its caller"),
@@ -272,22 +266,19 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
 }
 
 async fn send(
-    parts: [Bytes; 3],
+    mut file: mpsc::Receiver<Bytes>,
+    size_bytes: u64,
     pieces: mpsc::Sender<Result<Bytes, Infallible>>,
 ) -> Result<(), &'static str> {
-    let size_bytes: u64 = parts.iter().map(|part| part.len() as u64).sum();
     let pace = Duration::from_secs(size_bytes / LEAST_BYTES_PER_S);
     let until = Instant::now() + DOWNLOAD_GRACE + pace;
-    for mut part in parts {
-        while !part.is_empty() {
-            let piece = part.split_to(part.len().min(PIECE_BYTES));
-            let patience = until.min(Instant::now() + PIECE_PATIENCE);
-            match tokio::time::timeout_at(patience, pieces.send(Ok(piece))).await {
-                Ok(Ok(())) => {}
-                Ok(Err(_)) => return Err("the caller went away"),
-                Err(_) if patience == until => return Err("the caller is too slow"),
-                Err(_) => return Err("the caller stood still"),
-            }
+    while let Some(piece) = file.recv().await {
+        let patience = until.min(Instant::now() + PIECE_PATIENCE);
+        match tokio::time::timeout_at(patience, pieces.send(Ok(piece))).await {
+            Ok(Ok(())) => {}
+            Ok(Err(_)) => return Err("the caller went away"),
+            Err(_) if patience == until => return Err("the caller is too slow"),
+            Err(_) => return Err("the caller stood still"),
         }
     }
     Ok(())
@@ -302,12 +293,10 @@ mod tests {
         let (pieces, mut taken) = mpsc::channel(2);
         let begin = Instant::now();
         let sending = tokio::spawn(async move {
-            let parts = [
-                Bytes::from_static(b"head"),
-                vec![7; size_bytes].into(),
-                Bytes::from_static(b"end"),
-            ];
-            (send(parts, pieces).await, begin.elapsed())
+            let (encoder, file) = mpsc::channel(size_bytes / backup::PIECE_BYTES);
+            while encoder.try_send(vec![7; backup::PIECE_BYTES].into()).is_ok() {}
+            drop(encoder);
+            (send(file, size_bytes as u64, pieces).await, begin.elapsed())
         });
         let mut bytes = 0;
         while let Some(Ok(piece)) = taken.recv().await {
@@ -331,6 +320,6 @@ mod tests {
         assert_eq!((ended, after), (Err("the caller stood still"), PIECE_PATIENCE));
         // A little above the least pace.
         let (ended, _, bytes) = taken_every(Duration::from_millis(1900), size_bytes).await;
-        assert_eq!((ended, bytes), (Ok(()), size_bytes + 7));
+        assert_eq!((ended, bytes), (Ok(()), size_bytes));
     }
 }

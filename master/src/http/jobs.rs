@@ -6,6 +6,7 @@ use super::{
     forward::Kind,
     json_at,
     openapi::JobOrList,
+    page::Page,
     params::{Consistency, Params, Segment, job_token},
     read::with_waits,
     routes::{Context, Routes},
@@ -14,7 +15,7 @@ use super::{
 use crate::{caller::Access, context::MasterContext, leader::Waits};
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
-    api::{JobDetails, JobEntry, JobList, JobStatus, ProblemCode, Role, Wait},
+    api::{JobDetails, JobEntry, JobStatus, ProblemCode, Role, Wait},
     ids::JobId,
     text::cut,
 };
@@ -252,13 +253,13 @@ fn list(
     let after = params.job_token()?;
     let prefix = params.get("id_prefix").unwrap_or_default();
     Ok(with_waits(ctx, consistency, |state, live, waits| {
-        let (mut page, mut last) = (JobList::default(), None);
+        let (mut page, mut last) = (Page::new("jobs", limit), None);
         // A page token contains a job's id, so it must be one that the caller sees.
         let jobs = state
             .jobs_newest_first(after)
             .filter(|(_, job)| access.sees(&job.model));
         for (scanned, (id, job)) in jobs.enumerate() {
-            if page.jobs.len() == limit || scanned == MAX_SCAN {
+            if page.is_full() || scanned == MAX_SCAN {
                 page.next_page_token = last;
                 break;
             }
@@ -268,7 +269,7 @@ fn list(
                 && model_id.is_none_or(|m| m == job.model.model_id)
                 && node.as_ref().is_none_or(|n| job.position(n).is_some());
             if wanted {
-                page.jobs.extend(entry(state, live, waits, access, id));
+                page.extend(entry(state, live, waits, access, id));
             }
         }
         json_at(state.applied_index, &page)

@@ -22,6 +22,7 @@ mod manifest;
 mod nodes;
 mod openapi;
 mod overview;
+mod page;
 mod params;
 mod pins;
 mod probes;

@@ -6,6 +6,7 @@ use super::{
     forward::Kind,
     json_at,
     nodes::node_id,
+    page::Page,
     params::{Consistency, Params, Segment, model_token},
     routes::{Context, Routes},
     source::model_view,
@@ -130,20 +131,16 @@ async fn models(
                 .iter()
                 .all(|(name, is)| params.get(name).is_none_or(|w| w == *is))
     };
-    let mut names = state.models_after(after.as_ref()).filter(wanted);
-    let page: Vec<_> = names.by_ref().take(limit).collect();
-    let next_page_token = names.next().and(page.last()).map(|last| model_token(last));
-    let models = page
-        .into_iter()
-        .filter_map(|m| model_view(&state, &access, m))
-        .collect();
-    Ok(json_at(
-        state.applied_index,
-        &ModelList {
-            models,
-            next_page_token,
-        },
-    ))
+    let (mut page, mut last) = (Page::new("models", limit), None);
+    for model in state.models_after(after.as_ref()).filter(wanted) {
+        if page.is_full() {
+            page.next_page_token = last.map(model_token);
+            break;
+        }
+        page.extend(model_view(&state, &access, model));
+        last = Some(model);
+    }
+    Ok(json_at(state.applied_index, &page))
 }
 
 /// Find the nodes that have an object.

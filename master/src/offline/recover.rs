@@ -109,7 +109,7 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
                 http_address: http.clone(),
                 disk_id: identity.disk_id.clone(),
             };
-            alone(id, node, term, index, state.encode_snapshot())
+            alone(id, node, term, index, state.clone())
         })
         .map_err(|error| error.to_string())?;
 
@@ -200,8 +200,8 @@ fn read(folder: &Offline, versions: Versions) -> Result<Life, ReadError> {
             state: State::new(),
             membership: StoredMembership::default(),
         },
-        Some((meta, bytes)) => Life {
-            state: State::decode_snapshot(&bytes).map_err(|error| {
+        Some((meta, mut bytes)) => Life {
+            state: State::read_snapshot(&mut bytes).map_err(|error| {
                 ReadError::Entry(format!("its snapshot cannot be read by this program: {error}"))
             })?,
             membership: meta.last_membership,
@@ -231,7 +231,7 @@ fn read(folder: &Offline, versions: Versions) -> Result<Life, ReadError> {
     Ok(life)
 }
 
-fn alone(id: NodeId, node: Node, term: u64, index: u64, state: Vec<u8>) -> NewLife {
+fn alone(id: NodeId, node: Node, term: u64, index: u64, state: State) -> NewLife {
     let at = log_id(term, index);
     let membership = Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, node)]))
         .expect("one voter, and its node");
@@ -241,7 +241,7 @@ fn alone(id: NodeId, node: Node, term: u64, index: u64, state: Vec<u8>) -> NewLi
             last_log_id: Some(at),
             last_membership: StoredMembership::new(Some(at), membership),
         },
-        state,
+        state: Box::new(move |to| state.write_snapshot(to)),
     }
 }
 
@@ -256,7 +256,7 @@ mod tests {
             http_address: "h:2".into(),
             disk_id: "d".into(),
         };
-        let alone = alone(2, node, 5, 9, Vec::new()).meta.last_membership;
+        let alone = alone(2, node, 5, 9, State::new()).meta.last_membership;
         assert_eq!(members_before(None, &alone), [2]);
         assert_eq!(members_before(Some(""), &alone), [2], "begun by an older program");
         let noted = note(&[1, 2, 3]);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::BufReader;
+use std::io::{BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 
 use mooncake_proto::backup::{self, Backup};
@@ -12,6 +12,7 @@ use mooncake_raft_store::{
     create_private_dir, decode_snapshot_meta, is_vacant, log_id,
 };
 use mooncake_state::State;
+use std::ops::Range;
 
 use super::cli::RestoreFlags;
 use super::{contents, next_epoch, now_s, raise_epoch};
@@ -146,8 +147,8 @@ pub(super) fn verify(path: &Path, versions: Versions) -> Result<String, String> 
 
 fn open(path: &Path, versions: Versions) -> Result<(Backup, State), String> {
     let failed = |why: String| format!("backup {}: {why}", path.display());
-    let file = File::open(path).map_err(|error| failed(error.to_string()))?;
-    let backup = backup::read(BufReader::new(file)).map_err(|error| failed(error.to_string()))?;
+    let mut file = File::open(path).map_err(|error| failed(error.to_string()))?;
+    let backup = backup::verify(BufReader::new(&file)).map_err(|error| failed(error.to_string()))?;
     versions.check(backup.info.cluster_version).map_err(failed)?;
     let meta = decode_snapshot_meta(&backup.meta).map_err(|error| failed(error.to_string()))?;
     let last = meta
@@ -159,7 +160,10 @@ fn open(path: &Path, versions: Versions) -> Result<(Backup, State), String> {
             backup.info.index, backup.info.term
         )));
     }
-    let state = State::decode_snapshot(&backup.state)
+    let Range { start, end } = backup.state;
+    file.seek(SeekFrom::Start(start))
+        .map_err(|error| failed(format!("it must be a regular file, which is read twice: {error}")))?;
+    let state = State::read_snapshot(&mut BufReader::new(file.take(end - start)))
         .map_err(|error| failed(format!("its state cannot be read by this program: {error}")))?;
     Ok((backup, state))
 }
@@ -173,14 +177,14 @@ fn new_life(
     state: &State,
 ) -> Result<NewLife, String> {
     let members = &flags.initial_cluster;
-    let encoded = state.encode_snapshot();
+    let (digest, state) = (state.digest(), state.clone());
     let nodes: BTreeMap<NodeId, Node> = members
         .0
         .iter()
         .map(|(id, address)| {
             let disk_id = match members.0.len() {
                 1 => uuid::Uuid::new_v4().to_string(),
-                _ => shared_disk_id(cluster_id, members, epoch, &encoded, *id),
+                _ => shared_disk_id(cluster_id, members, epoch, digest, *id),
             };
             let node = Node {
                 rpc_address: address.rpc.clone(),
@@ -199,7 +203,7 @@ fn new_life(
             last_log_id: Some(at),
             last_membership: StoredMembership::new(Some(at), membership),
         },
-        state: encoded,
+        state: Box::new(move |to| state.write_snapshot(to)),
     })
 }
 
@@ -209,10 +213,9 @@ fn shared_disk_id(
     cluster_id: &str,
     members: &InitialCluster,
     epoch: u64,
-    state: &[u8],
+    state: Digest,
     id: NodeId,
 ) -> String {
-    let state = Digest::sha256(state);
     let text = format!("mooncake restored disk\n{cluster_id}\n{members}\n{epoch}\n{state}\n{id}");
     let digest = Digest::sha256(text.as_bytes()).to_string();
     let tail = digest.rsplit(':').next().unwrap_or_default();
@@ -226,7 +229,7 @@ mod tests {
     #[test]
     fn every_machine_computes_the_same_disks() {
         let members: InitialCluster = "1=a:1/a:2,2=b:1/b:2".parse().unwrap();
-        let of = |epoch, id| shared_disk_id("c", &members, epoch, b"state", id);
+        let of = |epoch, id| shared_disk_id("c", &members, epoch, Digest::sha256(b"state"), id);
         assert_eq!(of(5, 1), of(5, 1));
         let all: BTreeSet<_> = [of(5, 1), of(5, 2), of(6, 1), of(6, 2)].into();
         assert_eq!(all.len(), 4, "per master and per restore");

@@ -185,3 +185,15 @@ fn error_names_the_encoding() {
         assert!(json_error(body).contains(name), "{name}");
     }
 }
+
+#[test]
+fn a_large_request_with_a_source_is_told_its_limit() {
+    let include = vec!["x".repeat(100); MAX_SOURCE_REQUEST_BYTES / 100];
+    let body = serde_json::json!({"source": "hf://a/b", "selector": {}, "include": include}).to_string();
+    let error = JobRequest::parse(body.as_bytes()).unwrap_err();
+    let problem = serde_json::to_string(error.problem()).unwrap();
+    assert!(
+        problem.contains("at most 524288 bytes") && !problem.contains("manifest"),
+        "{problem}"
+    );
+}

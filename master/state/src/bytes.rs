@@ -47,7 +47,7 @@ impl<'de> Deserialize<'de> for Bytes {
                 Ok(bytes.into())
             }
         }
-        deserializer.deserialize_bytes(Visitor)
+        deserializer.deserialize_byte_buf(Visitor)
     }
 }
 

@@ -48,17 +48,23 @@ impl StateMachine for Chain {
         self.clone()
     }
 
-    fn encode(image: &Self) -> Vec<u8> {
-        postcard::to_allocvec(image).unwrap()
+    fn encode(image: &Self, to: &mut dyn std::io::Write) -> std::io::Result<()> {
+        to.write_all(&postcard::to_allocvec(image).unwrap())
     }
 
-    fn decode(&self, snapshot: &[u8]) -> Result<Self, String> {
-        postcard::from_bytes(snapshot).map_err(|error| error.to_string())
+    fn decode(&self, snapshot: &mut dyn std::io::BufRead) -> Result<Self, String> {
+        let mut bytes = Vec::new();
+        snapshot.read_to_end(&mut bytes).unwrap();
+        postcard::from_bytes(&bytes).map_err(|error| error.to_string())
     }
 
     fn replace(&mut self, image: Self) -> Self {
         std::mem::replace(self, image)
     }
+}
+
+fn encoder(state: Vec<u8>) -> Box<Encoder> {
+    Box::new(move |to| to.write_all(&state))
 }
 
 fn options() -> OpenOptions {

@@ -24,11 +24,13 @@ fn new_life(index: u64, disk_id: &str) -> NewLife {
             last_log_id: Some(at),
             last_membership: StoredMembership::new(Some(at), membership),
         },
-        state: postcard::to_allocvec(&Chain {
-            count: index,
-            ..Chain::default()
-        })
-        .unwrap(),
+        state: encoder(
+            postcard::to_allocvec(&Chain {
+                count: index,
+                ..Chain::default()
+            })
+            .unwrap(),
+        ),
     }
 }
 

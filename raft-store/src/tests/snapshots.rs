@@ -30,6 +30,12 @@ fn meta(index: u64) -> SnapshotMeta {
     }
 }
 
+fn read_all(data: &SnapshotData) -> (SnapshotMeta, Vec<u8>) {
+    let ((meta, mut state), mut bytes) = (data.state().unwrap(), Vec::new());
+    std::io::copy(&mut state, &mut bytes).unwrap();
+    (meta, bytes)
+}
+
 fn state(index: u64) -> Vec<u8> {
     content(7, index).repeat(20)
 }
@@ -37,7 +43,7 @@ fn state(index: u64) -> Vec<u8> {
 fn assert_holds(snapshots: &Snapshots, index: u64) {
     let current = snapshots.current().unwrap();
     assert_eq!(current.meta, meta(index));
-    assert_eq!(current.snapshot.read_all().unwrap(), (meta(index), state(index)));
+    assert_eq!(read_all(&current.snapshot), (meta(index), state(index)));
 }
 
 fn names(folder: &Path) -> Vec<String> {
@@ -51,7 +57,7 @@ fn names(folder: &Path) -> Vec<String> {
 fn receive(snapshots: &Snapshots, index: u64) -> SnapshotData {
     let other = tempfile::tempdir().unwrap();
     let sent = open_folder(other.path())
-        .store(&meta(index), &state(index))
+        .store(&meta(index), &encoder(state(index)))
         .unwrap()
         .snapshot;
     let mut receiver = snapshots.receive(sent.size_bytes()).unwrap();
@@ -73,12 +79,12 @@ fn the_steps_come_in_the_safe_order() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let recorder = Arc::clone(&seen);
     *snapshots.hook.lock() = Some(Box::new(move |step| recorder.lock().push(step)));
-    snapshots.store(&meta(5), &state(5)).unwrap();
+    snapshots.store(&meta(5), &encoder(state(5))).unwrap();
     assert_eq!(*seen.lock(), STEPS);
     seen.lock().clear();
     let data = receive(&snapshots, 6);
     assert!(seen.lock().is_empty(), "receiving alone changes nothing");
-    snapshots.adopt(&meta(6), &data, &state(6)).unwrap();
+    snapshots.adopt(&meta(6), &data).unwrap();
     assert_eq!(*seen.lock(), STEPS[2..]);
     assert_holds(&snapshots, 6);
     assert_eq!(names(folder.path()).len(), 1, "the older one is gone");
@@ -96,8 +102,8 @@ fn die_at_a_step(folder: std::path::PathBuf, mode: String) {
         }
     }));
     match received {
-        None => drop(snapshots.store(&meta(9), &state(9)).unwrap()),
-        Some(data) => snapshots.adopt(&meta(9), &data, &state(9)).unwrap(),
+        None => drop(snapshots.store(&meta(9), &encoder(state(9))).unwrap()),
+        Some(data) => snapshots.adopt(&meta(9), &data).unwrap(),
     }
     panic!("the step was never reached");
 }
@@ -110,7 +116,9 @@ fn a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one() {
     for (how, steps) in [("store", &STEPS[..]), ("adopt", &STEPS[2..])] {
         for step in steps {
             let folder = tempfile::tempdir().unwrap();
-            open_folder(folder.path()).store(&meta(5), &state(5)).unwrap();
+            open_folder(folder.path())
+                .store(&meta(5), &encoder(state(5)))
+                .unwrap();
             let (mut child, _output) = child(
                 "tests::snapshots::a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one",
                 folder.path(),
@@ -132,7 +140,7 @@ fn a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one() {
                 "{how} {step:?}: nothing else is left after a start"
             );
             // And it goes on from there.
-            snapshots.store(&meta(11), &state(11)).unwrap();
+            snapshots.store(&meta(11), &encoder(state(11))).unwrap();
             assert_holds(&open_folder(folder.path()), 11);
         }
     }
@@ -143,8 +151,11 @@ fn a_built_snapshot_never_replaces_a_newer_received_one() {
     let folder = tempfile::tempdir().unwrap();
     let snapshots = open_folder(folder.path());
     let data = receive(&snapshots, 20);
-    snapshots.adopt(&meta(20), &data, &state(20)).unwrap();
-    assert_eq!(snapshots.store(&meta(10), &state(10)).unwrap().meta, meta(20));
+    snapshots.adopt(&meta(20), &data).unwrap();
+    assert_eq!(
+        snapshots.store(&meta(10), &encoder(state(10))).unwrap().meta,
+        meta(20)
+    );
     assert_holds(&snapshots, 20);
 }
 
@@ -152,11 +163,11 @@ fn a_built_snapshot_never_replaces_a_newer_received_one() {
 fn a_handle_reads_to_its_end_after_the_file_was_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let snapshots = open_folder(folder.path());
-    let old = snapshots.store(&meta(1), &state(1)).unwrap().snapshot;
+    let old = snapshots.store(&meta(1), &encoder(state(1))).unwrap().snapshot;
     let before = old.read_at(0, usize::MAX).unwrap();
-    snapshots.store(&meta(2), &state(2)).unwrap();
+    snapshots.store(&meta(2), &encoder(state(2))).unwrap();
     assert_eq!(old.read_at(0, usize::MAX).unwrap(), before);
-    assert_eq!(old.read_all().unwrap(), (meta(1), state(1)));
+    assert_eq!(read_all(&old), (meta(1), state(1)));
 }
 
 #[test]
@@ -164,7 +175,7 @@ fn what_arrives_short_long_or_damaged_is_refused_and_removed() {
     let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let snapshots = open_folder(folder.path());
     let sent = open_folder(other.path())
-        .store(&meta(1), &state(1))
+        .store(&meta(1), &encoder(state(1)))
         .unwrap()
         .snapshot;
     let good = sent.read_at(0, usize::MAX).unwrap();
@@ -218,7 +229,7 @@ async fn an_installed_snapshot_is_the_state_and_survives_a_restart() {
 async fn a_snapshot_that_the_machine_refuses_is_not_installed() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let snapshots = open_folder(one.path());
-    let alien = snapshots.store(&meta(3), b"").unwrap();
+    let alien = snapshots.store(&meta(3), &encoder(Vec::new())).unwrap();
     let store = open(two.path());
     let mut machine = store.state_machine(Chain::default()).unwrap();
     assert!(
@@ -260,12 +271,12 @@ impl StateMachine for Slow {
         (self.chain.clone(), self.encode.clone())
     }
 
-    fn encode((copy, gate): &Self::Image) -> Vec<u8> {
+    fn encode((copy, gate): &Self::Image, to: &mut dyn std::io::Write) -> std::io::Result<()> {
         pass(gate);
-        Chain::encode(copy)
+        Chain::encode(copy, to)
     }
 
-    fn decode(&self, snapshot: &[u8]) -> Result<Self::Image, String> {
+    fn decode(&self, snapshot: &mut dyn std::io::BufRead) -> Result<Self::Image, String> {
         pass(&self.decode);
         Ok((self.chain.decode(snapshot)?, self.encode.clone()))
     }
@@ -313,7 +324,7 @@ async fn entries_are_applied_while_a_snapshot_is_encoded() {
     drop(go);
     let built = built.await.unwrap();
     assert_eq!(built.meta.last_log_id, Some(log_id(1, 0)), "as of the copy");
-    let (_, state) = built.snapshot.read_all().unwrap();
+    let (_, state) = read_all(&built.snapshot);
     let copied: Chain = postcard::from_bytes(&state).unwrap();
     assert_eq!((copied.count, copied.last_index), (1, 0), "as of the copy");
     assert_eq!(reader.read().chain.count, 2);

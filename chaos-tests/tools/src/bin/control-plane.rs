@@ -1,11 +1,11 @@
 //! `control-plane`: what the masters can do apart from moving bytes.
 
 use anyhow::Result;
-use clap::Parser;
+use clap::{Parser, builder::PossibleValuesParser};
 use indicatif::ProgressBar;
 use mooncake_chaos::{
     arguments::parse_duration,
-    control_plane::{Report, fleet, rates},
+    control_plane::{Report, fleet, rates, scale},
     failover::etcd_is_there,
     process,
     report::{exit_code, print_if_interrupted},
@@ -14,11 +14,12 @@ use parking_lot::Mutex;
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
 /// Creates and reads jobs as fast as three masters answer, in turn with puts and ranges of a 3-member etcd on the same
-/// machine; then simulates nodes over real sessions, idle and with one job for all of them.
+/// machine; then simulates nodes over real sessions, idle and with one job for all of them; then times commands, routes
+/// and starts at the usual size and at ten times that.
 ///
 /// Exit code 0: nothing failed, no node's session ended before its time, the idle leader takes at most 0.2 of a core per
-/// 1,000 nodes, the job at most 20 log entries per target, heartbeat p99 is at most 50 ms while pins are updated, and there was no
-/// election; 2: one of these does not hold; 1: it could not be measured. Needs root and Debian's
+/// 1,000 nodes, the job at most 20 log entries per target, heartbeat p99 is at most 50 ms while pins are updated, there was no
+/// election, ten times the size costs at most 12 times as much, and a listing of a large fleet at most 1 s; 2: one of these does not hold; 1: it could not be measured. Needs root and Debian's
 /// iproute2, nftables, haproxy and etcd-server. Measure on a machine that does nothing else.
 #[derive(Parser)]
 #[command(version)]
@@ -50,20 +51,31 @@ struct Arguments {
     /// Then create this many pins for all nodes and update all of them, with an idle phase after each step.
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u16).range(0..=1000))]
     pins: u16,
-    /// Only one half of it.
+    /// What to multiply by ten, in one cluster each.
+    #[arg(long, value_delimiter = ',', default_values = &scale::SIZES[1..], value_parser = PossibleValuesParser::new(&scale::SIZES[1..]))]
+    scale: Vec<String>,
+    /// Only one part of it.
     #[arg(long)]
-    only: Option<Half>,
+    only: Option<Part>,
     /// JSON instead of tables: one object per line.
     #[arg(long)]
     json: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-enum Half {
+enum Part {
     /// Creates and reads beside etcd.
     Rates,
     /// The simulated nodes.
     Nodes,
+    /// Commands, routes and starts at several sizes.
+    Scale,
+}
+
+impl Arguments {
+    fn runs(&self, part: Part) -> bool {
+        self.only.is_none_or(|only| only == part)
+    }
 }
 
 fn main() -> ExitCode {
@@ -71,7 +83,7 @@ fn main() -> ExitCode {
 }
 
 fn measure(arguments: &Arguments) -> Result<bool> {
-    etcd_is_there(arguments.only != Some(Half::Nodes), "--only nodes")?;
+    etcd_is_there(arguments.runs(Part::Rates), "--only nodes")?;
     process::build_product()?;
     let plan = rates::Plan {
         callers: arguments.callers.into(),
@@ -93,7 +105,7 @@ fn measure(arguments: &Arguments) -> Result<bool> {
         move || print(&report.lock(), json)
     });
     let runtime = tokio::runtime::Runtime::new()?;
-    let done = runtime.block_on(all(arguments.only, plan, fleet_plan, &report));
+    let done = runtime.block_on(all(arguments, plan, fleet_plan, &report));
     let report = report.lock();
     print(&report, json);
     done?;
@@ -101,21 +113,31 @@ fn measure(arguments: &Arguments) -> Result<bool> {
 }
 
 async fn all(
-    only: Option<Half>,
+    arguments: &Arguments,
     plan: rates::Plan,
     fleet_plan: fleet::Plan,
     report: &Mutex<Report>,
 ) -> Result<()> {
-    if only != Some(Half::Nodes) {
+    if arguments.runs(Part::Rates) {
         let bar = ProgressBar::new((plan.rounds * rates::Kind::ALL.len() * 2) as u64);
         rates::all(plan, report, || bar.inc(1)).await?;
         bar.finish_and_clear();
     }
-    if only != Some(Half::Rates) {
+    if arguments.runs(Part::Nodes) {
         let bar = ProgressBar::new_spinner();
         bar.enable_steady_tick(Duration::from_millis(200));
         fleet::run(fleet_plan, report, |what| bar.set_message(what.to_owned())).await?;
         bar.finish_and_clear();
+    }
+    if arguments.runs(Part::Scale) {
+        for size in scale::SIZES[..1]
+            .iter()
+            .copied()
+            .chain(arguments.scale.iter().map(String::as_str))
+        {
+            let measured = scale::Measured::of(size).await?;
+            report.lock().scale.extend(measured);
+        }
     }
     Ok(())
 }

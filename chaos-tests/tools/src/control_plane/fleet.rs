@@ -28,7 +28,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 const JOINING: usize = 32;
 /// Concurrent jobs that stock the nodes. Reports of different models share Raft round trips.
 const STOCKING: usize = 8;
-const CHUNK_BYTES: u64 = 4 << 20;
+pub(super) const POOL: &str = "simulated";
+pub(super) const CHUNK_BYTES: u64 = 4 << 20;
 /// By what part the slowest node takes longer than the quickest: tasks that end one by one wake the planner one by one.
 const STAGGER: f64 = 0.25;
 /// Until the job is complete; far beyond what is worth a number.
@@ -117,7 +118,6 @@ impl Phase {
 /// ends before its time ends the run: it is something that does not hold, not an error of the measurement.
 pub async fn run(plan: Plan, report: &Mutex<Report>, progress: impl FnMut(&str)) -> Result<()> {
     ensure!(plan.nodes > 0 && plan.chunks > 0, "nothing to simulate");
-    crate::failover::generator::allow_files(plan.nodes as u64 + FILES)?;
     let mut cluster = Cluster::prepare(&ClusterOptions {
         clients: 0,
         ..Default::default()
@@ -128,11 +128,7 @@ pub async fn run(plan: Plan, report: &Mutex<Report>, progress: impl FnMut(&str))
         terms: (before, before),
         ..Default::default()
     });
-    let fleet = Fleet {
-        counts: Arc::new(Counts::default()),
-        stop: CancellationToken::new(),
-        nodes: TaskTracker::new(),
-    };
+    let fleet = Fleet::default();
     // Also where something fails below.
     let _stopped = fleet.stop.clone().drop_guard();
     let (failed, mut failures) = mpsc::unbounded_channel();
@@ -163,10 +159,56 @@ pub async fn run(plan: Plan, report: &Mutex<Report>, progress: impl FnMut(&str))
     Ok(())
 }
 
-struct Fleet {
-    counts: Arc<Counts>,
-    stop: CancellationToken,
+/// Simulated nodes, which have the label `pool` with the value [`POOL`].
+#[derive(Default)]
+pub(super) struct Fleet {
+    pub counts: Arc<Counts>,
+    pub stop: CancellationToken,
     nodes: TaskTracker,
+}
+
+impl Fleet {
+    /// Registers the nodes at the leader, and returns their ids. `failed` is told if a session ends early.
+    pub(super) async fn join(
+        &self,
+        rpc: &str,
+        nodes: usize,
+        work: Work,
+        failed: mpsc::UnboundedSender<String>,
+    ) -> Result<Vec<String>> {
+        crate::failover::generator::allow_files(nodes as u64 + FILES)?;
+        // Loopback, so that a program that probes these addresses stays on this machine.
+        let ids = Vec::from_iter((0..nodes).map(|i| format!("127.1.{}.{}:1", i / 100, 100 + i % 100)));
+        let mut joining = stream::iter(ids.clone())
+            .map(|id| async move {
+                let register = Register {
+                    capacity_bytes: FREE_BYTES,
+                    free_bytes: FREE_BYTES,
+                    labels: [("pool".into(), POOL.into())].into(),
+                    ..NodeSession::registration(&id)
+                };
+                let session = NodeSession::join_as(rpc, register, None).await;
+                session.with_context(|| format!("node {id}")).map(|s| (id, s))
+            })
+            .buffer_unordered(JOINING);
+        while let Some(joined) = joining.next().await {
+            let (id, session) = joined?;
+            let later = STAGGER * self.nodes.len() as f64 / nodes as f64;
+            let work = Work {
+                takes: work.takes.mul_f64(1.0 + later),
+                ..work
+            };
+            let (counts, stop, failed) = (Arc::clone(&self.counts), self.stop.clone(), failed.clone());
+            self.nodes.spawn(async move {
+                let mut node = Node::new(id, session, work, &counts);
+                if let Err(error) = node.run(stop).await {
+                    let _ = failed.send(format!("{error:#}"));
+                }
+            });
+        }
+        drop(joining);
+        Ok(ids)
+    }
 }
 
 /// Registers the nodes, lets them be, gives them a job, and lets them be again.
@@ -190,37 +232,7 @@ async fn phases(
     };
     progress("nodes register");
     let began = Instant::now();
-    let ids: Vec<String> = (0..plan.nodes).map(|i| format!("node-{i:04}:50052")).collect();
-    let mut joining = stream::iter(ids.clone())
-        .map(|id| {
-            let rpc = rpc.clone();
-            async move {
-                let register = Register {
-                    capacity_bytes: FREE_BYTES,
-                    free_bytes: FREE_BYTES,
-                    ..NodeSession::registration(&id)
-                };
-                let session = NodeSession::join_as(&rpc, register, None).await;
-                session.with_context(|| format!("node {id}")).map(|s| (id, s))
-            }
-        })
-        .buffer_unordered(JOINING);
-    while let Some(joined) = joining.next().await {
-        let (id, session) = joined?;
-        let later = STAGGER * fleet.nodes.len() as f64 / plan.nodes as f64;
-        let work = Work {
-            takes: plan.task.mul_f64(1.0 + later),
-            ..work
-        };
-        let (counts, stop, failed) = (Arc::clone(counts), fleet.stop.clone(), failed.clone());
-        fleet.nodes.spawn(async move {
-            let mut node = Node::new(id, session, work, &counts);
-            if let Err(error) = node.run(stop).await {
-                let _ = failed.send(format!("{error:#}"));
-            }
-        });
-    }
-    drop(joining);
+    let ids = fleet.join(&rpc, plan.nodes, work, failed).await?;
     let joined_s = began.elapsed().as_secs_f64();
     measured(&|m| m.joined_s = joined_s);
 
@@ -282,7 +294,7 @@ async fn phases(
     if plan.pins > 0 {
         let roll_out = async |revision| {
             let look = Look::now(pid, counts)?;
-            pins::roll_out(cluster, leader, plan, work, counts, revision).await?;
+            pins::roll_out(cluster, leader, (plan.pins, plan.nodes), work, counts, revision).await?;
             look.since(pid, counts)
         };
         progress("creating pins");

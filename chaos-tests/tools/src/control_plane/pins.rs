@@ -1,7 +1,7 @@
 //! Creates or updates pins that select every simulated node.
 
 use super::{
-    fleet::{Plan, manifest},
+    fleet::{POOL, manifest},
     node::{Counts, Work},
 };
 use crate::cluster::Cluster;
@@ -10,23 +10,23 @@ use mooncake_proto::api::{PinStatus, PinView};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Sets every pin to `revision`, as `mooncakectl apply` would. Returns once all are ready and every node has their links.
 pub(super) async fn roll_out(
     cluster: &Cluster,
     leader: usize,
-    plan: Plan,
+    (pins, nodes): (usize, usize),
     work: Work,
     counts: &Counts,
     revision: &str,
 ) -> Result<()> {
     let url = format!("{}/api/v1/pins", cluster.endpoints[leader]);
-    let names: Vec<_> = (0..plan.pins).map(|pin| format!("pin-{pin}")).collect();
+    let names: Vec<_> = (0..pins).map(|pin| format!("pin-{pin}")).collect();
     for name in &names {
         let manifest = manifest(name, revision, work);
-        let request = json!({"name": name, "settings": {"selector": {}}, "manifest": manifest});
+        let request = json!({"name": name, "settings": {"selector": {"pool": POOL}}, "manifest": manifest});
         let response = cluster.http.post(&url).json(&request).send().await?;
         let status = response.status();
         ensure!(status.is_success(), "{name}: {status} {}", response.text().await?);
@@ -50,7 +50,7 @@ pub(super) async fn roll_out(
     }
     loop {
         let links = counts.links.lock().get(revision).copied().unwrap_or(0);
-        if links == plan.nodes * plan.pins {
+        if links == nodes * pins {
             return Ok(());
         }
         ensure!(

@@ -3,6 +3,7 @@
 use super::{
     fleet,
     rates::{self, ETCD, Kind, Measured, Rates},
+    scale,
 };
 use crate::report::{load_average, machine_line, median_and_worst, right, table};
 use serde_json::{Value, json};
@@ -29,6 +30,8 @@ pub struct Report {
     pub rates: Rates,
     /// The simulated nodes.
     pub fleet: Option<fleet::Measured>,
+    /// What users call, at several sizes.
+    pub scale: scale::Measured,
 }
 
 impl Report {
@@ -41,6 +44,7 @@ impl Report {
             fleet_plan,
             rates: Rates::new(),
             fleet: None,
+            scale: scale::Measured::default(),
         }
     }
 
@@ -51,7 +55,7 @@ impl Report {
 
     /// What does not hold.
     pub fn broken(&self) -> Vec<String> {
-        let mut broken = Vec::new();
+        let mut broken = Vec::from_iter(self.scale.broken());
         for ((kind, subject), measured) in &self.rates {
             if measured.failed > 0 {
                 let first = measured.first_failure.as_deref().unwrap_or("not known");
@@ -117,7 +121,7 @@ impl Report {
 
     /// For people.
     pub fn text(&self) -> String {
-        let mut text = machine_line(self.load_before, self.began);
+        let mut text = machine_line(self.load_before, self.began) + &self.scale.text();
         if !self.rates.is_empty() {
             let rates = &self.rates;
             let _ = writeln!(
@@ -213,7 +217,7 @@ impl Report {
 
     /// For machines: an object per row.
     pub fn json_lines(&self) -> Vec<Value> {
-        let mut lines = Vec::new();
+        let mut lines = Vec::from_iter(self.scale.json_lines());
         for ((kind, subject), measured) in &self.rates {
             lines.push(json!({
                 "kind": "rate",

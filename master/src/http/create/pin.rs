@@ -6,7 +6,7 @@ use crate::{
     context::MasterContext,
     http::error::ApiError,
     intake::{self, Authorized, Caller, MAX_SEEDS, Origin, Resolved, Seeding, SlowListings, Staged, Use},
-    request::{MAX_SOURCE_REQUEST_BYTES, json::read_json},
+    request::{MAX_SOURCE_REQUEST_BYTES, json::read_json, source_request_too_large},
 };
 use bytes::Bytes;
 use mooncake_model_files::lost_in_update;
@@ -156,9 +156,9 @@ impl ResolvedPin {
             (None, ..) if intake::has_options(&list) => {
                 invalid("include, exclude, weights, signature, keep_metadata and model require a source")
             }
-            (Some(_), ..) if body_bytes > MAX_SOURCE_REQUEST_BYTES => invalid(&format!(
-                "a request with a source has at most {MAX_SOURCE_REQUEST_BYTES} bytes"
-            )),
+            (Some(_), ..) if body_bytes > MAX_SOURCE_REQUEST_BYTES => {
+                Err(source_request_too_large(body_bytes))
+            }
             (Some(source), ..) => {
                 source::check_source(access, source)?;
                 let (files, weights) = (&list.request, list.weights.as_deref());

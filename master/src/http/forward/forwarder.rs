@@ -21,7 +21,7 @@ use std::time::Duration;
 const POOL_IDLE_PER_HOST: usize = 2048;
 /// Idle connections are closed before the other end does it.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Largest forwarded response. A page of a thousand jobs is about a megabyte.
+/// The largest response that is buffered, so that the request can be repeated if it breaks off. Larger ones are streamed.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 /// The outcome of forwarding a request.
@@ -101,8 +101,10 @@ impl Forwarder {
             ctx.consensus.health().forwarded();
         }
         let (head, body) = response.into_parts();
-        if kind == Kind::Download && head.status.is_success() {
+        let is_large = axum::body::HttpBody::size_hint(&body).lower() > MAX_RESPONSE_BYTES as u64;
+        if (kind == Kind::Download || is_large) && head.status.is_success() {
             let mut response = Response::new(Body::new(body));
+            *response.status_mut() = head.status;
             copy_headers(&head.headers, response.headers_mut());
             return Sent::Response(response);
         }

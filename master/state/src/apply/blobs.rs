@@ -1,14 +1,15 @@
 //! Stores blobs and counts their references.
 
 use super::Apply;
-use crate::{Blob, BlobContent, BlobRef, Bytes, Reply};
+use crate::{Blob, BlobContent, BlobRef, Bytes, Reply, State};
 use mooncake_proto::{digest::Digest, manifest::MAX_BODY_BYTES};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The largest blob. A blob derives from one request body, and its binary form stays well below twice the size of the
 /// JSON, even for a list of short strings.
 const MAX_BLOB_BYTES: u64 = 2 * MAX_BODY_BYTES as u64;
-/// The limit on the total size of unreferenced blobs: enough for eight concurrent requests of the largest size.
+/// The limit on the total size of unreferenced blobs: enough for eight concurrent requests of the largest size. Most are
+/// the sources of finished jobs, which only a retry could use. From cluster version 22, the oldest give way to new ones.
 const MAX_PENDING_BYTES: u64 = 8 * MAX_BODY_BYTES as u64;
 /// The limit on the total size of all blobs. A manifest takes a few kilobytes, unless it lists a million objects
 /// individually. Dozens of those still fit.
@@ -16,6 +17,23 @@ const MAX_KEPT_BLOB_BYTES: u64 = 2 << 30;
 
 /// A blob's digest and its bytes.
 pub(super) type Resolved = (Digest, Bytes);
+
+impl State {
+    /// Bytes of blobs that nothing refers to.
+    fn pending_bytes(&self) -> u64 {
+        self.unreferenced_blobs()
+            .map(|(_, blob)| blob.content.len())
+            .sum()
+    }
+
+    /// By how much the unreferenced blobs must shrink.
+    pub(super) fn excess_blob_bytes(&self) -> u64 {
+        match self.has_safe_defaults() && self.index.blob_bytes > MAX_PENDING_BYTES {
+            true => self.pending_bytes().saturating_sub(MAX_PENDING_BYTES),
+            false => 0,
+        }
+    }
+}
 
 impl Apply<'_> {
     pub(super) fn put_blob_part(
@@ -32,7 +50,10 @@ impl Apply<'_> {
         }
         let now = self.now;
         let referenced = self.state.index.blob_refs.contains_key(digest);
-        let pending = self.pending_bytes();
+        let pending = match self.state.has_safe_defaults() {
+            true => 0,
+            false => self.state.pending_bytes(),
+        };
         let blobs = &mut self.state.data.blobs;
         if let Some(Blob {
             content: BlobContent::Complete(_),
@@ -79,11 +100,32 @@ impl Apply<'_> {
         }
         let since_ms = now;
         self.state.put_blob(*digest, Blob { content, since_ms });
+        self.remove_excess_blobs(Some(digest));
         Reply::Done
     }
 
+    /// Removes the oldest unreferenced blobs, other than `newest`, until the rest are within their limit.
+    pub(super) fn remove_excess_blobs(&mut self, newest: Option<&Digest>) {
+        let mut excess = self.state.excess_blob_bytes();
+        if excess == 0 {
+            return;
+        }
+        let others = (self.state.unreferenced_blobs()).filter(|(digest, _)| Some(*digest) != newest);
+        let by_age = others.map(|(digest, blob)| (blob.since_ms, *digest, blob.content.len()));
+        for (_, digest, size) in BTreeSet::from_iter(by_age) {
+            self.state.remove_blob(&digest);
+            excess = excess.saturating_sub(size);
+            if excess == 0 {
+                break;
+            }
+        }
+    }
+
     pub(super) fn check_blob_room(&self) -> Result<(), Reply> {
-        let blob_bytes = self.state.index.blob_bytes;
+        let mut blob_bytes = self.state.index.blob_bytes;
+        if blob_bytes > MAX_KEPT_BLOB_BYTES && self.state.has_safe_defaults() {
+            blob_bytes -= self.state.pending_bytes();
+        }
         if blob_bytes > MAX_KEPT_BLOB_BYTES {
             let detail = format!(
                 "the manifests of {} model versions take {blob_bytes} bytes, above the limit of {MAX_KEPT_BLOB_BYTES}; larger chunks, or object ids that are derived from the prefix, make smaller manifests",
@@ -92,14 +134,6 @@ impl Apply<'_> {
             return Err(Reply::Overloaded { detail });
         }
         Ok(())
-    }
-
-    /// Bytes of blobs that nothing refers to.
-    fn pending_bytes(&self) -> u64 {
-        self.state
-            .unreferenced_blobs()
-            .map(|(_, blob)| blob.content.len())
-            .sum()
     }
 
     /// The digest and bytes of a blob that an entry contains or refers to.
@@ -131,6 +165,37 @@ impl Apply<'_> {
             && let Some(blob) = self.state.data.blobs.get_mut(digest)
         {
             blob.since_ms = self.now;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION, log::Mutation};
+
+    #[test]
+    fn the_oldest_unreferenced_blob_gives_way_from_version_22() {
+        let bytes = Bytes::from(vec![0; MAX_PENDING_BYTES as usize / 64]);
+        for (version, is_refused) in [(MIN_CLUSTER_VERSION, true), (SUPPORTED_CLUSTER_VERSION, false)] {
+            let mut state = State::new();
+            state.apply_entry(1, Mutation::SetClusterVersion { version }.at(1));
+            // Against the order of their digests.
+            let digest = |number: u8| Digest::new([u8::MAX - number; 32]);
+            for number in 0..=64 {
+                let part = Mutation::PutBlobPart {
+                    digest: digest(number),
+                    index: 0,
+                    count: 2,
+                    total_bytes: MAX_BLOB_BYTES,
+                    bytes: bytes.clone(),
+                };
+                let index = u64::from(number) + 2;
+                let reply = state.apply_entry(index, part.at(index)).reply;
+                assert_eq!(reply.is_refusal(), is_refused && number == 64, "{reply:?}");
+            }
+            let has = |number| state.data.blobs.contains_key(&digest(number));
+            assert_eq!([has(0), has(1), has(64)], [is_refused, true, !is_refused]);
         }
     }
 }

@@ -38,6 +38,7 @@ impl State {
             || self
                 .unreferenced_blobs()
                 .any(|(_, blob)| is_over(blob.since_ms, limits.blob_ttl_ms, now_ms))
+            || self.excess_blob_bytes() > 0
             || self
                 .nodes()
                 .any(|(id, node)| is_forgotten(self, id, node, now_ms))
@@ -89,7 +90,9 @@ impl Apply<'_> {
         let over = unreferenced.filter(|(_, blob)| is_over(blob.since_ms, limits.blob_ttl_ms, now));
         let over: Vec<Digest> = over.map(|(digest, _)| *digest).collect();
         over.iter().for_each(|digest| state.remove_blob(digest));
+        self.remove_excess_blobs(None);
 
+        let state = &mut *self.state;
         let forgotten = state
             .nodes()
             .filter(|(id, node)| is_forgotten(state, id, node, now));

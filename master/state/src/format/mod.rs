@@ -2,13 +2,15 @@
 
 #[macro_use]
 pub(crate) mod fields;
+mod stream;
 
 use crate::{Applied, SUPPORTED_CLUSTER_VERSION, State, history, log::Entry};
 use mooncake_proto::{
     MAX_COMMAND_BYTES,
     codec::{self, CodecError},
-    digest::Digest,
+    digest::{Algorithm, Digest},
 };
+use std::io::{self, BufRead, BufWriter, Write};
 
 /// The version bytes. Lower ones belong to [`history`].
 const ENTRY_VERSION: u8 = 2;
@@ -52,22 +54,50 @@ impl State {
         self.execute(index, &entry)
     }
 
-    /// The canonical encoding: two states are equal if and only if these bytes are.
+    /// Writes the canonical encoding: two states are equal if and only if these bytes are. `to` should be buffered.
+    pub fn write_snapshot(&self, to: &mut dyn Write) -> io::Result<()> {
+        stream::write(SNAPSHOT_VERSION, &self.data, to)
+    }
+
+    /// [`State::write_snapshot`] into memory, which is only for small states.
     pub fn encode_snapshot(&self) -> Vec<u8> {
         codec::encode(SNAPSHOT_VERSION, &self.data)
     }
 
-    /// Reads a snapshot of any release. The caller has checked its integrity; this checks the version and the form.
-    pub fn decode_snapshot(bytes: &[u8]) -> Result<Self, CodecError> {
-        let data = history::decode_snapshot(bytes).unwrap_or_else(|| {
-            codec::decode(SNAPSHOT_VERSION, bytes).map_err(|error| newer_version(bytes).unwrap_or(error))
-        });
+    /// The size of the canonical encoding.
+    pub fn snapshot_bytes(&self) -> u64 {
+        let size = postcard::experimental::serialized_size(&(SNAPSHOT_VERSION, &self.data));
+        size.expect("plain data always encodes") as u64
+    }
+
+    /// Reads a snapshot of any release, to the end of the stream. The caller has checked its integrity; this checks the
+    /// version and the form.
+    pub fn read_snapshot(from: &mut dyn BufRead) -> Result<Self, CodecError> {
+        let unreadable = |error: io::Error| CodecError::Damaged(error.to_string());
+        let start = from.fill_buf().map_err(unreadable)?;
+        let data = if start.first() == Some(&SNAPSHOT_VERSION) {
+            let newer = newer_version(start);
+            from.consume(1);
+            stream::read(from).map_err(|error| newer.unwrap_or(error))
+        } else {
+            let mut bytes = Vec::new();
+            from.read_to_end(&mut bytes).map_err(unreadable)?;
+            history::decode_snapshot(&bytes).unwrap_or_else(|| codec::decode(SNAPSHOT_VERSION, &bytes))
+        };
         data.map(Self::of)
+    }
+
+    /// [`State::read_snapshot`] from memory.
+    pub fn decode_snapshot(mut bytes: &[u8]) -> Result<Self, CodecError> {
+        Self::read_snapshot(&mut bytes)
     }
 
     /// SHA-256 of the canonical encoding. It takes time in proportion to the state.
     pub fn digest(&self) -> Digest {
-        Digest::sha256(&self.encode_snapshot())
+        let mut hasher = Algorithm::Sha256.hasher();
+        self.write_snapshot(&mut BufWriter::new(&mut hasher))
+            .expect("hashing does not fail");
+        hasher.finish()
     }
 }
 

@@ -1,0 +1,159 @@
+//! Times what users call on a cluster of the usual size, and on clusters that have ten times as much of one thing.
+
+mod site;
+
+use crate::report::{right, table};
+use anyhow::Result;
+use serde_json::{Value, json};
+use site::Site;
+
+/// The most that ten times the size may cost, as a multiple of the usual cost.
+const MAX_RATIO: f64 = 12.0;
+/// The longest that a listing command may take in the [`LARGE_FLEET`].
+const MAX_LISTING_MS: f64 = 1000.0;
+
+/// What a cluster has.
+#[derive(Clone, Copy, Debug)]
+struct Size {
+    /// Simulated ones, beside one real node.
+    nodes: usize,
+    /// Of small models on the real node.
+    versions: usize,
+    /// Each selects all simulated nodes.
+    pins: usize,
+    /// Finished ones, beside those of the versions and pins.
+    jobs: usize,
+    /// Of each large model on the real node.
+    files: usize,
+}
+
+const USUAL: Size = Size {
+    nodes: 100,
+    versions: 200,
+    pins: 10,
+    jobs: 500,
+    files: 1000,
+};
+const LARGE_FLEET: &str = "nodes+pins";
+
+/// The clusters that are measured. Each but the first is named after what it has ten times as much of.
+pub const SIZES: [&str; 7] = ["usual", "nodes", "versions", "pins", "jobs", "files", LARGE_FLEET];
+
+impl Size {
+    fn named(name: &str) -> Self {
+        let scale = |what, usual| if name.contains(what) { 10 * usual } else { usual };
+        Self {
+            nodes: scale("nodes", USUAL.nodes),
+            versions: scale("versions", USUAL.versions),
+            pins: scale("pins", USUAL.pins),
+            jobs: scale("jobs", USUAL.jobs),
+            files: scale("files", USUAL.files),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Timing {
+    operation: String,
+    is_listing: bool,
+    ms: f64,
+}
+
+/// The timings of each size so far, the usual one first. All sizes have the same operations in the same order.
+#[derive(Default)]
+pub struct Measured(Vec<(String, Vec<Timing>)>);
+
+impl Measured {
+    /// Measures one of the [`SIZES`].
+    pub async fn of(size: &str) -> Result<Self> {
+        Ok(Self(vec![(size.into(), Site::measure(Size::named(size)).await?)]))
+    }
+
+    /// Adds other sizes.
+    pub fn extend(&mut self, other: Self) {
+        self.0.extend(other.0);
+    }
+
+    /// Each timing with its size, and its ratio to the usual one.
+    fn timings(&self) -> impl Iterator<Item = (&str, &Timing, f64)> {
+        self.0.iter().flat_map(|(size, timings)| {
+            let pairs = timings.iter().zip(&self.0[0].1);
+            pairs.map(move |(timing, usual)| (size.as_str(), timing, timing.ms / usual.ms))
+        })
+    }
+
+    pub(super) fn broken(&self) -> impl Iterator<Item = String> {
+        self.timings().filter_map(|(size, timing, ratio)| {
+            let Timing { operation, is_listing, ms } = timing;
+            match size {
+                LARGE_FLEET => (*is_listing && *ms > MAX_LISTING_MS)
+                    .then(|| format!("{operation} takes {ms:.0} ms in the large fleet (limit {MAX_LISTING_MS})")),
+                _ => (ratio > MAX_RATIO)
+                    .then(|| format!("{operation} costs {ratio:.1} times as much with ten times the {size} (limit {MAX_RATIO})")),
+            }
+        })
+    }
+
+    pub(super) fn json_lines(&self) -> impl Iterator<Item = Value> {
+        self.timings().map(|(size, Timing { operation, ms, .. }, ratio)| {
+            json!({"kind": "scale", "tool": "mooncake", "size": size, "operation": operation, "ms": ms, "ratio": ratio})
+        })
+    }
+
+    pub(super) fn text(&self) -> String {
+        let Some((_, usual)) = self.0.first() else {
+            return String::new();
+        };
+        let sizes = self.0.iter().map(|(size, _)| size.as_str());
+        let mut rows = table(&Vec::from_iter(["milliseconds"].into_iter().chain(sizes)));
+        for (at, Timing { operation, .. }) in usual.iter().enumerate() {
+            let cells = self
+                .0
+                .iter()
+                .map(|(_, timings)| right(format!("{:.1}", timings[at].ms)));
+            rows.add_row(
+                [format!("{operation:.70}").into()]
+                    .into_iter()
+                    .chain(cells)
+                    .collect::<Vec<_>>(),
+            );
+        }
+        format!(
+            "\nThe usual size is {USUAL:?}. The other columns have ten times as much of what they name.\n{rows}\n"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ratio_and_a_slow_listing_are_judged_each_at_its_size() {
+        let broken = |size: &str, is_listing, ms| {
+            let of = |size: &str, ms| {
+                (
+                    size.into(),
+                    vec![Timing {
+                        operation: "x".into(),
+                        is_listing,
+                        ms,
+                    }],
+                )
+            };
+            Measured(vec![of("usual", 10.0), of(size, ms)]).broken().count()
+        };
+        assert_eq!(
+            [broken("jobs", false, 120.0), broken("jobs", false, 121.0)],
+            [0, 1]
+        );
+        assert_eq!(
+            [
+                broken(LARGE_FLEET, true, 1000.0),
+                broken(LARGE_FLEET, true, 1001.0)
+            ],
+            [0, 1]
+        );
+        assert_eq!(broken(LARGE_FLEET, false, 5000.0), 0);
+    }
+}

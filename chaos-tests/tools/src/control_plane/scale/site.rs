@@ -1,0 +1,310 @@
+//! One cluster of a given size: three masters, a real node and simulated ones.
+
+use super::{
+    super::{
+        fleet::{CHUNK_BYTES, Fleet},
+        node::Work,
+        pins,
+    },
+    Size, Timing,
+};
+use crate::{
+    cluster::{Cluster, ClusterOptions},
+    loopback::Cpu,
+    report::median_and_worst,
+};
+use anyhow::{Context, Result, bail, ensure};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use mooncake_proto::manifest::block_size_for;
+use serde_json::{Value, json};
+use std::{
+    fs,
+    net::TcpListener,
+    time::{Duration, Instant},
+};
+use tempfile::TempDir;
+
+const OPERATIONS: &str = include_str!("operations.txt");
+const ROUNDS: usize = 3;
+const CALLERS: usize = 16;
+const FILE_BYTES: usize = 4096;
+const POLL: Duration = Duration::from_millis(5);
+const TIMEOUT: Duration = Duration::from_secs(600);
+const TOKEN: &str = "scale-benchmark-0123456789abcdef0123456789";
+
+pub(super) struct Site {
+    cluster: Cluster,
+    /// The sources, and the files that commands write.
+    dir: TempDir,
+    /// A source that never responds.
+    silent: TcpListener,
+    /// The follower that gets the requests, as it mostly would behind a balancer.
+    master: usize,
+    timings: Vec<Timing>,
+}
+
+impl Site {
+    pub(super) async fn measure(size: Size) -> Result<Vec<Timing>> {
+        let mut site = Self::start().await?;
+        let (leader, fleet) = (site.cluster.leader().await?, Fleet::default());
+        let _stopped = fleet.stop.clone().drop_guard();
+        let (failed, mut failures) = tokio::sync::mpsc::unbounded_channel();
+        let work = Work {
+            bytes: CHUNK_BYTES,
+            block_bytes: block_size_for(CHUNK_BYTES),
+            objects: 1,
+            takes: Duration::from_nanos(1),
+        };
+        let simulated = fleet
+            .join(&site.cluster.rpc_addresses[leader], size.nodes, work, failed)
+            .await?;
+        let all = async {
+            site.stage_versions(size.versions).await?;
+            let began = Instant::now();
+            site.create_jobs(0..size.jobs, |n| site.job(&format!("job-{n}"), 0))
+                .await?;
+            site.record("create the jobs", began.elapsed());
+            let began = Instant::now();
+            pins::roll_out(
+                &site.cluster,
+                leader,
+                (size.pins, size.nodes),
+                work,
+                &fleet.counts,
+                "r1",
+            )
+            .await?;
+            site.record("create the pins, until all nodes have them", began.elapsed());
+            site.write_sources(size.files).await?;
+            site.run_operations(&simulated[0]).await?;
+            site.restart((leader + 2) % 3).await
+        };
+        tokio::select! {
+            done = all => done.map(|()| site.timings),
+            Some(why) = failures.recv() => bail!("a node's session ended before its time: {why}"),
+        }
+    }
+
+    async fn start() -> Result<Self> {
+        let (dir, silent) = (tempfile::tempdir()?, TcpListener::bind("127.0.0.1:0")?);
+        let path = dir.path().display();
+        fs::write(dir.path().join("token"), TOKEN)?;
+        let mut cluster = Cluster::prepare(&ClusterOptions {
+            clients: 1,
+            allow_sources: vec![
+                path.to_string(),
+                format!("http://{}/", silent.local_addr()?),
+                "push://".into(),
+            ],
+            master_args: vec![format!("--admin-token-file={path}/token")],
+            ..ClusterOptions::calm()
+        })?;
+        let token = [(reqwest::header::AUTHORIZATION, format!("Bearer {TOKEN}").parse()?)];
+        let http = reqwest::Client::builder().no_proxy().timeout(TIMEOUT);
+        cluster.http = http.default_headers(token.into_iter().collect()).build()?;
+        cluster.start_all().await?;
+        let master = (cluster.leader().await? + 1) % 3;
+        Ok(Self {
+            cluster,
+            dir,
+            silent,
+            master,
+            timings: Vec::new(),
+        })
+    }
+
+    fn record(&mut self, operation: &str, took: Duration) {
+        let (operation, ms) = (operation.into(), took.as_secs_f64() * 1e3);
+        self.timings.push(Timing {
+            operation,
+            is_listing: false,
+            ms,
+        });
+    }
+
+    /// A job that puts a version on the real node. Half of the versions belong to one model.
+    fn job(&self, id: &str, version: usize) -> Value {
+        let (model_id, revision) = match version % 2 {
+            0 => ("nightly".into(), format!("r{version}")),
+            _ => (format!("adapter-{version}"), "r1".into()),
+        };
+        let layout = json!({"chunk_size_bytes": FILE_BYTES, "chunk_count": 1, "object_prefix": format!("{model_id}/{revision}/0")});
+        let url = self.dir.path().join(format!("version-{version}"));
+        let model = json!({"model_id": model_id, "revision": revision, "format": "bin", "provider": "test"});
+        let mut manifest = model.clone();
+        manifest["total_size_bytes"] = json!(FILE_BYTES);
+        manifest["files"] =
+            json!([{"path": "w.bin", "size_bytes": FILE_BYTES, "download_url": url, "chunk_layout": layout}]);
+        let node = &self.cluster.nodes[0];
+        json!({"job_id": id, "model": model, "manifest": manifest, "seed_node_id": node, "target_nodes": [node]})
+    }
+
+    /// Returns once all of them have ended.
+    async fn create_jobs(&self, numbers: std::ops::Range<usize>, job: impl Fn(usize) -> Value) -> Result<()> {
+        let create = async |n| {
+            let (status, answer) = self.cluster.post_job_to(self.master, &job(n)).await?;
+            ensure!(status == 201, "job {n} got {status}: {answer}");
+            Ok(())
+        };
+        stream::iter(numbers)
+            .map(create)
+            .buffer_unordered(CALLERS)
+            .try_collect::<()>()
+            .await?;
+        let deadline = Instant::now() + TIMEOUT;
+        while self
+            .get("/api/v1/overview?limit=1")
+            .await?
+            .json::<Value>()
+            .await?["active_jobs"]
+            != 0
+        {
+            ensure!(Instant::now() < deadline, "the jobs do not end");
+            tokio::time::sleep(10 * POLL).await;
+        }
+        let failed = self.get("/api/v1/model-distribution/jobs?status=failed").await?;
+        let failed = &failed.json::<Value>().await?["jobs"][0];
+        ensure!(failed.is_null(), "a job failed: {failed}");
+        Ok(())
+    }
+
+    async fn stage_versions(&mut self, count: usize) -> Result<()> {
+        for n in 0..count {
+            fs::write(
+                self.dir.path().join(format!("version-{n}")),
+                format!("{n:FILE_BYTES$}"),
+            )?;
+        }
+        let pid = self.cluster.clients[0].pid().context("the node is gone")?;
+        let (began, before) = (Instant::now(), Cpu::of(pid)?);
+        self.create_jobs(0..count, |n| self.job(&format!("version-{n}"), n))
+            .await?;
+        self.record("stage the versions concurrently", began.elapsed());
+        let used = Cpu::of(pid)? - before;
+        self.record(
+            "the node's CPU time for that",
+            Duration::from_secs_f64(used.user_s + used.system_s),
+        );
+        Ok(())
+    }
+
+    /// Writes what the operations read, and stages the model `large`.
+    async fn write_sources(&self, files: usize) -> Result<()> {
+        let (dir, node) = (self.dir.path(), &self.cluster.nodes[0]);
+        for (name, files) in [
+            ("large", files),
+            ("fresh", files),
+            ("small-0", 1),
+            ("small-1", 1),
+            ("small-2", 1),
+        ] {
+            fs::create_dir(dir.join(name))?;
+            for n in 0..files {
+                fs::write(
+                    dir.join(format!("{name}/part-{n}.dat")),
+                    format!("{name}{n:FILE_BYTES$}"),
+                )?;
+            }
+        }
+        let pins = json!({"pins": [{"name": "chat", "source": dir.join("small-1"), "to": [node]}]});
+        fs::write(dir.join("pins.yaml"), pins.to_string())?;
+        let dir = dir.display();
+        self.run(&format!(
+            "distribute {dir}/large --revision r1 --format bin --to {node} --watch"
+        ))
+        .await
+    }
+
+    async fn get(&self, path: &str) -> Result<reqwest::Response> {
+        let url = format!("{}{path}", self.cluster.endpoints[self.master]);
+        let response = self.cluster.http.get(url).send().await?;
+        let status = response.status();
+        ensure!(status.is_success(), "{path}: {status} {}", response.text().await?);
+        Ok(response)
+    }
+
+    /// Runs one line of [`OPERATIONS`].
+    async fn run(&self, line: &str) -> Result<()> {
+        if let Some(paths) = line.strip_prefix("GET ") {
+            for path in paths.split(" + ") {
+                self.get(path).await?.bytes().await?;
+            }
+            return Ok(());
+        }
+        let token = format!("--token-file={}/token", self.dir.path().display());
+        let args = Vec::from_iter([&*token].into_iter().chain(line.split(' ')));
+        let (code, _, error) = self.cluster.ctl(&[self.master], &args).await?;
+        // `doctor` cannot reach the simulated nodes, and reports that.
+        ensure!(
+            code == 0 || (code == 1 && line == "doctor"),
+            "{line} exits with code {code}: {error}"
+        );
+        Ok(())
+    }
+
+    async fn run_operations(&mut self, simulated: &str) -> Result<()> {
+        let lines = OPERATIONS
+            .lines()
+            .filter(|line| !line.is_empty() && !line.starts_with('#'));
+        let mut samples = Vec::from_iter(lines.map(|line| (line, Vec::new())));
+        for round in 0..ROUNDS {
+            let values = [
+                ("! ", String::new()),
+                ("{round}", round.to_string()),
+                ("{node}", self.cluster.nodes[0].clone()),
+                ("{root}", self.cluster.roots[0].display().to_string()),
+                ("{simulated}", simulated.into()),
+                ("{dir}", self.dir.path().display().to_string()),
+                ("{silent}", format!("http://{}/", self.silent.local_addr()?)),
+            ];
+            for (line, took_ms) in &mut samples {
+                let line =
+                    (values.iter()).fold(line.to_string(), |line, (name, value)| line.replace(name, value));
+                let began = Instant::now();
+                self.run(&line).await?;
+                took_ms.push(began.elapsed().as_secs_f64() * 1e3);
+            }
+        }
+        self.timings
+            .extend(samples.into_iter().map(|(line, took_ms)| Timing {
+                operation: line.trim_start_matches("! ").into(),
+                is_listing: line.starts_with('!'),
+                ms: median_and_worst(took_ms).expect("there were rounds").0,
+            }));
+        Ok(())
+    }
+
+    /// Times the starts of the node and of a master after a kill, and the addition of a master.
+    async fn restart(&mut self, master: usize) -> Result<()> {
+        self.cluster.clients[0].kill();
+        self.cluster.clients[0].start()?;
+        self.time_readiness("start the node", self.cluster.client_endpoints[0].clone())
+            .await?;
+        self.cluster.masters[master].kill();
+        self.cluster.masters[master].start()?;
+        self.time_readiness("start a master", self.cluster.endpoints[master].clone())
+            .await?;
+        let added = self.cluster.add_master()?;
+        self.cluster.masters[added].start()?;
+        self.cluster.wait_live(added).await?;
+        let began = Instant::now();
+        self.run(&format!(
+            "cluster add {} --promote",
+            self.cluster.rpc_addresses[added]
+        ))
+        .await?;
+        self.record("cluster add --promote", began.elapsed());
+        Ok(())
+    }
+
+    async fn time_readiness(&mut self, operation: &str, endpoint: String) -> Result<()> {
+        let (began, url) = (Instant::now(), format!("{endpoint}/readyz"));
+        while !(self.cluster.http.get(&url).send().await).is_ok_and(|response| response.status().is_success())
+        {
+            ensure!(began.elapsed() < TIMEOUT, "{url} does not succeed");
+            tokio::time::sleep(POLL).await;
+        }
+        self.record(operation, began.elapsed());
+        Ok(())
+    }
+}

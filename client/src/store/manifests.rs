@@ -1,0 +1,93 @@
+//! Keeps the object ids of manifests on the disk.
+//!
+//! A manifest can list millions of them, and only reads by object id need them. So a copy holds an [`outline`], and the whole
+//! manifest is read from the copy's record on demand.
+
+use super::{
+    error::StoreError,
+    layout::{Layout, RECORD},
+    records::{StagedRecord, StagingRecord},
+};
+use mooncake_proto::{
+    digest::Digest,
+    manifest::{Manifest, ManifestFile, ObjectIds},
+};
+use parking_lot::Mutex;
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+/// Callers read a model's objects one after the other, so the manifests that were used last stay for a moment.
+const CACHED: usize = 4;
+const CACHED_FOR: Duration = Duration::from_secs(10);
+
+fn has_lists(manifest: &Manifest) -> bool {
+    let mut files = manifest.files.iter();
+    files.any(|file| matches!(file.objects, ObjectIds::List(_)) && file.chunk_count > 1)
+}
+
+/// The manifest with empty lists of object ids, unless those take no more memory than its files.
+pub(super) fn outline(manifest: Arc<Manifest>) -> Arc<Manifest> {
+    if !has_lists(&manifest) {
+        return manifest;
+    }
+    let outline = |file: &ManifestFile| ManifestFile {
+        path: file.path.clone(),
+        checksum: file.checksum.clone(),
+        artifact_key: file.artifact_key.clone(),
+        object_prefix: file.object_prefix.clone(),
+        objects: ObjectIds::List(Vec::new()),
+        ..*file
+    };
+    Arc::new(Manifest {
+        model: manifest.model.clone(),
+        file_manifest_version: manifest.file_manifest_version.clone(),
+        total_size_bytes: manifest.total_size_bytes,
+        files: manifest.files.iter().map(outline).collect(),
+    })
+}
+
+/// The whole manifests that were read recently, the latest first.
+#[derive(Debug, Default)]
+pub(super) struct WholeManifests(Mutex<VecDeque<(Digest, Arc<Manifest>, Instant)>>);
+
+impl WholeManifests {
+    /// Like [`read`], with the cache. Blocking.
+    pub(super) fn get(&self, layout: &Layout) -> Result<Arc<Manifest>, StoreError> {
+        let digest = layout.manifest_digest();
+        let cached =
+            (self.0.lock().iter()).find_map(|(of, manifest, _)| (*of == digest).then(|| manifest.clone()));
+        let manifest = cached.map_or_else(|| read(layout), Ok)?;
+        let mut recent = self.0.lock();
+        recent.retain(|(of, ..)| *of != digest);
+        recent.push_front((digest, manifest.clone(), Instant::now()));
+        recent.truncate(CACHED);
+        Ok(manifest)
+    }
+
+    pub(super) fn expire(&self, now: Instant) {
+        self.0.lock().retain(|(.., used)| now < *used + CACHED_FOR);
+    }
+}
+
+/// The copy's manifest with its object ids. Blocking.
+pub(super) fn read(layout: &Layout) -> Result<Arc<Manifest>, StoreError> {
+    if !has_lists(layout.manifest()) {
+        return Ok(layout.manifest().clone());
+    }
+    let is_own = |manifest: &Manifest| manifest.digest() == layout.manifest_digest();
+    // In this order, because a copy gets its published record before it loses the other.
+    let staging = StagingRecord::read(&layout.staging_path().join(RECORD));
+    if let Some((_, manifest)) = staging.ok().flatten().filter(|(_, manifest)| is_own(manifest)) {
+        return Ok(Arc::new(manifest));
+    }
+    match StagedRecord::read(layout.published_record_path())? {
+        Some((_, manifest)) if is_own(&manifest) => Ok(Arc::new(manifest)),
+        _ => Err(StoreError::Damaged {
+            path: layout.published_record_path().to_owned(),
+            why: "it is missing, or has another manifest".into(),
+        }),
+    }
+}
