@@ -218,7 +218,8 @@ impl Worker {
                     let Some(bytes) = shortage_bytes(&result) else {
                         break;
                     };
-                    if !self.shared.reclaim(bytes, false).await.unwrap_or(false) {
+                    // As a best effort, which the leader answers even if the job is canceled meanwhile.
+                    if !self.shared.reclaim(bytes, true).await.unwrap_or(false) {
                         break;
                     }
                 }

@@ -15,6 +15,7 @@ use super::{
     tree,
 };
 use mooncake_proto::{
+    digest::Digest,
     ids::ModelRef,
     listed,
     manifest::{BLOCK_SIZE_RANGE, MAX_BLOCKS, Manifest},
@@ -44,20 +45,25 @@ impl Store {
             let _model = self.inner.models.lock(&new.model);
             self.look_again(&new.model)?;
         }
-        self.take_listed_times(&new)?;
+        let manifest_digest = new.manifest.digest();
+        self.inner
+            .plumbing
+            .manifests
+            .insert(manifest_digest, &new.manifest);
+        self.take_listed_times(&new, manifest_digest)?;
         self.check(&new.model, Depth::Changed, &|_| true)?;
         let _model = self.inner.models.lock(&new.model);
-        self.begin_locked(&new, reusable)
+        self.begin_locked(&new, manifest_digest, reusable)
     }
 
     /// Gives a published copy the manifest of another listing of its version. Masters that were restored or rebuilt may have
     /// listed it again, with other modification times.
-    fn take_listed_times(&self, new: &NewCopy) -> Result<(), StoreError> {
+    fn take_listed_times(&self, new: &NewCopy, manifest_digest: Digest) -> Result<(), StoreError> {
         let _model = self.inner.models.lock(&new.model);
         let old = self.inner.artifacts.lock().get(&new.model).cloned();
         let Some(old) = old.filter(|old| {
             old.is_published()
-                && *old.manifest() != new.manifest
+                && old.manifest_digest() != manifest_digest
                 && listed::is_same_version(old.manifest(), &new.manifest)
         }) else {
             return Ok(());
@@ -76,8 +82,12 @@ impl Store {
         Ok(())
     }
 
-    fn begin_locked(&self, new: &NewCopy, reusable: &Reusable) -> Result<Arc<LocalCopy>, StoreError> {
-        let manifest_digest = new.manifest.digest();
+    fn begin_locked(
+        &self,
+        new: &NewCopy,
+        manifest_digest: Digest,
+        reusable: &Reusable,
+    ) -> Result<Arc<LocalCopy>, StoreError> {
         let existing = self.inner.artifacts.lock().get(&new.model).cloned();
         if let Some(artifact) = existing {
             let same_manifest = artifact.manifest_digest() == manifest_digest;
@@ -255,7 +265,7 @@ impl Store {
         } else {
             let record = artifact
                 .layout
-                .staging_record(generation, &*super::manifests::read(&artifact.layout)?);
+                .staging_record(generation, &*self.inner.plumbing.manifests.get(&artifact.layout)?);
             record.write(&artifact.layout.staging_path().join(RECORD))?;
         }
         artifact.generation.store(generation, Ordering::Relaxed);

@@ -9,7 +9,11 @@ use super::{
 use mooncake_proto::{codec, ids::ModelRef};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, path::PathBuf};
+use std::{
+    collections::BTreeMap,
+    ops::Bound::{Excluded, Unbounded},
+    path::PathBuf,
+};
 
 const KIND: Kind = Kind {
     magic: b"MCFENCES",
@@ -23,13 +27,13 @@ const ENCODING: u8 = 1;
 /// compares attempts itself, ignores. Keeps the file at a few MiB.
 const MAX_FENCES: usize = 16_384;
 
-#[derive(Debug, Default, Serialize, Deserialize)]
-struct Content {
+#[derive(Debug, Serialize, Deserialize)]
+struct Content<M> {
     /// Over all artifacts ever, those forgotten too.
     highest: Fence,
     /// Counts changes: tells which entry was touched last.
     clock: u64,
-    entries: Vec<(ModelRef, Fence, u64)>,
+    entries: Vec<(M, Fence, u64)>,
 }
 
 /// The file and its content.
@@ -51,8 +55,12 @@ struct Known {
 
 impl Fences {
     pub(crate) fn open(path: PathBuf) -> Result<Self, StoreError> {
-        let content: Content = match durable::read(&path, KIND)? {
-            None => Content::default(),
+        let content: Content<ModelRef> = match durable::read(&path, KIND)? {
+            None => Content {
+                highest: Fence::default(),
+                clock: 0,
+                entries: Vec::new(),
+            },
             Some(bytes) => codec::decode(ENCODING, &bytes).map_err(|e| StoreError::Damaged {
                 path: path.clone(),
                 why: e.to_string(),
@@ -85,7 +93,7 @@ impl Fences {
     /// See [`Store::enter_epoch`](super::Store::enter_epoch).
     pub(crate) fn enter_epoch(&self, epoch: u64) -> Result<(), EpochError> {
         let _writing = self.writing.lock();
-        let content = {
+        let (bytes, highest) = {
             let known = self.known.lock();
             let highest = known.highest.recovery_epoch;
             if epoch < highest {
@@ -101,23 +109,20 @@ impl Fences {
                 recovery_epoch: epoch,
                 attempt: 0,
             };
-            Content {
+            let content = Content {
                 highest,
                 clock: known.clock,
-                entries: known
-                    .entries
-                    .iter()
-                    .map(|(m, (f, at))| (m.clone(), *f, *at))
-                    .collect(),
-            }
+                entries: known.entries.iter().map(|(m, (f, at))| (m, *f, *at)).collect(),
+            };
+            (codec::encode(ENCODING, &content), highest)
         };
-        match durable::write(&self.path, KIND, &codec::encode(ENCODING, &content)) {
+        match durable::write(&self.path, KIND, &bytes) {
             // A read-only store accepts no task, so an old master can do it no harm.
             Err(StoreError::Io { source, .. }) if source.kind() == std::io::ErrorKind::ReadOnlyFilesystem => {
             }
             written => written?,
         }
-        self.known.lock().highest = content.highest;
+        self.known.lock().highest = highest;
         Ok(())
     }
 
@@ -125,7 +130,7 @@ impl Fences {
     /// again and is then written again.
     pub(crate) fn obey(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
         let _writing = self.writing.lock();
-        let (content, forgotten) = {
+        let (bytes, highest, clock, forgotten) = {
             let known = self.known.lock();
             if fence.recovery_epoch < known.highest.recovery_epoch {
                 return Err(FenceError::Stale {
@@ -149,13 +154,19 @@ impl Fences {
                 Some(highest) if fence == highest => return Ok(()),
                 _ => {}
             }
-            known.with(model, fence)
+            let (content, forgotten) = known.with(model, fence);
+            (
+                codec::encode(ENCODING, &content),
+                content.highest,
+                content.clock,
+                forgotten,
+            )
         };
-        durable::write(&self.path, KIND, &codec::encode(ENCODING, &content)).map_err(FenceError::Store)?;
+        durable::write(&self.path, KIND, &bytes).map_err(FenceError::Store)?;
         let mut known = self.known.lock();
-        known.highest = content.highest;
-        known.clock = content.clock;
-        known.entries.insert(model.clone(), (fence, content.clock));
+        known.highest = highest;
+        known.clock = clock;
+        known.entries.insert(model.clone(), (fence, clock));
         if let Some(oldest) = forgotten {
             known.entries.remove(&oldest);
         }
@@ -169,19 +180,15 @@ impl Known {
     }
 
     /// The file's next content, and who is no longer in it.
-    fn with(&self, model: &ModelRef, fence: Fence) -> (Content, Option<ModelRef>) {
+    fn with<'a>(&'a self, model: &'a ModelRef, fence: Fence) -> (Content<&'a ModelRef>, Option<ModelRef>) {
         let clock = self.clock + 1;
-        let others = || self.entries.iter().filter(|(m, _)| *m != model);
-        let forgotten = if others().count() >= MAX_FENCES {
-            others().min_by_key(|(_, (_, at))| *at).map(|(m, _)| m.clone())
-        } else {
-            None
-        };
-        let entries = others()
-            .filter(|(m, _)| Some(*m) != forgotten.as_ref())
-            .map(|(m, (f, at))| (m.clone(), *f, *at))
-            .chain([(model.clone(), fence, clock)])
-            .collect();
+        let before = self.entries.range::<ModelRef, _>(..model);
+        let after = self.entries.range::<ModelRef, _>((Excluded(model), Unbounded));
+        let mut entries = Vec::from_iter(before.chain(after).map(|(m, (f, at))| (m, *f, *at)));
+        let oldest = (0..entries.len()).min_by_key(|index| entries[*index].2);
+        let forgotten = oldest.filter(|_| entries.len() >= MAX_FENCES);
+        let forgotten = forgotten.map(|index| entries.remove(index).0.clone());
+        entries.push((model, fence, clock));
         let highest = self.highest.max(fence);
         let content = Content {
             highest,
@@ -286,10 +293,11 @@ mod tests {
             clock: MAX_FENCES as u64,
             entries: entries.collect(),
         };
-        let (content, forgotten) = known.with(&model(MAX_FENCES as u32), fence(0, 2));
+        let [new, old] = [MAX_FENCES as u32, 7].map(model);
+        let (content, forgotten) = known.with(&new, fence(0, 2));
         assert_eq!((content.entries.len(), forgotten), (MAX_FENCES, Some(model(0))));
         known.entries.remove(&model(0));
-        let (content, forgotten) = known.with(&model(7), fence(0, 2));
+        let (content, forgotten) = known.with(&old, fence(0, 2));
         assert_eq!((content.entries.len(), forgotten), (MAX_FENCES - 1, None));
     }
 

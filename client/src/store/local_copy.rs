@@ -138,7 +138,7 @@ impl LocalCopy {
 
     /// The stored encoding of its manifest. Blocking.
     pub(crate) fn encode_manifest(&self) -> Result<Vec<u8>, super::StoreError> {
-        Ok(super::manifests::read(&self.layout)?.encode())
+        Ok(self.plumbing.manifests.get(&self.layout)?.encode())
     }
 
     /// The manifest that lists the model's files. It may lack their object ids, so it must not be encoded.

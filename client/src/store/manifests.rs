@@ -49,45 +49,61 @@ pub(super) fn outline(manifest: Arc<Manifest>) -> Arc<Manifest> {
     })
 }
 
-/// The whole manifests that were read recently, the latest first.
+/// The whole manifests that were used recently.
 #[derive(Debug, Default)]
-pub(super) struct WholeManifests(Mutex<VecDeque<(Digest, Arc<Manifest>, Instant)>>);
+pub(super) struct WholeManifests {
+    /// The latest first.
+    recent: Mutex<VecDeque<(Digest, Arc<Manifest>, Instant)>>,
+    /// Held while one is read, so that concurrent requests do not decode it once each.
+    reading: Mutex<()>,
+}
 
 impl WholeManifests {
-    /// Like [`read`], with the cache. Blocking.
+    /// The copy's manifest with its object ids. Blocking.
     pub(super) fn get(&self, layout: &Layout) -> Result<Arc<Manifest>, StoreError> {
+        if !has_lists(layout.manifest()) {
+            return Ok(layout.manifest().clone());
+        }
         let digest = layout.manifest_digest();
-        let cached =
-            (self.0.lock().iter()).find_map(|(of, manifest, _)| (*of == digest).then(|| manifest.clone()));
-        let manifest = cached.map_or_else(|| read(layout), Ok)?;
-        let mut recent = self.0.lock();
-        recent.retain(|(of, ..)| *of != digest);
-        recent.push_front((digest, manifest.clone(), Instant::now()));
-        recent.truncate(CACHED);
+        let cached = || {
+            let recent = self.recent.lock();
+            recent
+                .iter()
+                .find_map(|(of, manifest, _)| (*of == digest).then(|| manifest.clone()))
+        };
+        let _reading = cached().is_none().then(|| self.reading.lock());
+        let manifest = cached().map_or_else(|| read(layout), Ok)?;
+        self.insert(digest, &manifest);
         Ok(manifest)
     }
 
+    /// A task brings the whole manifest, from which a lost or damaged record can be written again.
+    pub(super) fn insert(&self, digest: Digest, manifest: &Arc<Manifest>) {
+        if has_lists(manifest) {
+            let mut recent = self.recent.lock();
+            recent.retain(|(of, ..)| *of != digest);
+            recent.push_front((digest, manifest.clone(), Instant::now()));
+            recent.truncate(CACHED);
+        }
+    }
+
     pub(super) fn expire(&self, now: Instant) {
-        self.0.lock().retain(|(.., used)| now < *used + CACHED_FOR);
+        self.recent.lock().retain(|(.., used)| now < *used + CACHED_FOR);
     }
 }
 
-/// The copy's manifest with its object ids. Blocking.
-pub(super) fn read(layout: &Layout) -> Result<Arc<Manifest>, StoreError> {
-    if !has_lists(layout.manifest()) {
-        return Ok(layout.manifest().clone());
-    }
+fn read(layout: &Layout) -> Result<Arc<Manifest>, StoreError> {
     let is_own = |manifest: &Manifest| manifest.digest() == layout.manifest_digest();
     // In this order, because a copy gets its published record before it loses the other.
-    let staging = StagingRecord::read(&layout.staging_path().join(RECORD));
-    if let Some((_, manifest)) = staging.ok().flatten().filter(|(_, manifest)| is_own(manifest)) {
-        return Ok(Arc::new(manifest));
-    }
+    let staging_error = match StagingRecord::read(&layout.staging_path().join(RECORD)) {
+        Ok(Some((_, manifest))) if is_own(&manifest) => return Ok(Arc::new(manifest)),
+        other => other.err(),
+    };
     match StagedRecord::read(layout.published_record_path())? {
         Some((_, manifest)) if is_own(&manifest) => Ok(Arc::new(manifest)),
-        _ => Err(StoreError::Damaged {
+        _ => Err(staging_error.unwrap_or_else(|| StoreError::Damaged {
             path: layout.published_record_path().to_owned(),
             why: "it is missing, or has another manifest".into(),
-        }),
+        })),
     }
 }

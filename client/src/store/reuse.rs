@@ -26,7 +26,7 @@ use mooncake_proto::{
     scope::Scope,
 };
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     ops::Range,
     sync::{
         Arc, Weak,
@@ -243,8 +243,29 @@ impl Drop for Reuse {
 impl Store {
     /// The published models that may supply files, intact and recently verified ones first.
     fn suppliers(&self, artifact: &LocalCopy, reusable: &Reusable) -> Vec<Arc<LocalCopy>> {
-        let mut others = self.artifacts();
-        others.retain(|other| other.id != artifact.id && other.is_published());
+        // A node may have thousands of copies, so those that cannot match are passed over without taking their locks.
+        let hint = |file: &ManifestFile| (file.size_bytes, file.checksum.sha256());
+        let files = artifact.layout.files();
+        let hints: HashSet<_> = files
+            .iter()
+            .filter(|file| content_key(file, true).is_some())
+            .map(hint)
+            .collect();
+        let has_large_file = (0..files.len()).any(|index| artifact.blocks().of_file(index).len() > 1);
+        let mut others = Vec::from_iter(self.inner.artifacts.lock().values().cloned());
+        others.retain(|other| {
+            let is_predecessor = has_large_file && other.model().model_id == artifact.model().model_id;
+            let has_match = || {
+                other
+                    .layout
+                    .files()
+                    .iter()
+                    .any(|file| hints.contains(&hint(file)))
+            };
+            other.id != artifact.id
+                && (is_predecessor || (!hints.is_empty() && has_match()))
+                && other.is_published()
+        });
         others.retain(|other| {
             reusable
                 .scope

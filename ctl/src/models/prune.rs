@@ -12,6 +12,7 @@ use crate::{
         table::{cell, render, table},
     },
 };
+use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_model_files::{Declarations, is_only_configuration, lacks_shards};
 use mooncake_proto::{
     api::{DeleteModel, ModelDeleted, ModelView, PlacementState, ProblemCode, RefView},
@@ -20,6 +21,9 @@ use mooncake_proto::{
 };
 use serde::Serialize;
 use std::{cmp::Reverse, collections::BTreeMap};
+
+/// A plan takes three requests for each version, none of which changes anything.
+const CONCURRENT_REQUESTS: usize = 8;
 
 /// What the command does with each version, newest first.
 #[derive(Default, Serialize)]
@@ -165,20 +169,25 @@ async fn plan(api: &Api, args: &PruneArgs) -> Result<Report, Failure> {
         dry_run: true,
         ..Report::default()
     };
-    let mut groups = Vec::new();
-    for group in by_commit(&versions) {
-        groups.push((Content::read(api, &group).await?, group));
-    }
-    for (group, reason) in select(groups, &refs, args.keep) {
+    let read = async |group| Ok::<_, Failure>((Content::read(api, &group).await?, group));
+    let groups = stream::iter(by_commit(&versions)).map(read);
+    let groups = groups.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+    let judge = async |(group, reason): (Group<'_>, Option<String>)| {
         let outcome = match reason {
             Some(reason) => Err(reason),
             None => preview(api, &group).await?,
         };
+        let models = Vec::from_iter(group.iter().map(|view| view.model_ref.clone()));
+        Ok::<_, Failure>((models, outcome))
+    };
+    let outcomes = stream::iter(select(groups, &refs, args.keep)).map(judge);
+    let outcomes: Vec<_> = outcomes.buffered(CONCURRENT_REQUESTS).try_collect().await?;
+    for (models, outcome) in outcomes {
         match outcome {
             Ok(deletions) => report.deleted.extend(deletions),
-            Err(reason) => group
-                .iter()
-                .for_each(|view| report.keep(view.model_ref.clone(), reason.clone())),
+            Err(reason) => models
+                .into_iter()
+                .for_each(|model| report.keep(model, reason.clone())),
         }
     }
     Ok(report)

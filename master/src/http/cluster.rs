@@ -272,7 +272,10 @@ async fn send(
 ) -> Result<(), &'static str> {
     let pace = Duration::from_secs(size_bytes / LEAST_BYTES_PER_S);
     let until = Instant::now() + DOWNLOAD_GRACE + pace;
-    while let Some(piece) = file.recv().await {
+    let mut left_bytes = size_bytes;
+    while left_bytes > 0 {
+        let piece = file.recv().await.ok_or("its encoding failed")?;
+        left_bytes = left_bytes.saturating_sub(piece.len() as u64);
         let patience = until.min(Instant::now() + PIECE_PATIENCE);
         match tokio::time::timeout_at(patience, pieces.send(Ok(piece))).await {
             Ok(Ok(())) => {}

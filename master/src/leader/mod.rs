@@ -57,6 +57,8 @@ pub struct Sessions {
     pub(crate) renamed: parking_lot::Mutex<BTreeMap<NodeId, std::sync::Weak<Notify>>>,
     /// Wakes the placement planner.
     pub(crate) replan: Notify,
+    /// Shortens the planner's pause, because a caller waits for its next plan.
+    pub(crate) plan_awaited: Notify,
     /// Wakes the task that tests which nodes accept connections.
     pub(crate) reprobe: Notify,
     /// Wakes the task that orders reloads.
@@ -173,6 +175,7 @@ impl Sessions {
             let since_ms = self.facts().departures.get(node)?.since_ms;
             let mut results = self.departures.subscribe();
             self.replan.notify_one();
+            self.plan_awaited.notify_one();
             let current =
                 |all: &BTreeMap<NodeId, Departure>| all.get(node).filter(|d| d.since_ms >= since_ms).cloned();
             // A result that predates this poll may miss a copy that was staged or lost since.

@@ -146,7 +146,13 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
             });
         }
 
-        sleep((started.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
+        let took = started.elapsed();
+        let pause = |factor: u32| sleep((took * factor).clamp(MIN_PAUSE, MAX_PAUSE));
+        tokio::select! {
+            biased;
+            () = pause(PAUSE_FACTOR) => {}
+            _ = async { tokio::join!(pause(1), ctx.sessions.plan_awaited.notified()) } => {}
+        }
         let expiry_ms = plan.valid_until_ms.saturating_sub(ctx.now_ms());
         tokio::select! {
             Some(result) = tasks.join_next() => finished = Some(result),

@@ -3,6 +3,7 @@
 use crate::State;
 use mooncake_proto::{
     MAX_BASES,
+    api::PlacementState,
     ids::{ModelRef, NodeId},
     names,
 };
@@ -28,18 +29,20 @@ impl State {
             .of(&repository)
             .flat_map(|(_, record)| &record.versions);
         let spellings = spellings.filter(|other| other.model_id != model.model_id);
-        let versions = self.artifacts_of(&model.model_id).map(|(other, _)| other);
-        let mut versions = Vec::from_iter(versions.chain(spellings).filter(is_usable));
-        versions.sort_by_cached_key(|other| {
-            let other_bytes = self
-                .artifact(other)
-                .map_or(0, |artifact| artifact.total_size_bytes);
+        let spellings = spellings.filter_map(|other| Some((other, self.artifact(other)?)));
+        let versions = self.artifacts_of(&model.model_id).chain(spellings);
+        let mut versions = Vec::from_iter(versions.filter(|(other, artifact)| {
+            let copy = artifact.placements.get(node);
+            *other != model && copy.is_some_and(|copy| copy.state == PlacementState::Staged)
+        }));
+        versions.sort_by_cached_key(|(other, artifact)| {
             let record = self.record(&other.model_id, &names::target(other));
             (
-                other_bytes.abs_diff(size_bytes) > size_bytes / SIMILAR_SIZE_DIVISOR,
+                artifact.total_size_bytes.abs_diff(size_bytes) > size_bytes / SIMILAR_SIZE_DIVISOR,
                 Reverse(record.map(|record| record.order)),
             )
         });
+        let versions = versions.into_iter().map(|(other, _)| other);
         let pinned = self.pins_of(model).flat_map(|(_, pin)| pin.versions());
         // A pin file keeps naming the parent, but the pin's last version is then the closer relative.
         let (siblings, others): (Vec<_>, Vec<_>) = pinned

@@ -184,15 +184,15 @@ fn from_the_first_block_to_the_published_folder() {
     );
     assert!(artifact.seal_if_whole().is_none());
     assert!(artifact.read_block(0).is_err() && artifact.block_file(9).is_err());
-    assert!(artifact.object("nowhere").is_none());
+    assert!(artifact.object("nowhere").unwrap().is_none());
 
     let progress = artifact.progress();
     let object = "org/m/0/chunk-002"; // bytes 200,000 to 300,000: blocks 0 and 1
     artifact.write_own_block(1, &bytes(&artifact, 1, 0)).unwrap();
     assert!(progress.has_changed().unwrap());
-    assert!(!artifact.object(object).unwrap().held);
+    assert!(!artifact.object(object).unwrap().unwrap().held);
     artifact.write_own_block(0, &bytes(&artifact, 0, 0)).unwrap();
-    let range = artifact.object(object).unwrap();
+    let range = artifact.object(object).unwrap().unwrap();
     assert!(range.held && range.range == (200_000..300_000) && range.blocks == (0..2));
     let file = fs::File::open(artifact.file_path(range.file)).unwrap();
     let mut got = vec![0; 100_000];
@@ -223,7 +223,9 @@ fn from_the_first_block_to_the_published_folder() {
     );
     check_folder(&path, &artifact);
     assert_eq!(artifact.read_block(3).unwrap(), bytes(&artifact, 3, 0));
-    assert!(artifact.object(object).unwrap().held && artifact.file_path(range.file).starts_with(&path));
+    assert!(
+        artifact.object(object).unwrap().unwrap().held && artifact.file_path(range.file).starts_with(&path)
+    );
     artifact.write_own_block(3, &bytes(&artifact, 3, 0)).unwrap();
     assert!(matches!(
         artifact.write_own_block(3, &bytes(&artifact, 3, 1)),

@@ -15,15 +15,15 @@ const MAX_LISTING_MS: f64 = 1000.0;
 /// What a cluster has.
 #[derive(Clone, Copy, Debug)]
 struct Size {
-    /// Simulated ones, beside one real node.
+    /// Simulated ones, beside two real nodes.
     nodes: usize,
-    /// Of small models on the real node.
+    /// Of small models on the first real node.
     versions: usize,
     /// Each selects all simulated nodes.
     pins: usize,
     /// Finished ones, beside those of the versions and pins.
     jobs: usize,
-    /// Of each large model on the real node.
+    /// Of each large model on the first real node.
     files: usize,
 }
 

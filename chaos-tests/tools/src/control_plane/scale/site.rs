@@ -1,4 +1,4 @@
-//! One cluster of a given size: three masters, a real node and simulated ones.
+//! One cluster of a given size: three masters, two real nodes and simulated ones.
 
 use super::{
     super::{
@@ -61,7 +61,7 @@ impl Site {
         let all = async {
             site.stage_versions(size.versions).await?;
             let began = Instant::now();
-            site.create_jobs(0..size.jobs, |n| site.job(&format!("job-{n}"), 0))
+            site.create_jobs(size.jobs, |n| site.job(&format!("job-{n}"), 0))
                 .await?;
             site.record("create the jobs", began.elapsed());
             let began = Instant::now();
@@ -90,7 +90,7 @@ impl Site {
         let path = dir.path().display();
         fs::write(dir.path().join("token"), TOKEN)?;
         let mut cluster = Cluster::prepare(&ClusterOptions {
-            clients: 1,
+            clients: 2,
             allow_sources: vec![
                 path.to_string(),
                 format!("http://{}/", silent.local_addr()?),
@@ -139,32 +139,30 @@ impl Site {
         json!({"job_id": id, "model": model, "manifest": manifest, "seed_node_id": node, "target_nodes": [node]})
     }
 
-    /// Returns once all of them have ended.
-    async fn create_jobs(&self, numbers: std::ops::Range<usize>, job: impl Fn(usize) -> Value) -> Result<()> {
+    /// Creates all of them, and then polls each until it has completed.
+    async fn create_jobs(&self, count: usize, job: impl Fn(usize) -> Value) -> Result<()> {
         let create = async |n| {
             let (status, answer) = self.cluster.post_job_to(self.master, &job(n)).await?;
             ensure!(status == 201, "job {n} got {status}: {answer}");
-            Ok(())
+            Ok(answer)
         };
-        stream::iter(numbers)
+        let created: Vec<_> = stream::iter(0..count)
             .map(create)
-            .buffer_unordered(CALLERS)
-            .try_collect::<()>()
+            .buffered(CALLERS)
+            .try_collect()
             .await?;
         let deadline = Instant::now() + TIMEOUT;
-        while self
-            .get("/api/v1/overview?limit=1")
-            .await?
-            .json::<Value>()
-            .await?["active_jobs"]
-            != 0
-        {
-            ensure!(Instant::now() < deadline, "the jobs do not end");
-            tokio::time::sleep(10 * POLL).await;
+        for mut job in created {
+            while job["status"] != "completed" {
+                ensure!(
+                    job["status"] != "failed" && Instant::now() < deadline,
+                    "a job did not complete: {job}"
+                );
+                let (id, version) = (job["job_id"].as_str().context("no job_id")?, &job["version"]);
+                let path = format!("/api/v1/model-distribution/jobs/{id}?wait=10s&since={version}");
+                job = self.get(&path).await?.json().await?;
+            }
         }
-        let failed = self.get("/api/v1/model-distribution/jobs?status=failed").await?;
-        let failed = &failed.json::<Value>().await?["jobs"][0];
-        ensure!(failed.is_null(), "a job failed: {failed}");
         Ok(())
     }
 
@@ -177,7 +175,7 @@ impl Site {
         }
         let pid = self.cluster.clients[0].pid().context("the node is gone")?;
         let (began, before) = (Instant::now(), Cpu::of(pid)?);
-        self.create_jobs(0..count, |n| self.job(&format!("version-{n}"), n))
+        self.create_jobs(count, |n| self.job(&format!("version-{n}"), n))
             .await?;
         self.record("stage the versions concurrently", began.elapsed());
         let used = Cpu::of(pid)? - before;
@@ -197,6 +195,7 @@ impl Site {
             ("small-0", 1),
             ("small-1", 1),
             ("small-2", 1),
+            ("stuck", 1),
         ] {
             fs::create_dir(dir.join(name))?;
             for n in 0..files {
@@ -252,6 +251,7 @@ impl Site {
                 ("! ", String::new()),
                 ("{round}", round.to_string()),
                 ("{node}", self.cluster.nodes[0].clone()),
+                ("{other}", self.cluster.nodes[1].clone()),
                 ("{root}", self.cluster.roots[0].display().to_string()),
                 ("{simulated}", simulated.into()),
                 ("{dir}", self.dir.path().display().to_string()),
