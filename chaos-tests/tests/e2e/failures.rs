@@ -136,7 +136,7 @@ async fn a_node_evicts_although_its_disk_has_no_byte_left() -> Result<()> {
     fleet.start_masters().await?;
     fleet.join(0, "").await?;
     fleet.join(2, "--evict").await?;
-    for name in ["a@1", "b@1", "c@1"] {
+    for name in ["a@1", "b@1", "c@1", "d@1", "e@1"] {
         fleet.stage(name, &[0, 2]).await?;
     }
     let mut log = std::fs::File::create(small.0.path().join("other.log"))?;

@@ -45,14 +45,19 @@ async fn sessions(fleet: &Fleet, masters: &[usize]) -> u64 {
     count
 }
 
+/// A master counts a session before the node has stored its epoch, so this also waits for the nodes to say so.
 async fn wait_sessions(fleet: &Fleet, master: usize, count: u64) -> Result<()> {
     eventually("the nodes have sessions", async || {
-        Ok(fleet
-            .cluster
-            .master_metric(master, "master_node_sessions")
-            .await
-            .ok()
-            == Some(count))
+        let sessions = fleet.cluster.master_metric(master, "master_node_sessions").await;
+        let mut registered = 0;
+        for node in 0..fleet.cluster.clients.len() {
+            registered += fleet
+                .cluster
+                .client_metric(node, "mooncake_client_session_registered")
+                .await
+                .unwrap_or(0);
+        }
+        Ok(sessions.ok() == Some(count) && registered >= count)
     })
     .await
 }
