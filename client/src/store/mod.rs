@@ -270,9 +270,14 @@ impl Store {
         self.inner.fences.obey(model, fence)
     }
 
+    /// Like [`Store::artifacts`], but with the disowned ones, because it takes no copy's lock.
+    fn listed(&self) -> Vec<Arc<LocalCopy>> {
+        Vec::from_iter(self.inner.artifacts.lock().values().cloned())
+    }
+
     /// Every artifact, including staging whose handle is closed.
     pub(crate) fn artifacts(&self) -> Vec<Arc<LocalCopy>> {
-        let mut artifacts = Vec::from_iter(self.inner.artifacts.lock().values().cloned());
+        let mut artifacts = self.listed();
         artifacts.retain(|artifact| !artifact.is_disowned());
         artifacts
     }

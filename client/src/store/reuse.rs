@@ -252,7 +252,7 @@ impl Store {
             .map(hint)
             .collect();
         let has_large_file = (0..files.len()).any(|index| artifact.blocks().of_file(index).len() > 1);
-        let mut others = Vec::from_iter(self.inner.artifacts.lock().values().cloned());
+        let mut others = self.listed();
         others.retain(|other| {
             let is_predecessor = has_large_file && other.model().model_id == artifact.model().model_id;
             let has_match = || {

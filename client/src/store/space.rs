@@ -108,7 +108,7 @@ fn overhead_bytes(artifact: &LocalCopy) -> u64 {
 impl Store {
     /// Space that sparse staging files will still take. The filesystem reports it as free.
     fn reserved_bytes(&self) -> u64 {
-        let artifacts = Vec::from_iter(self.inner.artifacts.lock().values().cloned());
+        let artifacts = self.listed();
         artifacts
             .iter()
             .map(|artifact| artifact.unallocated_bytes())

@@ -61,7 +61,10 @@ impl State {
 
     /// [`State::write_snapshot`] into memory, which is only for small states.
     pub fn encode_snapshot(&self) -> Vec<u8> {
-        codec::encode(SNAPSHOT_VERSION, &self.data)
+        let mut bytes = Vec::new();
+        self.write_snapshot(&mut bytes)
+            .expect("plain data always encodes");
+        bytes
     }
 
     /// The size of the canonical encoding.
