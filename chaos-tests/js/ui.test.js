@@ -533,11 +533,21 @@ test("stale verdicts go, forms keep their values, and actions can be undone", as
     }
     await button(dialog, "Close").click();
     await button(page, "Create pin").click();
-    const valid = { "Pin name": "chat", Source: "hf://team-a/chat", Targets: "", Weights: "", "Versions to keep": "" };
+    const valid = {
+      "Pin name": "chat",
+      Source: "hf://team-a/chat",
+      Targets: "",
+      Weights: "",
+      Include: "",
+      Exclude: "",
+      "Versions to keep": "",
+    };
     for (const [label, value] of [
       ["Pin name", "Chat!"],
       ["Source", "hf:/team-a"],
       ["Weights", "gguf:"],
+      ["Include", "*.bni"],
+      ["Exclude", "[*.txt"],
       ["Versions to keep", "5000"],
     ]) {
       await fill({ ...valid, [label]: value });
@@ -573,6 +583,16 @@ test("stale verdicts go, forms keep their values, and actions can be undone", as
       await page.getByLabel("Filter models").fill(name);
       await shown.waitFor();
       assert.equal(await link(region("Models"), "team/chat@main").count(), 0);
+    }
+  });
+
+  await step("the filter accepts a pin's name", async () => {
+    await cluster.ctl("pin", "create", "rerank", cluster.source("scores", 1), "--to=gpu-1:50052", "--watch");
+    for (const name of ["Pin rerank", "local/scores"]) {
+      await page.getByLabel("Filter models").fill("none");
+      await see(region("Models"), "No model matches");
+      await page.getByLabel("Filter models").fill(name);
+      await link(region("Models"), "scores").waitFor();
     }
   });
 

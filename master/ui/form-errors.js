@@ -18,7 +18,19 @@ const FIELDS = Object.entries({
 });
 
 /** @type {Record<string, string | undefined>} */
-const FIELDS_BY_CODE = { no_matching_nodes: "targets", source_unavailable: "source", artifact_conflict: "revision" };
+const FIELDS_BY_CODE = { no_matching_nodes: "targets", artifact_conflict: "revision" };
+
+/**
+ * The field that made a listing fail. The node that lists a source also applies the selection of files, and reports only text.
+ * @param {string} message
+ * @param {Record<string, string | undefined>} values
+ */
+function listingField(message, { include, exclude }) {
+  const pattern = message.match(/invalid pattern "(.*?)": /)?.[1];
+  if (pattern) return exclude?.includes(pattern) ? "exclude" : "include";
+  if (message.includes("patterns select no file")) return include ? "include" : "exclude";
+  return message.includes('cannot apply "--weights ') ? "weights" : "source";
+}
 
 /**
  * What the forms call the API's fields and routes, and the options of mooncakectl.
@@ -45,9 +57,11 @@ export const inFormWords = (text) => WORDS.reduce((result, [pattern, words]) => 
 /**
  * The messages of an error. `field` is empty for those about the whole request.
  * @param {ApiError} error
+ * @param {Record<string, string>} values What the form has.
  * @returns {{field: string, text: string}[]}
  */
-export function explain({ code, message, errors }) {
+export function explain({ code, message, errors }, values) {
+  if (code === "source_unavailable") return [{ field: listingField(message, values), text: inFormWords(message) }];
   if (errors.length === 0) return [{ field: FIELDS_BY_CODE[code ?? ""] ?? "", text: inFormWords(message) }];
   return errors.map(({ pointer, detail }) => ({
     field: FIELDS.find(([, pattern]) => pattern.test(pointer))?.[0] ?? "",

@@ -82,7 +82,9 @@ function clearErrors(form) {
  */
 function showError(form, error) {
   const messages =
-    error instanceof FieldError ? [{ field: error.field, text: error.message }] : explain(asApiError(error));
+    error instanceof FieldError
+      ? [{ field: error.field, text: error.message }]
+      : explain(asApiError(error), formValues(form));
   for (const { field, text } of messages) {
     const input = [...form.querySelectorAll("input")].find(({ name }) => name === field);
     const place = form.querySelector(`[data-error="${input?.name ?? ""}"]`);

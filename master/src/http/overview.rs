@@ -81,7 +81,7 @@ type Transfers = HashMap<ModelRef, HashMap<NodeId, LiveProgress>>;
 #[utoipa::path(
     get, path = "/api/v1/overview", operation_id = "get_overview",
     params(
-        ("search" = Option<String>, Query, description = "Words that must all occur in a model's name, branches or tags, ignoring case"),
+        ("search" = Option<String>, Query, description = "Words that must all occur in a model's name, branches, tags or pins, ignoring case"),
         ("pins_first" = Option<bool>, Query, description = "Begin with the versions of each pin"),
         ("offset" = Option<u32>, Query, description = "Models to skip"),
         ("limit" = Option<u32>, Query, minimum = 1, maximum = 1000, description = "Models to return; default 100"),
@@ -110,7 +110,7 @@ async fn overview(
                     jobs(state, live, waits, &access),
                 )
             });
-        let matches = |model: &ModelRef| access.sees(model) && has_words(&state, model, &search);
+        let matches = |model: &ModelRef| access.sees(model) && has_words(&state, &access, model, &search);
         let mut matching: Vec<_> = state.artifacts().filter(|(model, _)| matches(model)).collect();
         let pins = state
             .pins()
@@ -144,16 +144,18 @@ async fn overview(
 }
 
 /// Whether each word of `search`, which is in lower case, occurs in one of the names under which the version is shown.
-fn has_words(state: &Replicated, model: &ModelRef, search: &str) -> bool {
+fn has_words(state: &Replicated, access: &Access, model: &ModelRef, search: &str) -> bool {
     let names = LazyCell::new(|| {
-        let of_pins = state
-            .pins_of(model)
-            .filter_map(|(pin, _)| requested_name(state, pin, model));
+        let pins = state.pins_of(model).map(|(pin, _)| pin);
+        let pins = Vec::from_iter(pins.filter(|pin| access.sees_pin(state, pin)));
+        let of_pins = pins.iter().filter_map(|pin| requested_name(state, pin, model));
         let refs = state.requested_names(model).into_iter().chain(of_pins);
         let labels = refs.map(|name| label(model, Some(name)));
         let (id, revision) = (&model.model_id, &model.revision);
         let whole = format!("{id}@{revision} ({}, {})", model.provider, model.format);
-        let names = Vec::from_iter(labels.chain([label(model, None), whole]));
+        let headings = pins.iter().map(|pin| format!("pin {pin}"));
+        let own = [label(model, None), model.to_string(), whole];
+        let names = Vec::from_iter(labels.chain(headings).chain(own));
         names.join(" ").to_lowercase()
     });
     search.split_whitespace().all(|word| names.contains(word))
