@@ -168,13 +168,14 @@ pub(crate) async fn list_source(
 
 /// Warns of an id that is neither `NAME` nor `ORG/NAME`, as in Google's Artifact Registry.
 fn too_deep(id: &str) -> Option<Warning> {
-    let (at, _) = id.rmatch_indices('/').nth(1)?;
+    id.matches('/').nth(1)?;
+    let parts = Vec::from_iter(id.split('/').filter(|part| !part.is_empty()));
     Some(Warning::new(
         WarningCode::ModelIdTooDeep,
         format!(
             "engines cannot load {:?} by name, because a hub name has at most two parts. For that, pass --model-id {:?}",
             cut(id),
-            cut(&id[at + 1..])
+            cut(&parts[parts.len().saturating_sub(2)..].join("/"))
         ),
     ))
 }
@@ -281,5 +282,22 @@ async fn serve(
         };
         running_bytes -= len(&read);
         reads.extend(declared.record(read, &bytes?));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::too_deep;
+
+    #[test]
+    fn deep_id_gets_a_well_formed_suggestion() {
+        for (id, suggestion) in [("p/org/a", "org/a"), ("org//a", "org/a"), ("org/a/", "org/a")] {
+            let warning = format!("{:?}", too_deep(id).unwrap());
+            assert!(
+                warning.contains(&format!(r#"--model-id \"{suggestion}\""#)),
+                "{warning}"
+            );
+        }
+        assert!(too_deep("org/a").is_none());
     }
 }
