@@ -27,7 +27,8 @@ impl Digest {
 
 impl fmt::Display for Digest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.iter().try_for_each(|b| write!(f, "{b:02x}"))
+        // This is only blake3's fast hex encoder. Nothing is hashed.
+        f.write_str(&blake3::Hash::from_bytes(self.0).to_hex())
     }
 }
 

@@ -100,11 +100,9 @@ pub(super) async fn decide_name(
         Some(RefName::Named(name)) => name.clone(),
         _ => return Ok(()),
     };
-    let repository = state.repository(&model.model_id);
-    let holder = repository.and_then(|repository| Some(repository.named(&name, |_| false)?.target.clone()));
-    let Some(holder) = holder.filter(|holder| *holder != target(&model)) else {
+    if !state.has_other_commits(&model) {
         return Ok(());
-    };
+    }
     let reported = || {
         Warning::new(
             WarningCode::TruncatedFile,
@@ -114,7 +112,7 @@ pub(super) async fn decide_name(
     let mut warnings = version.warnings.clone();
     warnings.extend(version.is_incomplete.then(reported));
     warnings.retain(|warning| !is_pin && is_broken(warning));
-    let (manifest, known) = (version.manifest.bytes.clone(), state.clone());
+    let (manifest, known, requested) = (version.manifest.bytes.clone(), state.clone(), name.clone());
     let judge = move || {
         let [mut new, mut old] = <[Files; 2]>::default();
         if is_subset(&model) {
@@ -122,7 +120,12 @@ pub(super) async fn decide_name(
         }
         new.add(Manifest::decode(&manifest).ok()?);
         let defect = new.defect(&warnings)?;
-        let versions = old.add_commit(&known, &model.model_id, &holder);
+        // Resolving a name reads all of the repository's commits, so only a defective version pays for it.
+        let repository = known.repository(&model.model_id)?;
+        let holder = repository
+            .named(&requested, |_| false)
+            .filter(|it| it.target != target(&model))?;
+        let versions = old.add_commit(&known, &model.model_id, &holder.target);
         old.has_weights.then_some((defect, new.has_weights, versions))
     };
     let verdict = ctx.slots.parse(version.manifest.bytes.len(), judge).await?;

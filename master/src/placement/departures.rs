@@ -214,10 +214,7 @@ impl<'a> Round<'a> {
             .get(node)
             .and_then(|report| report.capabilities.max_transfers);
         limit.is_some_and(|limit| {
-            let running = state
-                .models_on(node)
-                .filter(|other| state.is_under_way(other, node));
-            !state.is_under_way(model, node) && running.count() >= limit.get() as usize
+            !state.is_under_way(model, node) && state.under_way_on(node).count() >= limit.get() as usize
         })
     }
 

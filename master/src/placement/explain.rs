@@ -89,9 +89,7 @@ fn role(pin: &Pin, model: &ModelRef) -> &'static str {
 /// For each node, the latest retained job that brought the model there for a caller or a drain.
 fn causes<'a>(state: &'a State, model: &ModelRef) -> BTreeMap<&'a NodeId, String> {
     let mut causes = BTreeMap::new();
-    let mut jobs = Vec::from_iter(state.jobs().filter(|(_, job)| job.model == *model));
-    jobs.sort_by_key(|(_, job)| job.created_ms());
-    for (id, job) in jobs.into_iter().rev() {
+    for (id, job) in state.jobs_of(model).rev() {
         let purpose = state.job_intent(id).map(|intent| intent.purpose);
         let only_checks = state
             .job_options(id)

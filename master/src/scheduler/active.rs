@@ -16,16 +16,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Debug, Default)]
 pub(super) struct ActivePlacements {
-    /// The state at the last update.
-    state: State,
     /// Per connected node: the session revision that was examined, and the models of its active placements.
     nodes: BTreeMap<NodeId, (u64, BTreeSet<ModelRef>)>,
 }
 
 impl ActivePlacements {
-    pub(super) fn update(&mut self, state: &State, observed: &Observed) {
-        let previous = std::mem::replace(&mut self.state, state.clone());
-        let changed = Vec::from_iter(state.changed_models(&previous));
+    /// `previous` is the state of the last update.
+    pub(super) fn update(&mut self, state: &State, previous: &State, observed: &Observed) {
+        let changed = Vec::from_iter(state.changed_models(previous));
         if !self.nodes.keys().eq(observed.sessions.keys()) {
             let mut known = std::mem::take(&mut self.nodes);
             self.nodes = observed

@@ -14,9 +14,12 @@ impl<'a> Round<'a> {
         // By model: the next attempt number, and the replications that start.
         let mut replications = BTreeMap::new();
         // An entry without a node is the model's download. None of its replications ranks before it.
-        let models = state.wanted_models();
-        let downloads = models.filter_map(|model| Some((self.ranks.of_model(state, model)?, model, None)));
-        let mut queue = BTreeSet::from_iter(downloads);
+        let firsts = self
+            .backlog
+            .queues()
+            .filter_map(|queue| self.first_unawaited(queue));
+        let models = self.backlog.unqueued().chain(self.ranks.awaited()).chain(firsts);
+        let mut queue = BTreeSet::from_iter(models.filter_map(|model| self.download(model)));
         while let Some((rank, model, node)) = queue.pop_first() {
             let Some(artifact) = state.artifact(model) else {
                 continue;
@@ -26,6 +29,8 @@ impl<'a> Round<'a> {
                 started.extend(self.start(node, self.queued(model, artifact, node, rank, false), artifact));
                 continue;
             }
+            let next = self.next_in_backlog(model, artifact, rank);
+            queue.extend(next.and_then(|model| self.download(model)));
             let (mut attempt, mut seed) = (artifact.attempts + 1, artifact.acquiring.as_ref());
             if seed.is_none() && !self.has_holder(model, artifact) {
                 seed = self.start_download(model, artifact, rank);
@@ -53,6 +58,30 @@ impl<'a> Round<'a> {
                 });
             }
         }
+    }
+
+    /// The entry for the model's download, if it has a live job.
+    fn download(&self, model: &'a ModelRef) -> Option<(Rank, &'a ModelRef, Option<&'a NodeId>)> {
+        Some((self.ranks.of_model(self.state, model)?, model, None))
+    }
+
+    /// An awaited model may rank above its place in the backlog, so it is examined separately.
+    fn first_unawaited(&self, mut models: impl Iterator<Item = &'a ModelRef>) -> Option<&'a ModelRef> {
+        models.find(|model| self.ranks.waiting_node(model).is_none())
+    }
+
+    /// The model behind this one in its seed's backlog, unless the seed has no slot even for this one.
+    fn next_in_backlog(
+        &self,
+        model: &'a ModelRef,
+        artifact: &ModelVersion,
+        rank: Rank,
+    ) -> Option<&'a ModelRef> {
+        let (seed, behind) = self.backlog.behind(self.state, model)?;
+        self.ready(seed)?;
+        let download = self.queued(model, artifact, seed, rank, true);
+        let has_slot = self.slots.has_slot(seed, &download);
+        has_slot.then(|| self.first_unawaited(behind))?
     }
 
     /// Whether a live node has every byte of the sealed model, even if the state does not know that yet.

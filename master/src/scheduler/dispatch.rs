@@ -21,7 +21,7 @@ impl<'a> Round<'a> {
             let Some(artifact) = self.state.artifact(model) else {
                 continue;
             };
-            // Most wanted models are queued, and need no graph.
+            // A model that only waits needs no graph.
             let acquiring = |p: &Placement| p.state == PlacementState::Acquiring;
             if !artifact.placements.values().any(acquiring) {
                 continue;
@@ -56,9 +56,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The models that live jobs want, and those that a seed is still publishing.
+    /// The models that live jobs want and that are past the backlog, and those that a seed is still publishing.
     fn running_models(&self) -> BTreeSet<&'a ModelRef> {
-        let mut models: BTreeSet<_> = self.state.wanted_models().collect();
+        let mut models: BTreeSet<_> = self.backlog.unqueued().collect();
         for (id, active) in self.active.iter() {
             models.extend(active.iter().filter(|m| {
                 let placement = self.state.artifact(m).and_then(|a| a.placements.get(id));

@@ -9,6 +9,7 @@
 mod active;
 mod assignment;
 mod authorize;
+mod backlog;
 mod dispatch;
 mod meter;
 mod nodes;
@@ -48,6 +49,9 @@ pub(crate) struct Scheduler {
     /// The peer graphs of the models that are being replicated.
     graphs: BTreeMap<ModelRef, peers::Graph>,
     active: active::ActivePlacements,
+    backlog: backlog::Backlog,
+    /// The state of the last round.
+    state: State,
 }
 
 /// The decisions of one round.
@@ -62,7 +66,9 @@ pub(crate) struct Schedule {
 
 impl Scheduler {
     pub(crate) fn schedule(&mut self, state: &State, observed: &Observed, now_ms: u64) -> Schedule {
-        self.active.update(state, observed);
+        let previous = std::mem::replace(&mut self.state, state.clone());
+        self.active.update(state, &previous, observed);
+        self.backlog.update(state, &previous);
         let sessions = observed.sessions.iter();
         let ranks = match state.live_job_count() {
             0 => Ranks::default(),
@@ -72,10 +78,11 @@ impl Scheduler {
             ),
         };
         let mut round = Round {
-            slots: slots::TransferSlots::new(state, observed, &ranks, now_ms),
+            slots: slots::TransferSlots::new(state, self.backlog.unqueued(), observed, &ranks, now_ms),
             space: BTreeMap::new(),
             ranks,
             active: &self.active,
+            backlog: &self.backlog,
             state,
             observed,
             now_ms,
@@ -118,6 +125,7 @@ struct Round<'a> {
     state: &'a State,
     observed: &'a Observed,
     active: &'a active::ActivePlacements,
+    backlog: &'a backlog::Backlog,
     now_ms: u64,
     ranks: Ranks<'a>,
     slots: slots::TransferSlots<'a>,

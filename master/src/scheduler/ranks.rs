@@ -50,11 +50,10 @@ pub(crate) struct Ranks<'a> {
 impl<'a> Ranks<'a> {
     pub fn new(state: &'a State, waiters: impl Iterator<Item = (&'a NodeId, Vec<Waiter>)>) -> Self {
         let mut ranks = Self::default();
-        ranks.only_copies.extend(
-            state
-                .wanted_models()
-                .filter(|model| is_only_on_draining_nodes(state, model)),
-        );
+        if state.nodes().any(|(id, _)| state.is_draining(id)) {
+            let wanted = state.wanted_models();
+            (ranks.only_copies).extend(wanted.filter(|model| is_only_on_draining_nodes(state, model)));
+        }
         let mut pins = BTreeMap::new();
         for (name, pin) in state.pins() {
             pins.insert(Key::of_pin(name), (name, pin));
@@ -104,6 +103,11 @@ impl<'a> Ranks<'a> {
         if !state.is_staged(model, node) {
             *self.awaited.entry(model).or_default().entry(node).or_insert(true) &= is_scoped;
         }
+    }
+
+    /// The versions that an engine waits for.
+    pub(super) fn awaited(&self) -> impl Iterator<Item = &'a ModelRef> {
+        self.awaited.keys().copied()
     }
 
     /// A node on which an engine waits for the version, preferably without a scoped token.

@@ -57,12 +57,16 @@ pub(super) struct TransferSlots<'a> {
 }
 
 impl<'a> TransferSlots<'a> {
-    pub fn new(state: &'a State, observed: &'a Observed, ranks: &Ranks<'_>, now_ms: u64) -> Self {
+    /// `models` must include every wanted model on which a transfer has begun.
+    pub fn new(
+        state: &'a State,
+        models: impl Iterator<Item = &'a ModelRef>,
+        observed: &'a Observed,
+        ranks: &Ranks<'_>,
+        now_ms: u64,
+    ) -> Self {
         let mut transfers = BTreeMap::<_, Vec<_>>::new();
-        for (model, artifact) in state
-            .wanted_models()
-            .filter_map(|it| Some((it, state.artifact(it)?)))
-        {
+        for (model, artifact) in models.filter_map(|it| Some((it, state.artifact(it)?))) {
             let (mut targets, extra_seeds) = (None, extra_seeds(state, artifact).unwrap_or_default());
             let seed = artifact
                 .acquiring
@@ -146,22 +150,33 @@ impl<'a> TransferSlots<'a> {
             .unwrap_or(usize::MAX)
     }
 
-    /// Whether a queued transfer may start. A started transfer or a repair that has the best rank never waits for lower ranks.
+    /// Whether the transfer has started before, or is a repair.
+    fn has_begun(&self, node: &NodeId, model: &ModelRef) -> bool {
+        self.on(node).iter().any(|other| other.model == model)
+            || self.observed.sessions[node].summary.damaged.contains_key(model)
+    }
+
+    /// Whether a transfer would get its slots. One that has begun and has the best rank never waits for lower ranks.
+    pub fn has_slot(&self, node: &NodeId, queued: &Transfer<'_>) -> bool {
+        let others = || self.on(node).iter().filter(|other| other.model != queued.model);
+        let is_ahead = |other: &&Transfer<'_>| other.rank <= queued.rank;
+        let staying = || others().filter(|other| is_ahead(other) || !other.can_yield);
+        let can_transfer = staying().filter(|other| other.needs_slot).count() < self.limit(node)
+            || (self.has_begun(node, queued.model)
+                && !others().filter(is_ahead).any(|other| other.needs_slot));
+        let downloads = staying().filter(|other| other.is_download && !other.is_paused);
+        can_transfer && (!queued.is_download || downloads.count() < MAX_ACQUISITIONS)
+    }
+
+    /// Whether a queued transfer may start.
     pub fn admits(&self, node: &NodeId, queued: &Transfer<'_>) -> bool {
         let (limit, session) = (self.limit(node), &self.observed.sessions[node]);
         if !queued.is_download && (!queued.needs_slot || limit == usize::MAX) {
             return true;
         }
         let others = || self.on(node).iter().filter(|other| other.model != queued.model);
-        let is_ahead = |other: &&Transfer<'_>| other.rank <= queued.rank;
-        let staying = || others().filter(|other| is_ahead(other) || !other.can_yield);
-        let has_begun =
-            others().count() < self.on(node).len() || session.summary.damaged.contains_key(queued.model);
-        let has_slot = staying().filter(|other| other.needs_slot).count() < limit
-            || (has_begun && !others().filter(is_ahead).any(|other| other.needs_slot));
-        let can_download = |others: usize| !queued.is_download || others < MAX_ACQUISITIONS;
         let overtakes = others().filter(|other| other.is_supplied).count() >= limit
-            || !can_download(others().filter(|other| other.is_download).count());
+            || (queued.is_download && others().filter(|other| other.is_download).count() >= MAX_ACQUISITIONS);
         // A transfer that is overtaken keeps its space, which only its completion can make evictable.
         let fits = || {
             let needed_bytes = others().fold(queued.unreported_bytes, |sum, it| {
@@ -173,9 +188,7 @@ impl<'a> TransferSlots<'a> {
                     .space
                     .is_none_or(|space| space.free_bytes >= needed_bytes)
         };
-        has_slot
-            && can_download(staying().filter(|it| it.is_download && !it.is_paused).count())
-            && (!overtakes || has_begun || fits())
+        self.has_slot(node, queued) && (!overtakes || self.has_begun(node, queued.model) || fits())
     }
 
     /// The transfers to stop, each with its node.
@@ -273,14 +286,11 @@ impl Observed {
     /// The limit of a node that has one, and its unfinished transfers, including blocked ones.
     pub fn transfers(&self, state: &State, node: &NodeId) -> Option<Transfers> {
         let most = self.max_transfers(state, node)?;
-        let lacks_bytes = |model| {
+        let lacks_bytes = |model: &&ModelRef| {
             let artifact = state.artifact(model);
             artifact.is_some_and(|artifact| !self.sessions[node].has_every_byte(model, artifact))
         };
-        let models = state.models_on(node);
-        let running = models
-            .filter(|model| state.is_under_way(model, node) && lacks_bytes(model))
-            .count();
+        let running = state.under_way_on(node).filter(lacks_bytes).count();
         Some(Transfers { most, running })
     }
 }

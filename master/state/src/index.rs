@@ -3,6 +3,7 @@
 use crate::{Blob, Job, ModelVersion, state::Data};
 use imbl::{OrdMap, OrdSet};
 use mooncake_proto::{
+    api::PlacementState,
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
 };
@@ -16,6 +17,8 @@ pub(crate) struct Index {
     pub(crate) live_by_node: OrdMap<NodeId, OrdSet<JobId>>,
     /// Artifacts with a placement on the node.
     pub(crate) models_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
+    /// Those of `models_by_node` that are not staged there.
+    pub(crate) unstaged_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
     /// Space reservations by node and model: when the attempt was authorized (ms), and the reserved bytes.
     pub(crate) reservations: OrdMap<NodeId, OrdMap<ModelRef, (u64, u64)>>,
     /// Deadlines of live jobs.
@@ -24,6 +27,8 @@ pub(crate) struct Index {
     pub(crate) terminal: OrdSet<(u64, JobId)>,
     /// All jobs by when they were created.
     pub(crate) created: OrdSet<(u64, JobId)>,
+    /// The same for each model version.
+    pub(crate) created_by_model: OrdMap<ModelRef, OrdSet<(u64, JobId)>>,
     /// Pruned jobs by when they ended.
     pub(crate) past: OrdSet<(u64, JobId)>,
     /// Reference counts of blobs, from models, live jobs, running downloads, pins and commit records.
@@ -70,7 +75,7 @@ impl Index {
             let artifact = &record.artifact;
             index.refer(artifact.manifest);
             for (node, placement) in &artifact.placements {
-                insert(&mut index.models_by_node, node, model);
+                index.set_placement(model, node, placement.state);
                 index.set_reservation(model, node, placement.authorised_ms, placement.reserved_bytes);
                 if let Some(sources) = placement.sources {
                     index.refer(sources);
@@ -127,7 +132,9 @@ impl Index {
     }
 
     pub(crate) fn add_job(&mut self, id: &JobId, job: &Job) {
-        self.created.insert((job.created_ms(), id.clone()));
+        let created = (job.created_ms(), id.clone());
+        insert(&mut self.created_by_model, &job.model, &created);
+        self.created.insert(created);
         if let Some(at) = job.finished_ms() {
             self.terminal.insert((at, id.clone()));
             return;
@@ -151,6 +158,13 @@ impl Index {
             .insert((job.finished_ms().expect("the job is terminal"), id.clone()));
     }
 
+    /// Takes a pruned job out of the indexes of all jobs.
+    pub(crate) fn remove_job(&mut self, id: &JobId, job: &Job) {
+        let created = (job.created_ms(), id.clone());
+        remove(&mut self.created_by_model, &job.model, &created);
+        self.created.remove(&created);
+    }
+
     pub(crate) fn add_job_nodes(&mut self, id: &JobId, job: &Job) {
         for node in job.nodes() {
             insert(&mut self.live_by_node, node, id);
@@ -170,12 +184,18 @@ impl Index {
             .for_each(|team| insert(&mut self.models_by_payer, team, model));
     }
 
-    pub(crate) fn add_placement(&mut self, model: &ModelRef, node: &NodeId) {
+    /// Records a placement that is new or has changed its state.
+    pub(crate) fn set_placement(&mut self, model: &ModelRef, node: &NodeId, state: PlacementState) {
         insert(&mut self.models_by_node, node, model);
+        match state {
+            PlacementState::Staged => remove(&mut self.unstaged_by_node, node, model),
+            _ => insert(&mut self.unstaged_by_node, node, model),
+        }
     }
 
     pub(crate) fn remove_placement(&mut self, model: &ModelRef, node: &NodeId) {
         remove(&mut self.models_by_node, node, model);
+        remove(&mut self.unstaged_by_node, node, model);
         self.set_reservation(model, node, 0, 0);
     }
 

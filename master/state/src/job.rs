@@ -343,6 +343,12 @@ impl State {
         self.data.jobs.iter().map(|(id, record)| (id, &record.job))
     }
 
+    /// The jobs of a model version that are not pruned yet, oldest first.
+    pub fn jobs_of(&self, model: &ModelRef) -> impl DoubleEndedIterator<Item = (&JobId, &Job)> {
+        let ids = self.index.created_by_model.get(model).into_iter().flatten();
+        ids.map(|(_, id)| (id, &self.data.jobs[id].job))
+    }
+
     /// What is kept of a job that was pruned.
     pub fn past_job(&self, id: &JobId) -> Option<&PastJob> {
         self.data.past_jobs.get(id)
@@ -369,6 +375,20 @@ impl State {
     pub fn live_jobs_on(&self, node: &NodeId) -> impl Iterator<Item = (&JobId, &Job)> {
         let ids = self.index.live_by_node.get(node).into_iter().flatten();
         ids.map(|id| (id, &self.data.jobs[id].job))
+    }
+
+    /// The jobs that differ from those of `earlier`, as they were and as they are. The cost grows only with their number.
+    pub fn changed_jobs<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a Job> {
+        use imbl::ordmap::DiffItem::{Add, Remove, Update};
+        let records = earlier
+            .data
+            .jobs
+            .diff(&self.data.jobs)
+            .flat_map(|change| match change {
+                Add(_, record) | Remove(_, record) => [Some(record), None],
+                Update { old, new } => [Some(old.1), Some(new.1)],
+            });
+        records.flatten().map(|record| &record.job)
     }
 
     /// Number of live jobs.

@@ -156,6 +156,12 @@ impl State {
         self.view(&self.data.names.repository(model_id), &self.pinned_versions())
     }
 
+    /// Whether the version's repository has any commit besides its own.
+    pub fn has_other_commits(&self, model: &ModelRef) -> bool {
+        let (repository, own) = self.data.names.key(model);
+        self.data.names.of(&repository).any(|(target, _)| *target != own)
+    }
+
     /// The branches and tags by which the version was requested, also before it is sealed.
     pub fn requested_names(&self, model: &ModelRef) -> Vec<&str> {
         let Some(record) = self.data.names.records.get(&self.data.names.key(model)) else {

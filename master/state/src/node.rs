@@ -170,6 +170,16 @@ impl State {
         self.index.models_by_node.get(node).into_iter().flatten()
     }
 
+    fn unstaged_on(&self, node: &NodeId) -> impl Iterator<Item = &ModelRef> + use<'_> {
+        self.index.unstaged_by_node.get(node).into_iter().flatten()
+    }
+
+    /// The models that are [under way](Self::is_under_way) on the node.
+    pub fn under_way_on(&self, node: &NodeId) -> impl Iterator<Item = &ModelRef> {
+        self.unstaged_on(node)
+            .filter(move |model| self.is_under_way(model, node))
+    }
+
     /// The number of downloads running on the node. One that has every byte and only needs to publish does not count.
     pub fn downloads_on(&self, node: &NodeId) -> usize {
         let Some(record) = self.node(node) else { return 0 };
@@ -179,12 +189,7 @@ impl State {
                 .and_then(|artifact| artifact.placements.get(node));
             placement.is_some_and(|p| p.incarnation == record.incarnation && p.is_downloading())
         };
-        // A download is in both sets, and either can be large.
-        let live = &self.index.live_by_model;
-        match self.index.models_by_node.get(node) {
-            Some(own) if own.len() < live.len() => own.iter().filter(is_download).count(),
-            _ => live.keys().filter(is_download).count(),
-        }
+        self.unstaged_on(node).filter(is_download).count()
     }
 
     /// Whether a live job would be affected if the node went down now: a task is running or waiting there, or the node

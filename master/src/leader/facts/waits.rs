@@ -229,10 +229,7 @@ impl<'a> Waits<'a> {
         }
         *self.slots.entry(node.clone()).or_insert_with(|| {
             // Thousands of long polls can ask at once, so this must not look at every job of the node.
-            let models = state
-                .models_on(node)
-                .filter(|model| state.is_under_way(model, node));
-            let jobs = models.flat_map(|model| {
+            let jobs = state.under_way_on(node).flat_map(|model| {
                 let jobs = state.live_jobs_of(model);
                 jobs.filter(|(_, job)| job.position(node).is_some())
                     .take(MAX_JOBS_COMPARED)

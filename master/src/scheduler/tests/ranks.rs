@@ -338,3 +338,34 @@ fn two_blocked_transfers_both_end() {
     sim.pass(130_000);
     assert_eq!([0, 1].map(|job| sim.status(job)), [JobStatus::Failed; 2]);
 }
+
+#[test]
+fn backlog_is_read_past_downloads_that_cannot_start_and_the_rest_stays_queued() {
+    let (mut sim, most) = (with_holder(2), mooncake_proto::MAX_ACQUISITIONS);
+    sim.limit(1, 1);
+    sim.create(0, 0, 0, &[1]);
+    sim.settle();
+    session(&mut sim, 1).summary.space = Some(Space {
+        capacity_bytes: 100 * MIB,
+        free_bytes: 0,
+        measured_ms: sim.now,
+    });
+    // These outrank the running transfer, but do not fit beside it. Only the last has its space already.
+    let last = 3 * most;
+    (1..=last).for_each(|job| sim.create_with(job, 10 + job, 1, &[1], 1));
+    sim.settle();
+    assert_eq!(sim.running(1), [model(0)]);
+    assert_eq!(Vec::from_iter(sim.scheduler.backlog.unqueued()), [&model(0)]);
+    let partial = Held {
+        state: HeldState::Partial,
+        seal: None,
+        ..sim.fakes[&node(0)].disk[&model(0)].clone()
+    };
+    session(&mut sim, 1).holdings.insert(model(10 + last), partial);
+    let started = plan(&sim.state, &sim.observed, sim.now).mutations.into_iter();
+    let started = started.filter_map(|mutation| match mutation {
+        Mutation::AuthoriseAcquire { model, .. } => Some(model),
+        _ => None,
+    });
+    assert_eq!(Vec::from_iter(started), [model(10 + last)]);
+}

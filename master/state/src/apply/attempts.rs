@@ -18,6 +18,12 @@ impl Apply<'_> {
             .expect("the caller found the placement")
     }
 
+    /// Every change of a placement's state goes through here, which keeps the index current.
+    pub(super) fn set_placement_state(&mut self, model: &ModelRef, node: &NodeId, state: PlacementState) {
+        self.placement_mut(model, node).state = state;
+        self.state.index.set_placement(model, node, state);
+    }
+
     /// Checks that the artifact's generation and next attempt number are still those that the proposer saw.
     fn check_attempt(&self, model: &ModelRef, generation: u64, attempt: u64) -> Result<(), Reply> {
         let Some(artifact) = self.state.artifact(model) else {
@@ -214,16 +220,15 @@ impl Apply<'_> {
             .placements
             .entry(node.clone())
             .or_insert_with(|| Placement::new(incarnation));
-        placement.state = PlacementState::Acquiring;
         placement.fence = fence;
         placement.kind = kind;
         placement.job = job;
         placement.whole &= kind == TaskKind::Replicate;
         placement.authorised_ms = now;
         placement.last_error = None;
+        self.set_placement_state(model, node, PlacementState::Acquiring);
         self.reserve(model, node, 0);
         self.set_sources(model, node, sources);
-        self.state.index.add_placement(model, node);
         for id in self.live_jobs(model) {
             self.begin_view(&id, node, attempt, kind);
         }
@@ -325,7 +330,7 @@ impl Apply<'_> {
     fn abandon_task(&mut self, model: &ModelRef, node: &NodeId) {
         self.artifact_mut(model).end_download(node);
         self.set_sources(model, node, None);
-        self.placement_mut(model, node).state = PlacementState::Planned;
+        self.set_placement_state(model, node, PlacementState::Planned);
         self.reserve(model, node, 0);
     }
 

@@ -41,7 +41,7 @@ impl Apply<'_> {
             return;
         };
         // The node must not count as running a task while its jobs are evaluated.
-        self.placement_mut(model, node).state = PlacementState::Failed;
+        self.set_placement_state(model, node, PlacementState::Failed);
         self.artifact_mut(model).end_download(node);
         if let Some(sources) = placement.sources {
             self.note_source_fault(model, node, sources, failure, verified_bytes > Some(0));

@@ -57,7 +57,7 @@ impl Apply<'_> {
             }
             state.index.terminal.remove_min();
             let record = state.data.jobs.remove(&id).expect("an indexed job exists");
-            state.index.created.remove(&(record.job.created_ms(), id.clone()));
+            state.index.remove_job(&id, &record.job);
             state.index.past.insert((at, id.clone()));
             state.data.past_jobs.insert(
                 id,

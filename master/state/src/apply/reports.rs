@@ -224,7 +224,6 @@ impl Apply<'_> {
         placements
             .entry(node.clone())
             .or_insert_with(|| Placement::new(report.incarnation));
-        self.state.index.add_placement(model, node);
         self.staged(model, node, local_path, true, false);
         Reply::Done
     }
@@ -249,7 +248,7 @@ impl Apply<'_> {
         placement.local_path = None;
         placement.checksum_verified = false;
         if placement.state == PlacementState::Staged {
-            placement.state = PlacementState::Planned;
+            self.set_placement_state(model, node, PlacementState::Planned);
             for id in self.live_jobs(model) {
                 self.reopen_view(&id, node, reason);
             }
@@ -320,14 +319,13 @@ impl Apply<'_> {
             return Err(stale("the copy is already recorded, or is being deleted"));
         }
         let placement = Placement {
-            state: PlacementState::Failed,
             last_error: Some(reason.to_owned()),
             ..Placement::new(report.incarnation)
         };
         self.artifact_mut(model)
             .placements
             .insert(node.clone(), placement);
-        self.state.index.add_placement(model, node);
+        self.set_placement_state(model, node, PlacementState::Failed);
         Ok(())
     }
 
@@ -350,8 +348,8 @@ impl Apply<'_> {
     ) {
         self.downloaded(model, node);
         self.artifact_mut(model).end_download(node);
+        self.set_placement_state(model, node, PlacementState::Staged);
         let placement = self.placement_mut(model, node);
-        placement.state = PlacementState::Staged;
         placement.whole = true;
         placement.failures = 0;
         placement.not_before_ms = 0;
