@@ -11,6 +11,7 @@ use super::{
 use crate::{
     cluster::{Cluster, ClusterOptions},
     loopback::Cpu,
+    process::binary_path,
     report::median_and_worst,
 };
 use anyhow::{Context, Result, bail, ensure};
@@ -20,9 +21,14 @@ use serde_json::{Value, json};
 use std::{
     fs,
     net::TcpListener,
+    process::Stdio,
     time::{Duration, Instant},
 };
 use tempfile::TempDir;
+use tokio::{
+    io::{AsyncBufReadExt, BufReader},
+    process::Command,
+};
 
 const OPERATIONS: &str = include_str!("operations.txt");
 const ROUNDS: usize = 3;
@@ -77,12 +83,18 @@ impl Site {
             site.record("create the pins, until all nodes have them", began.elapsed());
             site.write_sources(size.files).await?;
             site.run_operations(&simulated[0]).await?;
-            site.restart((leader + 2) % 3).await
+            site.time_follow().await?;
+            site.restart((leader + 2) % 3).await?;
+            site.change_members().await
         };
         tokio::select! {
-            done = all => done.map(|()| site.timings),
+            done = all => done?,
             Some(why) = failures.recv() => bail!("a node's session ended before its time: {why}"),
         }
+        // Simulated nodes cannot follow a new leader.
+        fleet.stop.cancel();
+        site.change_leader().await?;
+        Ok(site.timings)
     }
 
     async fn start() -> Result<Self> {
@@ -232,11 +244,11 @@ impl Site {
         }
         let token = format!("--token-file={}/token", self.dir.path().display());
         let args = Vec::from_iter([&*token].into_iter().chain(line.split(' ')));
-        let (code, _, error) = self.cluster.ctl(&[self.master], &args).await?;
+        let (code, output, error) = self.cluster.ctl(&[self.master], &args).await?;
         // `doctor` cannot reach the simulated nodes, and reports that.
         ensure!(
             code == 0 || (code == 1 && line == "doctor"),
-            "{line} exits with code {code}: {error}"
+            "{line} exits with code {code}: {output}{error}"
         );
         Ok(())
     }
@@ -274,7 +286,7 @@ impl Site {
         Ok(())
     }
 
-    /// Times the starts of the node and of a master after a kill, and the addition of a master.
+    /// Times the starts of the node and of a master after a kill.
     async fn restart(&mut self, master: usize) -> Result<()> {
         self.cluster.clients[0].kill();
         self.cluster.clients[0].start()?;
@@ -283,17 +295,72 @@ impl Site {
         self.cluster.masters[master].kill();
         self.cluster.masters[master].start()?;
         self.time_readiness("start a master", self.cluster.endpoints[master].clone())
-            .await?;
+            .await
+    }
+
+    /// Times `follow` until it prints the current version.
+    async fn time_follow(&mut self) -> Result<()> {
+        let (began, url) = (Instant::now(), &self.cluster.client_endpoints[0]);
+        let mut follow = Command::new(binary_path("mooncakectl")?)
+            .args(["follow", "pushed", "--node-url", url])
+            .env("MOONCAKE_TOKEN", TOKEN)
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        let mut lines = BufReader::new(follow.stdout.take().expect("it is piped")).lines();
+        let first = tokio::time::timeout(TIMEOUT, lines.next_line()).await??;
+        first.context("follow has ended without printing a version")?;
+        self.record("follow, until its first line", began.elapsed());
+        Ok(())
+    }
+
+    /// Adds a fourth master, replaces it with a fifth, and removes that.
+    async fn change_members(&mut self) -> Result<()> {
+        let fourth = self.start_master().await?;
+        let (rpc, url) = (
+            &self.cluster.rpc_addresses[fourth],
+            &self.cluster.endpoints[fourth],
+        );
+        let add = format!("{rpc} --promote");
+        let addresses = format!("4 {rpc} {}", url.trim_start_matches("http://"));
+        self.time_command("cluster add", &add).await?;
+        self.time_command("cluster set-address", &addresses).await?;
+        self.cluster.masters[fourth].kill();
+        let fifth = self.start_master().await?;
+        let replace = format!("4 {}", self.cluster.rpc_addresses[fifth]);
+        self.time_command("cluster replace", &replace).await?;
+        self.time_command("cluster remove", "5").await
+    }
+
+    async fn start_master(&mut self) -> Result<usize> {
         let added = self.cluster.add_master()?;
         self.cluster.masters[added].start()?;
         self.cluster.wait_live(added).await?;
+        Ok(added)
+    }
+
+    /// Times a drill and a transfer, once only the real nodes are up.
+    async fn change_leader(&mut self) -> Result<()> {
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            let listing: Value = self.get("/api/v1/nodes").await?.json().await?;
+            let nodes = listing["nodes"].as_array().context("no nodes")?;
+            if nodes.iter().filter(|node| node["status"] == "up").count() == self.cluster.nodes.len() {
+                break;
+            }
+            ensure!(Instant::now() < deadline, "the simulated nodes are still up");
+            tokio::time::sleep(100 * POLL).await;
+        }
+        self.time_command("cluster drill", "--yes --duration 2s").await?;
+        let leader = self.cluster.leader().await?;
+        self.time_command("cluster transfer", &((leader + 1) % 3 + 1).to_string())
+            .await
+    }
+
+    async fn time_command(&mut self, command: &str, arguments: &str) -> Result<()> {
         let began = Instant::now();
-        self.run(&format!(
-            "cluster add {} --promote",
-            self.cluster.rpc_addresses[added]
-        ))
-        .await?;
-        self.record("cluster add --promote", began.elapsed());
+        self.run(&format!("{command} {arguments}")).await?;
+        self.record(command, began.elapsed());
         Ok(())
     }
 
