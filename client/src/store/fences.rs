@@ -1,5 +1,8 @@
-//! The highest fence obeyed per artifact, on disk before an order is followed; and the highest recovery epoch of any
-//! master that this node had a session with, below which nothing is obeyed.
+//! The highest fence that the node has obeyed for each model version, and the highest recovery epoch of any master that it
+//! has had a session with. Both are on disk before an order is followed, and nothing below them is obeyed.
+//!
+//! One file has all entries, and a second one in the same format has those that are newer. An order rewrites only the second,
+//! until that has grown to a fixed share of the first. So its cost hardly depends on the number of versions.
 
 use super::{
     durable::{self, ANY_POINTS, Kind},
@@ -10,9 +13,9 @@ use mooncake_proto::{codec, ids::ModelRef};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
-    collections::BTreeMap,
-    ops::Bound::{Excluded, Unbounded},
-    path::PathBuf,
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    path::{Path, PathBuf},
 };
 
 const KIND: Kind = Kind {
@@ -26,6 +29,9 @@ const ENCODING: u8 = 1;
 /// since then gets no orders of that age any more; one that came would do work that the master, which
 /// compares attempts itself, ignores. Keeps the file at a few MiB.
 const MAX_FENCES: usize = 16_384;
+/// The recent file holds at most one in this many entries.
+const RECENT_DIVISOR: usize = 32;
+const RECENT_EXTENSION: &str = "recent";
 
 #[derive(Debug, Serialize, Deserialize)]
 struct Content<M> {
@@ -36,7 +42,7 @@ struct Content<M> {
     entries: Vec<(M, Fence, u64)>,
 }
 
-/// The file and its content.
+/// The files and their content.
 #[derive(Debug)]
 pub(crate) struct Fences {
     path: PathBuf,
@@ -46,39 +52,51 @@ pub(crate) struct Fences {
     known: Mutex<Known>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Known {
     highest: Fence,
     clock: u64,
     entries: BTreeMap<ModelRef, (Fence, u64)>,
+    /// The entries of the recent file.
+    recent: BTreeSet<ModelRef>,
+}
+
+/// Which file records an order.
+#[derive(Debug, PartialEq, Eq)]
+enum Write {
+    Recent,
+    All { forgotten: Vec<ModelRef> },
+}
+
+fn read(path: &Path) -> Result<Option<Content<ModelRef>>, StoreError> {
+    let content = durable::read(path, KIND)?.map(|bytes| codec::decode(ENCODING, &bytes));
+    content.transpose().map_err(|e| StoreError::Damaged {
+        path: path.to_owned(),
+        why: e.to_string(),
+    })
 }
 
 impl Fences {
     pub(crate) fn open(path: PathBuf) -> Result<Self, StoreError> {
-        let content: Content<ModelRef> = match durable::read(&path, KIND)? {
-            None => Content {
-                highest: Fence::default(),
-                clock: 0,
-                entries: Vec::new(),
-            },
-            Some(bytes) => codec::decode(ENCODING, &bytes).map_err(|e| StoreError::Damaged {
-                path: path.clone(),
-                why: e.to_string(),
-            })?,
-        };
-        let entries = content
-            .entries
-            .into_iter()
-            .map(|(m, f, at)| (m, (f, at)))
-            .collect();
+        let (all, recent) = (read(&path)?, read(&path.with_extension(RECENT_EXTENSION))?);
+        let mut known = Known::default();
+        let recent_entries = recent.iter().flat_map(|content| &content.entries);
+        known
+            .recent
+            .extend(recent_entries.map(|(model, ..)| model.clone()));
+        // Either file can be the newer one, and all values only increase.
+        for content in all.into_iter().chain(recent) {
+            known.highest = known.highest.max(content.highest);
+            known.clock = known.clock.max(content.clock);
+            for (model, fence, at) in content.entries {
+                let entry = known.entries.entry(model).or_default();
+                *entry = (fence, at).max(*entry);
+            }
+        }
         Ok(Self {
             path,
             writing: Mutex::default(),
-            known: Mutex::new(Known {
-                highest: content.highest,
-                clock: content.clock,
-                entries,
-            }),
+            known: Mutex::new(known),
         })
     }
 
@@ -130,7 +148,7 @@ impl Fences {
     /// again and is then written again.
     pub(crate) fn obey(&self, model: &ModelRef, fence: Fence) -> Result<(), FenceError> {
         let _writing = self.writing.lock();
-        let (bytes, highest, clock, forgotten) = {
+        let (bytes, highest, clock, write) = {
             let known = self.known.lock();
             if fence.recovery_epoch < known.highest.recovery_epoch {
                 return Err(FenceError::Stale {
@@ -154,21 +172,31 @@ impl Fences {
                 Some(highest) if fence == highest => return Ok(()),
                 _ => {}
             }
-            let (content, forgotten) = known.with(model, fence);
+            let (content, write) = known.with(model, fence);
             (
                 codec::encode(ENCODING, &content),
                 content.highest,
                 content.clock,
-                forgotten,
+                write,
             )
         };
-        durable::write(&self.path, KIND, &bytes).map_err(FenceError::Store)?;
+        let path = match write {
+            Write::Recent => &self.path.with_extension(RECENT_EXTENSION),
+            Write::All { .. } => &self.path,
+        };
+        durable::write(path, KIND, &bytes).map_err(FenceError::Store)?;
         let mut known = self.known.lock();
         known.highest = highest;
         known.clock = clock;
         known.entries.insert(model.clone(), (fence, clock));
-        if let Some(oldest) = forgotten {
-            known.entries.remove(&oldest);
+        match write {
+            Write::Recent => drop(known.recent.insert(model.clone())),
+            Write::All { forgotten } => {
+                known.recent.clear();
+                for model in &forgotten {
+                    known.entries.remove(model);
+                }
+            }
         }
         Ok(())
     }
@@ -179,23 +207,36 @@ impl Known {
         self.entries.get(model).map(|(fence, _)| *fence)
     }
 
-    /// The file's next content, and who is no longer in it.
-    fn with<'a>(&'a self, model: &'a ModelRef, fence: Fence) -> (Content<&'a ModelRef>, Option<ModelRef>) {
-        let clock = self.clock + 1;
-        let before = self.entries.range::<ModelRef, _>(..model);
-        let after = self.entries.range::<ModelRef, _>((Excluded(model), Unbounded));
-        let mut entries = Vec::from_iter(before.chain(after).map(|(m, (f, at))| (m, *f, *at)));
-        let oldest = (0..entries.len()).min_by_key(|index| entries[*index].2);
-        let forgotten = oldest.filter(|_| entries.len() >= MAX_FENCES);
-        let forgotten = forgotten.map(|index| entries.remove(index).0.clone());
+    /// What to write in order to record the fence, and where.
+    fn with<'a>(&'a self, model: &'a ModelRef, fence: Fence) -> (Content<&'a ModelRef>, Write) {
+        let (clock, highest) = (self.clock + 1, self.highest.max(fence));
+        let is_recent = (self.recent.len() + 1) * RECENT_DIVISOR <= self.entries.len();
+        let mut entries = match is_recent {
+            true => Vec::from_iter(
+                self.recent
+                    .iter()
+                    .map(|m| (m, self.entries[m].0, self.entries[m].1)),
+            ),
+            false => Vec::from_iter(self.entries.iter().map(|(m, (f, at))| (m, *f, *at))),
+        };
+        entries.retain(|(other, ..)| *other != model);
         entries.push((model, fence, clock));
-        let highest = self.highest.max(fence);
+        entries.sort_unstable_by_key(|(.., at)| Reverse(*at));
+        let oldest = entries.drain(MAX_FENCES.min(entries.len())..);
+        let forgotten = Vec::from_iter(oldest.map(|(model, ..)| model.clone()));
         let content = Content {
             highest,
             clock,
             entries,
         };
-        (content, forgotten)
+        (
+            content,
+            if is_recent {
+                Write::Recent
+            } else {
+                Write::All { forgotten }
+            },
+        )
     }
 }
 
@@ -288,17 +329,47 @@ mod tests {
     #[test]
     fn least_recently_used_token_is_dropped() {
         let entries = (0..MAX_FENCES as u32).map(|n| (model(n), (fence(0, 1), u64::from(n) + 1)));
-        let mut known = Known {
+        let known = Known {
             highest: fence(0, 1),
             clock: MAX_FENCES as u64,
             entries: entries.collect(),
+            recent: (0..(MAX_FENCES / RECENT_DIVISOR) as u32).map(model).collect(),
         };
-        let [new, old] = [MAX_FENCES as u32, 7].map(model);
-        let (content, forgotten) = known.with(&new, fence(0, 2));
-        assert_eq!((content.entries.len(), forgotten), (MAX_FENCES, Some(model(0))));
-        known.entries.remove(&model(0));
-        let (content, forgotten) = known.with(&old, fence(0, 2));
-        assert_eq!((content.entries.len(), forgotten), (MAX_FENCES - 1, None));
+        for (ordered, forgotten) in [(MAX_FENCES as u32, vec![model(0)]), (7, vec![])] {
+            let ordered = model(ordered);
+            let (content, write) = known.with(&ordered, fence(0, 2));
+            assert_eq!(
+                (content.entries.len(), write),
+                (MAX_FENCES, Write::All { forgotten })
+            );
+        }
+    }
+
+    #[test]
+    fn most_orders_leave_the_large_file_alone_and_every_restart_knows_them_all() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("fences");
+        let (mut fences, mut rewrites) = (Fences::open(path.clone()).unwrap(), 0);
+        let mut expected = BTreeMap::new();
+        for attempt in 1..=600 {
+            // Every third order repeats a model, so that the two files disagree about it.
+            let ordered = model(if attempt % 3 == 0 { attempt % 7 } else { attempt });
+            let before = std::fs::read(&path).ok();
+            fences.obey(&ordered, fence(0, attempt.into())).unwrap();
+            expected.insert(ordered, fence(0, attempt.into()));
+            rewrites += usize::from(attempt > 500 && std::fs::read(&path).ok() != before);
+            let restarted = Fences::open(path.clone()).unwrap();
+            assert!(
+                expected
+                    .iter()
+                    .all(|(model, fence)| restarted.of(model) == *fence)
+            );
+            assert_eq!(restarted.highest(), fence(0, attempt.into()));
+            if attempt % 50 == 0 {
+                fences = restarted;
+            }
+        }
+        assert!((1..=15).contains(&rewrites), "{rewrites}");
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //! <root>/.mooncake/lock                                 one process per store
 //! <root>/.mooncake/store                                the store's random id
 //! <root>/.mooncake/location                             that directory's inode and birth time, which a copy changes
-//! <root>/.mooncake/fences                               highest fencing token accepted per artifact
+//! <root>/.mooncake/fences[.recent]                      highest fencing token accepted per artifact
 //! <root>/.mooncake/staging/<key>/{record,journal,data/} work in progress
 //! <root>/.mooncake/staged/<key>                         per published model: manifest, seal, digest list
 //! <root>/.mooncake/uses/<hash>                          per published model: an empty file, opened to record a use
