@@ -12,6 +12,19 @@ async fn a_backup_is_whole_and_restores_a_cluster() -> Result<()> {
     let file = bed.cluster.dir().join("backup.mcb");
     let path = file.display().to_string();
 
+    let socket = bed.cluster.dir().join("socket");
+    let _listener = std::os::unix::net::UnixListener::bind(&socket)?;
+    for special in ["-", &socket.display().to_string()] {
+        let (code, _, err) = bed
+            .cluster
+            .ctl(&[follower], &["cluster", "snapshot", "save", special])
+            .await?;
+        assert!(
+            code == 2 && err.contains("is not a regular file"),
+            "{code}: {err}"
+        );
+    }
+
     // Through a follower it is the leader's; an older file is replaced.
     std::fs::write(&file, "an older one")?;
     let saved = ctl(&bed.cluster, &[follower], &["cluster", "snapshot", "save", &path]).await?;
