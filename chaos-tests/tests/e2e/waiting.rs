@@ -50,6 +50,22 @@ async fn cancel(fleet: &Fleet, id: &str) -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_seed_that_is_not_needed_waits_for_the_running_download() -> Result<()> {
+    let mut fleet = Fleet::start(&["", ""]).await?;
+    fleet.source.hold_at(0);
+    let source = fleet.over_http(&fleet.version("a@1")?);
+    start(&fleet, "first", &source, &[0]).await?;
+    expect(&mut fleet, "first", 0, "source", "").await?;
+    fleet
+        .ok(&format!(
+            "distribute {source} --job-id=second --seed=n1:1 --to=n0:1"
+        ))
+        .await?;
+    assert_eq!(expect(&mut fleet, "second", 1, "seed", "").await?["peer"], "n0:1");
+    Ok(())
+}
+
+#[tokio::test]
 async fn sources_seeds_and_queues() -> Result<()> {
     let mut fleet = Fleet::start(&["--max-transfers=1", ""]).await?;
     fleet.source.hold_at(0);

@@ -238,10 +238,8 @@ fn declared_size(headers: &HeaderMap, body: &Body) -> Option<u64> {
 }
 
 fn too_large(limit: usize) -> ApiError {
-    let detail = format!(
-        "the limit of a request body is {limit} bytes ({} MiB)",
-        limit >> 20
-    );
+    let readable = mooncake_proto::text::bytes(limit as u64);
+    let detail = format!("the limit of a request body is {limit} bytes ({readable})");
     ApiError::new(ProblemCode::BodyTooLarge, detail)
 }
 

@@ -182,8 +182,10 @@ impl<'a> Waits<'a> {
             }
             _ => {}
         }
+        // A seed that is no target has nothing to do while another job's seed downloads.
+        let is_only_seed = || *node == job.seed && !job.targets.contains(node);
         if let Some(seed) = other_seed
-            && artifact.acquiring.is_none()
+            && (artifact.acquiring.is_none() || is_only_seed())
         {
             return Cause::seed(seed);
         }
