@@ -284,8 +284,8 @@ async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -
 /// Writes a backup so that it is there as a whole, checked and durable, or not at all.
 async fn save(api: &Api, path: &Path, stale: bool) -> Result<BackupInfo, Failure> {
     let cannot = |e: std::io::Error| Failure::Usage(format!("cannot write {}: {e}", path.display()));
-    // The backup is verified on disk and then renamed, which would replace a pipe or a device.
-    if path == Path::new("-") || path.metadata().is_ok_and(|found| !found.is_file()) {
+    // The backup is verified on disk and then renamed, which would replace a pipe, a device or a link.
+    if path == Path::new("-") || path.symlink_metadata().is_ok_and(|found| !found.is_file()) {
         return Err(Failure::Usage(format!(
             "{} is not a regular file. Save the backup to a file, and copy it from there",
             path.display()

@@ -12,9 +12,11 @@ async fn a_backup_is_whole_and_restores_a_cluster() -> Result<()> {
     let file = bed.cluster.dir().join("backup.mcb");
     let path = file.display().to_string();
 
-    let socket = bed.cluster.dir().join("socket");
+    std::fs::write(&file, "an older one")?;
+    let [socket, link] = ["socket", "link"].map(|name| bed.cluster.dir().join(name).display().to_string());
     let _listener = std::os::unix::net::UnixListener::bind(&socket)?;
-    for special in ["-", &socket.display().to_string()] {
+    std::os::unix::fs::symlink(&file, &link)?;
+    for special in ["-", &socket, &link] {
         let (code, _, err) = bed
             .cluster
             .ctl(&[follower], &["cluster", "snapshot", "save", special])
@@ -26,7 +28,6 @@ async fn a_backup_is_whole_and_restores_a_cluster() -> Result<()> {
     }
 
     // Through a follower it is the leader's; an older file is replaced.
-    std::fs::write(&file, "an older one")?;
     let saved = ctl(&bed.cluster, &[follower], &["cluster", "snapshot", "save", &path]).await?;
     assert_eq!(
         (&saved["jobs"], &saved["taken_by"]),
