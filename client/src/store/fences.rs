@@ -3,6 +3,8 @@
 //!
 //! One file has all entries, and a second one in the same format has those that are newer. An order rewrites only the second,
 //! until that has grown to a fixed share of the first. So its cost hardly depends on the number of versions.
+//!
+//! Release 0.6.0 reads only the first file. After a downgrade it has the epoch, and treats the newest entries as forgotten.
 
 use super::{
     durable::{self, ANY_POINTS, Kind},
