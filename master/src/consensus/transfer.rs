@@ -93,10 +93,10 @@ impl Handle {
             });
         }
         let me = self.identity().node_id;
-        // A leader that has only just been elected has not heard the others yet.
-        let settled = |members: &[Member]| {
+        // A leader that has only just been elected has not heard the others yet, and they may not have heard each other.
+        let settled = |_: &[Member]| {
             !matches!(
-                judge_target(to, members, me),
+                self.choose_target(to),
                 Err(TransferError::Unreachable { silent: None, .. }
                     | TransferError::Behind { .. }
                     | TransferError::NoCandidate)
