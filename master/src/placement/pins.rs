@@ -72,6 +72,7 @@ impl<'a> Round<'a> {
         let refused = BTreeSet::from_iter(reports.flat_map(|report| report.refused_pins.values().flatten()));
         let ranks = Ranks::new(
             state,
+            state.wanted_models(),
             self.reports
                 .nodes
                 .iter()

@@ -74,6 +74,7 @@ impl Scheduler {
             0 => Ranks::default(),
             _ => Ranks::new(
                 state,
+                self.backlog.unqueued(),
                 sessions.map(|(id, session)| (id, session.summary.all_waiters())),
             ),
         };

@@ -48,12 +48,18 @@ pub(crate) struct Ranks<'a> {
 }
 
 impl<'a> Ranks<'a> {
-    pub fn new(state: &'a State, waiters: impl Iterator<Item = (&'a NodeId, Vec<Waiter>)>) -> Self {
-        let mut ranks = Self::default();
-        if state.nodes().any(|(id, _)| state.is_draining(id)) {
-            let wanted = state.wanted_models();
-            (ranks.only_copies).extend(wanted.filter(|model| is_only_on_draining_nodes(state, model)));
-        }
+    /// `models` must include every wanted model that some node has.
+    pub fn new(
+        state: &'a State,
+        models: impl Iterator<Item = &'a ModelRef>,
+        waiters: impl Iterator<Item = (&'a NodeId, Vec<Waiter>)>,
+    ) -> Self {
+        let mut ranks = Self {
+            only_copies: models
+                .filter(|model| is_only_on_draining_nodes(state, model))
+                .collect(),
+            awaited: BTreeMap::new(),
+        };
         let mut pins = BTreeMap::new();
         for (name, pin) in state.pins() {
             pins.insert(Key::of_pin(name), (name, pin));
