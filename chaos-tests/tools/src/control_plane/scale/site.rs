@@ -17,6 +17,7 @@ use crate::{
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use mooncake_proto::manifest::block_size_for;
+use mooncake_testing::eventually;
 use serde_json::{Value, json};
 use std::{
     fs,
@@ -341,16 +342,12 @@ impl Site {
 
     /// Times a drill and a transfer, once only the real nodes are up.
     async fn change_leader(&mut self) -> Result<()> {
-        let deadline = Instant::now() + TIMEOUT;
-        loop {
+        eventually("only the real nodes are up", async || {
             let listing: Value = self.get("/api/v1/nodes").await?.json().await?;
             let nodes = listing["nodes"].as_array().context("no nodes")?;
-            if nodes.iter().filter(|node| node["status"] == "up").count() == self.cluster.nodes.len() {
-                break;
-            }
-            ensure!(Instant::now() < deadline, "the simulated nodes are still up");
-            tokio::time::sleep(100 * POLL).await;
-        }
+            Ok(nodes.iter().filter(|node| node["status"] == "up").count() == self.cluster.nodes.len())
+        })
+        .await?;
         self.time_command("cluster drill", "--yes --duration 2s").await?;
         let leader = self.cluster.leader().await?;
         self.time_command("cluster transfer", &((leader + 1) % 3 + 1).to_string())
