@@ -146,6 +146,32 @@ async fn blocked_download_holds_no_slot_and_takes_it_back() -> Result<()> {
 }
 
 #[tokio::test]
+async fn ninth_download_names_the_limit_that_holds_it_and_a_higher_priority_passes() -> Result<()> {
+    let mut fleet = Fleet::start(&["--max-transfers=4"]).await?;
+    let small = |name: &str| Version::create(&fleet.sources, &format!("{name}@r1"), &[("w.dat", 1 << 10)]);
+    let (ninth, urgent) = (small("ninth")?, small("urgent")?);
+    fleet.source.behave(Behaviour::ServerError);
+    for index in 0..mooncake_proto::MAX_ACQUISITIONS {
+        let source = fleet.over_http(&small(&format!("failing-{index}"))?);
+        fleet.ok(&format!("distribute {source} --all")).await?;
+    }
+    fleet
+        .ok(&format!("distribute {ninth} --all --job-id=ninth"))
+        .await?;
+    let detail = "queued: the node is running as many downloads as it can";
+    fleet
+        .until("model-distribution/jobs/ninth", "/waiting/0/detail", detail)
+        .await?;
+    fleet
+        .ok(&format!("distribute {urgent} --all --priority=1 --watch"))
+        .await?;
+    assert!(!fleet.has(0, &ninth));
+    fleet.source.behave(Behaviour::Honest);
+    fleet.wait_copy(0, &ninth).await?;
+    Ok(())
+}
+
+#[tokio::test]
 async fn download_without_ranges_keeps_its_slot() -> Result<()> {
     let fleet = Fleet::start(&["--max-transfers=1 --download-limit=4MiB/s"]).await?;
     let (low, high) = (version(&fleet, "low")?, fleet.version("high@r1")?);

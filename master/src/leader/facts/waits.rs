@@ -204,10 +204,10 @@ impl<'a> Waits<'a> {
             return cause;
         }
         let slots = self.slots(facts, node);
-        let text = if !slots.has_transfer_slot {
-            "queued: the node has reached its --max-transfers"
-        } else if !slots.has_download_slot && seed == Some(node) {
+        let text = if !slots.has_download_slot && seed == Some(node) {
             "queued: the node is running as many downloads as it can"
+        } else if !slots.has_transfer_slot {
+            "queued: the node has reached its --max-transfers"
         } else if let Some(request) = session
             .summary
             .space_request
