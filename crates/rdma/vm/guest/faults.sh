@@ -96,7 +96,7 @@ test_device_back_in_mid_transfer() {
     now=$(($(received 2 rdma) + $(received 2 tcp)))
     at_most "$now" $((size - BLOCK)) "bytes that node 2 had when it used RDMA again (or the job was over: it must last longer)"
     completed job model
-    says 2 'leaving a connection over TCP for one by RDMA'
+    says 2 'switching to a faster RDMA connection'
     came_by job '"rdma","tcp"'
     # Lost with the device, and on the TCP connection when it was left: once, for it is left when there is a better one only.
     sent_again "$(sent 1)" model $((UNDER_WAY + ASKED_OVER_TCP))

@@ -63,7 +63,7 @@ test_two_devices() {
     poll nodes_say 'RDMA works, but rxe1 port 1 uses an MTU of 1024.*jumbo frames'
 }
 
-# both_ways: nodes 1 and 2 each fetch a model from the other, on a single rail.
+# both_ways RAILS: nodes 1 and 2 each fetch a model from the other, on that many rails.
 both_ways() {
     local seed
     make_unshared_model small 8
@@ -72,8 +72,8 @@ both_ways() {
         completed "job$seed" small
         came_by "job$seed" '"rdma"'
     done
-    says 1 'fetching by RDMA.*rails=1'
-    says 1 'serving by RDMA.*rails=1'
+    says 1 "fetching by RDMA.*rails=$1"
+    says 1 "serving by RDMA.*rails=$1"
 }
 
 test_named_device() {
@@ -81,7 +81,7 @@ test_named_device() {
     add_second_device
     start 1
     start 2 --rdma-device rxe1 --rdma-spin-us 50 --rdma-service-level 3 --rdma-strict-ordering
-    both_ways
+    both_ways 1
     says 1 'fetching by RDMA.*rxe1 port 1'
 }
 
@@ -91,7 +91,7 @@ test_old_client() {
     add_second_device
     start 1
     program=mooncake_client_old start 2
-    both_ways
+    both_ways 2
 }
 
 # Each takes its part from the others, not everything from the seed.
