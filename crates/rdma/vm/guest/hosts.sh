@@ -10,10 +10,9 @@ second_is() {
     mooncakectl --endpoint "$endpoint" nodes | grep -F "$(second)" | grep -qw "$1"
 }
 
-# Two sizes: no file of one is in the other.
 make_both() {
-    REPEATABLE=1 make_model there "$SIZE_MIB"
-    REPEATABLE=1 make_model back $((SIZE_MIB / 2))
+    REPEATABLE=1 make_unshared_model there "$SIZE_MIB"
+    REPEATABLE=1 make_unshared_model back $((SIZE_MIB / 2))
 }
 
 # copied_by_rdma MODEL N: all that node N received.
@@ -40,7 +39,7 @@ test_between_hosts_first() {
     between back "$(second)"
     copied_by_rdma back 1
     # It looks at what it has, and ends.
-    poll second_is down
+    poll second_is suspected
 }
 
 test_between_hosts_second() {
