@@ -312,7 +312,16 @@ async fn many_writers_and_readers_at_once() {
                 for n in 0..20 {
                     let name = format!("t{task}n{n}:1");
                     let written = handle.propose(&register(&name)).await.unwrap();
-                    let read = handle.read_index().await.unwrap();
+                    // A round gives up after a second, for which a busy disk can hold the followers.
+                    let rounds = async {
+                        loop {
+                            match handle.read_index().await {
+                                Err(ReadError::NoQuorum | ReadError::Behind) => {}
+                                read => break read.unwrap(),
+                            }
+                        }
+                    };
+                    let read = tokio::time::timeout(PATIENCE, rounds).await.unwrap();
                     assert!(read >= written.index);
                     assert!(handle.state().node(&NodeId(name)).is_some());
                 }

@@ -110,12 +110,17 @@ async fn one_node_answers_every_entry_and_comes_back_with_all_of_it() {
         }
         assert_eq!(reader.read().machine, expected);
         assert_eq!(reader.read().membership.get_node(&1), Some(&node));
+        raft.wait(Some(Duration::from_secs(20)))
+            .metrics(|metrics| metrics.purged.is_some(), "a snapshot is complete")
+            .await
+            .unwrap();
         raft.shutdown().await.unwrap();
         drop(raft);
         store.close().await.unwrap();
     }
-    assert_eq!(files(&folder.path().join("snapshots"), "").len(), 1);
+    // Opening removes the partial file of a snapshot that closing interrupted.
     let store = open(folder.path());
+    assert_eq!(files(&folder.path().join("snapshots"), "").len(), 1);
     let mut log = store.take_log_store().unwrap();
     assert!(
         log.get_log_state().await.unwrap().last_purged_log_id.is_some(),
