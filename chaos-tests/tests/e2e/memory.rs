@@ -93,17 +93,27 @@ async fn object_ids_stay_on_a_nodes_disk_and_are_not_doubled_by_a_snapshot() -> 
     }
     cluster.wait_ready().await?;
 
-    let master = &cluster.masters[0];
     let backup = dir.path().join("backup.mcb").display().to_string();
     let (code, _, error) = cluster
         .ctl(&[0], &["cluster", "snapshot", "save", &backup])
         .await?;
     assert_eq!(code, 0, "{error}");
-    let peak_mib = master.peak_memory_bytes()? >> 20;
-    assert!(
-        peak_mib < STATE_MIB * 13 / 10 + 100,
-        "{peak_mib} MiB for a state of {STATE_MIB}"
-    );
+
+    let added = cluster.add_master()?;
+    cluster.masters[added].start()?;
+    let address = cluster.rpc_addresses[added].clone();
+    cluster.operate(&["cluster", "add", &address]).await?;
+    cluster.masters[added]
+        .wait_log("installed the received snapshot", JOB)
+        .await?;
+    for (master, process) in cluster.masters.iter().enumerate() {
+        let peak_mib = process.peak_memory_bytes()? >> 20;
+        println!("peak RSS of master {master}: {peak_mib} MiB");
+        assert!(
+            peak_mib < STATE_MIB * 13 / 10 + 100,
+            "master {master}: {peak_mib} MiB for a state of {STATE_MIB}"
+        );
+    }
 
     let node_mib = anonymous_mib(&cluster.clients[0])?;
     assert!(
