@@ -38,7 +38,10 @@ pub(crate) use pin_status::{
 pub(crate) use pushes::copies as pushed_copies;
 pub(crate) use rank::{Download, Ranking, evictable_bytes, is_path, loads};
 
-use crate::leader::{Departure, Fallbacks, Reports};
+use crate::{
+    leader::{Departure, Fallbacks, Reports},
+    scheduler::WantedNames,
+};
 use action::{Action, ActionLane, Call, Outcome};
 use mooncake_proto::{
     MAX_NODE_REQUESTS,
@@ -100,6 +103,7 @@ struct Planner {
     /// Nodes whose latest request for space was refused.
     full: BTreeSet<NodeId>,
     settled_pins: pins::Settled,
+    wanted: WantedNames,
     /// By pin: since when some of its leaving nodes have not been needed.
     replaced_since_ms: BTreeMap<String, u64>,
     next_sweep_ms: u64,

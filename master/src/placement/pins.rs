@@ -70,9 +70,11 @@ impl<'a> Round<'a> {
         let mut recent_targets = self.recent_targets();
         let reports = self.reports.nodes.values();
         let refused = BTreeSet::from_iter(reports.flat_map(|report| report.refused_pins.values().flatten()));
+        self.memory.wanted.update(state);
         let ranks = Ranks::new(
             state,
             state.wanted_models(),
+            &self.memory.wanted,
             self.reports
                 .nodes
                 .iter()

@@ -21,6 +21,7 @@ mod slots;
 mod space;
 mod stalls;
 mod summary;
+mod wanted;
 
 pub(crate) use assignment::{Order, OrderBody, Peer};
 pub(crate) use nodes::OTHER_CONTENT;
@@ -35,6 +36,7 @@ pub(crate) use space::REPORT_LAG_MS;
 pub(crate) use stalls::Reported;
 pub(crate) use stalls::ReportedWait;
 pub(crate) use summary::{Capabilities, SpaceRequest, Summary};
+pub(crate) use wanted::WantedNames;
 
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_state::{
@@ -50,6 +52,7 @@ pub(crate) struct Scheduler {
     graphs: BTreeMap<ModelRef, peers::Graph>,
     active: active::ActivePlacements,
     backlog: backlog::Backlog,
+    wanted: WantedNames,
     /// The state of the last round.
     state: State,
 }
@@ -69,12 +72,14 @@ impl Scheduler {
         let previous = std::mem::replace(&mut self.state, state.clone());
         self.active.update(state, &previous, observed);
         self.backlog.update(state, &previous);
+        self.wanted.update(state);
         let sessions = observed.sessions.iter();
         let ranks = match state.live_job_count() {
             0 => Ranks::default(),
             _ => Ranks::new(
                 state,
                 self.backlog.unqueued(),
+                &self.wanted,
                 sessions.map(|(id, session)| (id, session.summary.all_waiters())),
             ),
         };

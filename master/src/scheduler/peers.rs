@@ -94,7 +94,7 @@ impl<'a> Candidates<'a> {
                 && held.is_some_and(|held| {
                     held.generation == artifact.generation && held.manifest == artifact.manifest
                 })
-                && state.live_jobs_on(id).any(|(_, job)| job.model == *model)
+                && state.live_job_for(model, id).is_some()
         };
         let mut roles = BTreeMap::new();
         for (id, placement) in &artifact.placements {

@@ -1,9 +1,9 @@
 //! The rank of a model version on a node: first a drain's only copy, then what an engine there waits for, then priority,
 //! then age. It decides who gets the node's link, its transfer slots and its free space.
 
+use super::wanted::WantedNames;
 use mooncake_model_files::awaited::{Key, Waiter};
 use mooncake_proto::{
-    catalog::MAIN,
     ids::{ModelRef, NodeId},
     manifest::PRIORITY_RANGE,
     names::Reading,
@@ -52,6 +52,7 @@ impl<'a> Ranks<'a> {
     pub fn new(
         state: &'a State,
         models: impl Iterator<Item = &'a ModelRef>,
+        wanted: &WantedNames,
         waiters: impl Iterator<Item = (&'a NodeId, Vec<Waiter>)>,
     ) -> Self {
         let mut ranks = Self {
@@ -67,7 +68,6 @@ impl<'a> Ranks<'a> {
                 nodes.iter().for_each(|node| ranks.add(state, model, node, false));
             }
         }
-        let mut keys = BTreeMap::new();
         for (node, mut waiters) in waiters.filter(|(_, waiters)| !waiters.is_empty()) {
             // A waiter also announces the models of its pin's name, but gets the pin's version.
             let mut shadowed = BTreeSet::new();
@@ -81,25 +81,10 @@ impl<'a> Ranks<'a> {
                 }
             }
             waiters.retain(|waiter| !shadowed.contains(waiter));
-            let (mut named, mut stand_ins) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
-            for (_, Job { model, .. }) in state.live_jobs_on(node) {
-                let (own, main) = keys
-                    .entry(model)
-                    .or_insert_with(|| (keys_of(state, model), Key::of_revision(&model.model_id, MAIN)));
-                for waiter in &waiters {
-                    if own.contains(&waiter.key) {
-                        named.entry(waiter).or_default().push(model);
-                    } else if waiter.key == *main {
-                        stand_ins.entry(waiter).or_default().push(model);
-                    }
+            for waiter in waiters {
+                for model in wanted.on(state, node, waiter.key) {
+                    ranks.add(state, model, node, waiter.is_scoped);
                 }
-            }
-            // Any version stands in for `main`, unless one has that name.
-            stand_ins.extend(named);
-            for (waiter, models) in stand_ins {
-                models
-                    .into_iter()
-                    .for_each(|model| ranks.add(state, model, node, waiter.is_scoped));
             }
         }
         ranks
@@ -203,20 +188,11 @@ fn next_link<'a>(state: &State, name: &str, pin: &'a Pin, node: &NodeId) -> &'a 
         .iter()
         .chain(&pin.previous)
         .map(|version| &version.content.model);
-    let is_coming = |model: &&ModelRef| {
-        state.is_staged(model, node) || state.live_jobs_on(node).any(|(_, job)| job.model == **model)
-    };
+    let is_coming =
+        |model: &&ModelRef| state.is_staged(model, node) || state.live_job_for(model, node).is_some();
     [current]
         .into_iter()
         .chain(others)
         .find(is_coming)
         .unwrap_or(current)
-}
-
-fn keys_of(state: &State, model: &ModelRef) -> Vec<Key> {
-    let revisions = state.requested_names(model).into_iter().chain([&*model.revision]);
-    revisions
-        .map(|revision| Key::of_revision(&model.model_id, revision))
-        .chain([Key::of_version(model)])
-        .collect()
 }

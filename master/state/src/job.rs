@@ -1,6 +1,6 @@
 //! Jobs: requests to stage one model version on some nodes.
 
-use crate::{BlobRef, CreateJob, State, TaskKind};
+use crate::{BlobRef, CreateJob, State, TaskKind, index::changed_values};
 use mooncake_proto::{
     api::{JobKind, JobOrigin, JobStatus, NodeStatus, PIN_JOB_PREFIX, PUSH_SOURCE, PlacementState, Warning},
     digest::Digest,
@@ -377,18 +377,16 @@ impl State {
         ids.map(|id| (id, &self.data.jobs[id].job))
     }
 
+    /// One of the version's live jobs that has the node as a target or seed.
+    pub fn live_job_for(&self, model: &ModelRef, node: &NodeId) -> Option<&Job> {
+        let on_node = self.index.live_by_node.get(node)?;
+        let (_, job) = self.live_jobs_of(model).find(|(id, _)| on_node.contains(*id))?;
+        Some(job)
+    }
+
     /// The jobs that differ from those of `earlier`, as they were and as they are. The cost grows only with their number.
     pub fn changed_jobs<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a Job> {
-        use imbl::ordmap::DiffItem::{Add, Remove, Update};
-        let records = earlier
-            .data
-            .jobs
-            .diff(&self.data.jobs)
-            .flat_map(|change| match change {
-                Add(_, record) | Remove(_, record) => [Some(record), None],
-                Update { old, new } => [Some(old.1), Some(new.1)],
-            });
-        records.flatten().map(|record| &record.job)
+        changed_values(&earlier.data.jobs, &self.data.jobs).map(|record| &record.job)
     }
 
     /// Number of live jobs.

@@ -1,6 +1,6 @@
 //! Which commit each branch and tag refers to. [`mooncake_proto::names`] resolves these records.
 
-use crate::{State, bytes::map};
+use crate::{State, bytes::map, index::changed_values};
 use imbl::{OrdMap, ordmap::DiffItem};
 use mooncake_proto::{
     catalog::MAIN,
@@ -174,6 +174,12 @@ impl State {
             .flatten()
             .map(|claim| &claim.name);
         record.names.keys().chain(promised).map(String::as_str).collect()
+    }
+
+    /// The versions whose [`State::requested_names`] may have changed since `earlier`.
+    pub fn renamed_versions<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a ModelRef> {
+        changed_values(&earlier.data.names.records, &self.data.names.records)
+            .flat_map(|record| &record.versions)
     }
 
     /// The ids of the repositories that have names, in lower case and in order.

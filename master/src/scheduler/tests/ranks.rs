@@ -2,6 +2,7 @@
 
 use super::*;
 use mooncake_model_files::awaited::{Key, Waiter};
+use mooncake_state::{Naming, RefName};
 
 /// Node 0 has models 0 and 1, and the other nodes make no progress.
 fn with_holder(nodes: usize) -> Sim {
@@ -60,6 +61,58 @@ fn slot_goes_to_a_drain_then_a_waiter_then_priority_and_costs_no_attempt() {
             (PlacementState::Staged, 0)
         );
     }
+}
+
+#[test]
+fn awaited_name_follows_jobs_and_names_that_change_later() {
+    let mut sim = Sim::new(2);
+    let commit = |job: usize| ModelRef {
+        revision: job.to_string().repeat(40),
+        ..model(0)
+    };
+    let naming = |name: &str| Naming {
+        name: RefName::Named(name.into()),
+        ..Naming::default()
+    };
+    for (job, branch, i) in [(1, "dev", 0), (2, "old", 0), (3, "main", 1), (4, "next", 1)] {
+        let manifest = Manifest {
+            model: commit(job),
+            ..manifest(0)
+        };
+        let create = CreateJob {
+            model: commit(job),
+            manifest: BlobRef::Inline(manifest.encode().into()),
+            ..sim.create_command(job, 0, i, &[i])
+        };
+        let request = Box::new(JobRequest {
+            naming: Some(naming(branch)),
+            ..JobRequest::new(Box::new(create))
+        });
+        let reply = sim.commit(Mutation::CreateJob { request });
+        assert_eq!(reply, Reply::Job { created: true });
+    }
+    let mut wanted = WantedNames::default();
+    let mut awaited = |sim: &Sim, i: usize, name: &str| {
+        wanted.update(&sim.state);
+        let models = wanted.on(&sim.state, &node(i), Key::of_revision("m0", name));
+        Vec::from_iter(models.into_iter().cloned())
+    };
+    assert_eq!(awaited(&sim, 0, "dev"), [commit(1)]);
+    assert_eq!(awaited(&sim, 1, "dev"), []);
+    assert_eq!(awaited(&sim, 1, "main"), [commit(3)]);
+    assert_eq!(awaited(&sim, 0, "main"), [commit(1), commit(2)]);
+    assert_eq!(awaited(&sim, 0, "v1"), []);
+
+    // This changes no job.
+    sim.commit(Mutation::ResolveName {
+        model_id: "m0".into(),
+        commit: commit(2).revision,
+        naming: naming("v1"),
+    });
+    assert_eq!(awaited(&sim, 0, "v1"), [commit(2)]);
+
+    sim.cancel(3);
+    assert_eq!(awaited(&sim, 1, "main"), [commit(4)]);
 }
 
 #[test]

@@ -16,6 +16,7 @@ use crate::{
 };
 use anyhow::{Context, Result, bail, ensure};
 use futures_util::{StreamExt, TryStreamExt, stream};
+use mooncake_model_files::awaited;
 use mooncake_proto::manifest::block_size_for;
 use mooncake_testing::eventually;
 use serde_json::{Value, json};
@@ -187,6 +188,8 @@ impl Site {
             )?;
         }
         let pid = self.cluster.clients[0].pid().context("the node is gone")?;
+        // The leader compares a waiting engine's name with the versions in the queue.
+        let _engine = awaited::announce(&self.cluster.roots[0], "org/absent")?;
         let (began, before) = (Instant::now(), Cpu::of(pid)?);
         self.create_jobs(count, |n| self.job(&format!("version-{n}"), n))
             .await?;
