@@ -20,7 +20,7 @@ need() {
 need "[ $EUID = 0 ] && unshare --net --mount true" "root, with the right to create namespaces and mounts" \
     crash sabotage e2e chaos load engines deploy kubernetes upgrade
 need "command -v micromamba" "micromamba, which installs servers and clients from conda-forge" workflows e2e load engines deploy kubernetes portable
-need "command -v npm && node -e 'process.exit(+(parseInt(process.versions.node) < 20))'" "Node.js 20 or newer, and npm" \
+need "command -v npm && node -e 'process.exit(+(parseInt(process.versions.node) < 26))'" "Node.js 26 or newer, and npm" \
     lint engines ui monitoring openapi
 need "grep -qx ID=debian /etc/os-release && [ $(uname -m) = x86_64 ]" "Debian on amd64, whose kernel the virtual machine boots" rdma rdma-all
 need "git cat-file -e 228eae4" "the releases' commits. Run 'git fetch --unshallow'" upgrade replay rdma-all

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests deploy/monitoring with promtool, and with a Prometheus that scrapes a real cluster. Needs Node.js 20 or newer.
+# Tests deploy/monitoring with promtool, and with a Prometheus that scrapes a real cluster. Needs Node.js 26 or newer.
 # MOONCAKE_BIN names a directory of programs to test instead of building them.
 set -euo pipefail
 cd "$(dirname "$0")/.."

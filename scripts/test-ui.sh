@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Lints the web page, then tests it in headless Chromium against real clusters. Needs Node.js 20 or newer.
+# Lints the web page, then tests it in headless Chromium against real clusters. Needs Node.js 26 or newer.
 # Usage: scripts/test-ui.sh [lint]
 # MOONCAKE_BIN names a directory of programs to test instead of building them.
 set -euo pipefail

@@ -7,8 +7,8 @@
 set -euo pipefail
 here=$(realpath "$(dirname "$0")")
 repo=$here/../..
-pypi=(openapi-generator-cli==7.26.0 pydantic==2.14.4 python-dateutil==4.0.0 urllib3==2.8.1 ruff==0.17.8 mypy==2.5.0)
-npm=(typescript@5.9.3 @types/node@20.19.0 oxlint@1.97.0)
+pypi=(openapi-generator-cli==7.29.0 pydantic==2.14.4 python-dateutil==4.0.0 urllib3==2.8.1 ruff==0.17.8 mypy==2.5.0)
+npm=(typescript@7.1.2 @types/node@26.6.13 oxlint@1.101.0)
 
 # The network namespace frees the RFC's ports, and the PID namespace ends the servers with the test.
 if [ "${1:?usage: $0 DIR [LANGUAGE...]}" != --isolated ]; then
