@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Makes a release build that runs on glibc 2.28 and later, and prints the directory of its programs.
 # Usage: deploy/build-portable.sh x86_64|aarch64
-# It runs on x86-64 and takes its compilers and the C library from conda-forge.
+# It runs on x86-64 and takes the C compilers and the C library from conda-forge, and Rust's standard library from rustup.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -17,18 +17,19 @@ command -v micromamba >/dev/null || die "micromamba is not installed. It fetches
 scripts/setup.sh --no-rocksdb >&2
 . scripts/env.sh
 
-rust=1.95.0 gcc=14 glibc=2.28
-toolchain=$mooncake_cache/portable-rust-$rust-gcc-$gcc-glibc-$glibc
+triple=$arch-unknown-linux-gnu
+[ -d "$(rustc --print target-libdir --target "$triple")" ] || rustup target add "$triple" >&2
+
+gcc=14 glibc=2.28
+toolchain=$mooncake_cache/portable-gcc-$gcc-glibc-$glibc
 if [ ! -e "$toolchain/complete" ]; then
     rm -rf "$toolchain"
     micromamba create --quiet --yes --prefix "$toolchain" --channel conda-forge \
-        rust{,-src}=$rust gxx_impl_linux-{64,aarch64}=$gcc sysroot_linux-{64,aarch64}=$glibc >&2
+        gxx_impl_linux-{64,aarch64}=$gcc sysroot_linux-{64,aarch64}=$glibc >&2
     touch "$toolchain/complete"
 fi
 
-triple=$arch-unknown-linux-gnu
 target=${triple//-/_} tools=$toolchain/bin/$arch-conda-linux-gnu
-# In a shared directory, RUSTC_BOOTSTRAP below would make each architecture invalidate the other's whole build.
 export CARGO_TARGET_DIR=$CARGO_TARGET_DIR/portable-$arch
 export "CARGO_TARGET_${target^^}_LINKER=$tools-gcc" "CC_$target=$tools-gcc" "CXX_$target=$tools-g++" "AR_$target=$tools-ar"
 export "BINDGEN_EXTRA_CLANG_ARGS_$target=--sysroot=$toolchain/$arch-conda-linux-gnu/sysroot"
@@ -42,12 +43,5 @@ if [[ $arch = aarch64 || -n ${ROCKSDB_COMPILE:-} ]]; then
     export CARGO_ENCODED_RUSTFLAGS=-Lnative=$toolchain/static/$arch
 fi
 
-options=()
-if [ "$arch" = aarch64 ]; then
-    # Not every mirror has a prebuilt standard library for Arm, so compile the same version from its source.
-    export RUSTC_BOOTSTRAP=1
-    options+=(-Zbuild-std)
-fi
-
-PATH=$toolchain/bin:$PATH cargo build --release --locked --target "$triple" "${options[@]}" >&2
+cargo build --release --locked --target "$triple" >&2
 echo "$CARGO_TARGET_DIR/$triple/release"

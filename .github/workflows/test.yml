@@ -12,7 +12,7 @@ jobs:
     timeout-minutes: 90
     # The privileged suites need Debian, root, namespaces and loop devices.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init --volume /dev:/dev --volume /tmp
     steps:
       - uses: actions/checkout@v5
@@ -23,5 +23,5 @@ jobs:
           init-shell: none
       - uses: actions/setup-node@v5
         with:
-          node-version: 22
+          node-version: 26
       - run: .ci/run

@@ -19,7 +19,6 @@ use serde_json::Value;
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
-    sync::Once,
     time::{Duration, Instant},
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -627,10 +626,6 @@ pub fn http_client() -> Result<reqwest::Client> {
 }
 
 fn http_builder() -> reqwest::ClientBuilder {
-    static TLS: Once = Once::new();
-    TLS.call_once(|| {
-        let _ = rustls::crypto::ring::default_provider().install_default();
-    });
     reqwest::Client::builder()
         .no_proxy()
         .timeout(Duration::from_secs(90))

@@ -3,7 +3,7 @@
 pub use mooncake_testing::staging::{journaled_blocks, staging_folders};
 
 use anyhow::{Context, Result, ensure};
-use ring::digest::{self, SHA256};
+use aws_lc_rs::digest::{self, SHA256};
 use serde_json::{Value, json};
 use std::{
     collections::BTreeMap,

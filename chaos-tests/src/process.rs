@@ -254,7 +254,7 @@ impl Process {
     /// Everything it logged.
     pub fn log(&self) -> String {
         std::fs::read(&self.log)
-            .map(|b| String::from_utf8_lossy(&b).into_owned())
+            .map(String::from_utf8_lossy_owned)
             .unwrap_or_default()
     }
 

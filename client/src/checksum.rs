@@ -1,16 +1,16 @@
 //! Computes the checksums that a manifest declares for its files.
 //!
-//! One core hashes a whole file, which limits a download. Without the processor's SHA instructions, `ring` is faster
+//! One core hashes a whole file, which limits a download. Without the processor's SHA instructions, AWS-LC is faster
 //! than `sha2`.
 
+use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512};
 use md5::{Digest as _, Md5};
 use mooncake_proto::{
     digest::Digest,
     manifest::{Checksum, ExtraDigest, FileHash},
 };
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512};
 
-pub(crate) type Hasher = ring::digest::Context;
+pub(crate) type Hasher = aws_lc_rs::digest::Context;
 
 /// Compares a file's content with the digest in its manifest.
 #[derive(Clone)]

@@ -257,7 +257,7 @@ async fn engine_version(
     });
     let (engines, token) = (
         http.engines.clone(),
-        caller.token.clone().map_or(String::new(), |(name, _)| name),
+        caller.token.clone().map_or_default(|(name, _)| name),
     );
     let leased = match look(&http.limits.looks, move || {
         engines.leased(&token, &pin, &cut(&name))
@@ -314,7 +314,7 @@ async fn engine(State(http): State<Http>, Extension(caller): Extension<Caller>, 
         cut(&report.name).into(),
         report.detail.chars().take(MAX_DETAIL_CHARS).collect(),
     );
-    report.caller = caller.token.clone().map_or(String::new(), |(name, _)| name);
+    report.caller = caller.token.clone().map_or_default(|(name, _)| name);
     let received = ReceivedReport {
         version: version.map(|version| version.path.clone()),
         is_shown: catalog

@@ -8,7 +8,7 @@ use mooncake_runtime::{
     logging,
     process::{self, Signals, raise_open_files},
 };
-use std::{convert::Infallible, process::ExitCode};
+use std::process::ExitCode;
 
 /// The exit code for an invalid command line or configuration, as in `clap`.
 const EXIT_USAGE: u8 = 2;
@@ -71,7 +71,7 @@ pub fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(e) => return failed(&anyhow::anyhow!("cannot start the runtime: {e}")),
     };
-    let ended: anyhow::Result<Infallible> = runtime.block_on(async {
+    let ended: anyhow::Result<!> = runtime.block_on(async {
         let mut signals = Signals::new().context("cannot wait for signals")?;
         let tls = config.tls().cloned();
         process::reload_on_hangup(move || mooncake_runtime::tls::reload(tls.as_ref()))?;
@@ -93,7 +93,7 @@ pub fn main() -> ExitCode {
         end(fault)
     });
     match ended {
-        Ok(never) => match never {},
+        Ok(never) => never,
         Err(e) => end(Some(e)),
     }
 }

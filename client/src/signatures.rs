@@ -202,7 +202,7 @@ impl Verifier {
     ) -> Result<Digest, TaskFailure> {
         let (blocks, mut hasher) = (
             artifact.blocks().of_file(index),
-            Hasher::new(&ring::digest::SHA256),
+            Hasher::new(&aws_lc_rs::digest::SHA256),
         );
         let step = (HASH_STEP_BYTES / u64::from(artifact.blocks().block_size())).max(1) as u32;
         for first in blocks.clone().step_by(step as usize) {

@@ -68,7 +68,7 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 
 fn parse_host(text: &str) -> Result<String, String> {
     let host = text.trim().trim_matches(['[', ']']).trim_end_matches('.');
-    match ServerName::try_from(host.strip_prefix("*.").unwrap_or(host)) {
+    match ServerName::try_from(host.trim_prefix("*.")) {
         Ok(_) => Ok(host.to_ascii_lowercase()),
         Err(_) => Err(format!(
             "{host:?} is not a host name or IP address. Leave out the scheme and the port"

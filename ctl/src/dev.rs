@@ -178,7 +178,7 @@ async fn serve(
             .iter()
             .map(|process| &process.spec)
             .find(|spec| spec.role == "client" && args.port_offset > 0);
-        let root = node.map_or(String::new(), |node| {
+        let root = node.map_or_default(|node| {
             format!(
                 " MOONCAKE_ROOT='{}'",
                 escape(&node.data_dir.replace('\'', r"'\''"))
@@ -341,8 +341,6 @@ fn keep_private(dir: &Path, args: &Args) -> Result<(), Failure> {
 }
 
 async fn wait_until_ready(processes: &mut [Process]) -> Result<(), Failure> {
-    // Fails only if a provider is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let http = reqwest::Client::builder()
         .no_proxy()
         .tls_certs_only([])

@@ -31,7 +31,6 @@ use mooncake_proto::{
 };
 use mooncake_runtime::{input, process::Signals, units};
 use std::{
-    convert::Infallible,
     os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
     time::Duration,
@@ -147,7 +146,7 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
     let (engine, mut api, mut reader) = (Engine::new(args)?, node()?.1, Reader::new(cli, source));
     let Some(engine) = engine else {
         tokio::select! {
-            never = print_versions(reader, &args.pin, cli.json) => match never {},
+            never = print_versions(reader, &args.pin, cli.json) => never,
             _ = signals.next() => return Ok(()),
         }
     };
@@ -188,7 +187,7 @@ pub(crate) async fn run(cli: &Globals, Command::Follow(args): &Command) -> Resul
     let stopped = tokio::select! {
         biased;
         stopped = stop => stopped,
-        never = report(cli, &mut api, reports) => match never {},
+        never = report(cli, &mut api, reports) => never,
         never = follow => never,
     };
     let last = latest.borrow().clone();
@@ -322,7 +321,7 @@ impl Problem {
     }
 }
 
-async fn print_versions(mut reader: Reader<'_>, pin: &str, as_json: bool) -> Infallible {
+async fn print_versions(mut reader: Reader<'_>, pin: &str, as_json: bool) -> ! {
     let (mut held, mut problem) = (None::<version::Version>, Problem::default());
     loop {
         let store = reader.next().await;
@@ -338,11 +337,7 @@ async fn print_versions(mut reader: Reader<'_>, pin: &str, as_json: bool) -> Inf
     }
 }
 
-async fn report(
-    cli: &Globals,
-    node: &mut Api,
-    mut reports: watch::Receiver<Option<EngineReport>>,
-) -> Infallible {
+async fn report(cli: &Globals, node: &mut Api, mut reports: watch::Receiver<Option<EngineReport>>) -> ! {
     let mut problem = Problem::default();
     loop {
         let report = reports.borrow_and_update().clone();

@@ -169,7 +169,7 @@ pub(crate) fn hash(
     }
     let cache = cache.filter(|_| DigestCache::admits(&file, &before, read_at));
     // Faster than `Algorithm::Sha256` on a CPU without SHA instructions.
-    let mut hasher = ring::digest::Context::new(&ring::digest::SHA256);
+    let mut hasher = aws_lc_rs::digest::Context::new(&aws_lc_rs::digest::SHA256);
     let mut buffer = vec![0; READ_BYTES.min(found.size_bytes as usize + 1)];
     let mut read = 0;
     loop {

@@ -229,7 +229,7 @@ pub(crate) fn job_details(job: &JobDetails, with_error: bool) -> String {
     let (transfer, origin) = (job.transfer.as_ref(), &job.origin);
     let p = &job.progress;
     let left = waiting::time_left(p).filter(|_| !job.status.is_terminal());
-    let left = left.map_or(String::new(), |left| format!(", {left}"));
+    let left = left.map_or_default(|left| format!(", {left}"));
     let mut text = format!(
         "job     {}\nstatus  {}\nmodel   {}\nseed    {}\nbytes   {} of {} ({}%), {}/s{left}\n",
         escape(job.job_id.as_str()),

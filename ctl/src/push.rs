@@ -441,13 +441,10 @@ fn show(pushed: &Pushed, format: Format) {
             bytes(pushed.sent_bytes),
             bytes(pushed.size_bytes)
         );
-        let pin = pushed
-            .pin
-            .as_ref()
-            .map_or(String::new(), |pin| match pushed.superseded {
-                true => output::line("pin", format!("{pin} is unchanged: this push was superseded")),
-                false => output::line("pin", pin),
-            });
+        let pin = pushed.pin.as_ref().map_or_default(|pin| match pushed.superseded {
+            true => output::line("pin", format!("{pin} is unchanged: this push was superseded")),
+            false => output::line("pin", pin),
+        });
         output::line("pushed", &pushed.model_ref) + &output::line("sent", sent) + &pin
     });
 }

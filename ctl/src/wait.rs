@@ -18,7 +18,6 @@ use mooncake_proto::{
 use mooncake_runtime::{input, units};
 use std::{
     collections::HashSet,
-    convert::Infallible,
     io::ErrorKind,
     path::{Path, PathBuf},
     time::Duration,
@@ -119,8 +118,8 @@ pub(crate) async fn run(cli: &Globals, Command::Wait(args): &Command) -> Result<
     };
     let path = tokio::select! {
         biased;
-        never = reason::track(cli, &source, &name, &reason) => match never {},
-        never = source.announce_wait(&name.model) => match never {},
+        never = reason::track(cli, &source, &name, &reason) => never,
+        never = source.announce_wait(&name.model) => never,
         path = poll(&source, &name, is_pin, limit.unwrap_or(Duration::MAX), &reason) => path?,
     };
     match cli.json {
@@ -177,7 +176,7 @@ type Read = Result<(NodeCatalog, PathBuf), String>;
 
 impl Source {
     /// Has the node fetch the model before others. A failure only costs time, and the node may not have started yet.
-    async fn announce_wait(&self, name: &str) -> Infallible {
+    async fn announce_wait(&self, name: &str) -> ! {
         let mut _lock = None;
         loop {
             match self {

@@ -27,7 +27,7 @@ def test_contents(release: Path) -> None:
         re.findall(r"lib([a-z0-9]+)", path.name)[0]
         for path in release.glob("lib/mooncake/*")
     ]
-    for name in "tokio", "ring", *bundled:
+    for name in "tokio", "aws-lc-sys", *bundled:
         assert any(path.is_file() for path in licenses.glob(f"*{name}*/**/*")), name
 
 

@@ -71,7 +71,7 @@ def test_the_wheel_carries_the_program(release: Path, tmp_path: Path) -> None:
 def test_sboms_list_what_is_shipped(release: Path) -> None:
     package = components("mooncake-distribution-*.cdx.json")
     names = {component["name"] for component in package}
-    assert {"tokio", "ring", "openraft", "rust-std"} <= names
+    assert {"tokio", "aws-lc-sys", "openraft", "rust-std"} <= names
     # For tests, for the build, and for another platform.
     assert not names & {"proptest", "serde_derive", "cc", "windows-sys"}
     assert {

@@ -9,7 +9,6 @@ use prometheus_client::{
     registry::{Metric, Registry},
 };
 use std::{
-    convert::Infallible,
     net::SocketAddr,
     sync::{
         Arc,
@@ -87,7 +86,7 @@ impl Health {
         let listener =
             listener.with_context(|| format!("cannot listen on {address}. Change --http-address"))?;
         let service = tower::service_fn(move |request: Request<_>| {
-            std::future::ready(Ok::<_, Infallible>(self.respond(request.uri().path())))
+            std::future::ready(Ok::<_, !>(self.respond(request.uri().path())))
         });
         http::serve(listener, service, LIMITS, std::future::pending()).await;
         Ok(())

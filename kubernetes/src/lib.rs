@@ -72,8 +72,6 @@ async fn run(command: Command, health: Arc<Health>) -> anyhow::Result<()> {
         let signal = signals.next().await;
         tracing::info!(%signal, "stopping");
     };
-    // An error says that one is installed already.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let client = kube::Client::try_default().await;
     let client = client.context("cannot find the Kubernetes API. Run this in a pod, or set KUBECONFIG")?;
     match command {

@@ -222,9 +222,7 @@ impl Access {
             true => "the hub has renamed it to an id outside the scope. Ask an admin",
             false => "choose an id in its scope, with --model-id or `model.model_id`",
         };
-        let models = self
-            .scope()
-            .map_or(String::new(), |scope| scope.models.join(", "));
+        let models = self.scope().map_or_default(|scope| scope.models.join(", "));
         Err(self.denied(&format!(
             "is limited to the models {models}, and cannot use this model's id: {why}"
         )))
@@ -245,9 +243,7 @@ impl Access {
     }
 
     pub fn source_denied(&self) -> ApiError {
-        let prefixes = self
-            .scope()
-            .map_or(String::new(), |scope| scope.sources.join(", "));
+        let prefixes = self.scope().map_or_default(|scope| scope.sources.join(", "));
         self.denied(&match prefixes.is_empty() {
             true => "has no sources to download from. Ask an admin for a token with --sources".into(),
             false => format!(

@@ -36,7 +36,7 @@ pub(crate) fn encode(
         .filter(|(name, _)| access.is_none_or(|access| access.sees_pin(state, name)))
     {
         let (rollout, (has, wants)) = (state.rollout(name), counts.get(name).copied().unwrap_or_default());
-        let labels = [("pin", access.map_or(String::new(), |_| name.clone()))];
+        let labels = [("pin", access.map_or_default(|_| name.clone()))];
         if let Some(health) = engines.get(name).and_then(|engines| engines.health) {
             following.get_or_create(&labels).inc_by(health.following as i64);
             serving.get_or_create(&labels).inc_by(health.serving as i64);
@@ -49,9 +49,7 @@ pub(crate) fn encode(
                 .as_ref()
                 .filter(|model| access.is_some_and(|access| access.sees(model)));
             // The encoder writes label values as they are.
-            let revision = model.map_or(String::new(), |model| {
-                model.revision.replace(['\\', '"', '\n'], "_")
-            });
+            let revision = model.map_or_default(|model| model.revision.replace(['\\', '"', '\n'], "_"));
             let status = serde_json::json!(group.status)
                 .as_str()
                 .unwrap_or_default()

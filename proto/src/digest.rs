@@ -59,7 +59,7 @@ impl FromStr for Digest {
             return Err(NotADigest);
         }
         let mut out = [0; 32];
-        for (byte, pair) in out.iter_mut().zip(hex.chunks_exact(2)) {
+        for (byte, pair) in out.iter_mut().zip(hex.as_chunks::<2>().0) {
             let digit = |c: u8| (c as char).to_digit(16).ok_or(NotADigest);
             *byte = (digit(pair[0])? << 4 | digit(pair[1])?) as u8;
         }

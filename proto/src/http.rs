@@ -21,7 +21,6 @@ use hyper_util::{
 };
 use mooncake_tls::{Stream, Tls};
 use std::{
-    convert::Infallible,
     error::Error,
     io::{self, IoSlice},
     net::SocketAddr,
@@ -83,7 +82,7 @@ pub struct Limits {
 /// their connections, so the caller can limit that wait.
 pub async fn serve<S, B>(listener: TcpListener, service: S, limits: Limits, stop: impl Future<Output = ()>)
 where
-    S: tower::Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
+    S: tower::Service<Request<Incoming>, Response = Response<B>, Error = !> + Clone + Send + 'static,
     S::Future: Send,
     B: Body + Send + 'static,
     B::Data: Send,
@@ -100,7 +99,7 @@ pub async fn serve_with<S, B>(
     limits: Limits,
     stop: impl Future<Output = ()>,
 ) where
-    S: tower::Service<Request<Incoming>, Response = Response<B>, Error = Infallible> + Clone + Send + 'static,
+    S: tower::Service<Request<Incoming>, Response = Response<B>, Error = !> + Clone + Send + 'static,
     S::Future: Send,
     B: Body + Send + 'static,
     B::Data: Send,
@@ -327,11 +326,11 @@ mod tests {
 
     impl Body for TestBody {
         type Data = Bytes;
-        type Error = Infallible;
+        type Error = !;
         fn poll_frame(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
-        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        ) -> Poll<Option<Result<Frame<Bytes>, !>>> {
             if self.rest == 0 {
                 return Poll::Ready(None);
             }
@@ -365,7 +364,7 @@ mod tests {
                 2
             };
             let gone = gone_tx.clone();
-            async move { Ok::<_, Infallible>(Response::new(TestBody { rest, gone })) }
+            async move { Ok::<_, !>(Response::new(TestBody { rest, gone })) }
         });
         let limits = Limits {
             connections,

@@ -34,7 +34,7 @@ impl Scope {
     /// The first invalid field, and what is wrong with it.
     pub fn check(&self) -> Result<(), (&'static str, String)> {
         let is_pattern = |text: &&String| {
-            let start = text.strip_suffix('*').unwrap_or(text);
+            let start = text.trim_suffix('*');
             let is_odd = |c: char| c.is_control() || "*?,".contains(c);
             !text.is_empty()
                 && !text.ends_with('/')

@@ -173,7 +173,7 @@ async fn pump(
                     flip(&mut bytes, passed, every_bytes, || {
                         shared
                             .flips
-                            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |f| {
+                            .try_update(Ordering::Relaxed, Ordering::Relaxed, |f| {
                                 (f < times).then_some(f + 1)
                             })
                             .is_ok()

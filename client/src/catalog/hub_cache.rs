@@ -106,8 +106,7 @@ impl<'a> Repository<'a> {
         let mut repository = Self::default();
         // Offline, the library would return wrong bytes as a success.
         for entry in names.versions().filter(|entry| entry.intact) {
-            let own_id =
-                Some(entry.version.commit.as_str()).filter(|_| entry.is_subset() && !entry.is_pulled());
+            let own_id = (entry.is_subset() && !entry.is_pulled()).then_some(entry.version.commit.as_str());
             for commit in own_id.into_iter().chain([entry.commit_id()]) {
                 let versions = repository.snapshots.entry(commit).or_default();
                 versions.extend(store.find(&entry.model).map(|artifact| (entry, artifact)));

@@ -305,7 +305,7 @@ impl Publisher {
             repositories: state
                 .policy
                 .as_ref()
-                .map_or(Vec::new(), |policy| policy.repositories.clone()),
+                .map_or_default(|policy| policy.repositories.clone()),
             ..Default::default()
         };
         catalog

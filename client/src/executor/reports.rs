@@ -205,7 +205,7 @@ impl Entry {
             rdma_bytes: live.map_or(0, |l| l.counters.rdma()),
             saved_bytes: live.map_or(0, |l| l.savings.bytes.load(std::sync::atomic::Ordering::Relaxed)),
             base: live.and_then(|l| l.savings.base.get()).cloned().map(Into::into),
-            bad_sources: live.map_or_else(Vec::new, |l| l.bad_sources.lock().iter().cloned().collect()),
+            bad_sources: live.map_or_default(|l| l.bad_sources.lock().iter().cloned().collect()),
             ..Default::default()
         };
         if let Some(artifact) = live.and_then(|l| l.artifact.get()) {

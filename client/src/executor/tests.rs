@@ -127,7 +127,7 @@ impl FakeTransfer {
         if result.is_ok() {
             let damaged = self
                 .corrupt_runs
-                .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1))
+                .try_update(Ordering::SeqCst, Ordering::SeqCst, |n| n.checked_sub(1))
                 .is_ok();
             if artifact.have_count() == artifact.blocks().len() {
                 artifact.forget(&[1]).unwrap();

@@ -157,7 +157,7 @@ impl Hashes {
         index: usize,
         waiters: &watch::Sender<()>,
     ) -> Option<Digest> {
-        let (mut hasher, mut bytes) = (Hasher::new(&ring::digest::SHA256), Vec::new());
+        let (mut hasher, mut bytes) = (Hasher::new(&aws_lc_rs::digest::SHA256), Vec::new());
         for block in artifact.blocks().of_file(index) {
             let (_slot, artifact) = (self.threads.acquire().await, artifact.clone());
             let step = move || {

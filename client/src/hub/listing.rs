@@ -93,7 +93,7 @@ fn card(parts: &[Part]) -> Option<String> {
     while (card.len() as u64) < end {
         card.extend_from_slice(file.read(card.len() as u64..end).ok()?);
     }
-    Some(String::from_utf8_lossy(&card).into_owned())
+    Some(String::from_utf8_lossy_owned(card))
 }
 
 impl Part {

@@ -50,7 +50,7 @@ impl Pull {
         file: Option<&TreeFile>,
     ) -> Self {
         let large = file.filter(|file| !mooncake_model_files::is_small(&file.path, file.size_bytes));
-        let set = large.map_or(String::new(), |file| mooncake_model_files::weight_set(&file.path));
+        let set = large.map_or_default(|file| mooncake_model_files::weight_set(&file.path));
         let token = caller.token.as_ref().map(|(_, sha256)| *sha256);
         let request = pb::Pull {
             token_sha256: token
@@ -60,7 +60,7 @@ impl Pull {
             repo: repo.into(),
             revision: revision.into(),
             kind: kind.into(),
-            path: file.map_or(String::new(), |file| file.path.clone()),
+            path: file.map_or_default(|file| file.path.clone()),
         };
         Self(
             request,

@@ -213,7 +213,7 @@ fn inventory(store: &Store) -> Vec<pb::Holding> {
             verified_bytes: artifact
                 .as_ref()
                 .map_or(holding.verified_bytes, |artifact| artifact.stored_bytes()),
-            refused_pins: artifact.map_or(Vec::new(), |artifact| artifact.refused_pins()),
+            refused_pins: artifact.map_or_default(|artifact| artifact.refused_pins()),
             ..wire_holding(holding)
         }
     });

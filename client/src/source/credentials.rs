@@ -434,7 +434,7 @@ fn parse_lines(text: &str) -> Result<Variables, String> {
         if line.is_empty() || line.starts_with(['#', ';', '[']) {
             continue;
         }
-        let assignment = line.strip_prefix("export ").unwrap_or(line).split_once('=');
+        let assignment = line.trim_prefix("export ").split_once('=');
         let (name, value) = assignment.ok_or_else(|| format!("line {number} is not NAME=VALUE"))?;
         let value = unquote(value.trim())
             .ok_or_else(|| format!("the quotes in line {number} do not enclose its value"))?;

@@ -127,7 +127,7 @@ fn decode_record(header_crc: u32, index: u64, bytes: &[u8]) -> Option<Entry> {
 /// The verified blocks, and how many records are intact.
 fn replay(header_crc: u32, body: &[u8]) -> (BTreeMap<u32, Recorded>, u64) {
     let (mut known, mut records) = (BTreeMap::new(), 0);
-    for chunk in body.chunks_exact(RECORD_BYTES) {
+    for chunk in body.as_chunks::<RECORD_BYTES>().0 {
         match decode_record(header_crc, records, chunk) {
             Some(Entry::Verified(block, recorded)) => known.insert(block, recorded),
             Some(Entry::Forgotten(block)) => known.remove(&block),
@@ -141,7 +141,7 @@ fn replay(header_crc: u32, body: &[u8]) -> (BTreeMap<u32, Recorded>, u64) {
 /// Replays the data as it is and with correct checksums. Compacting the result must not change it.
 pub(crate) fn fuzz(data: &[u8]) {
     let mut summed = data.to_vec();
-    for (index, record) in (0..).zip(summed.chunks_exact_mut(RECORD_BYTES)) {
+    for (index, record) in (0..).zip(summed.as_chunks_mut::<RECORD_BYTES>().0) {
         let (content, crc) = record.split_at_mut(RECORD_BYTES - 4);
         crc.copy_from_slice(&record_crc(0, index, content).to_le_bytes());
     }

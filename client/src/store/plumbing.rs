@@ -217,7 +217,7 @@ fn flush_all(artifacts: Vec<Arc<LocalCopy>>, is_last: bool) -> Vec<Arc<LocalCopy
         } else if artifact.try_flush().is_none() {
             skipped.lock().push(artifact.clone());
         }
-        Ok::<_, std::convert::Infallible>(())
+        Ok::<_, !>(())
     });
     skipped.into_inner()
 }

@@ -514,13 +514,10 @@ fn misbehaved(what: impl std::fmt::Display) -> io::Error {
 
 /// Parses concatenated 32-byte digests.
 pub(super) fn parse_digests(bytes: &[u8]) -> io::Result<Vec<Digest>> {
-    if !bytes.len().is_multiple_of(32) {
+    let (digests, []) = bytes.as_chunks() else {
         return Err(misbehaved(format!("sent {} bytes of digests", bytes.len())));
-    }
-    Ok(bytes
-        .chunks_exact(32)
-        .map(|c| Digest::try_from(c).expect("32 bytes"))
-        .collect())
+    };
+    Ok(digests.iter().copied().map(Digest::new).collect())
 }
 
 impl Shared {

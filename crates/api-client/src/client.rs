@@ -401,7 +401,7 @@ fn classify<T: DeserializeOwned>(status: StatusCode, body: &[u8], after: Option<
         Some(problem) if is_still_listing(&problem) => Attempt::Refused(Error::Refused(Box::new(problem))),
         // A retry settles an unknown outcome.
         _ if elsewhere || code == Some(ProblemCode::OutcomeUnknown) => {
-            let detail = problem.map_or_else(String::new, |p| format!(": {}", p.detail));
+            let detail = problem.map_or_default(|p| format!(": {}", p.detail));
             Attempt::Retry(format!("answered {status}{detail}"), after)
         }
         Some(problem) => Attempt::Refused(Error::Refused(Box::new(problem))),

@@ -28,8 +28,6 @@ pub fn unpooled_clients(needs_tls: bool) -> Result<(Client, Client)> {
 }
 
 fn build_clients(credentials: &Credentials, needs_tls: bool, max_idle: usize) -> Result<(Client, Client)> {
-    // This fails only if a provider is already installed.
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let client = |proxies: bool| {
         let builder = || {
             let builder = credentials

@@ -5,10 +5,11 @@ use mooncake_proto::api::{ModelSpec, Warning, WarningCode};
 use std::{
     fs::{self, File},
     io,
-    os::unix::fs::{FileExt, MetadataExt, PermissionsExt},
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     time::SystemTime,
 };
+use walkdir::os::unix::PermissionsExt;
 
 /// Whether every change to this file's content changes its times.
 ///

@@ -92,9 +92,7 @@ impl AnonymousFlags {
             || own_addresses
                 .into_iter()
                 .any(|own| is_same_host(&host, own.as_ref()));
-        is_own
-            .then_some(())
-            .ok_or_else(|| Refusal::OtherHost(cut(name(&host)).into()))
+        is_own.ok_or_else(|| Refusal::OtherHost(cut(name(&host)).into()))
     }
 }
 

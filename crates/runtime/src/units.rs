@@ -118,7 +118,7 @@ fn byte_unit(unit: &str) -> Option<u64> {
 /// The leading number and the rest.
 fn split(text: &str) -> (&str, &str) {
     let text = text.trim();
-    let text = text.strip_prefix('+').unwrap_or(text);
+    let text = text.trim_prefix('+');
     let rest = text.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, '.' | '_'));
     (&text[..text.len() - rest.len()], rest.trim_start())
 }

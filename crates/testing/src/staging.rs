@@ -39,7 +39,8 @@ pub fn journaled_blocks(root: &Path) -> Result<Vec<u32>> {
         for record in bytes
             .get(HEADER_BYTES..)
             .unwrap_or_default()
-            .chunks_exact(RECORD_BYTES)
+            .as_chunks::<RECORD_BYTES>()
+            .0
         {
             let block = u32::from_le_bytes(record[4..8].try_into()?);
             if record[0] == KIND_FORGOTTEN {

@@ -108,7 +108,7 @@ pub(crate) struct Material {
 impl Material {
     pub fn parse(files: &Files, pem: Pem) -> Result<Self, String> {
         let (cert_file, key_file, ca_file) = (files.cert.display(), files.key.display(), files.ca.display());
-        let mut provider = crypto::ring::default_provider();
+        let mut provider = crypto::aws_lc_rs::default_provider();
         // The fastest suite on server processors goes first.
         provider
             .cipher_suites
@@ -215,7 +215,10 @@ fn chain_expiry(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]
 /// For a caller that the masters send to a node. It accepts a node's certificate at any address, because one that all
 /// nodes share names none. Any other server, such as a proxy, needs a certificate for its host name.
 pub fn node_caller(authorities: Vec<CertificateDer<'static>>) -> Result<ClientConfig, String> {
-    let (provider, mut roots) = (Arc::new(crypto::ring::default_provider()), RootCertStore::empty());
+    let (provider, mut roots) = (
+        Arc::new(crypto::aws_lc_rs::default_provider()),
+        RootCertStore::empty(),
+    );
     roots.add_parsable_certificates(authorities);
     let verifier = ChainVerifier {
         roots: Arc::new(roots),

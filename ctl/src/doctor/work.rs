@@ -117,7 +117,7 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
         ..
     } in fleet.into_iter().flat_map(|fleet| &fleet.pins)
     {
-        let serving = engine_health.map_or(String::new(), |health| {
+        let serving = engine_health.map_or_default(|health| {
             format!(" ({} of {} engines serving)", health.serving, health.following)
         });
         let advice = stop_advice(&pin.name, &pin.current.model_ref, rollout.good_version.as_ref());

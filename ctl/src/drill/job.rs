@@ -22,7 +22,6 @@ use mooncake_proto::{
 };
 use std::{
     cell::Cell,
-    convert::Infallible,
     future::pending,
     sync::Arc,
     time::{Duration, Instant},
@@ -310,9 +309,9 @@ impl Job<'_> {
     }
 
     /// Uploads what is not withheld, for as long as it is polled.
-    pub(super) async fn feed(&self) -> Infallible {
+    pub(super) async fn feed(&self) -> ! {
         let Some((uploader, _)) = &self.plan.upload else {
-            return pending().await;
+            pending().await
         };
         let find_seed = async {
             loop {

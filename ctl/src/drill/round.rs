@@ -13,7 +13,6 @@ use futures_util::{StreamExt, stream};
 use mooncake_proto::api::{JobDetails, MemberView, TransferLeadership};
 use std::{
     cell::RefCell,
-    convert::Infallible,
     future::pending,
     time::{Duration, Instant},
 };
@@ -117,7 +116,7 @@ pub(super) async fn play(
     };
     tokio::select! {
         () = play.run(number, leader, job.as_ref().map_err(Clone::clone)) => {}
-        never = attend_job => match never {},
+        never = attend_job => never,
     }
     Ok(play.events.into_inner())
 }
@@ -144,7 +143,7 @@ impl Play<'_> {
         let running = job.as_ref().ok().copied();
         tokio::select! {
             () = self.fail_and_recover(number, leader, running.is_some()) => {}
-            never = self.observe(running) => match never {},
+            never = self.observe(running) => never,
         }
         let outcome = match job {
             Ok(job) => self.finish(job).await,
@@ -156,7 +155,7 @@ impl Play<'_> {
     }
 
     /// Also lets the job end, once another master leads.
-    async fn observe(&self, job: Option<&Job<'_>>) -> Infallible {
+    async fn observe(&self, job: Option<&Job<'_>>) -> ! {
         let ticks = stream::repeat(()).then(|()| sleep(POLL));
         let polls = ticks.map(async |()| (Instant::now(), self.drill.poller.members().await));
         let record = polls

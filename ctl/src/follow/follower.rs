@@ -20,7 +20,6 @@ use mooncake_proto::{
 };
 use mooncake_runtime::backoff;
 use std::{
-    convert::Infallible,
     future::pending,
     time::{Duration, Instant},
 };
@@ -664,7 +663,7 @@ impl<'a> Follower<'a> {
         let started = Instant::now();
         let reload = tokio::select! {
             reload = self.engine.reload(&load, weights, can_restore) => reload,
-            never = self.report_delays(&new.model) => match never {},
+            never = self.report_delays(&new.model) => never,
         };
         let seen = match self.engine.server() {
             Some(server) => server.observe().await.ok(),
@@ -689,7 +688,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Runs beside a reload, which can go on past `--load-timeout` in order to leave the engine with whole weights.
-    async fn report_delays(&self, model: &ModelRef) -> Infallible {
+    async fn report_delays(&self, model: &ModelRef) -> ! {
         let (mut report, limit) = (self.report.clone(), self.args.load_timeout);
         let overdue = MIN_OVERDUE.max(self.load_time * 2).min(limit);
         sleep(overdue).await;

@@ -120,10 +120,7 @@ impl Server {
     }
 
     pub(super) fn name(&self) -> String {
-        let adapter = self
-            .lora
-            .as_ref()
-            .map_or(String::new(), |name| format!(" {name}"));
+        let adapter = self.lora.as_ref().map_or_default(|name| format!(" {name}"));
         format!("{}{adapter}", self.url.authority())
     }
 

@@ -42,7 +42,7 @@ pub(crate) fn plain_name(text: &str) -> String {
 
 /// Parses `NAME` or `pin://NAME`.
 pub(crate) fn pin_name(text: &str) -> Result<String, String> {
-    parse_pin_name(text.strip_prefix(PIN_SCHEME).unwrap_or(text))
+    parse_pin_name(text.trim_prefix(PIN_SCHEME))
 }
 
 /// The pin that `text` names, if the caller can see one.

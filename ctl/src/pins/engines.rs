@@ -216,7 +216,7 @@ impl Engines {
         } else {
             let is_busy = |group: &&EngineGroup| !has_it(group) && !group.detail.is_empty();
             let example = groups.iter().filter(is_busy).min_by_key(|group| group.status);
-            let example = example.map_or(String::new(), |group| format!("; {}", describe(group)));
+            let example = example.map_or_default(|group| format!("; {}", describe(group)));
             Verdict::Waiting(format!("loaded by {loaded} of {present} engines{example}"))
         }
     }

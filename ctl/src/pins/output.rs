@@ -199,7 +199,7 @@ pub(crate) fn get(
             let by = origin
                 .created_by
                 .as_ref()
-                .map_or(String::new(), |by| format!(" by {by}"));
+                .map_or_default(|by| format!(" by {by}"));
             let source = origin
                 .source
                 .clone()

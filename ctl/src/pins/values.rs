@@ -34,7 +34,7 @@ pub(crate) fn number(node: &Node) -> Result<i64, String> {
     let (digits, radix) = [("0x", 16), ("0o", 8), ("0b", 2)]
         .into_iter()
         .find_map(prefixed)
-        .unwrap_or((text.strip_suffix(".0").unwrap_or(text), 10));
+        .unwrap_or((text.trim_suffix(".0"), 10));
     i64::from_str_radix(digits, radix).map_err(|_| format!("{:?} is not a whole number", cut(text)))
 }
 

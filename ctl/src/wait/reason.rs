@@ -10,7 +10,7 @@ use mooncake_proto::{
     ids::ModelRef,
     names::Reading,
 };
-use std::{cell::RefCell, collections::VecDeque, convert::Infallible, time::Duration};
+use std::{cell::RefCell, collections::VecDeque, time::Duration};
 use tokio::{
     sync::Notify,
     time::{Instant, sleep},
@@ -66,7 +66,7 @@ impl Reason {
 }
 
 /// Keeps `reason` up to date.
-pub(super) async fn track(cli: &Globals, source: &Source, name: &ModelName, reason: &Reason) -> Infallible {
+pub(super) async fn track(cli: &Globals, source: &Source, name: &ModelName, reason: &Reason) -> ! {
     let describe = |own: &NodeTransfer| format!("{}: {}", own.model_ref, own.detail);
     let (mut masters, mut from_masters, mut ask_at) = (None, None, Instant::now());
     loop {

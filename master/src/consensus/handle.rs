@@ -168,9 +168,9 @@ pub enum NotReady {
 }
 
 pub(super) fn known(leader: &Option<Master>) -> String {
-    leader.as_ref().map_or(String::new(), |master| {
-        format!("; master {} does ({})", master.id, master.http_address)
-    })
+    leader
+        .as_ref()
+        .map_or_default(|master| format!("; master {} does ({})", master.id, master.http_address))
 }
 
 /// A cheap copy of the state at one log entry, so that readers never delay applying entries.

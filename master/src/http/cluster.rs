@@ -32,7 +32,7 @@ use mooncake_proto::{
     },
     http::LEAST_BYTES_PER_S,
 };
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use utoipa_axum::routes;
@@ -245,7 +245,7 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
     .await?;
     let (index, size_bytes) = (made.index, made.size_bytes);
     tracing::info!(index, size_bytes, "a backup is taken");
-    let (pieces, stream) = mpsc::channel::<Result<Bytes, Infallible>>(2);
+    let (pieces, stream) = mpsc::channel::<Result<Bytes, !>>(2);
     tokio::spawn(async move {
         let _permit = permit;
         match send(made.pieces(), size_bytes, pieces).await {
@@ -268,7 +268,7 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
 async fn send(
     mut file: mpsc::Receiver<Bytes>,
     size_bytes: u64,
-    pieces: mpsc::Sender<Result<Bytes, Infallible>>,
+    pieces: mpsc::Sender<Result<Bytes, !>>,
 ) -> Result<(), &'static str> {
     let pace = Duration::from_secs(size_bytes / LEAST_BYTES_PER_S);
     let until = Instant::now() + DOWNLOAD_GRACE + pace;

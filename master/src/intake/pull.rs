@@ -158,7 +158,7 @@ impl Pull {
         match kind {
             PullKind::Whole => self.stage(&found.spelled(&self.request.repo), None).await,
             PullKind::File => {
-                let path = Some(self.request.path.as_str()).filter(|_| !found.is_too_large);
+                let path = (!found.is_too_large).then_some(self.request.path.as_str());
                 // The seed then copies the small files instead of downloading them again.
                 if let Some(small) = path.and_then(|path| found.small_file_before(path, &self.node)) {
                     self.stage(&found, Some(small)).await?;
@@ -382,7 +382,7 @@ impl Pull {
                     .state()
                     .job_intent(&job)
                     .map(|intent| intent.purpose);
-                let model = Some(model).filter(|_| path.is_none() || purpose == Some(Purpose::Pull));
+                let model = (path.is_none() || purpose == Some(Purpose::Pull)).then_some(model);
                 let response = pb::Pulled {
                     model: model.clone().map(Into::into),
                     job_id: job.to_string(),
@@ -458,7 +458,7 @@ async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), pb::
                 false => Code::JobFailed,
             };
             return Err(pb::Failure {
-                private_detail: cause.map_or(String::new(), |cause| cause.private_detail.clone()),
+                private_detail: cause.map_or_default(|cause| cause.private_detail.clone()),
                 ..failure(code, format!("job {id}: {error}"))
             });
         }

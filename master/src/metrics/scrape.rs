@@ -89,7 +89,7 @@ impl Scrape {
         let report = cluster_report(ctx, false);
         let status = &report.status;
         // An empty master has no cluster yet.
-        let epoch = Some(status.recovery_epoch).filter(|_| !status.members.is_empty());
+        let epoch = (!status.members.is_empty()).then_some(status.recovery_epoch);
         let help = "Recovery epoch of this master's cluster";
         self.optional("master_recovery_epoch", help, epoch);
         let help = "On the leader, how many more voters can stop without costing the quorum";

@@ -17,7 +17,7 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Reads a body, with a warning for each unknown field that its type ignores. A `null` field is absent, unless it is required.
 pub(crate) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Vec<Warning>), ApiError> {
-    let bytes = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes);
+    let bytes = bytes.trim_prefix(BYTE_ORDER_MARK);
     let (error, pointer) = match deserialize(bytes, None) {
         Ok(read) => return Ok(read),
         Err(failure) => failure,
@@ -101,7 +101,7 @@ fn invalid_json(error: &serde_json::Error, pointer: &str) -> ApiError {
     // serde_json's message may quote the caller's input, and ends with the line and column.
     let text = error.to_string();
     let position = format!(" at line {} column {}", error.line(), error.column());
-    let words = cut(text.strip_suffix(&position).unwrap_or(&text));
+    let words = cut(text.trim_suffix(&position));
     let problem = ApiError::new(
         ProblemCode::InvalidJson,
         format!("the body cannot be read{place}: {words}{position}"),

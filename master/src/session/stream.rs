@@ -230,7 +230,7 @@ impl Opening {
         let leader = self.ctx.consensus.leadership().borrow().leader.clone();
         let leader_address = leader
             .filter(|l| l.id != own_id)
-            .map_or(String::new(), |l| l.rpc_address);
+            .map_or_default(|l| l.rpc_address);
         let _ = self
             .frames
             .send(Body::Redirect(pb::Redirect { leader_address }))

@@ -25,7 +25,7 @@ impl Checksum {
 
     /// Reads the JSON form.
     pub fn parse(text: &str) -> Self {
-        let hex = text.strip_prefix("sha256:").unwrap_or(text);
+        let hex = text.trim_prefix("sha256:");
         match hex.parse() {
             Ok(digest) => Self::Sha256(digest),
             Err(_) => Self::Opaque(text.to_owned()),

@@ -77,7 +77,7 @@ fn after_label<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     let (_, rest) = text
         .split_at_checked(name.len())
         .filter(|(head, _)| head.eq_ignore_ascii_case(name))?;
-    let mut rest = rest.strip_prefix("sum").unwrap_or(rest).trim_start();
+    let mut rest = rest.trim_prefix("sum").trim_start();
     if rest.starts_with('(') && !rest.contains('\n') {
         rest = rest.rsplit_once(')')?.1.trim_start();
     }

@@ -67,13 +67,10 @@ fn catalog(versions: &[Entry], revisions: &[Revision]) -> NodeCatalog {
 
 /// The versions that the name resolves to, followed by `?` if that is a fallback.
 fn resolve(catalog: &NodeCatalog, revision: &str) -> String {
-    catalog
-        .names(ID)
-        .resolve(revision)
-        .map_or(String::new(), |commit| {
-            let paths = Vec::from_iter(commit.versions.iter().map(|entry| entry.path.to_str().unwrap()));
-            paths.join(" ") + if commit.is_fallback { "?" } else { "" }
-        })
+    catalog.names(ID).resolve(revision).map_or_default(|commit| {
+        let paths = Vec::from_iter(commit.versions.iter().map(|entry| entry.path.to_str().unwrap()));
+        paths.join(" ") + if commit.is_fallback { "?" } else { "" }
+    })
 }
 
 #[test]

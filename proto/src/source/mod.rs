@@ -154,7 +154,7 @@ pub struct BucketKey {
 impl BucketKey {
     fn parse(cloud: Cloud, url: &Url) -> Result<Self, Invalid> {
         let path = decode(url.path())?;
-        let key = path.strip_prefix('/').unwrap_or(&path);
+        let key = path.trim_prefix('/');
         let is_part =
             |part: &str| !matches!(part, "" | "." | "..") && !part.contains(|c: char| c.is_ascii_control());
         if !url.host_str().is_some_and(is_name)

@@ -77,7 +77,7 @@ fn is_tag(text: &str) -> bool {
 impl Reference {
     pub(super) fn parse(url: &Url) -> Result<Self, Invalid> {
         let (host, path) = url[Position::BeforeHost..].split_once('/').ok_or(FORM)?;
-        let path = path.strip_suffix('/').unwrap_or(path);
+        let path = path.trim_suffix('/');
         let (name, object) = match (path.split_once("/@blobs/"), path.split_once('@')) {
             (Some((name, blob)), _) => (name, Some(Object::blob(blob).ok_or(FORM)?)),
             (_, Some((name, digest))) => (name, Some(Object::Manifest(parse_digest(digest).ok_or(FORM)?))),

@@ -406,7 +406,7 @@ async fn a_slow_snapshot_is_sent_to_one_that_lacks_what_is_purged() -> Result<()
     };
     let http = bed.cluster.http.clone();
     let writes = tokio::spawn(async move {
-        for n in 0u64.. {
+        for n in 0..u64::MAX {
             let id = format!("write-{n}");
             // One that fails is followed by the next: only that there are some counts here.
             if super::post_job(&http, &url, &node, &id, 1).await.is_err() {

@@ -394,10 +394,9 @@ async fn after_the_loss_of_a_quorum_one_master_goes_on_and_the_old_ones_command_
     bed.cluster.masters[survivor].kill();
     bed.cluster.clients[2].kill();
     bed.cluster.clients[2].start()?;
-    for node in 0..3 {
+    for node in &bed.cluster.clients[..3] {
         eventually("the node refuses the old masters", async || {
-            let log = bed.cluster.clients[node].log();
-            Ok(log.contains("restored or recovered later").then_some(()))
+            Ok(node.log().contains("restored or recovered later").then_some(()))
         })
         .await?;
     }

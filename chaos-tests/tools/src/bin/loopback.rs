@@ -88,7 +88,7 @@ struct Arguments {
 }
 
 fn parse_disk_rate(text: &str) -> Result<u64, String> {
-    parse_size(text.strip_suffix("/s").unwrap_or(text)).map_err(|e| e.to_string())
+    parse_size(text.trim_suffix("/s")).map_err(|e| e.to_string())
 }
 
 impl Arguments {

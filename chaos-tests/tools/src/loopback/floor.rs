@@ -9,8 +9,8 @@ use crate::{
     },
 };
 use anyhow::{Context, Result, ensure};
+use aws_lc_rs::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use mooncake_proto::{digest::Algorithm, manifest::block_size_for};
-use ring::aead::{AES_128_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{
     fs::File,

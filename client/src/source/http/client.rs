@@ -95,8 +95,6 @@ impl Client {
     }
 
     fn build(settings: Arc<Settings>, tls: Option<ClientConfig>) -> reqwest::Result<Self> {
-        // This fails only if a provider is installed already.
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let shared = settings.clone();
         let builder = reqwest::Client::builder()
             .user_agent(concat!("mooncake_client/", env!("CARGO_PKG_VERSION")))

@@ -415,7 +415,7 @@ pub(in crate::source) fn protocol(file: &SourceFile, what: impl std::fmt::Displa
 /// Turns an error status into a failure.
 async fn judge(file: &SourceFile, target: &Target, response: Response) -> Result<Response, RequestError> {
     let status = response.status();
-    let service = Some(target.service).filter(|_| target.is_origin(response.url()));
+    let service = target.is_origin(response.url()).then_some(target.service);
     let role = match service {
         _ if is_content(status) => return Ok(response),
         Some(Service::Registry) if status.is_client_error() && !is_passing(status) => return Ok(response),

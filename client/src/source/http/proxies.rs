@@ -61,7 +61,10 @@ impl Proxies {
                     .split([',', ' '])
                     .filter_map(|entry| host_at(entry.trim(), port)),
             );
-            let matcher = Matcher::builder().all(proxy.as_str()).no(hosts.join(",")).build();
+            let matcher = Matcher::builder()
+                .all(proxy.as_str())
+                .no(hosts.join(","))
+                .build_lossy();
             matcher.intercept(&url.origin().ascii_serialization().parse().ok()?)?;
             Some(!hosts.contains(&"*"))
         };
@@ -86,7 +89,7 @@ fn host_at(entry: &str, port: u16) -> Option<&str> {
         }
         _ => entry,
     };
-    let host = host.strip_prefix("*.").unwrap_or(host);
+    let host = host.trim_prefix("*.");
     Some(host.trim_matches(['[', ']'])).filter(|host| !host.is_empty())
 }
 

@@ -18,7 +18,7 @@ struct Verifier(rustls_platform_verifier::Verifier);
 
 /// Fails if an extra authority is invalid, or if there is no authority at all.
 pub(super) fn tls_config(extra_authorities: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let system =
         rustls_platform_verifier::Verifier::new_with_extra_roots(extra_authorities, provider.clone())?;
     let mut config = ClientConfig::builder_with_provider(provider)

@@ -71,7 +71,7 @@ pub(super) async fn find(registry: &str, repository: &str) -> Result<Option<Dock
         return Ok(None);
     }
     // The parser's own message could quote a password.
-    let mut config: Config = serde_json::from_slice(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&bytes))
+    let mut config: Config = serde_json::from_slice(bytes.trim_prefix(b"\xef\xbb\xbf"))
         .map_err(|e| misconfigured(format!("{} is invalid at line {}", path.display(), e.line())))?;
     let server = if registry == DOCKER_HUB {
         "https://index.docker.io/v1/"

@@ -94,7 +94,7 @@ impl Descriptor {
     /// The media type without its common start and its parameters.
     fn kind(&self) -> &str {
         let kind = self.media_type.split(';').next().unwrap_or_default().trim();
-        kind.strip_prefix("application/vnd.").unwrap_or(kind)
+        kind.trim_prefix("application/vnd.")
     }
 
     fn annotation(&self, name: &str) -> Option<&str> {

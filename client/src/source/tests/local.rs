@@ -626,7 +626,7 @@ async fn restarted_seed_continues_the_checksum_of_unchanged_blocks() {
 #[tokio::test]
 async fn extra_digest_does_not_cover_blocks_of_a_replaced_source() {
     let (mut data, dir) = (noise(12 * BLOCK, 1), tempfile::tempdir().unwrap());
-    let mut hasher = crate::checksum::Hasher::new(&ring::digest::SHA512);
+    let mut hasher = crate::checksum::Hasher::new(&aws_lc_rs::digest::SHA512);
     hasher.update(&data);
     let checksum = Checksum::Opaque(format!("sha512:{}", crate::checksum::hex(hasher)));
     let (mut node, source) = (

@@ -37,7 +37,7 @@ const HARMS: [Harm; 9] = {
 type Outcome = Result<(), String>;
 
 fn ensure(holds: bool, promise: &str) -> Outcome {
-    holds.then_some(()).ok_or_else(|| promise.to_owned())
+    holds.ok_or_else(|| promise.to_owned())
 }
 
 struct World {

@@ -78,7 +78,7 @@ impl Decoder {
                 u32::from_le_bytes(input.array()?),
                 u64::from_le_bytes(input.array()?),
             );
-            base(at, out).then_some(()).ok_or(DecodeError::Base)?;
+            base(at, out).ok_or(DecodeError::Base)?;
         }
         match mode {
             Mode::Same => return Ok(len),

@@ -79,7 +79,7 @@ pub fn summarize(files: &[(&str, u64)], declared: &Declarations) -> ModelSummary
                 .into_iter()
                 .max_by_key(|(_, count)| *count)
                 .map(|(dtype, _)| dtype);
-            component.parameters = Some(all).filter(|_| !is_packed);
+            component.parameters = (!is_packed).then_some(all);
             component.precision = if is_packed {
                 Some("quantized".into())
             } else {

@@ -1,10 +1,10 @@
 //! Public keys.
 
-use base64::{Engine, prelude::BASE64_STANDARD};
-use mooncake_proto::{digest::Digest, text::escape};
-use ring::signature::{
+use aws_lc_rs::signature::{
     ECDSA_P256_SHA256_ASN1, ECDSA_P384_SHA384_ASN1, EcdsaVerificationAlgorithm, UnparsedPublicKey,
 };
+use base64::{Engine, prelude::BASE64_STANDARD};
+use mooncake_proto::{digest::Digest, text::escape};
 use rustls_pki_types::{SubjectPublicKeyInfoDer, pem::PemObject};
 use std::{fmt, path::Path};
 

@@ -1,14 +1,12 @@
 use super::*;
-use ring::{
+use aws_lc_rs::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair},
 };
 use serde_json::{Value, json};
 
 fn key_pair(name: &str) -> (EcdsaKeyPair, Key) {
-    let (algorithm, random) = (&ECDSA_P256_SHA256_ASN1_SIGNING, SystemRandom::new());
-    let document = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
-    let pair = EcdsaKeyPair::from_pkcs8(algorithm, document.as_ref(), &random).unwrap();
+    let pair = EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap();
     let text = key::pem(&[key::CURVES[0].0, pair.public_key().as_ref()].concat());
     let key = Key::from_pem(Path::new(name), &text.replace('\n', "\r\n  ")).unwrap();
     assert_eq!(key[0].id(), Digest::sha256(text.as_bytes()));

@@ -101,7 +101,7 @@ fn skip_parts(state: &State, catalog: &mut NodeCatalog, repo: &str, revision: &s
         };
         let artifact = state.artifact(&catalog.versions[at].model);
         let manifest = artifact.and_then(|artifact| state.manifest(&artifact.manifest));
-        later.push((at, manifest.map_or(Vec::new(), |manifest| manifest.files)));
+        later.push((at, manifest.map_or_default(|manifest| manifest.files)));
         catalog.versions[at].lacks_weights = true;
     }
     fn sizes(files: &[ManifestFile]) -> Vec<(&str, u64)> {
@@ -415,7 +415,7 @@ impl Found {
             path: file.path.clone(),
             size_bytes: file.size_bytes,
             checksum: Some(file.checksum.clone()),
-            url: base.clone().map_or(String::new(), |mut url| {
+            url: base.clone().map_or_default(|mut url| {
                 if let Ok(mut segments) = url.path_segments_mut() {
                     segments.extend(file.path.split('/'));
                 }

@@ -56,7 +56,7 @@ impl Validator {
         self.limits(&files, total);
         let own_ref = own
             .as_ref()
-            .map_or_else(String::new, |m| format!("{}/{}", m.model_id, m.revision));
+            .map_or_default(|m| format!("{}/{}", m.model_id, m.revision));
         let shared = prefixes_shared(&files, &own_ref);
         let mut sources = Vec::with_capacity(files.len());
         let mut valid = Vec::with_capacity(files.len());

@@ -1,6 +1,7 @@
 //! Debian's `docker-registry` with TLS, its token service, and a storage host that it redirects to.
 
 use super::*;
+use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use axum::{Json, Router, extract::State, serve::Listener};
 use base64::{
     Engine,
@@ -9,7 +10,6 @@ use base64::{
 use mooncake_testbed::{cluster::loopback, process::Process};
 use parking_lot::Mutex;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
-use ring::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::UNIX_EPOCH};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
@@ -76,7 +76,9 @@ pub async fn serve_tls(
     key: &KeyPair,
 ) -> Result<(String, AbortOnDropHandle<std::io::Result<()>>)> {
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into());
-    let tls = rustls::ServerConfig::builder()
+    let provider = rustls::crypto::aws_lc_rs::default_provider();
+    let tls = rustls::ServerConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_single_cert(vec![certificate.der().clone()], key)?;
     let listener = Tls(TcpListener::bind("127.0.0.1:0").await?, Arc::new(tls).into());
@@ -132,11 +134,11 @@ async fn token(State(services): State<Arc<Services>>, request: Request) -> Respo
     .join(".");
     let signature = services
         .key
-        .sign(&ring::rand::SystemRandom::new(), message.as_bytes());
+        .sign(&aws_lc_rs::rand::SystemRandom::new(), message.as_bytes());
     let token = format!("{message}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature.unwrap()));
     let mut behaviour = services.behaviour.lock();
     behaviour.tokens += usize::from(is_node);
-    let expires_in = Some(lifetime_s).filter(|_| !behaviour.hides_lifetime);
+    let expires_in = (!behaviour.hides_lifetime).then_some(lifetime_s);
     let name = if form.is_empty() { "token" } else { "access_token" };
     Json(json!({name: token, "expires_in": expires_in})).into_response()
 }
@@ -171,11 +173,10 @@ impl Registry {
             ("server.key", key.serialize_pem().as_bytes()),
         ])?;
         let path = |name: &str| dir.path().join(name);
-        let random = ring::rand::SystemRandom::new();
         let services = Arc::new(Services {
             data: path("data"),
             certificate: BASE64_STANDARD.encode(certificate.der()),
-            key: EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.serialized_der(), &random)
+            key: EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, key.serialized_der())
                 .map_err(|e| anyhow::anyhow!("{e}"))?,
             behaviour: Arc::default(),
         });

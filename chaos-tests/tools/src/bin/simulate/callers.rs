@@ -39,7 +39,6 @@ pub struct Api {
 
 impl Api {
     pub fn new(setup: Setup, probes: Arc<Probes>) -> Result<Self> {
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let headers = [(AUTHORIZATION, format!("Bearer {SECRET}").parse()?)];
         let http = reqwest::Client::builder()
             .no_proxy()
@@ -269,7 +268,7 @@ async fn distribute(
 /// Asks for each new version in three jobs with their own URLs, of which only the last is sure to work.
 async fn share_downloads(api: Api, library: Arc<Library>) {
     let nodes = Vec::from_iter(NODES.map(node::id));
-    for version in 0u64.. {
+    for version in 0..u64::MAX {
         sleep(4 * PAUSE).await;
         let [first, second] = [(); 2].map(|()| *UNRELIABLE.choose(&mut rand::rng()).expect("not empty"));
         for (number, (host, deadline_s)) in [first, second, ("source", 0)].into_iter().enumerate() {
@@ -293,7 +292,7 @@ async fn share_downloads(api: Api, library: Arc<Library>) {
 
 /// Gives a node a long download at the lowest priority, and one at the highest whose source has an outage.
 async fn compete_for_slots(api: Api, library: Arc<Library>) {
-    for round in 0u64.. {
+    for round in 0..u64::MAX {
         sleep(6 * PAUSE).await;
         let node = node::id(rand::random_range(NODES));
         let mut jobs = [("long", -10), ("hiccup", 10)];
@@ -373,7 +372,7 @@ async fn update_pin(api: Api, library: Arc<Library>) {
 
 /// Every master accepts a token once its creation is acknowledged, and none does after its revocation.
 async fn rotate_tokens(api: Api) {
-    for number in 0u64.. {
+    for number in 0..u64::MAX {
         sleep(PAUSE).await;
         let name = format!("token-{number}");
         let Some(created) = api

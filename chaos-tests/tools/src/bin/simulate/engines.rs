@@ -432,7 +432,7 @@ pub async fn operate(api: Api, mut manifest: Value) {
     let (limit, resumes, removes) = (FLEET.lock().limit, random_bool(0.5), random_bool(0.5));
     let settings =
         json!({"selector": {node::LABEL.0: node::LABEL.1}, "keep": random_range(1..=2), "priority": 10});
-    for number in 0u64.. {
+    for number in 0..u64::MAX {
         sleep(within(if number < 3 { 2000 } else { 8000 }) - now()).await;
         let pin = api
             .write(Method::GET, &format!("pins/{PIN}"), None)

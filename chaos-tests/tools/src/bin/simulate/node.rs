@@ -23,7 +23,7 @@ use mooncake_proto::{
     },
 };
 use parking_lot::Mutex;
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::{mpsc, watch},
     time::timeout,
@@ -137,7 +137,7 @@ async fn run_engines(host: Host, stored: Arc<Mutex<Stored>>, reports: watch::Sen
 }
 
 impl Client<'_> {
-    async fn session(&mut self, address: &str) -> Result<Infallible, Ended> {
+    async fn session(&mut self, address: &str) -> Result<!, Ended> {
         let channel = self
             .masters
             .connect(address)

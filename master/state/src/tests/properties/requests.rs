@@ -314,5 +314,5 @@ pub(super) fn request(state: &State, kind: u8, at: &At, dice: u64, now_ms: u64) 
         name: token.into(),
         scope: scope(token),
     };
-    Some(state.attributed(command, Some(&author).filter(|_| dice.roll(4) != 0)))
+    Some(state.attributed(command, (dice.roll(4) != 0).then_some(&author)))
 }

@@ -24,7 +24,7 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     others.retain(|host| *host != copy);
 
     // The copy's first search must fail, or it would never serve.
-    let stranded = Some(*NODES.start()).filter(|_| copy == member && scenario.rng.random_bool(0.3));
+    let stranded = (copy == member && scenario.rng.random_bool(0.3)).then_some(*NODES.start());
     let zone = Vec::from_iter(stranded.into_iter().chain([copy]));
     let mut outside = others.clone();
     if scenario.rng.random() {
