@@ -12,11 +12,20 @@ use mooncake_testbed::{
 };
 use mooncake_testing::eventually;
 use mooncake_tls::{Files, Mode, Tls};
-use std::{fs, path::PathBuf, process::Stdio, time::Duration};
+use rustls::{
+    ClientConfig, NamedGroup, RootCertStore,
+    crypto::aws_lc_rs::{
+        default_provider,
+        kx_group::{X25519, X25519MLKEM768},
+    },
+    pki_types::{CertificateDer, pem::PemObject},
+};
+use std::{fs, path::PathBuf, process::Stdio, sync::Arc, time::Duration};
 use tokio::{
     net::{TcpListener, TcpStream},
     process::Command,
 };
+use tokio_rustls::TlsConnector;
 
 /// A node that has a certificate and no process.
 const SPARE: &str = "spare:1";
@@ -311,6 +320,34 @@ async fn both_ends_of_every_channel_refuse_bad_certificates() -> Result<()> {
     );
     expired.certs("issue", &cluster, "1d").await?;
     cluster.wait_node_status(0, "up").await
+}
+
+#[tokio::test]
+async fn the_key_exchange_is_post_quantum_unless_the_caller_has_none() -> Result<()> {
+    let (mut cluster, pki) = prepare(1, 0).await?;
+    cluster.start_all().await?;
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(pki.file("ca.crt"))?)?;
+    let address = cluster.endpoints[0].trim_prefix("https://");
+    for (offered, expected) in [
+        (vec![X25519MLKEM768, X25519], NamedGroup::X25519MLKEM768),
+        (vec![X25519], NamedGroup::X25519),
+    ] {
+        let mut provider = default_provider();
+        provider.kx_groups = offered;
+        let config = ClientConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots.clone())
+            .with_no_client_auth();
+        let socket = TcpStream::connect(address).await?;
+        let server = socket.peer_addr()?.ip().into();
+        let stream = TlsConnector::from(Arc::new(config))
+            .connect(server, socket)
+            .await?;
+        let group = stream.get_ref().1.negotiated_key_exchange_group();
+        assert_eq!(group.map(|group| group.name()), Some(expected));
+    }
+    Ok(())
 }
 
 #[tokio::test]
