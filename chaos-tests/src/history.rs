@@ -684,6 +684,6 @@ mod tests {
     fn an_answer_of_the_balancer_is_no_masters_problem() {
         let kind = Kind::Cancel { job: "j".into() };
         let (body, _) = Body::parse(&kind, 503, b"<html>no server is available</html>");
-        assert!(matches!(body, Body::Other(_)));
+        std::assert_matches!(body, Body::Other(_));
     }
 }

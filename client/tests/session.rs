@@ -331,10 +331,7 @@ async fn refusals_are_shown_and_end_when_their_cause_does() {
         .await
         .unwrap()
         .clone();
-        assert!(
-            matches!(&refused, Status::Refused { code: c, .. } if c == code),
-            "{refused:?}"
-        );
+        std::assert_matches!(&refused, Status::Refused { code: c, .. } if c == code);
         assert!(master_is_alone(&mut master));
         assert_eq!(get(node.http_address(), "/readyz").await.0, 503);
         node.shutdown().await;

@@ -369,14 +369,14 @@ mod tests {
     #[test]
     fn folders_that_are_none() {
         let (dir, root) = folder();
-        assert!(matches!(
+        std::assert_matches!(
             create(
                 &dir.path().join("missing"),
                 &ModelArgs::default(),
                 &FilterArgs::default()
             ),
             Err(Failure::Usage(_))
-        ));
+        );
         let empty = dir.path().join("nothing");
         fs::create_dir(&empty).unwrap();
         assert!(

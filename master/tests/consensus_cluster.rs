@@ -58,11 +58,11 @@ async fn three_masters_agree_and_answer() {
             (leader, &setup.members[&leader].http)
         );
         let refused = master.handle.read_index().await.unwrap_err();
-        assert!(matches!(refused, ReadError::NotLeader { leader: Some(known) } if known.id == leader));
-        assert!(matches!(
+        std::assert_matches!(refused, ReadError::NotLeader { leader: Some(known) } if known.id == leader);
+        std::assert_matches!(
             master.handle.transfer_leader(None).await,
             Err(TransferError::NotLeader { .. })
-        ));
+        );
         let mut recovered = master.handle.recovered();
         tokio::time::timeout(PATIENCE, recovered.wait_for(|yes| *yes))
             .await
@@ -185,18 +185,12 @@ async fn without_a_quorum_nothing_is_acknowledged() {
         .propose_within(&register("lost:1"), Duration::from_millis(500))
         .await
         .unwrap_err();
-    assert!(
-        matches!(
-            first,
-            ProposeError::OutcomeUnknown { .. } | ProposeError::NotLeader { .. }
-        ),
-        "{first:?}"
+    std::assert_matches!(
+        first,
+        ProposeError::OutcomeUnknown { .. } | ProposeError::NotLeader { .. }
     );
     let read = handle.read_index().await.unwrap_err();
-    assert!(
-        matches!(read, ReadError::NoQuorum | ReadError::NotLeader { .. }),
-        "{read:?}"
-    );
+    std::assert_matches!(read, ReadError::NoQuorum | ReadError::NotLeader { .. });
     let later = eventually("the lease ends", async || {
         Ok(
             match handle
@@ -218,10 +212,7 @@ async fn without_a_quorum_nothing_is_acknowledged() {
     })
     .await
     .unwrap();
-    assert!(
-        matches!(silent, NotReady::LeaderSilent { .. } | NotReady::NoLeader),
-        "{silent:?}"
-    );
+    std::assert_matches!(silent, NotReady::LeaderSilent { .. } | NotReady::NoLeader);
     assert!(
         handle
             .quorum_silence()
@@ -352,10 +343,7 @@ async fn too_large_and_too_much_are_refused_before_the_log() {
     settled(&masters).await;
     let handle = &masters[&1].handle;
     let large = register(&"x".repeat(mooncake_proto::MAX_COMMAND_BYTES));
-    assert!(matches!(
-        handle.propose(&large).await,
-        Err(ProposeError::TooLarge { .. })
-    ));
+    std::assert_matches!(handle.propose(&large).await, Err(ProposeError::TooLarge { .. }));
 
     // Far more bytes at once than may be held, from so many threads that they outrun Raft's few.
     let half = register(&"x".repeat(mooncake_proto::MAX_COMMAND_BYTES / 2 - 4096));
@@ -407,11 +395,8 @@ async fn is_told_by_the_leader(change: impl FnOnce(&mut Options)) {
     change(&mut options);
     let mut back = setup.start_as(options).await;
     let refused = refused(&mut back).await;
-    assert!(
-        matches!(&refused, BootstrapError::Wiped { id, by, known, found, .. }
-            if (*id, *by) == (wiped, leader) && known != found),
-        "{refused:?}"
-    );
+    std::assert_matches!(&refused, BootstrapError::Wiped { id, by, known, found, .. }
+            if (*id, *by) == (wiped, leader) && known != found);
     back.stop().await;
     masters[&leader].handle.propose(&register("a:1")).await.unwrap();
 }
@@ -448,10 +433,7 @@ async fn a_wiped_master_is_refused_under_its_old_id() {
 
     let mut back = setup.start(wiped).await;
     let refused = refused(&mut back).await;
-    assert!(
-        matches!(refused, BootstrapError::Wiped { id, .. } if id == wiped),
-        "{refused:?}"
-    );
+    std::assert_matches!(refused, BootstrapError::Wiped { id, .. } if id == wiped);
     assert!(refused.to_string().contains("must come back as a new id"));
     assert_eq!(back.handle.readiness(PATIENCE), Err(NotReady::NotInitialised));
 

@@ -246,13 +246,13 @@ mod tests {
         for length in [0, 5, HEADER_BYTES, good.len() / 2, good.len() - 1] {
             assert!(verify(&good[..length]).is_err(), "cut off after {length}");
         }
-        assert!(matches!(
+        std::assert_matches!(
             verify(&[good, vec![0]].concat()[..]),
             Err(BackupError::Damaged(_))
-        ));
-        assert!(matches!(
+        );
+        std::assert_matches!(
             verify(&b"something else entirely, and long"[..]),
             Err(BackupError::Foreign(_))
-        ));
+        );
     }
 }

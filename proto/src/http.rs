@@ -428,7 +428,7 @@ mod tests {
         assert_eq!(lasts(0), Some(30));
         // Reading a byte every second gains almost nothing.
         assert_eq!(lasts(1), Some(31));
-        assert!(matches!(lasts(LEAST_BYTES_PER_S / 2), Some(58..=60)));
+        std::assert_matches!(lasts(LEAST_BYTES_PER_S / 2), Some(58..=60));
         assert_eq!(lasts(LEAST_BYTES_PER_S), None);
         let mut budget = WriteBudget::new(max);
         budget.wrote(1 << 40);

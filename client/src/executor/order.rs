@@ -241,7 +241,7 @@ mod tests {
             assert!(enqueue(&mut queue, assignment(1, Payload::PeersChanged(Vec::new()))).is_none());
         }
         assert_eq!(queue.len(), 2);
-        assert!(matches!(&queue[0].payload, Payload::Replicate(r) if r.peers[0].node_id == "999"));
+        std::assert_matches!(&queue[0].payload, Payload::Replicate(r) if r.peers[0].node_id == "999");
         assert!(enqueue(&mut queue, assignment(2, Payload::Revoke("gone".into()))).is_none());
         assert_eq!(queue.len(), 1, "a higher token drops the earlier ones");
         assert!(
@@ -305,26 +305,26 @@ mod tests {
             Assignment::from_wire(acquire(b"other", 1), known).unwrap_err(),
             OrderError::MissingBlob
         );
-        assert!(matches!(
+        std::assert_matches!(
             Assignment::from_wire(acquire(b"known", 0), known),
             Err(OrderError::Malformed(_))
-        ));
-        assert!(matches!(
+        );
+        std::assert_matches!(
             Assignment::from_wire(wire(None), known),
             Err(OrderError::Malformed(_))
-        ));
+        );
         let no_seal = wire(Some(Body::Sealed(pb::Sealed { seal: None })));
-        assert!(matches!(
+        std::assert_matches!(
             Assignment::from_wire(no_seal, known),
             Err(OrderError::Malformed(_))
-        ));
+        );
         let no_fence = pb::Order {
             fence: None,
             ..acquire(b"known", 1)
         };
-        assert!(matches!(
+        std::assert_matches!(
             Assignment::from_wire(no_fence, known),
             Err(OrderError::Malformed(_))
-        ));
+        );
     }
 }

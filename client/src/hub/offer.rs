@@ -171,10 +171,7 @@ mod tests {
             [Missing::NotStaged, Missing::Absent]
         );
         chosen.may_pull = true;
-        assert!(matches!(
-            chosen.missing("other"),
-            Missing::Pull { is_listed: false, .. }
-        ));
+        std::assert_matches!(chosen.missing("other"), Missing::Pull { is_listed: false, .. });
         chosen.tree = None;
         assert_eq!(chosen.missing("none"), Missing::NotStaged);
         assert_eq!(offer("files", true, false).missing("other"), Missing::Refused);

@@ -225,7 +225,7 @@ mod tests {
             bad(|p| p.index = 4),
             bad(|p| p.index = 1),
         ] {
-            assert!(matches!(blobs.add(part), Err(BlobError::Malformed(_))));
+            std::assert_matches!(blobs.add(part), Err(BlobError::Malformed(_)));
         }
         let mut wrong = parts(b"0123456789", 5);
         wrong[1].data = Bytes::from_static(b"56780");

@@ -408,10 +408,7 @@ mod tests {
         assert_eq!(Location::parse("/a/b c"), path("/a/b c"));
         assert_eq!(Location::parse("file:///a/b%20c%23"), path("/a/b c#"));
         assert_eq!(Location::parse("file://localhost/a"), path("/a"));
-        assert!(matches!(
-            Location::parse("https://h/x?sig=s"),
-            Ok(Location::Url(_))
-        ));
+        std::assert_matches!(Location::parse("https://h/x?sig=s"), Ok(Location::Url(_)));
         for bad in [
             "",
             "a/b",

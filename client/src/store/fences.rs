@@ -272,15 +272,12 @@ mod tests {
         fences.obey(&model(1), fence(0, 5)).unwrap();
         fences.obey(&model(2), fence(0, 1)).unwrap();
         let fences = Fences::open(path.clone()).unwrap();
-        assert!(matches!(
-            fences.obey(&model(1), fence(0, 4)),
-            Err(FenceError::Stale { .. })
-        ));
+        std::assert_matches!(fences.obey(&model(1), fence(0, 4)), Err(FenceError::Stale { .. }));
         fences.obey(&model(1), fence(1, 0)).unwrap();
-        assert!(matches!(
+        std::assert_matches!(
             fences.obey(&model(1), fence(0, 99)),
             Err(FenceError::Stale { .. })
-        ));
+        );
         let fences = Fences::open(path).unwrap();
         assert_eq!(fences.highest(), fence(1, 0));
         assert_eq!(fences.of(&model(2)), fence(0, 1));
@@ -298,10 +295,10 @@ mod tests {
         fences.enter_epoch(7).unwrap();
         // Before any order of the new life, and after a restart.
         let fences = Fences::open(path).unwrap();
-        assert!(matches!(
+        std::assert_matches!(
             fences.enter_epoch(6),
             Err(EpochError::Old { given: 6, highest: 7 })
-        ));
+        );
         for (number, attempt) in [(1, 9), (2, 1)] {
             let order = fences.obey(&model(number), fence(6, attempt));
             assert!(matches!(order, Err(FenceError::Stale { .. })), "model {number}");
@@ -378,10 +375,7 @@ mod tests {
     fn token_is_rejected_if_it_cannot_be_stored() {
         let dir = tempfile::tempdir().unwrap();
         let fences = Fences::open(dir.path().join("gone/fences")).unwrap();
-        assert!(matches!(
-            fences.obey(&model(1), fence(0, 1)),
-            Err(FenceError::Store(_))
-        ));
+        std::assert_matches!(fences.obey(&model(1), fence(0, 1)), Err(FenceError::Store(_)));
         assert_eq!(fences.highest(), Fence::default());
         assert_eq!(fences.of(&model(1)), Fence::default());
     }

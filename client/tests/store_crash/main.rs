@@ -352,7 +352,7 @@ fn finish(root: &Path, truth: &Truth) {
     drop((store, artifact));
     assert_eq!(check_final(root), Ok(true));
     let store = open(root);
-    assert!(matches!(store.holdings()[0].state, CopyState::Staged { .. }));
+    std::assert_matches!(store.holdings()[0].state, CopyState::Staged { .. });
     for folder in ["staging", "trash", "quarantine"] {
         let left: Vec<_> = fs::read_dir(root.join(".mooncake").join(folder))
             .unwrap()

@@ -78,7 +78,7 @@ async fn a_device_that_went_and_came_back_between_two_looks_is_opened_anew() {
     device.plug(true);
     device.swallow_reads(false);
     let ended = tokio::time::timeout(PATIENCE, reader.next()).await.unwrap();
-    assert!(matches!(ended, Err(ReaderError::Gone { .. })), "{ended:?}");
+    std::assert_matches!(ended, Err(ReaderError::Gone { .. }));
     drop((reader, server));
     // What it had is not kept as if the card could still reach it.
     eventually("its memory is released", async || {
@@ -102,7 +102,7 @@ async fn a_device_that_only_gives_errors_is_let_go_of_and_tried_anew() {
     let (mut reader, _server) = connect(&node, &node);
     device.fail(true);
     let ended = tokio::time::timeout(PATIENCE, reader.next()).await.unwrap();
-    assert!(matches!(ended, Err(ReaderError::Gone { .. })), "{ended:?}");
+    std::assert_matches!(ended, Err(ReaderError::Gone { .. }));
     eventually("it is reported as unusable", async || {
         Ok(!node.report().is_usable())
     })
@@ -203,7 +203,7 @@ async fn whoever_is_past_the_limit_of_locked_memory_is_told_how_to_raise_it() {
         room.take(server.device()).unwrap_err()
     };
     let error = refused(libc::ENOMEM).await;
-    assert!(matches!(error, DeviceError::Memlock { .. }));
+    std::assert_matches!(error, DeviceError::Memlock { .. });
     let text = error.to_string();
     for word in ["4096 KiB", "LimitMEMLOCK=infinity", "--rdma-memory"] {
         assert!(text.contains(word), "{text}");

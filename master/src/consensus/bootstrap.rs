@@ -396,10 +396,7 @@ mod tests {
             ([Ok(pristine(4)), Ok(initialised(3, &disks))], 3),
         ] {
             let refused = judged(answers);
-            assert!(
-                matches!(refused, Err(BootstrapError::Wiped { by, .. }) if by == teller),
-                "{refused:?}"
-            );
+            std::assert_matches!(refused, Err(BootstrapError::Wiped { by, .. }) if by == teller);
         }
     }
 
@@ -407,7 +404,7 @@ mod tests {
     fn a_wiped_disk_is_refused_even_if_others_do_not_answer() {
         let known = initialised(3, &[(1, "old"), (2, "d2"), (3, "d3")]);
         let refused = judged([Err("down".into()), Ok(known)]).unwrap_err();
-        assert!(matches!(refused, BootstrapError::Wiped { .. }));
+        std::assert_matches!(refused, BootstrapError::Wiped { .. });
         assert!(refused.to_string().contains("must come back as a new id"));
 
         let foreign = initialised(2, &[(2, "d2"), (3, "d3")]);
@@ -415,13 +412,13 @@ mod tests {
             judged([Ok(foreign), Ok(pristine(3))]),
             Err(BootstrapError::NotAMember { id: 1, by: 2 })
         );
-        assert!(matches!(
+        std::assert_matches!(
             judged([Ok(pristine(3)), Ok(pristine(3))]),
             Err(BootstrapError::WrongMaster {
                 wanted: 2,
                 found: 3,
                 ..
             })
-        ));
+        );
     }
 }

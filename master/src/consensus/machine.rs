@@ -186,7 +186,7 @@ mod tests {
         let copy = other.decode(&mut &machine.image().encode_snapshot()[..]).unwrap();
         other.replace(copy);
         assert_eq!(other.state().digest(), machine.state().digest());
-        assert!(matches!(changes.try_recv().unwrap(), Change::Everything));
+        std::assert_matches!(changes.try_recv().unwrap(), Change::Everything);
     }
 
     #[test]

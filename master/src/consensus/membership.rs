@@ -371,9 +371,7 @@ mod tests {
     fn leader_loss_between_steps_gives_unknown_outcome() {
         let lost = || RaftError::APIError(ClientWriteError::ForwardToLeader(ForwardToLeader::empty()));
         assert_eq!(classify(lost(), false), ChangeError::NotLeader { leader: None });
-        assert!(
-            matches!(classify(lost(), true), ChangeError::OutcomeUnknown(why) if why.contains("next leader"))
-        );
+        std::assert_matches!(classify(lost(), true), ChangeError::OutcomeUnknown(why) if why.contains("next leader"));
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -365,10 +365,7 @@ mod tests {
             rpc_address: "h2:1".into(),
             ..member(4, false, Some(0), 0)
         });
-        assert!(matches!(
-            judge_promotion(4, &members, 1),
-            Err(ChangeError::Behind(_))
-        ));
+        std::assert_matches!(judge_promotion(4, &members, 1), Err(ChangeError::Behind(_)));
         members[1].silent = Some(ALIVE_WITHIN);
         assert_eq!(judge_promotion(4, &members, 1), Ok(true));
     }
@@ -432,7 +429,7 @@ mod tests {
             (member(4, false, Some(9), 0), "not responded for 9 s"),
             (member(4, false, None, 0), "is it started"),
         ] {
-            assert!(matches!(with(learner), Err(ChangeError::Behind(text)) if text.contains(why)));
+            std::assert_matches!(with(learner), Err(ChangeError::Behind(text)) if text.contains(why));
         }
         assert_eq!(
             judge_promotion(7, &voters(&[0]), 1),
@@ -443,20 +440,14 @@ mod tests {
         assert_eq!(judge_promotion(5, &half_dead, 1), Ok(true), "3 of 5 respond");
         let mut worse = voters(&[9, 9, 9]);
         worse.push(member(5, false, Some(0), 0));
-        assert!(matches!(
-            judge_promotion(5, &worse, 1),
-            Err(ChangeError::QuorumAtRisk(_))
-        ));
+        std::assert_matches!(judge_promotion(5, &worse, 1), Err(ChangeError::QuorumAtRisk(_)));
         let mut behind = voters(&[0, 0, 9]);
         behind.push(member(5, false, Some(0), 0));
         assert_eq!(judge_promotion(5, &behind, 1), Ok(true));
         behind[1].lag = Some(MAX_READY_LAG + 1);
         behind[2].lag = None;
         let refused = judge_promotion(5, &behind, 1);
-        assert!(
-            matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("writes would wait for it")),
-            "{refused:?}"
-        );
+        std::assert_matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("writes would wait for it"));
     }
 
     #[test]
@@ -469,22 +460,16 @@ mod tests {
         assert_eq!(judge_removal(1, &voters(&[0, 0]), 1), Ok(Removal::TransferFirst));
         assert_eq!(judge_removal(7, &voters(&[0, 0]), 1), Ok(Removal::Done));
         let refused = judge_removal(2, &voters(&[0, 9]), 1);
-        assert!(
-            matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("(master 3 has not responded for 9 s)")),
-            "{refused:?}"
-        );
-        assert!(matches!(
+        std::assert_matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("(master 3 has not responded for 9 s)"));
+        std::assert_matches!(
             judge_removal(1, &voters(&[]), 1),
             Err(ChangeError::QuorumAtRisk(_))
-        ));
+        );
         // It responds, and has just come back with an old log.
         let mut behind = voters(&[0, 0]);
         behind[2].lag = Some(MAX_READY_LAG + 1);
         let refused = judge_removal(2, &behind, 1);
-        assert!(
-            matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("master 3 responds, but is 1001 entries behind")),
-            "{refused:?}"
-        );
+        std::assert_matches!(&refused, Err(ChangeError::QuorumAtRisk(why)) if why.contains("master 3 responds, but is 1001 entries behind"));
         assert_eq!(judge_removal(3, &behind, 1), Ok(Removal::Voter));
         let mut with_learner = voters(&[9, 9]);
         with_learner.push(member(4, false, None, 0));
@@ -533,10 +518,10 @@ mod tests {
             matches!(&why, ChangeError::Unreachable(why) if why.contains("finds a master other than")),
             "{why}"
         );
-        assert!(matches!(
+        std::assert_matches!(
             judge_reach(2, &to, &found("", "", true)),
             Err(ChangeError::Behind(_))
-        ));
+        );
     }
 
     #[test]

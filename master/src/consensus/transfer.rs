@@ -244,10 +244,10 @@ mod tests {
         ] {
             let why = to(Some(id)).unwrap_err();
             assert!(why.to_string().contains(says), "{why}");
-            assert!(matches!(
+            std::assert_matches!(
                 (id, why),
                 (4, TransferError::Behind { .. }) | (3 | 5, TransferError::Unreachable { .. })
-            ));
+            );
         }
         assert_eq!(
             judge_target(None, &members[2..], 1),

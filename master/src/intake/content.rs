@@ -224,7 +224,7 @@ mod tests {
             );
         }
         let unproven = compare(&[a, placeholder], &[placeholder, a]);
-        assert!(matches!(unproven, Err(Mismatch::Content(why)) if why.contains("has no digest")));
+        std::assert_matches!(unproven, Err(Mismatch::Content(why)) if why.contains("has no digest"));
     }
 
     #[test]

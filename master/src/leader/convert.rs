@@ -257,12 +257,12 @@ mod tests {
             state: pb::HoldingState::Absent as i32,
             ..Default::default()
         };
-        assert!(matches!(holding(h.clone()), Ok((_, None))));
+        std::assert_matches!(holding(h.clone()), Ok((_, None)));
         h.state = pb::HoldingState::Unspecified as i32;
         assert!(holding(h.clone()).is_err());
         h.state = pb::HoldingState::Partial as i32;
         assert!(holding(h.clone()).unwrap_err().contains("manifest digest"));
         h.manifest_digest = vec![7; 32].into();
-        assert!(matches!(holding(h), Ok((_, Some(_)))));
+        std::assert_matches!(holding(h), Ok((_, Some(_))));
     }
 }

@@ -195,7 +195,7 @@ async fn releases_before_0_6_0_are_refused_in_both_directions() {
 async fn silence_ends() {
     let (_a, mut b) = tokio::io::duplex(64);
     let got = accept(&mut b, &config("a", None), &[Purpose::Raft]).await;
-    assert!(matches!(got, Err(HelloError::TimedOut)), "{got:?}");
+    std::assert_matches!(got, Err(HelloError::TimedOut));
 }
 
 #[test]

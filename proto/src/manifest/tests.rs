@@ -56,10 +56,10 @@ fn the_rfc_example_is_valid_and_warned_about() {
     );
     assert_eq!(job.manifest.total_size_bytes, 1 << 20);
     assert_eq!(job.manifest.object_count(), 4);
-    assert!(matches!(
+    std::assert_matches!(
         &job.manifest.files[0].objects,
         ObjectIds::Pattern { count: 4, .. }
-    ));
+    );
     assert_eq!(job.manifest.find_object("demo-model/r1/chunk-003"), Some((0, 3)));
     assert_eq!(job.manifest.find_object("demo-model/r1/chunk-3"), None);
     assert_eq!(job.manifest.files[0].chunk_range(3), 786432..1048576);
@@ -652,14 +652,14 @@ fn encodings_round_trip_and_refuse_damage() {
     let job = run(rfc()).unwrap();
     let bytes = job.manifest.encode();
     assert_eq!(Manifest::decode(&bytes).unwrap(), job.manifest);
-    assert!(matches!(
+    std::assert_matches!(
         Manifest::decode(&[9, 1]),
         Err(CodecError::UnknownVersion { found: 9, .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         Manifest::decode(&bytes[..bytes.len() - 1]),
         Err(CodecError::Damaged(_))
-    ));
+    );
     assert_eq!(Manifest::decode(&[]), Err(CodecError::Empty));
     assert_eq!(Sources::decode(&job.sources.encode()).unwrap(), job.sources);
 }

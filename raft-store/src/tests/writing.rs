@@ -139,10 +139,7 @@ async fn a_leaders_stream_ends_when_the_vote_changes() {
     log.save_vote(&Vote::new(2, 2)).await.unwrap();
     let rest: Vec<_> = stream.collect().await;
     assert!(rest.len() < 19, "entries went on under another vote");
-    assert!(matches!(
-        rest.last(),
-        Some(Err(LeaderBoundedStreamError::LeaderChanged(_)))
-    ));
+    std::assert_matches!(rest.last(), Some(Err(LeaderBoundedStreamError::LeaderChanged(_))));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -192,7 +192,7 @@ async fn leadership_stays_when_all_disks_are_equally_slow() -> Result<()> {
     let (term, leader) = (whole(&mut bed).await?, bed.cluster.leader().await?);
     let slow = Nemesis::SlowDisk(Who::All, 3000).inject(&mut bed).await?;
     tokio::time::sleep(Duration::from_secs(5)).await;
-    assert!(matches!(write(&bed, leader, "slow").await?, 200 | 201));
+    std::assert_matches!(write(&bed, leader, "slow").await?, 200 | 201);
     slow.heal(&mut bed).await?;
     assert_eq!(whole(&mut bed).await?, term);
     bed.finish();

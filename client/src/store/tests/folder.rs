@@ -17,14 +17,14 @@ fn one_process_per_folder() {
     let artifact = store.begin(new(&usual())).unwrap();
     let id = store.store_id().to_owned();
     drop(store);
-    assert!(matches!(
+    std::assert_matches!(
         Store::open(StoreConfig::new(dir.path())),
         Err(StoreError::Locked { .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         artifact.write_own_block(0, &bytes(&artifact, 0, 0)),
         Err(WriteError::Closed { .. })
-    ));
+    );
     drop(artifact);
     let store = open(dir.path());
     assert_eq!(store.store_id(), id);
@@ -242,7 +242,7 @@ fn published_copy_that_is_removed_at_runtime_is_fetched_again() {
     fs::remove_dir_all(&path).unwrap();
     copy(&moved, &path);
     let store = open(dir.path());
-    assert!(matches!(store.holdings()[0].state, CopyState::Staged { .. }));
+    std::assert_matches!(store.holdings()[0].state, CopyState::Staged { .. });
     drop(store);
     fs::remove_dir_all(&path).unwrap();
     copy(&moved, &path);
@@ -346,10 +346,7 @@ fn fences_are_kept_per_model() {
         store.holding_of(&store.find(&m.model).unwrap()).fence,
         fence(1, 3)
     );
-    assert!(matches!(
-        store.obey(&m.model, fence(1, 2)),
-        Err(FenceError::Stale { .. })
-    ));
+    std::assert_matches!(store.obey(&m.model, fence(1, 2)), Err(FenceError::Stale { .. }));
 }
 
 #[test]

@@ -227,10 +227,10 @@ fn from_the_first_block_to_the_published_folder() {
         artifact.object(object).unwrap().unwrap().held && artifact.file_path(range.file).starts_with(&path)
     );
     artifact.write_own_block(3, &bytes(&artifact, 3, 0)).unwrap();
-    assert!(matches!(
+    std::assert_matches!(
         artifact.write_own_block(3, &bytes(&artifact, 3, 1)),
         Err(WriteError::AlreadyHeld { .. })
-    ));
+    );
     assert!(artifact.forget(&[3]).is_err());
     store.remove_staging(artifact.model()).unwrap();
     assert!(
@@ -258,10 +258,10 @@ fn from_the_first_block_to_the_published_folder() {
     );
     assert_eq!(artifact.read_block(0).unwrap(), bytes(&artifact, 0, 0));
     let other = manifest("org/m", &[("z", 1)]);
-    assert!(matches!(
+    std::assert_matches!(
         store.begin(new(&other)),
         Err(StoreError::FinalFolderExists { .. })
-    ));
+    );
     drop((store, artifact));
     assert_eq!(
         open(dir.path()).find(&usual().model).unwrap().generation(),
@@ -277,18 +277,18 @@ fn mismatched_blocks_are_rejected() {
     let artifact = store.begin(new(&usual())).unwrap();
     let good = bytes(&artifact, 0, 0);
     let digest = Algorithm::Blake3.digest(&good);
-    assert!(matches!(
+    std::assert_matches!(
         artifact.write_block(0, &digest, &bytes(&artifact, 0, 1)),
         Err(WriteError::DigestMismatch { block: 0, .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         artifact.write_block(0, &digest, &good[1..]),
         Err(WriteError::WrongLength { .. })
-    ));
-    assert!(matches!(
+    );
+    std::assert_matches!(
         artifact.write_block(5, &digest, &good),
         Err(WriteError::NoSuchBlock { .. })
-    ));
+    );
     assert_eq!((artifact.have_count(), artifact.added(0)), (0, vec![]));
     let raw = fs::read(staging_file(dir.path(), &usual(), "a.bin")).unwrap();
     assert!(raw.iter().all(|&b| b == 0), "not even written");
@@ -317,17 +317,11 @@ fn mismatched_blocks_are_rejected() {
             ..own
         },
     ] {
-        assert!(matches!(
-            artifact.publish(&wrong),
-            Err(PublishError::RootMismatch { .. })
-        ));
+        std::assert_matches!(artifact.publish(&wrong), Err(PublishError::RootMismatch { .. }));
     }
     assert!(!dir.path().join("local").exists());
     artifact.forget(&[4]).unwrap();
-    assert!(matches!(
-        artifact.publish(&own),
-        Err(PublishError::NotWhole { missing: 1 })
-    ));
+    std::assert_matches!(artifact.publish(&own), Err(PublishError::NotWhole { missing: 1 }));
     assert!(!dir.path().join("local").exists());
 }
 
@@ -437,11 +431,11 @@ fn another_manifest_or_layout_replaces_staging() {
         let next = store.begin(other).unwrap();
         assert_eq!(next.have_count(), 0);
         assert!(last.closed().is_some());
-        assert!(matches!(
+        std::assert_matches!(
             last.write_own_block(0, &bytes(&last, 0, 1)),
             Err(WriteError::Closed { .. })
-        ));
-        assert!(matches!(last.flush(), Err(StoreError::Closed { .. })));
+        );
+        std::assert_matches!(last.flush(), Err(StoreError::Closed { .. }));
         assert_eq!(store.holdings().len(), 1);
         next.write_own_block(0, &bytes(&next, 0, 0)).unwrap();
         last = next;

@@ -134,10 +134,10 @@ fn an_overwrite_during_the_nodes_own_write_is_not_published() {
             .unwrap()
             .change(&artifact.file(index).unwrap(), overwrite)
             .unwrap();
-        assert!(matches!(
+        std::assert_matches!(
             artifact.publish(&seal),
             Err(PublishError::NotWhole { missing: 1 })
-        ));
+        );
         check_folder(&artifact.publish(&fill(&artifact)).unwrap(), &artifact);
     }
 }

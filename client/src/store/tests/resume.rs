@@ -68,10 +68,7 @@ fn write_after_the_rescan_is_found_even_if_file_times_hide_it() {
         .bind(0)
         .unwrap()
         .restamp(version::Stamp::of_open(&file).unwrap());
-    assert!(matches!(
-        finish(&store),
-        Err(PublishError::NotWhole { missing: 1 })
-    ));
+    std::assert_matches!(finish(&store), Err(PublishError::NotWhole { missing: 1 }));
     finish(&store).unwrap();
 }
 

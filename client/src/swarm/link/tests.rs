@@ -63,5 +63,5 @@ async fn block_reaches_a_busy_fetch_although_its_lane_closes() {
     drop(lane);
     tokio::task::yield_now().await;
     drop(occupied);
-    assert!(matches!(inbox.recv().await, Some(Event::Block { block: 7, .. })));
+    std::assert_matches!(inbox.recv().await, Some(Event::Block { block: 7, .. }));
 }

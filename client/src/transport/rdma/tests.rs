@@ -73,14 +73,14 @@ async fn works(dialled: Connection, accepted: Connection) {
     let (mut asks, mut gets) = (dialled.sender, dialled.receiver);
     let (mut sends, mut hears) = (accepted.sender, accepted.receiver);
     asks.send_control(Bytes::from_static(b"please")).await.unwrap();
-    assert!(matches!(hears.receive(&NoBlocks).await.unwrap(), Frame::Control(c) if c == "please"));
+    std::assert_matches!(hears.receive(&NoBlocks).await.unwrap(), Frame::Control(c) if c == "please");
     let room = sends.room(5000).await.unwrap();
     let block = Box::new(Part(Arc::new(file), 5000));
     let (sent, got) = tokio::join!(sends.send_block(9, block, room), async {
         gets.receive(&Due(9, 5000)).await
     });
-    assert!(matches!(sent.unwrap(), Sent::Done));
-    assert!(matches!(got.unwrap(), Frame::Block { id: 9, bytes } if *bytes == [7; 5000]));
+    std::assert_matches!(sent.unwrap(), Sent::Done);
+    std::assert_matches!(got.unwrap(), Frame::Block { id: 9, bytes } if *bytes == [7; 5000]);
 }
 
 #[tokio::test]
@@ -169,7 +169,7 @@ async fn an_offer_that_cannot_be_taken_is_answered_with_the_reason_and_the_conne
         assert_eq!(accepted.transport, TCP);
         writer.write(Kind::Control, 0, b"and now").await.unwrap();
         let heard = accepted.receiver.receive(&NoBlocks).await.unwrap();
-        assert!(matches!(heard, Frame::Control(c) if c == "and now"));
+        std::assert_matches!(heard, Frame::Control(c) if c == "and now");
         // What belongs to RDMA has no place on it.
         writer.write(Kind::Done, 1, &[]).await.unwrap();
         let error = accepted.receiver.receive(&NoBlocks).await.unwrap_err();

@@ -92,17 +92,17 @@ async fn largest_block_arrives_in_order_between_control_messages() {
             .send_block(7, Box::new(Part(source, 50, LEN as u32)), Room::default())
             .await
             .unwrap();
-        assert!(matches!(sent, Sent::Done));
+        std::assert_matches!(sent, Sent::Done);
         sender.send_control(Bytes::from_static(b"after")).await.unwrap();
     };
     let receiving = async {
         let gate = Due(7, LEN as u32);
-        assert!(matches!(receiver.receive(&gate).await.unwrap(), Frame::Control(c) if c == "before"));
+        std::assert_matches!(receiver.receive(&gate).await.unwrap(), Frame::Control(c) if c == "before");
         let Frame::Block { id: 7, bytes: got } = receiver.receive(&gate).await.unwrap() else {
             panic!("no block")
         };
         assert!(*got == bytes[50..50 + LEN]);
-        assert!(matches!(receiver.receive(&gate).await.unwrap(), Frame::Control(c) if c == "after"));
+        std::assert_matches!(receiver.receive(&gate).await.unwrap(), Frame::Control(c) if c == "after");
     };
     tokio::join!(sending, receiving);
 }
@@ -209,7 +209,7 @@ async fn short_message_wakes_a_reader_that_has_caught_up() {
         assert!(futures_util::FutureExt::now_or_never(&mut receiving).is_none());
         sender.send_control(Bytes::from_static(b"x")).await.unwrap();
         let frame = receiving.await.unwrap();
-        assert!(matches!(frame, Frame::Control(bytes) if bytes == "x"));
+        std::assert_matches!(frame, Frame::Control(bytes) if bytes == "x");
     }
 }
 

@@ -58,12 +58,9 @@ fn only_the_signing_key_verifies_and_the_hint_decides_nothing() {
             .unwrap()
             .starts_with("own (sha256:")
     );
-    assert!(matches!(
-        signer(&bundle, &[&other.1]),
-        Err(Error::Untrusted { .. })
-    ));
+    std::assert_matches!(signer(&bundle, &[&other.1]), Err(Error::Untrusted { .. }));
     bundle["verificationMaterial"]["publicKey"]["hint"] = other.1.id().to_string().into();
-    assert!(matches!(signer(&bundle, &[&other.1]), Err(Error::Modified(_))));
+    std::assert_matches!(signer(&bundle, &[&other.1]), Err(Error::Modified(_)));
     bundle["verificationMaterial"] = json!({"publicKey": {}});
     assert!(signer(&bundle, &[&own.1]).is_ok());
     bundle["dsseEnvelope"]["payload"] = BASE64_STANDARD.encode(statement(&["b"]).to_string()).into();
@@ -105,20 +102,14 @@ fn a_listing_loses_ignored_files_and_gains_checksums() {
 
     for path in ["A", "docs2", "sub/.gitignore", "sub/model.sig"] {
         assert!(!signature.ignores(path), "{path}");
-        assert!(matches!(
-            signature.apply(&mut [entry((path, ""))]),
-            Err(Error::Unsigned(_))
-        ));
+        std::assert_matches!(signature.apply(&mut [entry((path, ""))]), Err(Error::Unsigned(_)));
     }
     let emptied = Entry {
         size_bytes: 0,
         ..entry(("b", ""))
     };
     for changed in [entry(("b", &a)), emptied] {
-        assert!(matches!(
-            signature.apply(&mut [changed]),
-            Err(Error::Changed { .. })
-        ));
+        std::assert_matches!(signature.apply(&mut [changed]), Err(Error::Changed { .. }));
     }
     let single = parse(&sign(&key_pair("k"), &statement(&["."]))).unwrap();
     assert_eq!(Vec::from_iter(single.files().keys()), ["m.gguf"]);

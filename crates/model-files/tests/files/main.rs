@@ -72,9 +72,9 @@ fn patterns_match_like_fnmatch() {
         "pattern_unused",
         r#""*.jsno""#,
     );
-    assert!(matches!(list(&dir, "*.JSON", ""), Err(Error::NothingSelected(_))));
-    assert!(matches!(list(&dir, "", "*"), Err(Error::NothingSelected(_))));
-    assert!(matches!(list(&dir, "[a", ""), Err(Error::Pattern { .. })));
+    std::assert_matches!(list(&dir, "*.JSON", ""), Err(Error::NothingSelected(_)));
+    std::assert_matches!(list(&dir, "", "*"), Err(Error::NothingSelected(_)));
+    std::assert_matches!(list(&dir, "[a", ""), Err(Error::Pattern { .. }));
 }
 
 #[test]
@@ -120,9 +120,9 @@ fn a_hub_cache_is_read_through_its_links() {
     let single = list(snapshot.join("q4.gguf"), "", "").unwrap();
     assert_eq!((&*single.name, &*paths(&single)), ("q4", "q4.gguf"));
     let confined = walk(&snapshot, Filter::default(), |path| !path.ends_with("blobs/0f"));
-    assert!(matches!(confined, Err(Error::NotAllowed(path)) if path.ends_with("q4.gguf")));
+    std::assert_matches!(confined, Err(Error::NotAllowed(path)) if path.ends_with("q4.gguf"));
     symlink("nowhere", snapshot.join("broken")).unwrap();
-    assert!(matches!(list(&snapshot, "", ""), Err(Error::Io { .. })));
+    std::assert_matches!(list(&snapshot, "", ""), Err(Error::Io { .. }));
     assert_eq!(
         paths(&list(&snapshot, "", "broken").unwrap()),
         "config.json q4.gguf"

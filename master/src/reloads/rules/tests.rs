@@ -455,7 +455,7 @@ fn a_repaired_engine_gets_a_turn_however_often_it_has_failed() {
     let mut fleet = Fleet::new("1", 4);
     fleet.engines[0].1.failed_loads = u32::MAX;
     let turn = (0..110).find(|_| fleet.switch_and_load(1, |_| false) == [0]);
-    assert!(matches!(turn, Some(100..)), "{turn:?}");
+    std::assert_matches!(turn, Some(100..));
 }
 
 #[test]

@@ -145,12 +145,9 @@ fn unknown_field_in_a_snapshot_of_a_later_cluster_version_asks_for_a_newer_progr
         bytes.extend([99, 1]);
         State::decode_snapshot(&bytes).unwrap_err()
     };
-    assert!(matches!(
-        decode(SUPPORTED_CLUSTER_VERSION),
-        CodecError::Damaged(_)
-    ));
-    assert!(matches!(
+    std::assert_matches!(decode(SUPPORTED_CLUSTER_VERSION), CodecError::Damaged(_));
+    std::assert_matches!(
         decode(SUPPORTED_CLUSTER_VERSION + 1),
         CodecError::UnknownVersion { .. }
-    ));
+    );
 }

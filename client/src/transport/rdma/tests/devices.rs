@@ -62,7 +62,7 @@ async fn a_block_without_reserved_memory_is_declined_and_the_connection_stays_us
     let (mut accepted, dialled) = nodes.serving().await;
     let block = Box::new(Part(Arc::new(tempfile::tempfile().unwrap()), 5000));
     let sent = accepted.sender.send_block(8, block, Room::default()).await;
-    assert!(matches!(sent.unwrap(), Sent::NoRoom));
+    std::assert_matches!(sent.unwrap(), Sent::NoRoom);
     works(dialled, accepted).await;
 }
 
@@ -221,10 +221,7 @@ async fn one_peers_blocks_are_filled_concurrently() {
         let block = Together(Part(file.clone(), LARGE), barrier.clone());
         sender.send_block(id, Box::new(block), room).await
     };
-    assert!(matches!(
-        tokio::join!(send(1), send(2)),
-        (Ok(Sent::Done), Ok(Sent::Done))
-    ));
+    std::assert_matches!(tokio::join!(send(1), send(2)), (Ok(Sent::Done), Ok(Sent::Done)));
     // A peer that reuses an id ends its connection, however the fills interleave.
     let (first, second) = tokio::join!(send(3), send(3));
     assert_ne!(first.is_ok(), second.is_ok());

@@ -111,10 +111,10 @@ async fn grant(serves: &mut Connection, count: u8) {
         file.write_all(&vec![id; LEN as usize]).unwrap();
         let room = serves.sender.room(LEN).await.unwrap();
         let block = Box::new(Part(Arc::new(file), LEN));
-        assert!(matches!(
+        std::assert_matches!(
             serves.sender.send_block(id.into(), block, room).await,
             Ok(Sent::Done)
-        ));
+        );
     }
 }
 

@@ -113,5 +113,5 @@ fn one_check_serves_a_backlog_of_jobs() {
     let ends = std::collections::BTreeSet::from_iter(
         ends.map(|job| (job.finished_ms(), job.status == JobStatus::Completed)),
     );
-    assert!(matches!(Vec::from_iter(ends)[..], [(Some(_), true)]));
+    std::assert_matches!(Vec::from_iter(ends)[..], [(Some(_), true)]);
 }

@@ -118,10 +118,7 @@ fn too_many_labels_change_nothing() {
     let many = String::from_iter((0..MAX_NODE_LABELS).map(|key| format!("{key}=v ")));
     assert_eq!(apply(&mut state, label(&many, Some(&many))), Reply::Done);
     let before = state.digest();
-    assert!(matches!(
-        apply(&mut state, label("more=v", None)),
-        Reply::Conflict { .. }
-    ));
+    std::assert_matches!(apply(&mut state, label("more=v", None)), Reply::Conflict { .. });
     assert_eq!(state.digest(), before);
 }
 
@@ -137,7 +134,7 @@ fn an_owner_changes_only_its_own_pin() {
             put("o", generation, stored(&state, "r1")),
             delete("o", generation),
         ] {
-            assert!(matches!(apply(&mut state, command), Reply::Conflict { .. }));
+            std::assert_matches!(apply(&mut state, command), Reply::Conflict { .. });
         }
         assert_eq!(state.digest(), before);
     }

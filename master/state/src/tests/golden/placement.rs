@@ -311,7 +311,7 @@ fn a_version_from_an_earlier_release_never_becomes_expendable() {
         generation: 1,
         node: node(),
     };
-    assert!(matches!(apply(&mut state, evict.at(0)), Reply::ModelInUse { .. }));
+    std::assert_matches!(apply(&mut state, evict.at(0)), Reply::ModelInUse { .. });
 }
 
 #[test]

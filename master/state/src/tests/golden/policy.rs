@@ -147,7 +147,7 @@ fn token_names_and_secrets_are_unique() {
     let mut state = pinned();
     assert_eq!(apply(&mut state, token("t", 1)), Reply::Done);
     for change in [token("t", 2), token("u", 1)] {
-        assert!(matches!(apply(&mut state, change), Reply::Conflict { .. }));
+        std::assert_matches!(apply(&mut state, change), Reply::Conflict { .. });
     }
     apply(&mut state, PolicyChange::RevokeToken { name: "t".into() });
     assert_eq!(state.tokens().count(), 0);
@@ -178,10 +178,7 @@ fn a_late_switch_does_not_undo_a_rollback() {
     };
     apply(&mut state, put("p", 1, next.clone()));
     assert_eq!(apply(&mut state, switch(model())), Reply::Done);
-    assert!(matches!(
-        apply(&mut state, switch(next.model)),
-        Reply::Stale { .. }
-    ));
+    std::assert_matches!(apply(&mut state, switch(next.model)), Reply::Stale { .. });
     assert_eq!(state.pin("p").unwrap().versions().count(), 1);
 }
 

@@ -182,10 +182,7 @@ fn a_quota_counts_each_version_once_and_a_refusal_changes_nothing() {
     for name in ["q", "same"] {
         assert_eq!(create_pin(&mut state, "t", name, "r1"), Reply::Done);
     }
-    assert!(matches!(
-        create_pin(&mut state, "t", "more", "r2"),
-        Reply::Conflict { .. }
-    ));
+    std::assert_matches!(create_pin(&mut state, "t", "more", "r2"), Reply::Conflict { .. });
     assert_eq!((state.used_bytes("a"), state.pin("more")), (9, None));
     // A team above its quota can still shrink.
     apply(&mut state, quota(Some(1)));

@@ -53,7 +53,7 @@ fn what_a_job_names_must_exist() {
         |c| c.sources = BlobRef::Inline(Sources(vec![]).encode().into()),
     ] {
         let reply = w.create_with(0, 0, 0, 0, &[0], with);
-        assert!(matches!(reply, Reply::Invalid { .. }), "{reply:?}");
+        std::assert_matches!(reply, Reply::Invalid { .. });
     }
     assert_eq!(w.state.jobs().count(), 0);
 }
@@ -91,8 +91,8 @@ fn wrong_parts_are_refused_and_replaced() {
         now_ms: START_MS,
     };
     w.apply(part(0, b"ab"));
-    assert!(matches!(w.apply(part(1, b"xx")), Reply::Invalid { .. }));
-    assert!(matches!(w.apply(part(2, b"cd")), Reply::Invalid { .. }));
+    std::assert_matches!(w.apply(part(1, b"xx")), Reply::Invalid { .. });
+    std::assert_matches!(w.apply(part(2, b"cd")), Reply::Invalid { .. });
     assert!(w.state.blob(&digest).is_none());
     assert_eq!(w.apply(part(1, b"cd")), Reply::Done);
     assert_eq!(w.state.blob(&digest).map(|b| b.to_vec()), Some(b"abcd".to_vec()));
@@ -185,7 +185,7 @@ fn a_priority_is_kept_from_the_cluster_version_on_that_knows_it() {
         now_ms,
     });
     for priority in [11, -11, i8::MIN] {
-        assert!(matches!(w.apply(urgent(0, priority)), Reply::Invalid { .. }));
+        std::assert_matches!(w.apply(urgent(0, priority)), Reply::Invalid { .. });
     }
     assert_eq!(w.apply(urgent(0, 3)), Reply::Job { created: true });
     let read = State::decode_snapshot(&w.state.encode_snapshot()).unwrap();

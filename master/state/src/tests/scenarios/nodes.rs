@@ -276,7 +276,7 @@ fn a_verdict_from_before_a_registration_does_not_count() {
         reason: "it left: stopped".into(),
         now_ms: w.now,
     });
-    assert!(matches!(reply, Reply::Stale { .. }), "{reply:?}");
+    std::assert_matches!(reply, Reply::Stale { .. });
     assert_eq!(w.state.node(&node(0)).unwrap().status, NodeStatus::Up);
 }
 

@@ -167,7 +167,7 @@ fn two_jobs_with_two_seeds_download_once() {
         (J::Seeding, J::Seeding),
         "the second follows"
     );
-    assert!(matches!(w.try_acquire(1, 0, 1), Reply::Stale { .. }));
+    std::assert_matches!(w.try_acquire(1, 0, 1), Reply::Stale { .. });
     w.replicate(0, &[1, 2, 3]);
     w.seal(0, 0, 0);
     for i in 0..4 {
@@ -225,7 +225,7 @@ fn a_sealed_artifact_is_copied_not_downloaded() {
         (w.job_status(1), w.views(1)),
         (J::Replicating, vec![P::Staged, P::Planned])
     );
-    assert!(matches!(w.try_acquire(1, 0, 0), Reply::Stale { .. }));
+    std::assert_matches!(w.try_acquire(1, 0, 0), Reply::Stale { .. });
     w.replicate(0, &[2]);
     w.staged(0, 2);
     let transitions: Vec<_> = w.job(1).transitions.keys().copied().collect();
@@ -237,7 +237,7 @@ fn a_sealed_artifact_is_copied_not_downloaded() {
     // The seed lost it, another node holds it: copied to the seed too.
     assert_eq!(w.lost(0, 0), Reply::Done);
     w.create(2, 0, 0, &[0, 3]);
-    assert!(matches!(w.try_acquire(2, 0, 0), Reply::Stale { .. }));
+    std::assert_matches!(w.try_acquire(2, 0, 0), Reply::Stale { .. });
     w.replicate(0, &[0, 3]);
     w.staged(0, 0);
     w.staged(0, 3);
@@ -294,7 +294,7 @@ fn nobody_holds_what_is_sealed() {
 fn other_content_under_the_same_key() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0]);
-    let conflict = |r: Reply| assert!(matches!(r, Reply::ArtifactConflict { .. }), "{r:?}");
+    let conflict = |r: Reply| std::assert_matches!(r, Reply::ArtifactConflict { .. });
     conflict(w.create_with(1, 0, 1, 0, &[0], |_| {}));
     w.acquire(0, 0, 0);
     w.seal(0, 0, 0);
