@@ -6,16 +6,24 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::State;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 /// An index of the versions that have a live job, by the keys of their names.
 #[derive(Debug, Default)]
 pub(crate) struct WantedNames {
     versions: BTreeMap<(Key, Match), BTreeSet<ModelRef>>,
-    /// The entries of `versions` that contain each version.
-    entries: BTreeMap<ModelRef, Vec<(Key, Match)>>,
+    /// The same versions by [`State::commit_of`], because a commit can get a name while no job changes.
+    by_commit: BTreeMap<(String, String), BTreeSet<ModelRef>>,
+    entries: BTreeMap<ModelRef, Entries>,
     /// The state of the last update.
     state: State,
+}
+
+/// Where the two indexes have a version.
+#[derive(Debug)]
+struct Entries {
+    names: Vec<(Key, Match)>,
+    commit: (String, String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,7 +39,9 @@ impl WantedNames {
     pub fn update(&mut self, state: &State) {
         let previous = std::mem::replace(&mut self.state, state.clone());
         let of_jobs = state.changed_jobs(&previous).map(|job| &job.model);
-        for model in BTreeSet::from_iter(of_jobs.chain(state.renamed_versions(&previous))) {
+        let commits = state.changed_commits(&previous);
+        let renamed = commits.filter_map(|commit| self.by_commit.get(commit)).flatten();
+        for model in &BTreeSet::from_iter(of_jobs.chain(renamed).cloned()) {
             self.remove(model);
             if state.live_jobs_of(model).next().is_some() {
                 self.insert(state, model);
@@ -53,26 +63,39 @@ impl WantedNames {
 
     fn insert(&mut self, state: &State, model: &ModelRef) {
         let revisions = state.requested_names(model).into_iter().chain([&*model.revision]);
-        let entries = revisions
+        let names = revisions
             .map(|revision| (Key::of_revision(&model.model_id, revision), Match::Named))
             .chain([
                 (Key::of_version(model), Match::Named),
                 (Key::of_revision(&model.model_id, MAIN), Match::StandIn),
             ]);
-        let entries = Vec::from_iter(entries);
-        for &entry in &entries {
-            self.versions.entry(entry).or_default().insert(model.clone());
+        let (names, commit) = (Vec::from_iter(names), state.commit_of(model));
+        for &name in &names {
+            self.versions.entry(name).or_default().insert(model.clone());
         }
-        self.entries.insert(model.clone(), entries);
+        self.by_commit
+            .entry(commit.clone())
+            .or_default()
+            .insert(model.clone());
+        self.entries.insert(model.clone(), Entries { names, commit });
     }
 
     fn remove(&mut self, model: &ModelRef) {
-        for entry in self.entries.remove(model).into_iter().flatten() {
-            let versions = self.versions.entry(entry).or_default();
-            versions.remove(model);
-            if versions.is_empty() {
-                self.versions.remove(&entry);
-            }
+        let Some(Entries { names, commit }) = self.entries.remove(model) else {
+            return;
+        };
+        for name in names {
+            remove_from(&mut self.versions, name, model);
+        }
+        remove_from(&mut self.by_commit, commit, model);
+    }
+}
+
+fn remove_from<K: Ord>(index: &mut BTreeMap<K, BTreeSet<ModelRef>>, key: K, model: &ModelRef) {
+    if let Entry::Occupied(mut versions) = index.entry(key) {
+        versions.get_mut().remove(model);
+        if versions.get().is_empty() {
+            versions.remove();
         }
     }
 }

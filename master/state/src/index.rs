@@ -1,7 +1,7 @@
 //! Indexes that are derived from the state's records.
 
 use crate::{Blob, Job, ModelVersion, state::Data};
-use imbl::{OrdMap, OrdSet, ordmap::DiffItem};
+use imbl::{OrdMap, OrdSet};
 use mooncake_proto::{
     api::PlacementState,
     digest::Digest,
@@ -226,16 +226,4 @@ impl Index {
             self.unwanted.insert((at, model.clone()));
         }
     }
-}
-
-/// The values that differ between two maps, as they were and as they are. Shared parts of the maps are skipped.
-pub(crate) fn changed_values<'a, K: Ord, V: PartialEq>(
-    earlier: &'a OrdMap<K, V>,
-    later: &'a OrdMap<K, V>,
-) -> impl Iterator<Item = &'a V> {
-    let values = earlier.diff(later).flat_map(|change| match change {
-        DiffItem::Add(_, value) | DiffItem::Remove(_, value) => [Some(value), None],
-        DiffItem::Update { old, new } => [Some(old.1), Some(new.1)],
-    });
-    values.flatten()
 }

@@ -1,6 +1,6 @@
 //! Jobs: requests to stage one model version on some nodes.
 
-use crate::{BlobRef, CreateJob, State, TaskKind, index::changed_values};
+use crate::{BlobRef, CreateJob, State, TaskKind};
 use mooncake_proto::{
     api::{JobKind, JobOrigin, JobStatus, NodeStatus, PIN_JOB_PREFIX, PUSH_SOURCE, PlacementState, Warning},
     digest::Digest,
@@ -379,14 +379,29 @@ impl State {
 
     /// One of the version's live jobs that has the node as a target or seed.
     pub fn live_job_for(&self, model: &ModelRef, node: &NodeId) -> Option<&Job> {
-        let on_node = self.index.live_by_node.get(node)?;
-        let (_, job) = self.live_jobs_of(model).find(|(id, _)| on_node.contains(*id))?;
-        Some(job)
+        // Either set can be large: a node may have a long queue, and a pull creates one job for each node.
+        let mut sets = [
+            self.index.live_by_node.get(node)?,
+            self.index.live_by_model.get(model)?,
+        ];
+        sets.sort_by_key(|ids| ids.len());
+        let [smaller, larger] = sets;
+        let id = smaller.iter().find(|id| larger.contains(*id))?;
+        Some(&self.data.jobs[id].job)
     }
 
     /// The jobs that differ from those of `earlier`, as they were and as they are. The cost grows only with their number.
     pub fn changed_jobs<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a Job> {
-        changed_values(&earlier.data.jobs, &self.data.jobs).map(|record| &record.job)
+        use imbl::ordmap::DiffItem::{Add, Remove, Update};
+        let records = earlier
+            .data
+            .jobs
+            .diff(&self.data.jobs)
+            .flat_map(|change| match change {
+                Add(_, record) | Remove(_, record) => [Some(record), None],
+                Update { old, new } => [Some(old.1), Some(new.1)],
+            });
+        records.flatten().map(|record| &record.job)
     }
 
     /// Number of live jobs.

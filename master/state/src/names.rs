@@ -1,6 +1,6 @@
 //! Which commit each branch and tag refers to. [`mooncake_proto::names`] resolves these records.
 
-use crate::{State, bytes::map, index::changed_values};
+use crate::{State, bytes::map};
 use imbl::{OrdMap, ordmap::DiffItem};
 use mooncake_proto::{
     catalog::MAIN,
@@ -150,6 +150,11 @@ impl CommitRecord {
     }
 }
 
+fn changed_key<'a, K, V>(item: DiffItem<'a, 'a, K, V>) -> &'a K {
+    let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) = item;
+    key
+}
+
 impl State {
     /// The names of a model id, in any letter case or under a former id.
     pub fn repository(&self, model_id: &str) -> Option<Repository> {
@@ -176,10 +181,19 @@ impl State {
         record.names.keys().chain(promised).map(String::as_str).collect()
     }
 
-    /// The versions whose [`State::requested_names`] may have changed since `earlier`.
-    pub fn renamed_versions<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a ModelRef> {
-        changed_values(&earlier.data.names.records, &self.data.names.records)
-            .flat_map(|record| &record.versions)
+    /// The repository and the commit whose record has the version's [`State::requested_names`].
+    pub fn commit_of(&self, model: &ModelRef) -> (String, String) {
+        self.data.names.key(model)
+    }
+
+    /// The commits whose records have changed since `earlier`. The cost grows only with their number.
+    pub fn changed_commits<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a (String, String)> {
+        earlier
+            .data
+            .names
+            .records
+            .diff(&self.data.names.records)
+            .map(changed_key)
     }
 
     /// The ids of the repositories that have names, in lower case and in order.
@@ -223,25 +237,20 @@ impl State {
 
     /// The nodes for which [`State::repositories_on`] may have changed since `earlier`, other than by a change of a pin.
     pub fn renamed_nodes<'a>(&'a self, earlier: &'a Self) -> BTreeSet<&'a NodeId> {
-        fn key<'a, K, V>(item: DiffItem<'a, 'a, K, V>) -> &'a K {
-            let (DiffItem::Add(key, _) | DiffItem::Remove(key, _) | DiffItem::Update { new: (key, _), .. }) =
-                item;
-            key
-        }
         let mut nodes = BTreeSet::from_iter(
             earlier
                 .index
                 .models_by_node
                 .diff(&self.index.models_by_node)
-                .map(key),
+                .map(changed_key),
         );
-        let changed = earlier.data.names.records.diff(&self.data.names.records).map(key);
+        let changed = self.changed_commits(earlier);
         let renamed = earlier
             .data
             .names
             .former_ids
             .diff(&self.data.names.former_ids)
-            .map(key);
+            .map(changed_key);
         let renamed = renamed.flat_map(|id| [self, earlier].map(|state| state.data.names.former_ids.get(id)));
         let renamed = renamed.flatten().map(|(_, repository)| repository);
         let changed = BTreeSet::from_iter(changed.map(|(repository, _)| repository).chain(renamed));

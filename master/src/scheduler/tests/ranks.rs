@@ -74,7 +74,12 @@ fn awaited_name_follows_jobs_and_names_that_change_later() {
         name: RefName::Named(name.into()),
         ..Naming::default()
     };
-    for (job, branch, i) in [(1, "dev", 0), (2, "old", 0), (3, "main", 1), (4, "next", 1)] {
+    for (job, branch, i) in [
+        (1, Some("dev"), 0),
+        (2, Some("old"), 0),
+        (3, Some("main"), 1),
+        (4, None, 1),
+    ] {
         let manifest = Manifest {
             model: commit(job),
             ..manifest(0)
@@ -85,7 +90,7 @@ fn awaited_name_follows_jobs_and_names_that_change_later() {
             ..sim.create_command(job, 0, i, &[i])
         };
         let request = Box::new(JobRequest {
-            naming: Some(naming(branch)),
+            naming: branch.map(naming),
             ..JobRequest::new(Box::new(create))
         });
         let reply = sim.commit(Mutation::CreateJob { request });
@@ -103,13 +108,15 @@ fn awaited_name_follows_jobs_and_names_that_change_later() {
     assert_eq!(awaited(&sim, 0, "main"), [commit(1), commit(2)]);
     assert_eq!(awaited(&sim, 0, "v1"), []);
 
-    // This changes no job.
-    sim.commit(Mutation::ResolveName {
-        model_id: "m0".into(),
-        commit: commit(2).revision,
-        naming: naming("v1"),
-    });
-    assert_eq!(awaited(&sim, 0, "v1"), [commit(2)]);
+    // This changes no job. The second commit has had no record of names so far.
+    for (job, tag, i) in [(2, "v1", 0), (4, "v2", 1)] {
+        sim.commit(Mutation::ResolveName {
+            model_id: "m0".into(),
+            commit: commit(job).revision,
+            naming: naming(tag),
+        });
+        assert_eq!(awaited(&sim, i, tag), [commit(job)]);
+    }
 
     sim.cancel(3);
     assert_eq!(awaited(&sim, 1, "main"), [commit(4)]);
