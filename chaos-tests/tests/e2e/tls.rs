@@ -486,8 +486,8 @@ async fn a_renewal_keeps_the_key_and_the_host_names() -> Result<()> {
         .output()
         .await?;
     let shown = String::from_utf8(shown.stdout)?;
-    for name in ["lb.example", "192.0.2.1", "2001:DB8:", "new.example"] {
-        assert!(shown.contains(name), "{shown}");
+    for part in ["P-256", "lb.example", "192.0.2.1", "2001:DB8:", "new.example"] {
+        assert!(shown.contains(part), "{shown}");
     }
     Ok(())
 }

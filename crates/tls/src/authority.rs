@@ -20,9 +20,9 @@ const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Signs the certificates of masters and nodes. Certificates and keys are PEM text.
 pub struct Authority(Issuer<'static, KeyPair>);
 
-/// A new private key.
+/// A new private key on the curve P-256, whose handshakes are faster than those of the library's default.
 pub fn generate_key() -> anyhow::Result<String> {
-    Ok(KeyPair::generate()?.serialize_pem())
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem())
 }
 
 impl Authority {

@@ -165,7 +165,7 @@ impl Registry {
         authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         authority.distinguished_name.push(DnType::CommonName, "authority");
         let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate()?)?;
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let certificate = CertificateParams::new(["127.0.0.1".into()])?.signed_by(&key, &authority)?;
         let dir = directory(&[
             ("ca.pem", authority.pem().as_bytes()),
