@@ -80,7 +80,7 @@ test_typescript() {
     generate typescript-fetch typescript --additional-properties prefixParameterInterfaces=true
     cp "$here/example.ts" typescript
     oxlint --deny-warnings typescript/example.ts
-    tsc --strict --target es2022 --module node16 --typeRoots "$tools/node_modules/@types" typescript/example.ts
+    tsc --strict --module nodenext --types node --typeRoots "$tools/node_modules/@types" typescript/example.ts
     timeout --verbose 60 node typescript/example.js $url request.json
 }
 
