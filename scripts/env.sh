@@ -4,6 +4,8 @@ mooncake_checkout=$(realpath "$(dirname "${BASH_SOURCE[0]}")/..")
 mooncake_cache="${XDG_CACHE_HOME:-$HOME/.cache}/mooncake-distribution"
 export CARGO_TARGET_DIR="${CARGO_TARGET_DIR:-$mooncake_checkout/target}"
 [[ :$PATH: == *":$mooncake_cache/bin:"* ]] || PATH=$mooncake_cache/bin:$PATH
+# A URL, because pip splits this variable at spaces.
+export PIP_CONSTRAINT=file://${mooncake_checkout// /%20}/scripts/python-constraints.txt
 
 # Cargo's options for the programs that the `ci` and `long` tiers test. The programs inject no fault until a test sets
 # FAILPOINTS, MOONCAKE_SABOTAGE or MOONCAKE_STALLS.

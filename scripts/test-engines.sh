@@ -28,7 +28,7 @@ clients() {
     install hub-0.23 huggingface_hub==0.23.5
     install hub-0.36 huggingface_hub==0.36.2
     install kserve kserve-storage==0.21.0
-    install current huggingface_hub==2.8.0 transformers==5.27.1 sentence-transformers==6.3.0 gguf==0.19.0 \
+    install current huggingface_hub==2.10.0 transformers==5.27.1 sentence-transformers==6.3.0 gguf==0.19.0 \
         diffusers==0.43.0 peft==0.22.0 timm==1.0.32 onnx==1.24.0 onnxruntime==1.32.0
     js=chaos-tests/js
     [ $js/node_modules -nt $js/package-lock.json ] || npm ci --prefix $js --no-audit --no-fund

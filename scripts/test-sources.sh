@@ -5,19 +5,21 @@
 #        scripts/test-sources.sh snapshot REPO [PATTERN...]  the result of huggingface_hub's snapshot_download
 #        scripts/test-sources.sh transformers                a Python with transformers, without torch
 set -euo pipefail
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/mooncake-distribution
+# shellcheck source=scripts/env.sh
+. "$(dirname "$0")/env.sh"
+cache=$mooncake_cache
 mkdir -p "$cache"
 exec 9>"$cache/test-sources.lock"
 flock 9
-hub_client=huggingface_hub==2.8.0
+hub_client=huggingface_hub==2.10.0
 
 # Creates the environment NAME with the given packages, and sets venv.
 python_environment() {
     venv=$cache/$1
-    if [ ! -f "$venv/.complete" ]; then
+    if [ "$(cat "$venv/.complete" 2>/dev/null)" != "${*:2}" ]; then
         python3 -m venv --clear "$venv" >&2
         "$venv/bin/pip" install --quiet --retries 10 --no-compile "${@:2}" >&2
-        touch "$venv/.complete"
+        echo "${*:2}" >"$venv/.complete"
     fi
 }
 
