@@ -92,7 +92,7 @@ async fn restart(cluster: &mut Cluster, node: usize, environment: &[(&str, &str)
 
 /// Serves `router` on loopback until the handle is dropped. Returns its URL.
 pub(crate) async fn serve(router: axum::Router) -> Result<(String, AbortOnDropHandle<std::io::Result<()>>)> {
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
+    let listener = tokio::net::TcpListener::bind(mooncake_testing::reserve_port()).await?;
     let url = format!("http://{}", listener.local_addr()?);
     Ok((
         url,

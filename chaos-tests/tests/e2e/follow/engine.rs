@@ -78,7 +78,8 @@ impl Connected<IncomingStream<'_, TcpListener>> for Connection {
 pub(super) async fn start(path: &str) -> Result<(Shared, String)> {
     let engine = Shared::default();
     engine.lock().restart(path);
-    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    // After a crash, no other test's engine may respond at this address.
+    let listener = TcpListener::bind(mooncake_testing::reserve_port()).await?;
     let url = format!("http://{}", listener.local_addr()?);
     tokio::spawn(
         axum::serve(
