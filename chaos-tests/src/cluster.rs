@@ -409,12 +409,17 @@ impl Cluster {
     }
 
     async fn nodes_up(&mut self) -> Result<()> {
-        let want: Vec<_> = (0..self.clients.len())
-            .filter(|&i| self.clients[i].is_running())
-            .map(|i| self.nodes[i].clone())
-            .collect();
+        let running = Vec::from_iter((0..self.clients.len()).filter(|&i| self.clients[i].is_running()));
+        self.are_up(&running).await
+    }
+
+    /// Asks the clients first, because after a restart the masters may still list the previous process as up.
+    async fn are_up(&mut self, clients: &[usize]) -> Result<()> {
+        for &client in clients {
+            self.client_ready(client).await?;
+        }
         let nodes = self.get("/api/v1/nodes").await?;
-        for id in want {
+        for id in clients.iter().map(|&client| &self.nodes[client]) {
             let status = nodes["nodes"]
                 .as_array()
                 .and_then(|n| n.iter().find(|n| n["node_id"] == *id))
@@ -422,6 +427,11 @@ impl Cluster {
             ensure!(status == Some("up".into()), "node {id} is {status:?}");
         }
         Ok(())
+    }
+
+    /// Waits until the current process of client `node` has registered, and the masters list it as up.
+    pub async fn wait_node_up(&mut self, node: usize) -> Result<()> {
+        self.wait(async |cluster| cluster.are_up(&[node]).await).await
     }
 
     /// Waits until the masters say of client `node` that it has this status.

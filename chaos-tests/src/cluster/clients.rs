@@ -24,12 +24,14 @@ impl Cluster {
 
     /// Waits until the client itself reports that it is ready.
     pub async fn wait_client_ready(&mut self, client: usize) -> Result<()> {
-        self.wait(async |cluster| {
-            let url = format!("{}/readyz", cluster.client_endpoints[client]);
-            let status = cluster.http.get(url).send().await?.status();
-            ensure!(status.is_success(), "client {client} responds with {status}");
-            Ok(())
-        })
-        .await
+        self.wait(async |cluster| cluster.client_ready(client).await)
+            .await
+    }
+
+    pub(super) async fn client_ready(&self, client: usize) -> Result<()> {
+        let url = format!("{}/readyz", self.client_endpoints[client]);
+        let status = self.http.get(url).send().await?.status();
+        ensure!(status.is_success(), "client {client} responds with {status}");
+        Ok(())
     }
 }

@@ -47,7 +47,7 @@ async fn names_may_resolve_late_and_change_their_address() -> Result<()> {
     fs::write(&hosts, "127.0.0.1 a.test b.test\n")?;
     cluster.wait_live(0).await?;
     cluster.wait_live(added).await?;
-    cluster.wait_node_status(0, "up").await?;
+    cluster.wait_node_up(0).await?;
 
     let rpc = cluster.rpc_addresses[added].replace("127.0.0.1", "b.test");
     let http = cluster.endpoints[added].replace("http://127.0.0.1", "b.test");

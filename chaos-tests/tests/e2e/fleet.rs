@@ -143,7 +143,7 @@ impl Fleet {
     /// Starts a node that is new or stopped. Its earlier flags no longer apply.
     pub(crate) async fn join(&mut self, node: usize, flags: &str) -> Result<()> {
         self.spawn(node, flags)?;
-        self.cluster.wait_node_status(node, "up").await
+        self.cluster.wait_node_up(node).await
     }
 
     pub(crate) async fn stop(&mut self, node: usize) -> Result<()> {

@@ -128,7 +128,7 @@ impl Bed {
 
     async fn start_client(&mut self, node: usize) -> Result<()> {
         self.cluster.clients[node].start()?;
-        self.cluster.wait_node_status(node, "up").await
+        self.cluster.wait_node_up(node).await
     }
 
     /// Damage that only reading reveals: a running client would notice the file's change time.

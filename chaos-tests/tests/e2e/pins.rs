@@ -86,7 +86,7 @@ impl Fleet {
         }
         let cluster = &mut self.0.cluster;
         cluster.clients[node].start_with(&args.iter().map(|&arg| arg.into()).collect::<Vec<_>>())?;
-        cluster.wait_node_status(node, "up").await
+        cluster.wait_node_up(node).await
     }
 
     fn edit_source(&self) -> Result<()> {

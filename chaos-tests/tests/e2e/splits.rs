@@ -103,7 +103,7 @@ async fn a_restored_master_serves_only_once_the_former_quorum_has_stopped() -> R
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fs::remove_file(fleet.cluster.data_dirs[0].join("removed"))?;
     fleet.cluster.masters[0].start()?;
-    fleet.cluster.wait_node_status(0, "up").await?;
+    fleet.cluster.wait_node_up(0).await?;
     fleet.stage("restored@1", &[0]).await.map(drop)
 }
 
@@ -149,7 +149,7 @@ async fn a_wiped_master_that_started_first_stops_and_its_nodes_return() -> Resul
     fleet.cluster.masters.iter_mut().for_each(|master| master.kill());
     fs::remove_dir_all(&fleet.cluster.data_dirs[0])?;
     fleet.cluster.masters[0].start()?;
-    fleet.cluster.wait_node_status(0, "up").await?;
+    fleet.cluster.wait_node_up(0).await?;
     fleet.stage("stray@1", &[0]).await?;
 
     for master in &mut fleet.cluster.masters[1..] {
@@ -185,7 +185,7 @@ async fn a_recovery_that_no_node_has_joined_gives_way_to_the_former_quorum() -> 
     // The added master knows no former member, so only a node can tell it.
     replace_first_master(&mut fleet, 0, &[added])?;
     assert_eq!(fleet.cluster.masters[added].wait_exit(JOB).await?.code(), Some(3));
-    fleet.cluster.wait_node_status(0, "up").await?;
+    fleet.cluster.wait_node_up(0).await?;
     fleet.stage("m@1", &[0]).await.map(drop)
 }
 

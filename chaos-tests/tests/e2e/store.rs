@@ -31,7 +31,7 @@ impl Nodes {
     async fn start_client(&mut self) -> Result<()> {
         self.0.cluster.wait_node_status(NODE, "down").await?;
         self.0.cluster.clients[NODE].start()?;
-        self.0.cluster.wait_node_status(NODE, "up").await
+        self.0.cluster.wait_node_up(NODE).await
     }
 
     /// Sends the model's files to both nodes under this name, and returns the job's final status.

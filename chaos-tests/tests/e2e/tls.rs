@@ -319,7 +319,7 @@ async fn both_ends_of_every_channel_refuse_bad_certificates() -> Result<()> {
         .await?
     );
     expired.certs("issue", &cluster, "1d").await?;
-    cluster.wait_node_status(0, "up").await
+    cluster.wait_node_up(0).await
 }
 
 #[tokio::test]

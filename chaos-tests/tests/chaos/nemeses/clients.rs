@@ -107,7 +107,7 @@ async fn a_killed_client_is_suspected_and_resumes() -> Result<()> {
     t.bed.cluster.wait_node_status(1, "suspected").await?;
     assert!(final_folders(&t.bed.cluster.roots[1]).is_empty());
     fault.heal(&mut t.bed).await?;
-    t.bed.cluster.wait_node_status(1, "up").await?;
+    t.bed.cluster.wait_node_up(1).await?;
     t.finish().await
 }
 
@@ -120,7 +120,7 @@ async fn a_frozen_client_is_suspected_and_keeps_its_work() -> Result<()> {
     let fault = Nemesis::FreezeClient(1).inject(&mut t.bed).await?;
     t.bed.cluster.wait_node_status(1, "suspected").await?;
     fault.heal(&mut t.bed).await?;
-    t.bed.cluster.wait_node_status(1, "up").await?;
+    t.bed.cluster.wait_node_up(1).await?;
     assert_eq!(
         t.node(1).await?["incarnation"],
         before["incarnation"],
