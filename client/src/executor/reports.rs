@@ -21,7 +21,7 @@ use mooncake_proto::{
 };
 use parking_lot::Mutex;
 use std::{
-    collections::{BTreeMap, HashMap, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     path::PathBuf,
     sync::{
         Arc, OnceLock,
@@ -273,14 +273,52 @@ pub(crate) fn wire_failure(failure: &TaskFailure) -> pb::Failure {
     }
 }
 
+/// The latest task of each artifact, indexed so that a report does not read the thousands that ended earlier.
+#[derive(Debug, Default)]
+struct Entries {
+    all: BTreeMap<ModelRef, Entry>,
+    running: BTreeSet<ModelRef>,
+    /// By [`Entry::version`].
+    ended: BTreeMap<u64, ModelRef>,
+}
+
+impl Entries {
+    /// Returns the entry that it replaces.
+    fn insert(&mut self, model: &ModelRef, entry: Entry) -> Option<Entry> {
+        let old = self.remove(model);
+        if entry.outcome.is_final() {
+            self.ended.insert(entry.version, model.clone());
+        } else {
+            self.running.insert(model.clone());
+        }
+        self.all.insert(model.clone(), entry);
+        old
+    }
+
+    fn remove(&mut self, model: &ModelRef) -> Option<Entry> {
+        let entry = self.all.remove(model)?;
+        self.running.remove(model);
+        self.ended.remove(&entry.version);
+        Some(entry)
+    }
+
+    fn running(&self) -> impl Iterator<Item = (&ModelRef, &Entry)> {
+        self.running.iter().map(|model| (model, &self.all[model]))
+    }
+
+    fn ended_after(&self, version: u64) -> impl Iterator<Item = (&ModelRef, &Entry)> {
+        let models = self.ended.range(version + 1..);
+        models.map(|(_, model)| (model, &self.all[model]))
+    }
+}
+
 #[derive(Debug, Default)]
 struct Inner {
-    entries: BTreeMap<ModelRef, Entry>,
+    entries: Entries,
     refusals: VecDeque<pb::TaskReport>,
     /// Revoked attempts, which must not start again. The lowest version is the oldest.
     revoked: HashMap<ModelRef, (u64, Current)>,
     version: u64,
-    ended: usize,
     /// The bytes of tasks that have ended or left `entries`.
     past_bytes: Moved,
     outcomes: BTreeMap<(TaskKind, &'static str), u64>,
@@ -373,8 +411,7 @@ impl Reports {
         };
         *inner.outcomes.entry((kind, Outcome::Running.name())).or_default() += 1;
         inner.revoked.remove(model);
-        if let Some(old) = inner.entries.insert(model.clone(), entry) {
-            inner.ended -= usize::from(old.outcome.is_final());
+        if let Some(old) = inner.entries.insert(model, entry) {
             inner.keep_counts(old.live.as_deref());
         }
         self.notify(inner);
@@ -384,35 +421,27 @@ impl Reports {
     /// `private_detail` continues a failure's message for callers without a scope.
     pub(crate) fn record(&self, model: &ModelRef, fence: Fence, outcome: Outcome, private_detail: &str) {
         let mut inner = self.inner.lock();
-        inner.version += 1;
-        let version = inner.version;
-        let Some(entry) = inner.entries.get_mut(model).filter(|e| e.fence == fence) else {
+        if inner.entries.all.get(model).is_none_or(|e| e.fence != fence) {
             return;
-        };
-        let was_final = entry.outcome.is_final();
+        }
+        let mut entry = inner.entries.remove(model).expect("it was just found");
+        inner.version += 1;
         entry.outcome = outcome;
-        entry.version = version;
+        entry.version = inner.version;
         entry.final_report = None;
-        let is_final = entry.outcome.is_final();
         let counted = (entry.kind, entry.outcome.name());
-        if is_final {
+        if entry.outcome.is_final() {
             entry.final_report = Some(Box::new(entry.report(model, private_detail)));
             let live = entry.live.take();
             inner.keep_counts(live.as_deref());
         }
         *inner.outcomes.entry(counted).or_default() += 1;
-        inner.ended = inner.ended + usize::from(is_final) - usize::from(was_final);
-        if inner.ended > MAX_OUTCOMES {
-            let oldest = inner
-                .entries
-                .iter()
-                .filter(|(_, e)| e.outcome.is_final())
-                .min_by_key(|(_, e)| e.version);
-            if let Some(model) = oldest.map(|(m, _)| m.clone()) {
-                tracing::warn!(%model, "too many outcomes are kept: the oldest is dropped");
-                inner.entries.remove(&model);
-                inner.ended -= 1;
-            }
+        inner.entries.insert(model, entry);
+        if inner.entries.ended.len() > MAX_OUTCOMES
+            && let Some(model) = inner.entries.ended.values().next().cloned()
+        {
+            tracing::warn!(%model, "too many outcomes are kept: the oldest is dropped");
+            inner.entries.remove(&model);
         }
         self.notify(inner);
     }
@@ -421,9 +450,9 @@ impl Reports {
     pub(crate) fn repeat(&self, model: &ModelRef) {
         let mut inner = self.inner.lock();
         inner.version += 1;
-        let version = inner.version;
-        if let Some(entry) = inner.entries.get_mut(model) {
-            entry.version = version;
+        if let Some(mut entry) = inner.entries.remove(model) {
+            entry.version = inner.version;
+            inner.entries.insert(model, entry);
         }
         self.notify(inner);
     }
@@ -432,7 +461,6 @@ impl Reports {
     pub(crate) fn forget(&self, model: &ModelRef, revoked: Option<Current>) {
         let mut inner = self.inner.lock();
         if let Some(old) = inner.entries.remove(model) {
-            inner.ended -= usize::from(old.outcome.is_final());
             inner.keep_counts(old.live.as_deref());
         }
         let Some(revoked) = revoked else { return };
@@ -450,7 +478,7 @@ impl Reports {
     /// The artifact's latest task, if it has ended or was revoked.
     pub(crate) fn settled(&self, model: &ModelRef) -> Option<Current> {
         let inner = self.inner.lock();
-        let ended = inner.entries.get(model).filter(|e| e.outcome.is_final());
+        let ended = inner.entries.all.get(model).filter(|e| e.outcome.is_final());
         let ended = ended.map(|e| Current {
             generation: e.generation,
             fence: e.fence,
@@ -498,14 +526,19 @@ impl Reports {
 
     /// The outcome of an artifact's task.
     pub(crate) fn outcome(&self, model: &ModelRef) -> Option<Outcome> {
-        self.inner.lock().entries.get(model).map(|e| e.outcome.clone())
+        self.inner
+            .lock()
+            .entries
+            .all
+            .get(model)
+            .map(|e| e.outcome.clone())
     }
 
     /// The tasks that have not ended, without their pins.
     pub(crate) fn transfers(&self) -> NodeTransfers {
         let mut all = NodeTransfers::default();
         all.transfers
-            .extend(self.inner.lock().entries.iter().filter_map(|(model, entry)| {
+            .extend(self.inner.lock().entries.running().filter_map(|(model, entry)| {
                 let wait = entry.wait()?;
                 let mut transfer =
                     NodeTransfer::new(model.clone(), WaitReason::named(&wait.reason), wait.detail);
@@ -526,7 +559,7 @@ impl Reports {
             outcomes: inner.outcomes.clone(),
             running: BTreeMap::new(),
         };
-        for entry in inner.entries.values().filter(|e| !e.outcome.is_final()) {
+        for (_, entry) in inner.entries.running() {
             if let Some(live) = &entry.live {
                 totals.moved.add(&live.counters);
             }
@@ -540,14 +573,9 @@ impl Reports {
     pub(crate) fn take_due(&self, cursor: &mut Cursor) -> (Vec<pb::TaskReport>, bool) {
         let mut inner = self.inner.lock();
         let mut out: Vec<_> = inner.refusals.drain(..).collect();
-        let mut any_live = false;
-        for (model, entry) in &inner.entries {
-            let live = !entry.outcome.is_final();
-            any_live |= live;
+        let entries = &inner.entries;
+        for (model, entry) in entries.ended_after(cursor.version).chain(entries.running()) {
             let is_new = entry.version > cursor.version;
-            if !live && !is_new {
-                continue;
-            }
             let report = entry.report(model, "");
             let sent = cursor.sent.get(model);
             if !is_new && sent == Some(&report) {
@@ -559,15 +587,11 @@ impl Reports {
                 update.bad_sources.retain(|b| !sent.bad_sources.contains(b));
             }
             out.push(update);
-            if live {
-                cursor.sent.insert(model.clone(), report);
-            } else {
-                cursor.sent.remove(model);
-            }
+            cursor.sent.insert(model.clone(), report);
         }
-        cursor.sent.retain(|model, _| inner.entries.contains_key(model));
+        cursor.sent.retain(|model, _| entries.running.contains(model));
         cursor.version = inner.version;
-        (out, any_live)
+        (out, !entries.running.is_empty())
     }
 }
 
