@@ -1,16 +1,21 @@
 //! Chooses delta bases: the versions on a node against which another version can be sent as a delta.
 
-use crate::State;
+use crate::{ModelVersion, State};
 use mooncake_proto::{
     MAX_BASES,
     api::PlacementState,
     ids::{ModelRef, NodeId},
     names,
 };
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 /// Versions whose sizes differ by at most 1/100 probably have the same tensors.
 const SIMILAR_SIZE_DIVISOR: u64 = 100;
+/// How many of a node's versions are compared, so that a transfer costs no more if the model has thousands.
+const MAX_CANDIDATES: usize = 32;
 
 impl State {
     /// The model's delta bases on `node`, best first: the one that the caller `named`, the versions of the model's pins,
@@ -22,24 +27,13 @@ impl State {
         node: &NodeId,
     ) -> Vec<&'a ModelRef> {
         let is_usable = |other: &&ModelRef| *other != model && self.is_staged(other, node);
-        let repository = self.data.names.repository(&model.model_id);
-        let spellings = self
-            .data
-            .names
-            .of(&repository)
-            .flat_map(|(_, record)| &record.versions);
-        let spellings = spellings.filter(|other| other.model_id != model.model_id);
-        let spellings = spellings.filter_map(|other| Some((other, self.artifact(other)?)));
-        let versions = self.artifacts_of(&model.model_id).chain(spellings);
-        let mut versions = Vec::from_iter(versions.filter(|(other, artifact)| {
-            let copy = artifact.placements.get(node);
-            *other != model && copy.is_some_and(|copy| copy.state == PlacementState::Staged)
-        }));
-        versions.sort_by_cached_key(|(other, artifact)| {
+        let mut versions = self.latest_on(node, model);
+        versions.sort_by_cached_key(|&(other, artifact)| {
             let record = self.record(&other.model_id, &names::target(other));
             (
                 artifact.total_size_bytes.abs_diff(size_bytes) > size_bytes / SIMILAR_SIZE_DIVISOR,
                 Reverse(record.map(|record| record.order)),
+                other,
             )
         });
         let versions = versions.into_iter().map(|(other, _)| other);
@@ -59,6 +53,25 @@ impl State {
             }
         }
         bases
+    }
+
+    /// The latest [`MAX_CANDIDATES`] other versions of the model that are staged on `node`, in any order.
+    fn latest_on<'a>(&'a self, node: &NodeId, model: &'a ModelRef) -> Vec<(&'a ModelRef, &'a ModelVersion)> {
+        let repository = self.data.names.repository(&model.model_id);
+        let commits = self.index.sealed_commits.get(&repository).into_iter().flatten();
+        let records = commits
+            .rev()
+            .filter_map(|(_, target)| self.record(&repository, target));
+        let recorded = records.flat_map(|record| &record.versions);
+        let recorded = recorded.filter_map(|other| Some((other, self.artifact(other)?)));
+        // A version without a record, as from before cluster version 5, counts as older than the others.
+        let all = recorded.chain(self.artifacts_of(&model.model_id));
+        let mut seen = BTreeSet::from([model]);
+        let staged = all.filter(|(other, artifact)| {
+            let copy = artifact.placements.get(node);
+            copy.is_some_and(|copy| copy.state == PlacementState::Staged) && seen.insert(other)
+        });
+        staged.take(MAX_CANDIDATES).collect()
     }
 
     /// Scores each node as a sender of deltas to the others: 0 if it has no base. The score grows with the number of

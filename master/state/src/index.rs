@@ -1,6 +1,6 @@
 //! Indexes that are derived from the state's records.
 
-use crate::{Blob, Job, ModelVersion, state::Data};
+use crate::{Blob, Job, ModelVersion, names::CommitRecord, state::Data};
 use imbl::{OrdMap, OrdSet};
 use mooncake_proto::{
     api::PlacementState,
@@ -43,6 +43,8 @@ pub(crate) struct Index {
     pub(crate) pushed: OrdSet<ModelRef>,
     /// The models that each team pays for.
     pub(crate) models_by_payer: OrdMap<String, OrdSet<ModelRef>>,
+    /// By repository: the order and the target of each commit that has a sealed version.
+    pub(crate) sealed_commits: OrdMap<String, OrdSet<(u64, String)>>,
 }
 
 fn insert<K: Ord + Clone, V: Ord + Clone>(map: &mut OrdMap<K, OrdSet<V>>, key: &K, value: &V) {
@@ -95,6 +97,9 @@ impl Index {
             .chain(data.names.blobs())
         {
             index.refer(digest);
+        }
+        for (key, record) in &data.names.records {
+            index.add_commit(key, record);
         }
         for (id, past) in &data.past_jobs {
             index.past.insert((past.finished_ms, id.clone()));
@@ -175,6 +180,24 @@ impl Index {
         for node in job.nodes() {
             remove(&mut self.live_by_node, node, id);
         }
+    }
+
+    pub(crate) fn add_commit(&mut self, (repository, target): &(String, String), record: &CommitRecord) {
+        if record.sealed {
+            insert(
+                &mut self.sealed_commits,
+                repository,
+                &(record.order, target.clone()),
+            );
+        }
+    }
+
+    pub(crate) fn remove_commit(&mut self, (repository, target): &(String, String), record: &CommitRecord) {
+        remove(
+            &mut self.sealed_commits,
+            repository,
+            &(record.order, target.clone()),
+        );
     }
 
     pub(crate) fn set_payer(&mut self, model: &ModelRef, old: Option<&String>, new: Option<&String>) {

@@ -56,6 +56,8 @@ pub(crate) struct Apply<'a> {
     dirty: BTreeSet<ModelRef>,
     /// New jobs that must be evaluated even if their artifact is not.
     joined: Vec<JobId>,
+    /// Commit records that may have changed. They return to the index after the mutation.
+    edited: BTreeSet<(String, String)>,
 }
 
 impl State {
@@ -77,9 +79,11 @@ impl State {
             touched: BTreeSet::new(),
             dirty: BTreeSet::new(),
             joined: Vec::new(),
+            edited: BTreeSet::new(),
         };
         let reply = apply.within_quota(&entry.mutation);
         apply.settle();
+        apply.index_edited_records();
         let jobs = Vec::from_iter(apply.touched);
         if reply.is_refusal() {
             debug_assert!(jobs.is_empty(), "{entry:?} was refused but changed {jobs:?}");

@@ -287,7 +287,9 @@ impl Apply<'_> {
 
     fn remove_record(&mut self, key: &Key) {
         let names = &mut self.state.data.names;
-        let tree = names.records.remove(key).and_then(|record| record.tree());
+        let record = names.records.remove(key);
+        let record = record.inspect(|record| self.state.index.remove_commit(key, record));
+        let tree = record.and_then(|record| record.tree());
         if names.of(&key.0).next().is_none() {
             let former = names.former_ids.clone().into_iter();
             names.former_ids = former.filter(|(_, (_, current))| *current != key.0).collect();
@@ -296,7 +298,18 @@ impl Apply<'_> {
     }
 
     fn record_mut(&mut self, key: &Key) -> &mut CommitRecord {
-        self.state.data.names.records.entry(key.clone()).or_default()
+        let record = self.state.data.names.records.entry(key.clone()).or_default();
+        self.state.index.remove_commit(key, record);
+        self.edited.insert(key.clone());
+        record
+    }
+
+    pub(super) fn index_edited_records(&mut self) {
+        for key in &self.edited {
+            if let Some(record) = self.state.data.names.records.get(key) {
+                self.state.index.add_commit(key, record);
+            }
+        }
     }
 
     fn next_order(&mut self) -> u64 {

@@ -1,5 +1,6 @@
 //! One test per rule of the design that spans several commands.
 
+mod bases;
 mod creating;
 mod ending;
 mod nodes;
