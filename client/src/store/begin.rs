@@ -233,6 +233,9 @@ impl Store {
             io_error(what, artifact.folder().join(path))(e)
         })?;
         crash::step("begin::after_tree");
+        self.inner
+            .has_sparse_files
+            .fetch_or(!sparse.is_empty(), Ordering::SeqCst);
         let mut state = artifact.locks.state();
         let files = artifact.layout.files().iter().enumerate();
         let blocks = files

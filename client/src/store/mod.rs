@@ -118,7 +118,7 @@ use std::{
     collections::BTreeMap,
     fs, io,
     path::Path,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicBool},
     thread::JoinHandle,
     time::{Duration, Instant, SystemTime},
 };
@@ -150,6 +150,8 @@ struct Inner {
     models: ModelLocks,
     /// Makes checking for space and reserving it atomic.
     space: Mutex<()>,
+    /// Set once the file system has refused to preallocate a file.
+    has_sparse_files: AtomicBool,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -204,6 +206,7 @@ impl Store {
                 artifacts: Mutex::new(artifacts),
                 models: ModelLocks::default(),
                 space: Mutex::default(),
+                has_sparse_files: AtomicBool::new(false),
                 threads,
             }),
         })

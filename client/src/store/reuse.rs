@@ -252,6 +252,9 @@ impl Store {
             .map(hint)
             .collect();
         let has_large_file = (0..files.len()).any(|index| artifact.blocks().of_file(index).len() > 1);
+        if hints.is_empty() && !has_large_file {
+            return Vec::new();
+        }
         let mut others = self.listed();
         others.retain(|other| {
             let is_predecessor = has_large_file && other.model().model_id == artifact.model().model_id;

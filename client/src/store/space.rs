@@ -7,7 +7,7 @@ use super::{
     recover, remove, tree,
 };
 use crate::bits::Bits;
-use std::{io, path::Path};
+use std::{io, path::Path, sync::atomic::Ordering};
 
 const RAMFS_MAGIC: u32 = 0x8584_58f6;
 
@@ -107,7 +107,11 @@ fn overhead_bytes(artifact: &LocalCopy) -> u64 {
 
 impl Store {
     /// Space that sparse staging files will still take. The filesystem reports it as free.
-    fn reserved_bytes(&self) -> u64 {
+    pub(super) fn reserved_bytes(&self) -> u64 {
+        // Each new copy asks, and the sum takes the lock of every other copy.
+        if !self.inner.has_sparse_files.load(Ordering::SeqCst) {
+            return 0;
+        }
         let artifacts = self.listed();
         artifacts
             .iter()

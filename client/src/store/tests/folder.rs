@@ -531,4 +531,5 @@ fn resumed_sparse_file_is_booked_beside_a_complete_one() {
     let store = open(dir.path());
     let artifact = store.begin(new(&files)).unwrap();
     assert_eq!((artifact.have_count(), artifact.unallocated_bytes()), (1, len));
+    assert_eq!(store.reserved_bytes(), len);
 }
