@@ -7,15 +7,12 @@ use mooncake_proto::{
     ids::{ModelRef, NodeId},
     names,
 };
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Reverse, collections::BTreeMap};
 
 /// Versions whose sizes differ by at most 1/100 probably have the same tensors.
 const SIMILAR_SIZE_DIVISOR: u64 = 100;
-/// How many of a node's versions are compared, so that a transfer costs no more if the model has thousands.
-const MAX_CANDIDATES: usize = 32;
+/// A node that keeps up with a model finds its bases among these, however many versions the model has.
+const LATEST_COMMITS: usize = 32;
 
 impl State {
     /// The model's delta bases on `node`, best first: the one that the caller `named`, the versions of the model's pins,
@@ -27,7 +24,7 @@ impl State {
         node: &NodeId,
     ) -> Vec<&'a ModelRef> {
         let is_usable = |other: &&ModelRef| *other != model && self.is_staged(other, node);
-        let mut versions = self.latest_on(node, model);
+        let mut versions = self.candidates(node, model);
         versions.sort_by_cached_key(|&(other, artifact)| {
             let record = self.record(&other.model_id, &names::target(other));
             (
@@ -55,23 +52,24 @@ impl State {
         bases
     }
 
-    /// The latest [`MAX_CANDIDATES`] other versions of the model that are staged on `node`, in any order.
-    fn latest_on<'a>(&'a self, node: &NodeId, model: &'a ModelRef) -> Vec<(&'a ModelRef, &'a ModelVersion)> {
+    /// The model's other versions that are staged on `node`, in any order. Those before its [`LATEST_COMMITS`] are left out
+    /// if the latest have enough in the model's format.
+    fn candidates<'a>(&'a self, node: &NodeId, model: &'a ModelRef) -> Vec<(&'a ModelRef, &'a ModelVersion)> {
+        let is_staged = |&(other, artifact): &(&ModelRef, &ModelVersion)| {
+            let copy = artifact.placements.get(node);
+            other != model && copy.is_some_and(|copy| copy.state == PlacementState::Staged)
+        };
         let repository = self.data.names.repository(&model.model_id);
         let commits = self.index.sealed_commits.get(&repository).into_iter().flatten();
-        let records = commits
-            .rev()
-            .filter_map(|(_, target)| self.record(&repository, target));
-        let recorded = records.flat_map(|record| &record.versions);
-        let recorded = recorded.filter_map(|other| Some((other, self.artifact(other)?)));
-        // A version without a record, as from before cluster version 5, counts as older than the others.
-        let all = recorded.chain(self.artifacts_of(&model.model_id));
-        let mut seen = BTreeSet::from([model]);
-        let staged = all.filter(|(other, artifact)| {
-            let copy = artifact.placements.get(node);
-            copy.is_some_and(|copy| copy.state == PlacementState::Staged) && seen.insert(other)
-        });
-        staged.take(MAX_CANDIDATES).collect()
+        let latest = commits.rev().take(LATEST_COMMITS);
+        let latest = latest.filter_map(|(_, target)| self.record(&repository, target));
+        let latest = latest.flat_map(|record| &record.versions);
+        let latest = latest.filter_map(|other| Some((other, self.artifact(other)?)));
+        let mut found = BTreeMap::from_iter(latest.filter(is_staged));
+        if found.keys().filter(|other| other.format == model.format).count() < MAX_BASES {
+            found.extend(self.artifacts_of(&model.model_id).filter(is_staged));
+        }
+        Vec::from_iter(found)
     }
 
     /// Scores each node as a sender of deltas to the others: 0 if it has no base. The score grows with the number of
