@@ -53,7 +53,7 @@ snapshot)
     python_environment hub-client "$hub_client"
     snapshot=$("$venv/bin/python" -c 'import sys, huggingface_hub as hub
 print(hub.snapshot_download(sys.argv[2], allow_patterns=sys.argv[3:] or None, cache_dir=sys.argv[1], token=False))' \
-        "$venv/models" "${@:2}")
+        "$cache/hub-models" "${@:2}")
     # A snapshot consists of symbolic links; the tests compare regular files.
     [ -d "$snapshot.files" ] || cp --recursive --dereference --link "$snapshot" "$snapshot.files"
     echo "$snapshot.files"

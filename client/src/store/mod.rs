@@ -150,7 +150,7 @@ struct Inner {
     models: ModelLocks,
     /// Makes checking for space and reserving it atomic.
     space: Mutex<()>,
-    /// Set once the file system has refused to preallocate a file.
+    /// Set once a file was left sparse.
     has_sparse_files: AtomicBool,
     threads: Vec<JoinHandle<()>>,
 }
