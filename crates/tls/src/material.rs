@@ -122,7 +122,7 @@ impl Material {
             format!("{key_file} holds no private key. Pass a UTF-8 PEM key without a passphrase")
         })?;
         let signer = CertifiedKey::from_der(chain.clone(), key, &provider).map_err(|e| {
-            format!("{key_file} cannot be used with {cert_file} ({e}). Pass the key that belongs to this certificate")
+            format!("{key_file} cannot be used with {cert_file} ({e}). Pass the key that belongs to this certificate. It must be ECDSA, Ed25519, or RSA with at least 2048 bits")
         })?;
         let signer = Arc::new(SingleCertAndKey::from(signer));
 
