@@ -5,7 +5,7 @@ use super::{
     action::{NewJob, Owner},
     is_available,
     pin_status::{Progress, progress},
-    rank::{Candidates, Download, is_path},
+    rank::{Candidates, Download, is_path, seed_failures},
 };
 use crate::stored_errors::is_signature_refusal;
 use mooncake_proto::{
@@ -147,6 +147,7 @@ impl Round<'_> {
                     is_refused |= is_signature_refusal(state.cause(job, Some(node)), error);
                 }
             }
+            let failed_jobs = seed_failures(state, &content.model, failed_jobs);
             // Only a seed that has the base can send deltas. After a failure, access to the source matters more.
             let with_base = (failed_jobs == 0)
                 .then(|| earlier_seed(state, content).or_else(|| self.seed_with_base(content, &targets)));

@@ -4,7 +4,7 @@ use super::Reports;
 use crate::scheduler::{Inbound, REPORT_LAG_MS};
 use mooncake_proto::source::Scheme;
 use mooncake_proto::{
-    api::PlacementState,
+    api::{JobStatus, PlacementState},
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::{Job, Node, PinSettings, State};
@@ -39,7 +39,7 @@ pub(crate) struct Download<'a> {
     pub targets: &'a [NodeId],
     /// Nodes to try first, such as one that has listed the source.
     pub preferred: &'a [NodeId],
-    /// Consecutive jobs that have failed at it.
+    /// Consecutive jobs whose seeds have failed at it: see [`seed_failures`].
     pub failed_jobs: u32,
     /// The nodes that these settings match come before others.
     pub pool: Option<&'a PinSettings>,
@@ -69,6 +69,8 @@ impl Candidates {
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Load {
     pub bytes: u64,
+    /// The model versions that it is fetching, or is queued for.
+    pub transfers: u32,
     downloads: usize,
 }
 
@@ -230,6 +232,16 @@ pub(crate) fn is_path(source: &str) -> bool {
     Scheme::of(source) == Some(Scheme::File)
 }
 
+/// How many of the model's last `unsuccessful_jobs` ended because a seed failed. Only those are a reason to try another
+/// seed: a cancellation or a deadline says nothing against it. A job that is no longer stored counts.
+pub(super) fn seed_failures(state: &State, model: &ModelRef, unsuccessful_jobs: u32) -> u32 {
+    let ended = state.jobs_of(model).rev().filter(|(_, job)| !job.is_live());
+    let blameless = ended.take(unsuccessful_jobs as usize).filter(|(_, job)| {
+        job.status == JobStatus::Canceled || job.deadline_ms.is_some_and(|ms| job.finished_ms() >= Some(ms))
+    });
+    unsuccessful_jobs - blameless.count() as u32
+}
+
 /// A job gives up after some seeds, so each retry starts elsewhere: at 1/2 of the list, then 1/4, 3/4, 1/8 and so on.
 fn rotate(candidates: &mut [&NodeId], failed_jobs: u32) {
     let shift = (u64::from(failed_jobs.reverse_bits()) * candidates.len() as u64) >> u32::BITS;
@@ -262,7 +274,7 @@ pub(crate) fn loads(state: &State) -> BTreeMap<&NodeId, Load> {
         let Some(artifact) = state.artifact(model) else {
             continue;
         };
-        let mut receivers = BTreeSet::new();
+        let (mut receivers, mut fetching) = (BTreeSet::new(), BTreeSet::new());
         for (_, job) in state.live_jobs_of(model) {
             let is_recent = |ms: u64| ms + REPORT_LAG_MS > state.time_ms();
             let views = job.targets.iter().zip(&job.views);
@@ -270,9 +282,17 @@ pub(crate) fn loads(state: &State) -> BTreeMap<&NodeId, Load> {
                 view.state != PlacementState::Failed && view.acquiring_ms.is_none_or(is_recent)
             });
             receivers.extend(unreported.map(|(node, _)| node));
+            let open = job
+                .nodes()
+                .zip(&job.views)
+                .filter(|(_, view)| !view.is_finished());
+            fetching.extend(open.map(|(node, _)| node));
             if let Some(load) = all.get_mut(&job.seed).filter(|_| !job.seeded) {
                 load.downloads += 1;
             }
+        }
+        for node in fetching {
+            all.entry(node).and_modify(|load| load.transfers += 1);
         }
         for node in receivers {
             if let Some(load) = all.get_mut(node) {

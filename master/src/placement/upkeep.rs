@@ -7,7 +7,7 @@ use super::{
     departures::MAX_PLANNER_JOBS,
     is_available, job_on,
     keepers::{CHECK_VALID_MS, Cover, REREAD_VALID_MS, Recency},
-    rank::Download,
+    rank::{Download, seed_failures},
 };
 use crate::{
     caller::Access,
@@ -265,7 +265,8 @@ impl Round<'_> {
                         size_bytes: artifact.map_or(0, |artifact| artifact.total_size_bytes),
                         targets: &job.create.targets,
                         preferred: std::slice::from_ref(&job.create.seed),
-                        failed_jobs: failure.map_or(0, |failure| failure.count),
+                        failed_jobs: failure
+                            .map_or(0, |failure| seed_failures(self.state, model, failure.count)),
                         pool: None,
                     });
                     job.keep_seed = available;

@@ -115,3 +115,34 @@ fn one_check_serves_a_backlog_of_jobs() {
     );
     std::assert_matches!(Vec::from_iter(ends)[..], [(Some(_), true)]);
 }
+
+#[test]
+fn a_pin_keeps_its_seed_after_a_cancellation_or_a_deadline() {
+    for deadline_s in [None, Some(1)] {
+        on_fleet::<1>(3, |sim, nodes| {
+            for i in 0..4 {
+                sim.join(&NodeId(format!("other-{i}")), "cpu", 3, Access::Real);
+            }
+            let (chat, settings) = (
+                model("chat", 1),
+                PinSettings {
+                    deadline_s,
+                    ..on_pool("gpu")
+                },
+            );
+            sim.pin("chat", &chat, settings, false);
+            while sim.state.jobs_of(&chat).count() < 4 && !sim.state.is_staged(&chat, &nodes[0]) {
+                sim.run(500);
+                let live = sim.state.live_jobs_of(&chat).next().map(|(id, _)| id.clone());
+                if let Some(job) = live.filter(|_| deadline_s.is_none()) {
+                    sim.commit(Mutation::CancelJob {
+                        job,
+                        progress: Vec::new(),
+                    });
+                }
+            }
+            assert!(sim.state.jobs_of(&chat).count() > 1);
+            assert!(sim.state.jobs_of(&chat).all(|(_, job)| job.seed == nodes[0]));
+        });
+    }
+}
