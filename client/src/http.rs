@@ -68,6 +68,7 @@ const LIMITS: PortLimits = PortLimits {
     connections: 256,
     head: Duration::from_secs(60),
     write: Duration::from_secs(30),
+    http2_streams: None,
 };
 /// For answers that are under way when the process stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);

@@ -112,8 +112,17 @@ pub(crate) async fn run(cli: &Globals, group: &Group<ClusterCommand>) -> Result<
             Ok(())
         }
         ClusterCommand::Snapshot(SnapshotCommand::Save(args)) | ClusterCommand::Backup(args) => {
-            let info = unless_interrupted(save(&api()?, &args.file, args.stale)).await?;
-            eprintln!("mooncakectl: wrote {}", args.file.display());
+            let api = api()?;
+            let info = unless_interrupted(save(&api, &args.file, args.stale)).await?;
+            // A master of 0.7.0 lacks the route, and has counted the download.
+            if let Err(error) = api.report_backup_saved().await
+                && !error.is(ProblemCode::NotFound)
+            {
+                output::note(format!(
+                    "the backup is saved, but the masters' metric does not count it: {error}"
+                ));
+            }
+            output::note(format!("wrote {}", args.file.display()));
             output::print(format(&args.output), &info, output::backup);
             Ok(())
         }

@@ -89,13 +89,13 @@ groups:
           summary: The data directory of master {{ $labels.instance }} is over 4 GiB
           description: Check its free space, and its log for snapshots that fail.
 
-      # The range outlasts the replacement of the master that sent the backup.
+      # The range outlasts the replacement of the master that was told of the backup.
       - alert: MooncakeBackupOld
         expr: time() - max by (job) (max_over_time(master_last_backup_timestamp_seconds[1d])) > 86400
         for: 2h
         labels: { severity: warning }
         annotations:
-          summary: No backup has been taken for over a day
+          summary: No backup has been saved for over a day
           description: Schedule mooncakectl cluster snapshot save, or find out why it fails.
 
       - alert: MooncakeMasterDown

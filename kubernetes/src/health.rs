@@ -24,6 +24,7 @@ const LIMITS: http::Limits = http::Limits {
     connections: 64,
     head: Duration::from_secs(5),
     write: Duration::from_secs(5),
+    http2_streams: None,
 };
 const METRICS_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 

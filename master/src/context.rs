@@ -4,7 +4,7 @@ pub use crate::serving::Serving;
 
 use crate::{
     clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
-    scheduler::SchedulerConfig, waiters::JobWaiters, work::WorkSlots,
+    scheduler::SchedulerConfig, stalls::Stalls, waiters::JobWaiters, work::WorkSlots,
 };
 use mooncake_proto::digest::Algorithm;
 use mooncake_runtime::{anonymous::AnonymousFlags, audit_log::AuditLog};
@@ -104,6 +104,7 @@ pub struct MasterContext {
     pub(crate) reads: Arc<Semaphore>,
     pub(crate) long_polls: Arc<Semaphore>,
     pub(crate) slots: WorkSlots,
+    pub(crate) stalls: Stalls,
     draining: AtomicBool,
     /// Makes long polls return immediately.
     pub(crate) stopping: CancellationToken,
@@ -131,6 +132,7 @@ impl MasterContext {
             long_polls: Arc::new(Semaphore::new(MAX_LONG_POLLS)),
             stopping: CancellationToken::new(),
             slots: WorkSlots::default(),
+            stalls: Stalls::default(),
             draining: AtomicBool::new(false),
             consensus,
             options,

@@ -28,6 +28,7 @@ mod scheduler;
 pub mod server;
 mod serving;
 mod session;
+mod stalls;
 mod stored_errors;
 mod threads;
 mod waiters;

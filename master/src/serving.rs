@@ -66,8 +66,8 @@ pub struct Serving {
     tasks: TaskTracker,
     /// The first part that ended unexpectedly.
     failed: watch::Receiver<Option<Arc<str>>>,
-    /// The session threads.
-    _threads: Threads,
+    /// The threads of the sessions, and the one that notices stalls.
+    _threads: [Threads; 2],
 }
 
 /// Runs an essential part, and reports to [`Serving::failed`] if it returns or panics before `stop`. A leader without a
@@ -161,13 +161,18 @@ impl Serving {
             failing.clone(),
         ));
         tasks.close();
+        let (ticker, ticking) = (Threads::start("stalls", 1, resources)?, ctx.clone());
+        let ticks = async move { ticking.stalls.tick().await };
+        ticker
+            .handle()
+            .spawn(rest.clone().run_until_cancelled_owned(ticks));
         Ok(Self {
             ctx,
             http,
             rest,
             tasks,
             failed,
-            _threads: threads,
+            _threads: [threads, ticker],
         })
     }
 

@@ -36,6 +36,8 @@ pub(crate) struct WorkSlots {
     /// Each holds a thread and a version of the state until its caller has received it.
     pub backups: Arc<Semaphore>,
     pub backup_encodings: Arc<Semaphore>,
+    /// Each replaces the same file.
+    pub backup_records: Arc<Semaphore>,
     /// Requests that wait for the leader to check a token. They must not use up all request slots.
     pub unknown_tokens: Arc<Semaphore>,
 }
@@ -57,6 +59,7 @@ impl Default for WorkSlots {
             member_digests: slots(1),
             backups: slots(MAX_BACKUPS),
             backup_encodings: slots(1),
+            backup_records: slots(1),
             unknown_tokens: slots(128),
         }
     }

@@ -1,23 +1,32 @@
-//! The accept loop of an HTTP/1.1 port. It limits the number of connections, and closes idle and slow ones.
+//! The accept loop of an HTTP port. It limits the number of connections, and closes idle and slow ones.
+//!
+//! A port speaks HTTP/1.1. With [`Limits::http2_streams`] it also serves a caller that opens with HTTP/2's preface. TLS
+//! never offers HTTP/2, so only a caller that was configured for it uses it.
 //!
 //! # Guaranteed
-//! - At most [`Limits::connections`] are open. More wait in the kernel's queue.
-//! - A connection is closed unless it sends a complete request head within [`Limits::head`] of its start or its last
-//!   response.
-//! - A connection is closed, and its request dropped, once it falls [`Limits::write`] behind reading its responses at
+//! - At most [`Limits::connections`] are open, and each HTTP/2 request counts as one more. Further connections wait in
+//!   the kernel's queue, and further HTTP/2 requests are reset.
+//! - An HTTP/1.1 connection is closed unless it sends a complete request head within [`Limits::head`] of its start or its
+//!   last response. An HTTP/2 connection takes no more requests after that long without one, and is closed after twice as long.
+//! - A connection is closed, and its requests dropped, once it falls [`Limits::write`] behind reading its responses at
 //!   [`LEAST_BYTES_PER_S`].
 //!
 //! # Not guaranteed
 //! - A time limit for a request's body, or for producing a response. Handlers must set these.
 
+mod arrival;
+
+pub use arrival::Arrival;
+
+use arrival::ArrivalClock;
 use hyper::{
-    Request, Response,
+    Request, Response, Version,
     body::{Body, Incoming},
-    server::conn::http1,
+    service::service_fn,
 };
 use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    service::TowerToHyperService,
+    rt::{TokioExecutor, TokioIo, TokioTimer},
+    server::conn::auto,
 };
 use mooncake_tls::{Stream, Tls};
 use std::{
@@ -32,9 +41,10 @@ use std::{
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf},
     net::{TcpListener, TcpStream},
-    sync::{Semaphore, watch},
-    time::{Instant, Sleep},
+    sync::{Semaphore, TryAcquireError, watch},
+    time::{Instant, Sleep, timeout},
 };
+use tower::{BoxError, ServiceExt as _};
 
 /// The maximum size of a request's head.
 const MAX_HEAD_BYTES: usize = 64 << 10;
@@ -76,6 +86,8 @@ pub struct Limits {
     /// How long writes to a client may be blocked in total. Reading faster than [`LEAST_BYTES_PER_S`] earns that time
     /// back.
     pub write: Duration,
+    /// The maximum number of concurrent requests on one HTTP/2 connection. `None` serves only HTTP/1.1.
+    pub http2_streams: Option<u32>,
 }
 
 /// Serves on `listener` until `stop` completes, and then finishes the requests in progress. Dropping this future closes
@@ -130,48 +142,92 @@ pub async fn serve_with<S, B>(
         };
         // Responses are small, so send them immediately. A failure here only adds latency.
         let _ = stream.set_nodelay(true);
-        let (service, tls, mut ending) = (service.clone(), tls.clone(), ending.clone());
+        let (service, tls, open, mut ending) = (service.clone(), tls.clone(), open.clone(), ending.clone());
         tasks.spawn(async move {
             let _slot = slot;
-            let secured = tokio::select! {
+            let opened = tokio::select! {
                 biased;
-                secured = tokio::time::timeout(limits.head, secure(stream, tls)) => secured,
+                opened = timeout(limits.head, TimedStream::open(stream, tls, limits.write)) => opened,
                 _ = ending.changed() => return,
             };
-            let secured = secured.unwrap_or_else(|late| Err(late.into()));
-            let (connection, stream) = match secured.and_then(|stream| Ok((Connection::of(&stream)?, stream)))
-            {
-                Ok(both) => both,
-                Err(error) => return tracing::debug!(%from, %error, "refused an HTTP connection"),
+            let served = async {
+                let stream = opened.map_err(BoxError::from)??;
+                serve_connection(stream, service, limits, open, ending).await
             };
-            let service = tower::ServiceExt::map_request(service, move |mut request: Request<Incoming>| {
-                request.extensions_mut().insert(connection);
-                request
-            });
-            let connection = http1::Builder::new()
-                .timer(TokioTimer::new())
-                .header_read_timeout(limits.head)
-                .max_buf_size(MAX_HEAD_BYTES)
-                .serve_connection(
-                    TokioIo::new(TimedStream::new(stream, limits.write)),
-                    TowerToHyperService::new(service),
-                );
-            let mut connection = pin!(connection);
-            let served = tokio::select! {
-                served = connection.as_mut() => served,
-                _ = ending.changed() => {
-                    connection.as_mut().graceful_shutdown();
-                    connection.await
-                }
-            };
-            if let Err(error) = served {
+            if let Err(error) = served.await {
                 // Callers often disconnect, so this is no warning.
-                tracing::debug!(%error, "an HTTP connection ended");
+                tracing::debug!(%from, %error, "an HTTP connection ended");
             }
         });
     }
     drop(running);
     while tasks.join_next().await.is_some() {}
+}
+
+/// Serves one connection until it closes. `open` has the port's free connection slots, and `ending` signals shutdown.
+async fn serve_connection<S, B>(
+    stream: TimedStream,
+    service: S,
+    limits: Limits,
+    open: Arc<Semaphore>,
+    mut ending: watch::Receiver<()>,
+) -> Result<(), BoxError>
+where
+    S: tower::Service<Request<Incoming>, Response = Response<B>, Error = !> + Clone + Send + 'static,
+    S::Future: Send,
+    B: Body + Send + 'static,
+    B::Data: Send,
+    B::Error: Into<Box<dyn Error + Send + Sync>>,
+{
+    let (connection, arrival) = (Connection::of(&stream.stream)?, stream.arrivals.subscribe());
+    let (begun, requests) = watch::channel(Version::default());
+    let service = service_fn(move |mut request: Request<Incoming>| {
+        begun.send_replace(request.version());
+        request.extensions_mut().insert(connection);
+        request.extensions_mut().insert(*arrival.borrow());
+        let slot = (request.version() == Version::HTTP_2).then(|| open.clone().try_acquire_owned());
+        let response = service.clone().oneshot(request);
+        async move {
+            let _slot = slot.transpose()?;
+            let Ok(response) = response.await;
+            Ok::<_, TryAcquireError>(response)
+        }
+    });
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder
+        .http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits.head)
+        .max_buf_size(MAX_HEAD_BYTES);
+    match limits.http2_streams {
+        Some(streams) => {
+            builder
+                .http2()
+                .max_concurrent_streams(streams)
+                // A load balancer cancels all the requests that it has sent to a stalled process.
+                .max_pending_accept_reset_streams(streams as usize)
+                .max_header_list_size(MAX_HEAD_BYTES as u32)
+                .initial_connection_window_size(MAX_HEAD_BYTES as u32);
+        }
+        None => builder = builder.http1_only(),
+    }
+    let mut served = pin!(builder.serve_connection(TokioIo::new(stream), service));
+    let grace = tokio::select! {
+        result = served.as_mut() => return result,
+        () = idle(requests, limits.head) => limits.head,
+        _ = ending.changed() => Duration::MAX,
+    };
+    served.as_mut().graceful_shutdown();
+    timeout(grace, served).await?
+}
+
+/// Returns once no request has begun for `time`. Never returns after an HTTP/1 request, because hyper then has its own timer.
+async fn idle(mut requests: watch::Receiver<Version>, time: Duration) {
+    while let Ok(Ok(())) = timeout(time, requests.changed()).await {
+        if *requests.borrow() != Version::HTTP_2 {
+            std::future::pending().await
+        }
+    }
 }
 
 /// Completes the TLS handshake. A plaintext caller is told to use HTTPS if that is required.
@@ -218,9 +274,10 @@ impl WriteBudget {
     }
 }
 
-/// A stream whose writes time out when its [`WriteBudget`] is spent.
+/// A stream that notes when its requests arrive, and whose writes time out when its [`WriteBudget`] is spent.
 struct TimedStream {
     stream: Stream,
+    arrivals: ArrivalClock,
     budget: WriteBudget,
     /// When the current write became blocked. `timer` runs while this is set.
     waiting: Option<Instant>,
@@ -228,13 +285,23 @@ struct TimedStream {
 }
 
 impl TimedStream {
-    fn new(stream: Stream, max: Duration) -> Self {
-        Self {
+    /// Waits for the caller's first bytes, and completes the TLS handshake if there is one.
+    async fn open(socket: TcpStream, tls: Option<Tls>, max_blocked: Duration) -> io::Result<Self> {
+        socket.readable().await?;
+        let first_bytes = Arrival::of_latest_data(&socket);
+        let stream = secure(socket, tls).await?;
+        let handshake = if stream.is_tls() {
+            first_bytes.0.elapsed()
+        } else {
+            Duration::ZERO
+        };
+        Ok(Self {
             stream,
-            budget: WriteBudget::new(max),
+            arrivals: ArrivalClock::new(handshake),
+            budget: WriteBudget::new(max_blocked),
             waiting: None,
-            timer: Box::pin(tokio::time::sleep(max)),
-        }
+            timer: Box::pin(tokio::time::sleep(max_blocked)),
+        })
     }
 
     /// TLS buffers writes, so a flush can wait for the client too.
@@ -250,7 +317,9 @@ impl TimedStream {
             if let Some(since) = self.waiting.take() {
                 self.budget.waited(since.elapsed());
             }
-            self.budget.wrote(*taken.as_ref().unwrap_or(&0));
+            let bytes = *taken.as_ref().unwrap_or(&0);
+            self.budget.wrote(bytes);
+            self.arrivals.wrote(bytes);
             return step;
         }
         if self.waiting.is_none() {
@@ -269,7 +338,15 @@ impl AsyncRead for TimedStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buf)
+        let (waiting, filled) = (
+            self.arrivals.before_read(self.stream.socket()),
+            buf.filled().len(),
+        );
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        if let Some(arrival) = waiting.filter(|_| buf.filled().len() > filled) {
+            self.arrivals.begin_request(arrival);
+        }
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -358,18 +435,21 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let (gone_tx, gone) = mpsc::unbounded_channel();
         let service = tower::service_fn(move |request: Request<Incoming>| {
-            let rest = if request.uri().path() == "/endless" {
-                u64::MAX
-            } else {
-                2
-            };
             let gone = gone_tx.clone();
-            async move { Ok::<_, !>(Response::new(TestBody { rest, gone })) }
+            async move {
+                let rest = match request.uri().path() {
+                    "/endless" => u64::MAX,
+                    "/never" => std::future::pending().await,
+                    _ => 2,
+                };
+                Ok::<_, !>(Response::new(TestBody { rest, gone }))
+            }
         });
         let limits = Limits {
             connections,
             head,
             write,
+            http2_streams: Some(8),
         };
         let (stop, stopped) = oneshot::channel::<()>();
         let ended = tokio::spawn(serve(listener, service, limits, async {
@@ -460,6 +540,41 @@ mod tests {
         let answer = within(exchange(port.address, LAST)).await;
         assert!(answer.contains("\r\noo\r\n"), "{answer}");
         drop(silent);
+    }
+
+    type Http2Sender = hyper::client::conn::http2::SendRequest<String>;
+
+    /// Opens an HTTP/2 connection. The task ends when the connection closes.
+    async fn connect_http2(address: SocketAddr) -> (Http2Sender, JoinHandle<hyper::Result<()>>) {
+        let stream = TokioIo::new(TcpStream::connect(address).await.unwrap());
+        let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream);
+        let (sender, connection) = handshake.await.unwrap();
+        (sender, tokio::spawn(connection))
+    }
+
+    fn get(path: &str) -> Request<String> {
+        Request::get(format!("http://x{path}"))
+            .body(String::new())
+            .unwrap()
+    }
+
+    #[tokio::test]
+    async fn http2_requests_count_against_the_connection_limit() {
+        // The accept loop holds one slot, and the connection another.
+        let port = start(4, LONG, LONG).await;
+        let (mut sender, _connection) = connect_http2(port.address).await;
+        let _first = sender.send_request(get("/never"));
+        assert_eq!(within(sender.send_request(get("/"))).await.unwrap().status(), 200);
+        let _second = sender.send_request(get("/never"));
+        within(sender.send_request(get("/"))).await.unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn http2_connection_without_new_requests_is_closed_despite_an_unread_response() {
+        let mut port = start(4, 10 * SHORT, LONG).await;
+        let (mut sender, _connection) = connect_http2(port.address).await;
+        let _unread = within(sender.send_request(get("/endless"))).await.unwrap();
+        assert_eq!(within(port.gone.recv()).await, Some(()));
     }
 
     #[tokio::test]

@@ -452,3 +452,37 @@ async fn the_cluster_version_rises_when_all_support_it_and_keeps_old_programs_ou
     )
     .await
 }
+
+#[tokio::test]
+async fn only_a_backup_that_has_reached_its_file_is_counted() -> Result<()> {
+    let cluster = Cluster::start(ClusterOptions {
+        masters: 1,
+        clients: 0,
+        ..ClusterOptions::calm()
+    })
+    .await?;
+    let counted = async || {
+        cluster
+            .master_metric(0, "master_last_backup_timestamp_seconds")
+            .await
+    };
+    let url = format!("{}/api/v1/cluster/snapshot", cluster.endpoints[0]);
+    cluster
+        .http
+        .get(&url)
+        .send()
+        .await?
+        .error_for_status()?
+        .bytes()
+        .await?;
+    let disk = mooncake_testbed::Disk::create(cluster.dir(), "backups", 16 << 20)?;
+    let (filler, file) = (disk.fill(0)?, disk.path().join("backup.mcb"));
+    let save = ["cluster", "snapshot", "save", &*file.to_string_lossy()];
+    refused(&cluster, &[0], &save, &["No space left"]).await?;
+    assert_eq!(counted().await?, 0);
+
+    std::fs::remove_file(filler)?;
+    ctl(&cluster, &[0], &save).await?;
+    assert!(counted().await? > 0);
+    Ok(())
+}

@@ -367,6 +367,7 @@ async fn a_follower_forwards_only_to_a_valid_master_certificate() -> Result<()> 
         connections: 64,
         head: JOB,
         write: JOB,
+        http2_streams: None,
     };
     for (tls, expected) in [
         (None, "TLS handshake failed"),

@@ -114,6 +114,17 @@ impl Client {
             .await
     }
 
+    /// Tells a master that a backup has reached its file.
+    pub async fn report_backup_saved(&self) -> Result<Recorded> {
+        self.post(&["cluster", "snapshot", "saved"], NO_BODY).await
+    }
+
+    /// Tells a master that a drill could not heal its fault on the master `id`.
+    pub async fn report_heal_failed(&self, id: u64) -> Result<Recorded> {
+        self.post(&["cluster", "drill", "heal-failed", &id.to_string()], NO_BODY)
+            .await
+    }
+
     /// Creates a job from a source. `T` is a [`JobDetails`], or a [`JobPreview`] for a dry run.
     pub async fn create_source_job<T: DeserializeOwned>(&self, request: &SourceJob) -> Result<T> {
         self.post_listing(&v1(&["model-distribution", "jobs"]), request, LISTING_TIME)

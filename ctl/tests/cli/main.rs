@@ -144,6 +144,7 @@ fn node_view(id: &str, status: NodeStatus) -> NodeEntry {
         cordoned: false,
         summary: status.summary(false, false),
         queued_bytes: None,
+        unfinished_transfers: None,
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 };
 
 const SIZE_INTERVAL: Duration = Duration::from_secs(15);
-/// In the data directory: when this master last sent a backup, in seconds since the Unix epoch.
+/// In the data directory: when a caller last told this master of a saved backup, in seconds since the Unix epoch.
 const BACKUP_FILE: &str = "last-backup";
 
 /// Clones share the measurements.
@@ -54,7 +54,7 @@ impl Stats {
         }
     }
 
-    /// Records that a whole backup was sent. Blocking.
+    /// Records that a backup has reached its file. Blocking.
     pub(crate) fn record_backup(&self) {
         let now_s = crate::clock::wall_ms() / 1000;
         self.last_backup.set(now_s as i64);
@@ -74,7 +74,7 @@ impl Stats {
             "Size of the data directory",
             self.data_bytes.clone(),
         );
-        let help = "When this master last sent a whole backup; 0 if it never has";
+        let help = "When this master was last told that a backup has reached its file; 0 if it never was";
         registry.register(
             "master_last_backup_timestamp_seconds",
             help,

@@ -2,7 +2,7 @@
 //!
 //! The master that produces the response writes the entry: the leader, or a follower that refuses the request or
 //! gets no response. No request header can suppress it. Only the fields in [`TARGET_FIELDS`] are copied from a
-//! body, and error details are omitted, because both can contain signed URLs.
+//! body, and error details are omitted, because both can contain signed URLs. A drill's test writes get no entry.
 
 use super::forward::forwarded_for;
 use crate::{
@@ -16,7 +16,7 @@ use axum::{
 };
 use bytes::Bytes;
 use mooncake_proto::{
-    api::{HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
+    api::{DRILL_TEAMS, HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
     digest::Digest,
     http::Connection,
     ids::JobId,
@@ -125,7 +125,7 @@ impl<'a> Entry<'a> {
 
     pub fn finish(mut self, response: &Response) -> impl Future<Output = ()> + use<> {
         let from_leader = response.headers().contains_key(HEADER_SERVED_BY);
-        let written = (!from_leader).then(|| self.write(Some(response)));
+        let written = (!from_leader).then(|| self.write(Some(response))).flatten();
         self.fields = Value::Null;
         async move {
             if let Some(written) = written {
@@ -134,9 +134,12 @@ impl<'a> Entry<'a> {
         }
     }
 
-    fn write(&mut self, response: Option<&Response>) -> oneshot::Receiver<()> {
-        let mut fields = self.fields.take();
+    fn write(&mut self, response: Option<&Response>) -> Option<oneshot::Receiver<()>> {
         let status = response.map(|response| response.status().as_u16());
+        let mut fields = self.fields.take();
+        if is_drill_write(fields["path"].as_str()?) && !matches!(status, Some(401 | 403)) {
+            return None;
+        }
         fields["status"] = status.into();
         fields["code"] = json!(response.and_then(|response| response.extensions().get::<ProblemCode>()));
         fields["result"] = json!(match status {
@@ -150,7 +153,7 @@ impl<'a> Entry<'a> {
         }
         let has_tokens = !self.ctx.sessions.admin_tokens().is_empty();
         let is_anonymous = fields["caller"].is_null() && (has_tokens || fields["result"] == "denied");
-        self.log.append(fields, is_anonymous)
+        Some(self.log.append(fields, is_anonymous))
     }
 
     fn target(&self, response: Option<&Response>) -> Map<String, Value> {
@@ -180,6 +183,12 @@ impl Drop for Entry<'_> {
             drop(self.write(None));
         }
     }
+}
+
+/// Whether the route sets the quota of one of a drill's teams, which own nothing.
+fn is_drill_write(path: &str) -> bool {
+    let team = path.strip_circumfix("/api/v1/teams/", "/quota");
+    team.is_some_and(|team| DRILL_TEAMS.contains(&team))
 }
 
 fn created_job(response: &Response) -> Option<JobId> {

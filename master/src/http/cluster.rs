@@ -7,7 +7,7 @@ use super::{
     forward::Kind,
     json::JsonBody,
     json_at,
-    params::Params,
+    params::{Params, Segment},
     routes::{Context, Routes},
 };
 use crate::{
@@ -19,6 +19,7 @@ use crate::{
     work::{MAX_BACKUPS, at_most},
 };
 use axum::{
+    Json,
     body::Body,
     extract::State,
     http::{HeaderValue, header},
@@ -27,10 +28,11 @@ use axum::{
 use bytes::Bytes;
 use mooncake_proto::{
     api::{
-        AddMember, ClusterReport, MemberId, MembershipAnswer, ProblemCode, Role, SetAddress,
+        AddMember, ClusterReport, MemberId, MembershipAnswer, ProblemCode, Recorded, Role, SetAddress,
         TransferLeadership,
     },
     http::LEAST_BYTES_PER_S,
+    text::cut,
 };
 use std::time::Duration;
 use tokio::{sync::mpsc, time::Instant};
@@ -52,6 +54,9 @@ pub(super) fn register(api: &mut Routes) {
     api.leader(Role::Admin, Kind::Membership, routes!(set_address));
     api.leader(Role::Admin, Kind::Membership, routes!(transfer));
     api.leader(Role::Admin, Kind::Download, routes!(snapshot));
+    // These two must also work without a quorum.
+    api.local(Role::Admin, routes!(snapshot_saved));
+    api.local(Role::Admin, routes!(heal_failed));
 }
 
 /// Get this master's view of the cluster.
@@ -238,7 +243,6 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
         let detail = format!("{MAX_BACKUPS} backups are being taken already; retry the request later");
         ApiError::new(ProblemCode::Overloaded, detail)
     })?;
-    let stats = ctx.consensus.stats().clone();
     let made = at_most(ctx.slots.backup_encodings.clone(), "backup", move || {
         backup::take(&ctx.consensus)
     })
@@ -248,10 +252,9 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
     let (pieces, stream) = mpsc::channel::<Result<Bytes, !>>(2);
     tokio::spawn(async move {
         let _permit = permit;
-        match send(made.pieces(), size_bytes, pieces).await {
-            Ok(()) => drop(tokio::task::spawn_blocking(move || stats.record_backup())),
+        if let Err(why) = send(made.pieces(), size_bytes, pieces).await {
             // What was sent is too short, and the reader sees that.
-            Err(why) => tracing::warn!(index, why, "a backup did not reach its caller"),
+            tracing::warn!(index, why, "a backup did not reach its caller");
         }
     });
     let mut response = Body::from_stream(ReceiverStream::new(stream)).into_response();
@@ -263,6 +266,41 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
     headers.insert(header::CONTENT_LENGTH, HeaderValue::from(size_bytes));
     response.extensions_mut().insert(ReadAt(index));
     Ok(response)
+}
+
+/// Report that a backup has reached its file.
+///
+/// It sets this master's `master_last_backup_timestamp_seconds`, which the download alone does not.
+#[utoipa::path(
+    post, path = "/api/v1/cluster/snapshot/saved", operation_id = "report_backup_saved",
+    responses((status = 200, description = "The backup is counted", body = Recorded))
+)]
+async fn snapshot_saved(State(ctx): Context) -> Result<Json<Recorded>, ApiError> {
+    let slots = ctx.slots.backup_records.clone();
+    at_most(slots, "backup record", move || {
+        ctx.consensus.stats().record_backup()
+    })
+    .await?;
+    Ok(Json(Recorded {}))
+}
+
+/// Report that a drill could not heal its fault on a master.
+///
+/// It changes nothing, but appears in the audit log and in this master's log.
+#[utoipa::path(
+    post, path = "/api/v1/cluster/drill/heal-failed/{id}", operation_id = "report_heal_failed",
+    params(("id" = u64, Path)),
+    responses((status = 200, description = "The failure is recorded", body = Recorded))
+)]
+async fn heal_failed(Segment(id): Segment) -> Result<Json<Recorded>, ApiError> {
+    let not_an_id =
+        |_| ApiError::parameter(format!("'{}' is not a master's id, which is a number", cut(&id)));
+    let master: u64 = id.parse().map_err(not_an_id)?;
+    tracing::error!(
+        master,
+        "a drill's --heal command has failed, so its fault may still be in effect"
+    );
+    Ok(Json(Recorded {}))
 }
 
 async fn send(

@@ -10,6 +10,8 @@
 //!   504 if its retry reports no effect, which is true of the retry only.
 //! - A follower waits [`LEADER_WITHIN`] for a leader that has no quorum or is unreachable, and [`RESPONSE_TIMEOUT`] for all
 //!   attempts together. Long polls and listings add their own wait to the latter.
+//! - A write that arrived before the end of one of this process's [`stalls`] goes no further. It gets 503 if it had not
+//!   begun, and otherwise 504.
 //!
 //! Forwarded requests are encrypted only if the cluster uses TLS.
 
@@ -26,6 +28,7 @@ use super::{
 use crate::{
     consensus::{Leadership, ReadError},
     context::{LEADER_WITHIN, MasterContext},
+    stalls,
     work::WorkSlots,
 };
 use axum::{
@@ -39,6 +42,7 @@ use axum::{
 use forwarder::{Forwarder, Sent};
 use mooncake_proto::{
     api::{HEADER_APPLIED_INDEX, HEADER_FORWARDED_BY, MasterProblem, ProblemCode},
+    http::Arrival,
     ids::JobId,
     manifest::{MAX_BODY_BYTES, MAX_TARGETS_BYTES},
 };
@@ -71,6 +75,8 @@ const PAUSE: Duration = Duration::from_millis(25);
 const MIN_INDEX_WAIT: Duration = Duration::from_secs(2);
 /// Largest body where the API expects none.
 const MAX_EMPTY_BODY_BYTES: usize = 64 << 10;
+const STALLED: &str =
+    "this master has stalled for seconds since the request arrived, so its caller may have moved on";
 
 /// How a route is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -222,7 +228,12 @@ async fn dispatch(
     let mut sends = 0;
     let mut asked = false;
     let mut last = "no leader is known".to_owned();
+    let write_arrival = parts.extensions.get().filter(|_| !kind.is_read()).copied();
+    let is_late = || write_arrival.is_some_and(|Arrival(time)| ctx.stalls.ended_after(time));
     loop {
+        if is_late() {
+            return Err(given_up(&ctx.slots, kind, maybe_done, STALLED, &prepared, &parts).await);
+        }
         let view = watch.borrow_and_update().clone();
         // A retried long poll keeps its remaining wait and the job version from its arrival.
         let left = wait.map(|w| w.saturating_sub(arrived.elapsed()));
@@ -232,14 +243,21 @@ async fn dispatch(
         };
         match decide(own_id, &view, forwarded) {
             Decision::Serve => match ctx.consensus.read_index().await {
+                Ok(_) if is_late() => continue,
                 Ok(_) => {
                     sends += 1;
                     asked = true;
                     let mut again = parts.clone();
                     again.uri = uri;
-                    let response = match auth::recheck(ctx, &parts) {
-                        Ok(()) => next.clone().run(Request::from_parts(again, Body::empty())).await,
-                        Err(error) => error.into_response(),
+                    let handled = async {
+                        match auth::recheck(ctx, &parts) {
+                            Ok(()) => next.clone().run(Request::from_parts(again, Body::empty())).await,
+                            Err(error) => error.into_response(),
+                        }
+                    };
+                    let Some(response) = stalls::unless(is_late, handled).await else {
+                        maybe_done = true;
+                        continue;
                     };
                     match response.extensions().get::<Elsewhere>() {
                         None if hides_outcome(kind, maybe_done, response.status()) => {
@@ -286,7 +304,12 @@ async fn dispatch(
                     leaderless(ctx, BRIEF_OUTAGE).await;
                     tokio::time::sleep(LEADER_WITHIN).await;
                 };
-                let send = forwarder.send(ctx, kind, &address, &parts, uri, &prepared);
+                let send = async {
+                    let send = forwarder.send(ctx, kind, &address, &parts, uri, &prepared);
+                    stalls::unless(is_late, send)
+                        .await
+                        .unwrap_or_else(|| Sent::Lost(STALLED.into()))
+                };
                 let sent = tokio::select! {
                     sent = tokio::time::timeout(timeout, send) => sent.unwrap_or_else(|_| {
                         Sent::Lost(format!("the leader at {address} did not respond within {} s", timeout.as_secs()))

@@ -15,7 +15,7 @@ use super::{
 use crate::{caller::Access, context::MasterContext, leader::Waits};
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
-    api::{JobDetails, JobEntry, JobStatus, ProblemCode, Role, Wait},
+    api::{DRILL_MODEL_ID, JobDetails, JobEntry, JobStatus, ProblemCode, Role, Wait},
     ids::JobId,
     text::cut,
 };
@@ -34,6 +34,8 @@ pub(super) fn register(api: &mut Routes) {
 }
 
 /// List jobs, or get one by `job_id`.
+///
+/// Without a filter, the list omits the jobs of drills.
 #[utoipa::path(
     get, path = "/api/v1/model-distribution/jobs", operation_id = "list_jobs",
     params(
@@ -252,6 +254,7 @@ fn list(
     let model_id = params.get("model_id");
     let after = params.job_token()?;
     let prefix = params.get("id_prefix").unwrap_or_default();
+    let is_filtered = status.is_some() || node.is_some() || model_id.is_some() || !prefix.is_empty();
     Ok(with_waits(ctx, consistency, |state, live, waits| {
         let (mut page, mut last) = (Page::new("jobs", limit), None);
         // A page token contains a job's id, so it must be one that the caller sees.
@@ -264,7 +267,8 @@ fn list(
                 break;
             }
             last = Some(job_token(job.created_ms(), id));
-            let wanted = status.is_none_or(|s| s == job.status)
+            let wanted = (is_filtered || job.model.model_id != DRILL_MODEL_ID)
+                && status.is_none_or(|s| s == job.status)
                 && id.as_str().starts_with(prefix)
                 && model_id.is_none_or(|m| m == job.model.model_id)
                 && node.as_ref().is_none_or(|n| job.position(n).is_some());

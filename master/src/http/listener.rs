@@ -1,6 +1,6 @@
 //! What the port of the API bears; how it is kept to that is [`mooncake_proto::http`].
 
-use crate::context::MasterContext;
+use crate::context::{MAX_LONG_POLLS, MasterContext};
 use mooncake_proto::http::Limits;
 use std::{sync::Arc, time::Duration};
 use tokio::net::TcpListener;
@@ -13,6 +13,8 @@ const LIMITS: Limits = Limits {
     head: Duration::from_secs(75),
     // No caller that is there takes nothing of an answer for so long.
     write: Duration::from_secs(30),
+    // A load balancer or a follower can then move any number of long polls without a burst of TLS handshakes.
+    http2_streams: Some(MAX_LONG_POLLS as u32),
 };
 
 /// Serves the API on `listener` until `cancel`; then finishes the requests in flight (long polls are

@@ -42,7 +42,7 @@ use crate::{context::MasterContext, intake::SlowListings};
 use axum::{
     Extension, Router,
     extract::{DefaultBodyLimit, MatchedPath, Request, State},
-    http::{HeaderName, HeaderValue, Method},
+    http::{HeaderName, HeaderValue, Method, Version, header},
     middleware::{Next, from_fn_with_state},
     response::{IntoResponse, Response},
 };
@@ -128,7 +128,7 @@ async fn method_not_allowed(request: Request) -> ApiError {
 }
 
 /// Around every request: admission, the three headers, metrics.
-async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: Next) -> Response {
+async fn around(State(ctx): State<Arc<MasterContext>>, mut request: Request, next: Next) -> Response {
     let began = Instant::now();
     let method = request.method().clone();
     let path = request
@@ -144,11 +144,14 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
         (false, true) => &ctx.reads,
         (false, false) => &ctx.writes,
     };
-    let admitted = forward::check_recipient(&ctx, request.headers()).and_then(|()| {
-        let detail = "this master serves as many requests as it can; retry the request later";
-        let permit = (!probe).then(|| permits.clone().try_acquire_owned()).transpose();
-        permit.map_err(|_| ApiError::new(ProblemCode::Overloaded, detail))
-    });
+    let checked = accept_version(&mut request, is_read);
+    let admitted = checked
+        .and_then(|()| forward::check_recipient(&ctx, request.headers()))
+        .and_then(|()| {
+            let detail = "this master serves as many requests as it can; retry the request later";
+            let permit = (!probe).then(|| permits.clone().try_acquire_owned()).transpose();
+            permit.map_err(|_| ApiError::new(ProblemCode::Overloaded, detail))
+        });
     let prefix = location::prefix(request.headers());
     let mut response = match admitted {
         Ok(_permit) => caught(next.run(request)).await,
@@ -170,6 +173,20 @@ async fn around(State(ctx): State<Arc<MasterContext>>, request: Request, next: N
     );
     tracing::debug!(%method, path, status, elapsed_ms = began.elapsed().as_millis() as u64, "request served");
     response
+}
+
+/// Gives an HTTP/2 read the `Host` header that the access rules judge. Writes need HTTP/1.1, because only there does each
+/// have its own [`mooncake_proto::http::Arrival`].
+fn accept_version(request: &mut Request, is_read: bool) -> Result<(), ApiError> {
+    if request.version() != Version::HTTP_2 {
+        return Ok(());
+    }
+    if let Some(host) = request.uri().authority().and_then(|it| it.as_str().parse().ok()) {
+        request.headers_mut().insert(header::HOST, host);
+    }
+    let detail =
+        "a master serves only reads over HTTP/2. Send writes over HTTP/1.1, as the shipped haproxy.cfg does";
+    is_read.ok_or_else(|| ApiError::new(ProblemCode::InvalidRequest, detail))
 }
 
 /// Turns a panic into a response. No shared data is left half changed: handlers hold no lock across code that may panic, and

@@ -95,7 +95,11 @@ const BASES: [(&str, &str, &str); 7] = [
     ("DrainProgress", "DrainStatus", "blocked"),
     ("JobDetails", "JobSnapshot", "JobOrigin transfer waiting"),
     ("JobEntry", "JobSummary", "JobOrigin wait"),
-    ("NodeEntry", "NodeView", "cordoned summary queued_bytes"),
+    (
+        "NodeEntry",
+        "NodeView",
+        "cordoned summary queued_bytes unfinished_transfers",
+    ),
     ("TokenDetails", "TokenView", "TokenLimits"),
 ];
 

@@ -14,7 +14,7 @@ use super::{
 use crate::{caller::Access, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
-    api::{JobEntry, NodeEntry, NodeStatus, PlacementState, Role},
+    api::{DRILL_MODEL_ID, JobEntry, NodeEntry, NodeStatus, PlacementState, Role},
     ids::{ModelRef, NodeId},
     names::label,
 };
@@ -199,7 +199,7 @@ fn jobs(
     active.truncate(MAX_ACTIVE_JOBS);
     let mut finished = state
         .jobs_newest_first(None)
-        .filter(|(_, job)| !job.is_live() && access.sees(&job.model));
+        .filter(|(_, job)| !job.is_live() && access.sees(&job.model) && job.model.model_id != DRILL_MODEL_ID);
     let listed = active
         .into_iter()
         .chain(finished.by_ref().take(MAX_FINISHED_JOBS));

@@ -45,7 +45,9 @@ async fn nodes(
     Ok(with_live(&ctx, consistency, |state, live| {
         let (mut page, queued) = (state.node_list(live), crate::placement::loads(state));
         for entry in &mut page.nodes {
-            entry.queued_bytes = Some(queued[&entry.node_id].bytes).filter(|bytes| *bytes > 0);
+            let load = queued[&entry.node_id];
+            entry.queued_bytes = Some(load.bytes).filter(|bytes| *bytes > 0);
+            entry.unfinished_transfers = Some(load.transfers).filter(|count| *count > 0);
         }
         json_at(state.applied_index, &page)
     }))

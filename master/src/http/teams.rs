@@ -15,7 +15,8 @@ use crate::caller::Access;
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{
-        PinTransferred, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin, Warning, WarningCode,
+        DRILL_TEAMS, PinTransferred, ProblemCode, Role, SetQuota, TeamList, TeamView, TransferPin, Warning,
+        WarningCode,
     },
     text::cut,
 };
@@ -56,7 +57,9 @@ async fn set_quota(
     Segment(team): Segment,
     JsonBody(SetQuota { quota_bytes, .. }, _): JsonBody<SetQuota>,
 ) -> Result<Response, ApiError> {
-    check_known(&ctx.consensus.state(), &team)?;
+    if !DRILL_TEAMS.contains(&team.as_str()) {
+        check_known(&ctx.consensus.state(), &team)?;
+    }
     let change = Mutation::SetQuota {
         team: team.clone(),
         bytes: quota_bytes,

@@ -11,8 +11,10 @@ pub const MIN_CLUSTER_VERSION: u32 = 21;
 /// The cluster version from which an unchecked digest is never called verified, a pin can leave any number of nodes,
 /// labels outlive a disk, a pin stores each version's whole request and a candidate, and a stopped rollout outlasts its limit.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
+/// The cluster version from which every master serves HTTP/2.
+const HTTP2_CLUSTER_VERSION: u32 = 23;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = SAFE_DEFAULTS_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = HTTP2_CLUSTER_VERSION;
 
 impl Entry {
     /// The lowest cluster version at which a leader may propose this entry.
@@ -25,6 +27,11 @@ impl Entry {
 }
 
 impl State {
+    /// Whether every master serves reads over HTTP/2.
+    pub fn has_http2(&self) -> bool {
+        self.cluster_version() >= HTTP2_CLUSTER_VERSION
+    }
+
     pub(crate) fn has_safe_defaults(&self) -> bool {
         self.cluster_version() >= SAFE_DEFAULTS_CLUSTER_VERSION
     }

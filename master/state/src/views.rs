@@ -206,6 +206,7 @@ impl State {
             cordoned,
             summary: node.status.summary(self.is_draining(id), cordoned),
             queued_bytes: None,
+            unfinished_transfers: None,
         })
     }
 

@@ -122,6 +122,10 @@ impl ClusterReport {
     }
 }
 
+/// The response to a report that a master has only to record. It has no fields.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Recorded {}
+
 /// A reason why the cluster tolerates fewer failures than it should.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct MasterProblem {

@@ -3,6 +3,7 @@
 mod access;
 mod bodies;
 mod cluster;
+mod drill;
 mod engines;
 mod fleet;
 mod lifecycle;
@@ -26,6 +27,7 @@ mod warning;
 pub use access::*;
 pub use bodies::*;
 pub use cluster::*;
+pub use drill::*;
 pub use engines::*;
 pub use fleet::*;
 pub use lifecycle::*;

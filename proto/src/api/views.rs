@@ -317,6 +317,9 @@ pub struct NodeEntry {
     /// nodes, and absent if 0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queued_bytes: Option<u64>,
+    /// The model versions that jobs are waiting for on it, running or queued. Only in the list of nodes, and absent if 0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unfinished_transfers: Option<u32>,
 }
 
 /// `GET /api/v1/models`.

@@ -1,7 +1,10 @@
 //! Sends one request to another master, and says whether it may have taken effect.
 
 use super::{HEADER_FORWARDED_FOR, HEADER_GENERATED_JOB_ID, Kind, Prepared, connector::MasterConnector};
-use crate::context::MasterContext;
+use crate::{
+    context::{LEADER_WITHIN, MasterContext},
+    http::params::Params,
+};
 use axum::{
     body::Body,
     http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri, header, request::Parts},
@@ -21,6 +24,7 @@ use std::time::Duration;
 const POOL_IDLE_PER_HOST: usize = 2048;
 /// Idle connections are closed before the other end does it.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
+const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// The largest response that is buffered, so that the request can be repeated if it breaks off. Larger ones are streamed.
 const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
@@ -35,19 +39,30 @@ pub(super) enum Sent {
     Lost(String),
 }
 
-/// The pooled client.
+/// The pooled clients.
 pub(super) struct Forwarder {
     client: Client<MasterConnector, Full<Bytes>>,
+    /// Long polls share one HTTP/2 connection. After a failover they all go to the new leader at the same moment, and a TLS
+    /// handshake for each would stall both masters.
+    long_polls: Client<MasterConnector, Full<Bytes>>,
 }
 
 impl Forwarder {
     pub(super) fn new(tls: Option<mooncake_tls::Tls>) -> Self {
-        let client = Client::builder(TokioExecutor::new())
+        let mut builder = Client::builder(TokioExecutor::new());
+        builder
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .pool_max_idle_per_host(POOL_IDLE_PER_HOST)
-            .build(MasterConnector(tls));
-        Self { client }
+            .pool_max_idle_per_host(POOL_IDLE_PER_HOST);
+        let client = builder.build(MasterConnector(tls.clone()));
+        // The pings close a connection that an outage has left stalled.
+        builder
+            .timer(TokioTimer::new())
+            .http2_only(true)
+            .http2_keep_alive_interval(PING_INTERVAL)
+            .http2_keep_alive_timeout(LEADER_WITHIN);
+        let long_polls = builder.build(MasterConnector(tls));
+        Self { client, long_polls }
     }
 
     pub(super) async fn send(
@@ -82,7 +97,13 @@ impl Forwarder {
             request.headers_mut().insert(HEADER_GENERATED_JOB_ID, id);
         }
 
-        let response = match self.client.request(request).await {
+        let is_long_poll =
+            kind == Kind::Read && Params::parse(uri.query()).is_ok_and(|params| params.is_long_poll());
+        let client = match is_long_poll && ctx.consensus.state().has_http2() {
+            true => &self.long_polls,
+            false => &self.client,
+        };
+        let response = match client.request(request).await {
             Ok(response) => response,
             Err(e) if e.is_connect() => {
                 return Sent::NotDone(format!(
