@@ -117,8 +117,8 @@ tools=(--bin=mooncake_kubernetes --example=rdma_probe)
 # These take too long for the default tier.
 simulations=(placement::tests:: simulation::tests:: tests::properties:: tests::history:: store::tests::model::
     slots_follow_ranks_and_every_job_ends)
-# These end-to-end tests move gigabytes or run hundreds of jobs.
-load_tests=(two_hundred_jobs_at_once an_edit_to_a_model_of_1_gib weights_and_deltas_of_ten_times_the_memory_budget)
+# These end-to-end tests move gigabytes, or have hundreds of jobs or thousands of callers.
+load_tests=(two_hundred_jobs_at_once an_edit_to_a_model_of_1_gib weights_and_deltas_of_ten_times_the_memory_budget balancer_load::)
 # What each step passes to its test runner. Unit tests share the plain build, and the others the optimized one.
 declare -A targets=(
     [core]="--exclude=mooncake-testbed --exclude=mooncake-chaos --exclude=mooncake-fuzz --tests -- ${simulations[*]/#/--skip }"

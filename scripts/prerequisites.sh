@@ -33,7 +33,7 @@ add rsync reuse
 add "jq openssl" readme
 add python3-venv lint e2e load quickstart readme engines openapi deploy kubernetes portable
 add "e2fsprogs mount iproute2 nftables openssl" crash sabotage e2e chaos load deploy kubernetes upgrade
-add "haproxy nginx-light libfaketime" e2e chaos deploy upgrade
+add "haproxy nginx-light libfaketime" e2e chaos load deploy upgrade
 add "btrfs-progs docker-registry util-linux-extra xfsprogs" e2e
 scripts/setup.sh "${packages[@]}"
 

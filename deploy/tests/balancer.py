@@ -27,9 +27,9 @@ class Balancer(Host):
         lines = []
         for line in (REPO / "deploy" / name).read_text().splitlines():
             if "127.0.0.1:9003" in line:
-                for master in masters:
+                for number, master in enumerate(masters, 1):
                     server = line.replace("127.0.0.1", master.ip)
-                    lines.append(server.replace("master-1", master.ip))
+                    lines.append(server.replace("MASTER_1", f"MASTER_{number}"))
             elif not re.search(r"127.0.0.1:90[12]3", line):
                 lines.append(line.replace("127.0.0.1:9000", f"{self.ip}:9000"))
         text = "\n".join(lines).replace("/etc/mooncake/tls", str(self.dir)) + "\n"

@@ -149,9 +149,12 @@ fn with_tls(text: &str) -> Result<String> {
     command("sed", &[script], text)
 }
 
-/// The shipped file with each list of `server` lines replaced: one line per master, in the form of the first one.
+/// The shipped file with its list of masters replaced: one line per master, in the form of the first one.
 fn edited(text: &str, masters: &[String]) -> Result<String> {
-    let is_server = |line: &&str| line.trim_start().starts_with("server ") && line.contains("# EDIT");
+    let is_server = |line: &&str| {
+        let starts = ["server ", "setenv MASTER_"].map(|start| line.trim_start().starts_with(start));
+        starts.contains(&true) && line.contains("# EDIT")
+    };
     ensure!(
         text.lines()
             .any(|line| is_server(&line) && line.contains(FIRST_MASTER)),
@@ -164,8 +167,8 @@ fn edited(text: &str, masters: &[String]) -> Result<String> {
             out.push('\n');
         } else if line.contains(FIRST_MASTER) {
             for (i, master) in masters.iter().enumerate() {
-                let name = format!("master-{}", i + 1);
-                out += &line.replace(FIRST_MASTER, master).replace("master-1", &name);
+                let name = format!("MASTER_{}", i + 1);
+                out += &line.replace(FIRST_MASTER, master).replace("MASTER_1", &name);
                 out.push('\n');
             }
         }
@@ -179,11 +182,11 @@ mod tests {
 
     #[test]
     fn only_marked_lines_change() {
-        for (text, masters, lists) in [(HAPROXY, 5, 2), (NGINX, 2, 1)] {
+        for (text, masters) in [(HAPROXY, 5), (NGINX, 2)] {
             let masters: Vec<_> = (0..masters).map(|i| format!("198.18.0.{i}:9003")).collect();
             let edited = edited(text, &masters).unwrap();
             for master in &masters {
-                assert_eq!(edited.matches(master.as_str()).count(), lists, "{edited}");
+                assert_eq!(edited.matches(master.as_str()).count(), 1, "{edited}");
             }
             assert!(!edited.contains(FIRST_MASTER) && !edited.contains("127.0.0.1:9013"));
             assert_eq!(edited.matches(LISTEN).count(), 2, "plain and TLS");

@@ -4,8 +4,8 @@
 use crate::LONG;
 use anyhow::{Result, ensure};
 use mooncake_testbed::{
-    Model, Testbed, TestbedOptions,
-    cluster::{http_client, run_to_end},
+    Model, Process, Testbed, TestbedOptions,
+    cluster::{http_client, loopback, run_to_end},
     testbed::{Balancer, BalancerKind, WireFault, command, master_host},
 };
 use mooncake_testing::eventually;
@@ -23,6 +23,21 @@ use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinSet,
 };
+
+/// Restarts HAProxy with each line of its configuration replaced by what `edit` returns.
+pub(crate) async fn reconfigure_haproxy(bed: &mut Testbed, edit: impl Fn(&str) -> &str) -> Result<()> {
+    let (file, url) = (bed.dir().join("haproxy.cfg"), format!("{}/readyz", bed.url()));
+    let text = std::fs::read_to_string(&file)?;
+    let lines = text.lines().map(|line| format!("{}\n", edit(line.trim())));
+    std::fs::write(file, String::from_iter(lines))?;
+    let balancer = &mut bed.balancer.as_mut().unwrap().process;
+    balancer.kill();
+    balancer.start()?;
+    eventually("the balancer", async || {
+        Ok(bed.cluster.http.get(&url).send().await.is_ok())
+    })
+    .await
+}
 
 /// A job whose nodes do not exist is refused by the leader alone, after a linearizable read: it needs the whole
 /// path, and leaves nothing. A write whose outcome the balancer does not know counts as 502.
@@ -349,6 +364,37 @@ async fn in_front_of(kind: BalancerKind, dir: &Path, server: String) -> Result<B
     })
     .await?;
     Ok(balancer)
+}
+
+#[tokio::test]
+async fn a_second_haproxy_does_not_share_a_port_with_the_first() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let mut first = in_front_of(
+        BalancerKind::HaProxy,
+        dir.path(),
+        masquerade(|_| Some("200 OK")).await?,
+    )
+    .await?;
+    let text = std::fs::read_to_string(dir.path().join("haproxy.cfg"))?;
+    let internal = first.statistics.clone().unwrap();
+    // The operator has changed one of the two ports.
+    for url in [&first.url, &internal] {
+        let (address, file) = (
+            url.trim_start_matches("http://").trim_end_matches('/'),
+            dir.path().join("second.cfg"),
+        );
+        std::fs::write(&file, text.replace(address, &loopback()))?;
+        let args = ["-db", "-f", &file.to_string_lossy()].map(String::from);
+        let mut second = Process::new(dir.path(), "second", "/usr/sbin/haproxy".into(), args.into());
+        second.start()?;
+        assert!(!second.wait_exit(LONG).await?.success());
+        assert!(
+            second.log().contains("Address already in use"),
+            "{}",
+            second.log()
+        );
+    }
+    first.stop().await
 }
 
 #[tokio::test]

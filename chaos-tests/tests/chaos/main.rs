@@ -1,5 +1,6 @@
 //! Chaos: what the testbed itself promises, and that each nemesis bites. Needs root (see [`mooncake_testbed::testbed`]).
 
+mod abandoned_writes;
 mod balancers;
 mod bed;
 mod control_plane;

@@ -186,7 +186,7 @@ async fn the_balancers_resolve_names_again() -> Result<()> {
         let text = fs::read_to_string(&path)?
             .replace("parse-resolv-conf", &format!("nameserver test {dns}"))
             .replace("libc,none", "none")
-            .replace(&format!("master-1 {address}"), &format!("master-1 {name}"))
+            .replace(&format!("MASTER_1 {address}"), &format!("MASTER_1 {name}"))
             .replace("127.0.0.53", &dns)
             .replace("$masters mooncake_masters", &format!("$masters {name}"));
         fs::write(path, text)?;

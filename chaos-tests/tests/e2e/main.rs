@@ -1,6 +1,7 @@
 //! Every feature end to end, with real processes. Some tests need root, third-party servers or downloads.
 
 mod availability;
+mod balancer_load;
 mod bed;
 mod cli_workflows;
 mod compression;
