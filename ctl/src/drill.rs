@@ -8,6 +8,7 @@ mod history;
 mod job;
 mod report;
 mod round;
+mod script;
 mod traffic;
 mod verdict;
 
@@ -19,10 +20,10 @@ use crate::{
 };
 use fault::Fault;
 use job::{JobArgs, Jobs};
-use mooncake_proto::api::{ClusterReport, NodeStatus, Role};
+use mooncake_proto::api::{ClusterReport, DRILL_MODEL_ID, NodeStatus, Role};
 use mooncake_runtime::{process::Signals, units::positive_duration};
 use report::{Report, Versions};
-use std::{cell::Cell, collections::BTreeMap, time::Duration};
+use std::{cell::Cell, collections::BTreeMap, io::Write as _, time::Duration};
 use tokio::signal::unix::{SignalKind, signal};
 use traffic::{Registers, Traffic};
 use verdict::Round;
@@ -39,7 +40,7 @@ Examples:
       --fault 'ssh $MOONCAKE_LEADER_HOST sudo pkill -STOP -x mooncake_master' \\
       --heal 'ssh $MOONCAKE_LEADER_HOST sudo pkill -CONT -x mooncake_master'
 
-Give the endpoint that your callers use, and an admin token. The commands run in sh, with MOONCAKE_LEADER_ID, \
+Give the endpoint that your callers use, and an admin token. The commands run in sh without a terminal, with MOONCAKE_LEADER_ID, \
 MOONCAKE_LEADER_HOST, MOONCAKE_LEADER_RPC_ADDRESS, MOONCAKE_LEADER_HTTP_ADDRESS and MOONCAKE_DRILL_ROUND set.
 
 Exits with code 0 if every round passes, 1 if one fails or cannot run a job, and 2 if the drill refuses to start.";
@@ -50,7 +51,7 @@ pub(crate) struct DrillArgs {
     /// Shell command that makes the leader fail [default: transfer leadership]
     #[arg(long, value_name = "COMMAND")]
     fault: Option<String>,
-    /// Shell command that undoes --fault. It also runs after a failure or Ctrl-C, so make it safe to repeat
+    /// Shell command that undoes --fault. It also runs after a failure or Ctrl-C, and again if it fails, so make it safe to repeat
     #[arg(long, value_name = "COMMAND", requires = "fault")]
     heal: Option<String>,
     /// How many times to take the leader away. Each master takes its turn, and the drill stops at the first failure
@@ -136,6 +137,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
     let mut signals = Signals::new().map_err(Failure::usage)?;
     // A lost terminal must not leave a master frozen.
     let mut hangup = signal(SignalKind::hangup()).map_err(Failure::usage)?;
+    let mut quit = signal(SignalKind::quit()).map_err(Failure::usage)?;
     let mut report = Report::new(
         cluster.status.cluster_id.clone(),
         versions(cli, &api, &cluster).await?,
@@ -144,13 +146,16 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
         result = drill.rounds(&mut report) => result,
         signal = signals.next() => Err(Failure::Interrupted(signal as i32)),
         _ = hangup.recv() => Err(Failure::Interrupted(SignalKind::hangup().as_raw_value())),
+        _ = quit.recv() => Err(Failure::Interrupted(SignalKind::quit().as_raw_value())),
     };
     report.leftovers = drill.clean_up().await;
     if result.is_ok() {
         report.conclude();
     }
     if !report.rounds.is_empty() {
-        output::print(cli.format(&args.output), &report, Report::text);
+        // The exit code must give the verdict even if the reader of a pipe is gone.
+        let text = output::formatted(cli.format(&args.output), &report, Report::text);
+        let _ = writeln!(std::io::stdout(), "{text}");
     }
     match (
         result,
@@ -259,15 +264,14 @@ impl Drill<'_> {
     async fn clean_up(&self) -> Vec<String> {
         let mut leftovers = Vec::from_iter(
             self.fault
-                .heal()
+                .heal(&self.poller)
                 .await
                 .err()
                 .map(|why| format!("the fault ({why})")),
         );
         if let Err(error) = self.jobs.remove().await {
             leftovers.push(format!(
-                "the model {}, which the next drill deletes ({error})",
-                job::MODEL_ID
+                "the model {DRILL_MODEL_ID}, which the next drill deletes ({error})"
             ));
         }
         if let Err(error) = self.registers.remove().await {

@@ -104,11 +104,8 @@ impl Failure {
 
     fn print_message(&self, message: &str) {
         if !PRINTS_JSON.load(Ordering::Relaxed) {
-            return eprintln!(
-                "{} {}",
-                output::red_on_stderr("mooncakectl:"),
-                escape_lines(message)
-            );
+            let program = output::red_on_stderr("mooncakectl:");
+            return output::to_stderr(format_args!("{program} {}", escape_lines(message)));
         }
         let code = match self {
             Self::Job(_) => "failed".into(),
@@ -121,7 +118,7 @@ impl Failure {
         if let Self::Refused(problem) = self {
             error["problem"] = json!(problem);
         }
-        eprintln!("{}", escape_json(&json!({ "error": error }).to_string()));
+        output::to_stderr(escape_json(&json!({ "error": error }).to_string()));
     }
 }
 

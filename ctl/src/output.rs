@@ -102,18 +102,28 @@ pub(crate) fn name(value: impl Serialize) -> String {
 
 /// Prints `value` as JSON or as what `table` makes of it.
 pub(crate) fn print<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) {
+    println!("{}", formatted(format, value, table));
+}
+
+/// The text that [`print`] prints, without a final newline.
+pub(crate) fn formatted<T: Serialize>(format: Format, value: &T, table: impl FnOnce(&T) -> String) -> String {
     let text = match format {
         Format::Json => {
             escape_json(&serde_json::to_string_pretty(value).expect("plain data always encodes")).into()
         }
         Format::Table => table(value),
     };
-    println!("{}", text.trim_end());
+    text.trim_end().into()
 }
 
 /// Prints one escaped line on standard error.
 pub(crate) fn note(text: impl AsRef<str>) {
-    eprintln!("mooncakectl: {}", escape(text.as_ref()));
+    to_stderr(format_args!("mooncakectl: {}", escape(text.as_ref())));
+}
+
+/// Prints a line on standard error. Unlike `eprintln!`, it lets a command finish after its pipe or terminal is gone.
+pub(crate) fn to_stderr(line: impl std::fmt::Display) {
+    let _ = std::io::Write::write_all(&mut std::io::stderr(), format!("{line}\n").as_bytes());
 }
 
 pub(crate) fn warn(warnings: &[Warning]) {

@@ -1,8 +1,9 @@
 //! `mooncakectl cluster drill` on sound and on faulty deployments, with TLS and tokens.
 
+mod operators;
 mod runner;
 
-use crate::nemeses::whole;
+use crate::{balancers::reconfigure_haproxy, nemeses::whole};
 use anyhow::{Context, Result};
 use mooncake_testbed::{
     Nemesis, Testbed, TestbedOptions, Who,
@@ -21,21 +22,6 @@ async fn start(kind: BalancerKind) -> Result<Testbed> {
         ..Default::default()
     };
     Testbed::start_with(options, |bed| bed.cluster.secure()).await
-}
-
-/// Restarts HAProxy with each line of its configuration replaced by what `edit` returns.
-async fn misconfigure(bed: &mut Testbed, edit: impl Fn(&str) -> &str) -> Result<()> {
-    let (file, url) = (bed.dir().join("haproxy.cfg"), format!("{}/readyz", bed.url()));
-    let text = fs::read_to_string(&file)?;
-    let lines = text.lines().map(|line| format!("{}\n", edit(line.trim())));
-    fs::write(file, String::from_iter(lines))?;
-    let balancer = &mut bed.balancer.as_mut().unwrap().process;
-    balancer.kill();
-    balancer.start()?;
-    eventually("the balancer", async || {
-        Ok(bed.cluster.http.get(&url).send().await.is_ok())
-    })
-    .await
 }
 
 async fn assert_clean(bed: &mut Testbed) -> Result<()> {
@@ -95,7 +81,7 @@ async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() ->
     let mut bed = start(BalancerKind::HaProxy).await?;
     let freeze = Some(Nemesis::Freeze(Who::Leader));
     // The routes and timeouts of 0.6.0.
-    misconfigure(&mut bed, |line| match line {
+    reconfigure_haproxy(&mut bed, |line| match line {
         _ if line.starts_with("use_backend poll_retries") => "",
         _ if line.starts_with("http-request set-timeout") => {
             "http-request set-timeout server 4s if METH_GET !{ url_param(wait) -m found }"
@@ -108,7 +94,7 @@ async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() ->
 
     // Those of 0.3.0.
     let flags = "--duration=8s --rounds=3 --no-push";
-    misconfigure(&mut bed, |line| {
+    reconfigure_haproxy(&mut bed, |line| {
         match line.starts_with("http-request set-timeout") {
             true => "",
             false => line,
@@ -119,7 +105,7 @@ async fn fails_if_the_balancer_waits_for_a_frozen_master_or_has_one_backend() ->
     let hangs = findings.matches("hangs failed: the load balancer keeps waiting");
     assert_eq!(hangs.count(), 1);
 
-    misconfigure(&mut bed, |line| {
+    reconfigure_haproxy(&mut bed, |line| {
         match line.starts_with("server master-") && !line.contains("master-2") {
             true => "",
             false => line,

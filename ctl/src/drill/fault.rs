@@ -1,29 +1,31 @@
 //! Injects and heals the drill's fault.
 
-use crate::api::Api;
+use super::script::Script;
+use crate::{api::Api, output::note};
 use mooncake_proto::api::{MemberView, TransferLeadership};
 use std::{cell::RefCell, time::Duration};
-use tokio::{
-    process::{Child, Command},
-    sync::Mutex,
-    time::timeout,
-};
+use tokio::sync::Mutex;
 
-/// An operator's command is killed after this time.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
-/// How long healing waits for a command that was running when the drill was interrupted.
-const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
+const FAULT: &str = "--fault";
+const HEAL: &str = "--heal";
+/// How long healing waits for a `--fault` command that was running when the drill was interrupted.
+const INTERRUPTED_FAULT_TIME: Duration = Duration::from_secs(30);
 
-type Environment = [(&'static str, String); 5];
+/// The master that takes the fault, and the variables that name it to the commands.
+#[derive(Clone)]
+struct Victim {
+    id: u64,
+    environment: [(&'static str, String); 5],
+}
 
 pub(super) struct Fault {
     /// `None` transfers leadership.
     inject: Option<String>,
     heal: Option<String>,
     /// Set from before the fault's command starts until the healing one has succeeded.
-    active: RefCell<Option<Environment>>,
-    /// The latest command. It outlives an interruption, so that no fault takes effect after its healing.
-    child: Mutex<Option<Child>>,
+    victim: RefCell<Option<Victim>>,
+    /// The running command. It outlives an interruption, so that no fault takes effect after its healing.
+    running: Mutex<Option<Script>>,
 }
 
 impl Fault {
@@ -31,8 +33,8 @@ impl Fault {
         Self {
             inject,
             heal,
-            active: RefCell::default(),
-            child: Mutex::default(),
+            victim: RefCell::default(),
+            running: Mutex::default(),
         }
     }
 
@@ -57,43 +59,48 @@ impl Fault {
             ("MOONCAKE_LEADER_HTTP_ADDRESS", leader.http_address.clone()),
             ("MOONCAKE_DRILL_ROUND", round.to_string()),
         ];
-        self.active.replace(Some(environment.clone()));
-        self.run("--fault", command, environment).await
+        let victim = Victim {
+            id: leader.id,
+            environment,
+        };
+        self.victim.replace(Some(victim.clone()));
+        self.run(FAULT, command, &victim).await
     }
 
-    /// Does nothing unless a fault may be in effect.
-    pub(super) async fn heal(&self) -> Result<(), String> {
-        let active = self.active.borrow().clone();
-        if let Some((command, environment)) = self.heal.as_ref().zip(active) {
-            self.run("--heal", command, environment).await?;
+    /// Does nothing unless a fault may be in effect. A failure is also reported to the masters, because nobody may be
+    /// reading the drill's output any more.
+    pub(super) async fn heal(&self, api: &Api) -> Result<(), String> {
+        let victim = self.victim.borrow().clone();
+        if let Some((command, victim)) = self.heal.as_ref().zip(victim)
+            && let Err(why) = self.run(HEAL, command, &victim).await
+        {
+            if let Err(error) = api.report_heal_failed(victim.id).await {
+                note(format!(
+                    "cannot record the failure of {HEAL} in the audit log: {error}"
+                ));
+            }
+            return Err(why);
         }
-        self.active.take();
+        self.victim.take();
         Ok(())
     }
 
-    async fn run(&self, option: &str, command: &str, environment: Environment) -> Result<(), String> {
-        let mut child = self.child.lock().await;
-        if let Some(mut earlier) = child.take() {
-            let _ = timeout(FINISH_TIMEOUT, earlier.wait()).await;
+    async fn run(&self, option: &'static str, command: &str, victim: &Victim) -> Result<(), String> {
+        let mut running = self.running.lock().await;
+        if let Some(mut interrupted) = running.take() {
+            note(format!("waiting for the {} command to end", interrupted.option));
+            if interrupted.option == FAULT {
+                interrupted.limit(INTERRUPTED_FAULT_TIME);
+            }
+            let result = interrupted.finish().await;
+            if interrupted.option == option && result.is_ok() {
+                return result;
+            }
         }
-        let mut shell = Command::new("sh");
-        // Standard output is for the verdict.
-        shell
-            .args(["-c", command])
-            .envs(environment)
-            .stdout(std::io::stderr())
-            .kill_on_drop(true);
-        let ended = async { child.insert(shell.spawn()?).wait().await };
-        let result = timeout(COMMAND_TIMEOUT, ended).await;
-        *child = None;
-        match result {
-            Ok(Ok(status)) if status.success() => Ok(()),
-            Ok(Ok(status)) => Err(format!("the {option} command failed with {status}")),
-            Ok(Err(error)) => Err(format!("cannot run sh for {option}: {error}")),
-            Err(_) => Err(format!(
-                "the {option} command did not end within {} s",
-                COMMAND_TIMEOUT.as_secs()
-            )),
-        }
+        let script = Script::start(option, command, &victim.environment);
+        let script = script.map_err(|error| format!("cannot run sh for {option}: {error}"))?;
+        let result = running.insert(script).finish().await;
+        *running = None;
+        result
     }
 }

@@ -1,7 +1,8 @@
 //! The requests of one round, and what they prove.
 //!
 //! Each register has one writer at a time, and every write has a new, higher value. So a read must return the last value
-//! that was acknowledged before it began, a later one, or one whose outcome is unknown and may have taken effect late.
+//! that was acknowledged before it began, or a later one. A write whose outcome is unknown may or may not take effect, but not
+//! after its caller's next write was acknowledged.
 
 use serde::Serialize;
 use std::{
@@ -66,6 +67,8 @@ pub(super) struct Summary {
     pub unknown_writes: usize,
     /// Acknowledged and then undone, or refused and yet applied.
     pub lost_or_doubled_writes: usize,
+    /// Abandoned by their callers, and applied after a later write was acknowledged.
+    pub late_writes: usize,
     pub successful_reads: usize,
     pub failed_reads: usize,
     pub stale_reads: usize,
@@ -100,6 +103,7 @@ impl History {
             }
         }
         let (unknown, mut damaged, mut read_times) = (self.unknown_values(), BTreeSet::new(), Vec::new());
+        let mut late = BTreeSet::new();
         for read in &self.reads {
             let (values, seen_at) = match &read.seen {
                 Seen::Values(values, at) => (values, at),
@@ -114,21 +118,21 @@ impl History {
             };
             read_times.push(read.ended);
             let mut is_stale = false;
-            for (register, value) in values
-                .iter()
-                .enumerate()
-                .filter(|(_, value)| !unknown.contains(value))
-            {
+            for (register, value) in values.iter().enumerate() {
                 let last = acknowledged
                     .range((register, Duration::ZERO)..(register, read.began))
                     .next_back();
                 match last.map(|(_, last)| last) {
-                    _ if refused.contains(value) => _ = damaged.insert(*value),
+                    // If only its resend was refused, the first attempt may have taken effect.
+                    _ if refused.contains(value) && !unknown.contains(value) => _ = damaged.insert(*value),
                     // A master that is further along the log, or a later leader, must have the write.
                     Some((due, at))
                         if value < due && (seen_at.index >= at.index || seen_at.term > at.term) =>
                     {
-                        damaged.insert(*due);
+                        match unknown.contains(value) {
+                            true => late.insert(*value),
+                            false => damaged.insert(*due),
+                        };
                     }
                     Some((due, _)) => is_stale |= value < due,
                     None => {}
@@ -141,6 +145,7 @@ impl History {
             acknowledged_writes: write_times.len(),
             refused_writes: refused.len(),
             lost_or_doubled_writes: damaged.len(),
+            late_writes: late.len(),
             successful_reads: read_times.len(),
             longest_gap_ms: gap.as_millis() as u64,
             last_error: self.last_error.clone(),
@@ -217,6 +222,39 @@ mod tests {
                 "{what}"
             );
         }
+    }
+
+    #[test]
+    fn an_abandoned_write_is_late_only_after_a_later_one_was_acknowledged() {
+        let late_writes = |read_began_s| {
+            let acknowledged = |index| Outcome::Acknowledged(Position { term: 2, index });
+            // The caller gives up on the value 1, resends it, and moves on to 2.
+            let attempts = (1..).zip([
+                (1, Outcome::Unknown),
+                (1, acknowledged(10)),
+                (2, acknowledged(20)),
+            ]);
+            let writes = attempts.map(|(ended_s, (value, outcome))| Write {
+                register: 0,
+                value,
+                ended: Duration::from_secs(ended_s),
+                outcome,
+            });
+            let read = Read {
+                began: Duration::from_secs(read_began_s),
+                ended: Duration::from_secs(5),
+                seen: Seen::Values(vec![1], Position { term: 2, index: 30 }),
+            };
+            let history = History {
+                writes: writes.collect(),
+                reads: vec![read],
+                ..History::default()
+            };
+            let summary = history.summary();
+            assert_eq!(summary.lost_or_doubled_writes, 0);
+            summary.late_writes
+        };
+        assert_eq!([2, 4].map(late_writes), [0, 1]);
     }
 
     #[test]

@@ -8,13 +8,14 @@ use crate::{
     error::Failure,
     manifest,
     options::{FilterArgs, Globals, ModelArgs, parse_node},
-    output::bytes,
+    output::{bytes, waiting},
     push::{Files, Uploader},
 };
 use mooncake_proto::{
+    MAX_ACQUISITIONS,
     api::{
-        DeleteModel, JobDetails, JobPreview, ManifestJob, NodeEntry, NodeStatus, ProblemCode, PushRequest,
-        SourceJob,
+        DRILL_MODEL_ID, DeleteModel, JobDetails, JobPreview, JobStatus, ManifestJob, NodeEntry, NodeStatus,
+        ProblemCode, PushRequest, SourceJob,
     },
     digest::Digest,
     ids::{JobId, NodeId},
@@ -29,13 +30,14 @@ use std::{
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-pub(super) const MODEL_ID: &str = "mooncake-drill/probe";
 const FILES: [&str; 2] = ["before.bin", "during.bin"];
 const FILE_BYTES: usize = 4 << 20;
 /// With less free space beside the model, a node might evict someone's model for this one.
 const SPARE_BYTES: u64 = 64 << 20;
 /// The nodes that the drill picks beside the seed.
 const MAX_PEERS: usize = 2;
+/// The most nodes that the drill offers the leader as seeds.
+const MAX_SEED_CANDIDATES: usize = 500;
 const POLL: Duration = Duration::from_millis(100);
 const NAME_A_SOURCE: &str = "name a source that the nodes may read with --source";
 
@@ -145,7 +147,7 @@ impl<'a> Jobs<'a> {
         // Each round has a version of its own, because a hub's revision cannot be chosen.
         let unique = uuid::Uuid::new_v4();
         let name = ModelArgs {
-            model_id: Some(MODEL_ID.into()),
+            model_id: Some(DRILL_MODEL_ID.into()),
             format: Some(format!("drill-{:.8}", unique.to_string())),
             ..ModelArgs::default()
         };
@@ -159,7 +161,8 @@ impl<'a> Jobs<'a> {
     async fn plan_download(&self, id: String, name: &ModelArgs, source: &str) -> Result<Plan, Failure> {
         let mut request = SourceJob::default();
         (request.source, request.model, request.dry_run) = (source.into(), name.name(), true);
-        request.target_nodes = self.named_nodes();
+        // The size is not known yet, but the leader prefers a seed that has space for it.
+        request.target_nodes = self.seed_candidates(0).await?;
         request.count = request.target_nodes.is_none().then_some(1);
         let preview = self.api.create_source_job(&request).await?;
         (request.job_id, request.count, request.dry_run) = (Some(id), None, false);
@@ -184,7 +187,8 @@ impl<'a> Jobs<'a> {
             std::fs::write(dir.path().join(file), content).map_err(Failure::usage)?;
         }
         let mut push = PushRequest::default();
-        (push.target_nodes, push.dry_run) = (self.named_nodes(), true);
+        let size_bytes = (FILES.len() * FILE_BYTES) as u64;
+        (push.target_nodes, push.dry_run) = (self.seed_candidates(size_bytes).await?, true);
         push.manifest = manifest::create(dir.path(), name, &FilterArgs::default())?;
         push.count = push.target_nodes.is_none().then_some(1);
         let files = Files::take(&mut push.manifest);
@@ -203,8 +207,16 @@ impl<'a> Jobs<'a> {
         })
     }
 
-    fn named_nodes(&self) -> Option<Vec<String>> {
-        (!self.args.to.is_empty()).then(|| self.args.to.iter().map(NodeId::to_string).collect())
+    /// The targets of the dry run, which the leader prefers as seeds: the named nodes, or else those that could start now.
+    async fn seed_candidates(&self, size_bytes: u64) -> Result<Option<Vec<String>>, Failure> {
+        let mut candidates = self.args.to.clone();
+        if candidates.is_empty() {
+            let nodes = self.api.nodes().await?.nodes.into_iter();
+            let ready = nodes
+                .filter(|node| is_in_service(node) && has_space(node, size_bytes) && has_free_slot(node));
+            candidates.extend(ready.map(|node| node.node_id).take(MAX_SEED_CANDIDATES));
+        }
+        Ok((!candidates.is_empty()).then(|| candidates.iter().map(NodeId::to_string).collect()))
     }
 
     /// The request's seed and targets.
@@ -224,14 +236,14 @@ impl<'a> Jobs<'a> {
             return Ok(());
         }
         for entry in self.api.unfinished_jobs(None).await? {
-            if entry.model_ref.model_id == MODEL_ID
+            if entry.model_ref.model_id == DRILL_MODEL_ID
                 && let Err(error) = self.api.cancel_job(&entry.job_id).await
                 && !error.is(ProblemCode::JobTerminal)
             {
                 return Err(error.into());
             }
         }
-        for model in self.api.models(Some(MODEL_ID)).await?.models {
+        for model in self.api.models(Some(DRILL_MODEL_ID)).await?.models {
             let request = DeleteModel {
                 model: model.model_ref,
                 all: true,
@@ -248,8 +260,23 @@ impl<'a> Jobs<'a> {
     }
 }
 
+fn is_in_service(node: &NodeEntry) -> bool {
+    node.status == NodeStatus::Up && !node.draining && !node.cordoned
+}
+
+/// Whether the node can take the model without evicting another.
+fn has_space(node: &NodeEntry, size_bytes: u64) -> bool {
+    node.free_bytes.saturating_sub(node.queued_bytes.unwrap_or(0)) >= size_bytes.saturating_add(SPARE_BYTES)
+}
+
+/// Whether the node would start another transfer immediately, even if all of its present ones are downloads.
+fn has_free_slot(node: &NodeEntry) -> bool {
+    let transfers = node.unfinished_transfers.unwrap_or(0);
+    (transfers as usize) < MAX_ACQUISITIONS && node.max_transfers.is_none_or(|max| transfers < max)
+}
+
 /// The `named` nodes, or else the seed and those that are likeliest to share its network: the nearest by their labels, and then
-/// by their addresses. Fails if one of them might have to evict a model.
+/// by their addresses. Among those, nodes with a free slot are preferred. Fails if one of them might have to evict a model.
 fn pick_nodes(
     nodes: &[NodeEntry],
     seed: &NodeId,
@@ -257,26 +284,26 @@ fn pick_nodes(
     size_bytes: u64,
 ) -> Result<Vec<NodeId>, String> {
     let needed = size_bytes.saturating_add(SPARE_BYTES);
-    let has_space =
-        |node: &NodeEntry| node.free_bytes.saturating_sub(node.queued_bytes.unwrap_or(0)) >= needed;
     let is_involved = |node: &&NodeEntry| node.node_id == *seed || named.contains(&node.node_id);
-    if let Some(full) = nodes.iter().filter(is_involved).find(|node| !has_space(node)) {
+    if let Some(full) = nodes
+        .iter()
+        .filter(is_involved)
+        .find(|node| !has_space(node, size_bytes))
+    {
         let (node, needed) = (&full.node_id, bytes(needed));
         return Err(format!(
             "node {node} has less than {needed} free, and might evict a model. Name other nodes with --to"
         ));
     }
-    let is_in_service = |node: &NodeEntry| node.status == NodeStatus::Up && !node.draining && !node.cordoned;
     let others = nodes
         .iter()
         .filter(|node| node.node_id != *seed && is_in_service(node));
     let picked = match nodes.iter().find(|node| node.node_id == *seed) {
         Some(seed) if named.is_empty() => {
-            let peers = others.clone().filter(|node| has_space(node));
-            let least = peers.clone().map(|node| distance(node, seed)).min();
-            let nearest = peers
-                .filter(|node| Some(distance(node, seed)) == least)
-                .take(MAX_PEERS);
+            let peers = others.clone().filter(|node| has_space(node, size_bytes));
+            let rank = |node: &NodeEntry| (distance(node, seed), !has_free_slot(node));
+            let best = peers.clone().map(rank).min();
+            let nearest = peers.filter(|node| Some(rank(node)) == best).take(MAX_PEERS);
             Vec::from_iter([seed].into_iter().chain(nearest).map(|node| node.node_id.clone()))
         }
         _ => named.into(),
@@ -292,7 +319,7 @@ fn pick_nodes(
 }
 
 /// By the labels, and then by the common start of the addresses.
-fn distance(node: &NodeEntry, seed: &NodeEntry) -> impl Ord {
+fn distance(node: &NodeEntry, seed: &NodeEntry) -> impl Ord + use<> {
     let addresses = node.data_address.bytes().zip(seed.data_address.bytes());
     let shared = addresses.take_while(|(a, b)| a == b).count();
     let by_labels = Location::of(&node.labels).distance(&Location::of(&seed.labels));
@@ -330,27 +357,43 @@ impl Job<'_> {
         }
     }
 
-    /// Waits until the seed has the first file. The error says why it does not get it.
+    /// Waits until the seed has the first file of an upload, or has begun to download. The error says why it has not.
     pub(super) async fn until_in_flight(&self, limit: Duration) -> Result<(), String> {
-        let Some((uploader, _)) = &self.plan.upload else {
-            return Ok(());
-        };
-        let (began, seed) = (Instant::now(), &self.created.seed_node_id);
-        while uploader.sent_bytes() < FILE_BYTES as u64 {
-            let error = self.api.job(self.id()).await.ok().and_then(|job| job.last_error);
-            if let Some(error) = error {
+        let (began, uploader) = (
+            Instant::now(),
+            self.plan.upload.as_ref().map(|(uploader, _)| uploader),
+        );
+        loop {
+            let job = self.api.job(self.id()).await.map_err(|error| error.to_string())?;
+            if let Some(error) = &job.last_error {
                 return Err(format!(
                     "the job fails even without a fault: {error}. Name another source with --source"
                 ));
             }
-            if uploader.is_out_of_reach() || began.elapsed() > limit {
+            let is_in_flight = match uploader {
+                Some(uploader) => uploader.sent_bytes() >= FILE_BYTES as u64,
+                None => job.status != JobStatus::Planned,
+            };
+            if is_in_flight {
+                return Ok(());
+            }
+            let (seed, is_late) = (&job.seed_node_id, began.elapsed() > limit);
+            // An upload starts only once the seed has a slot, so until then the network is not to blame.
+            if uploader.is_some_and(|it| it.is_out_of_reach() || (is_late && it.is_unanswered())) {
                 return Err(format!(
                     "this machine cannot upload to node {seed}. Open that node's HTTP port to it, or name a source with --source"
                 ));
             }
+            if is_late {
+                let wait = job.waiting.iter().find(|wait| wait.node_id == *seed);
+                let why = wait.map_or_else(|| format!("node {seed} gives no reason"), waiting::describe);
+                return Err(format!(
+                    "the job has not started within {} s: {why}. Try again later, or name other nodes with --to",
+                    limit.as_secs()
+                ));
+            }
             sleep(POLL).await;
         }
-        Ok(())
     }
 
     /// Lets the job end.

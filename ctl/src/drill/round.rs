@@ -39,11 +39,6 @@ pub(super) async fn prepare(
 ) -> Result<Preparation, Failure> {
     let (reached, before) = (traffic.masters_reached().await, drill.api.members().await?);
     let mut attendance = Attendance::of(&before);
-    let voters = before
-        .status
-        .members
-        .iter()
-        .filter(|member| member.role != "learner");
     let victim = match reached[..] {
         [only] if drill.args.fault.is_some() => {
             note(format!(
@@ -51,7 +46,7 @@ pub(super) async fn prepare(
             ));
             only
         }
-        _ => next_victim(voters.map(|member| member.id), attendance.leader, earlier),
+        _ => next_victim(before.healthy_voters(&[]).into_iter(), attendance.leader, earlier),
     };
     let nodes = attendance.connected;
     if victim != attendance.leader {
@@ -115,7 +110,7 @@ pub(super) async fn play(
         tokio::join!(job.feed(), play.callers.run(traffic, &job.created)).0
     };
     tokio::select! {
-        () = play.run(number, leader, job.as_ref().map_err(Clone::clone)) => {}
+        played = play.run(number, leader, job.as_ref().map_err(Clone::clone)) => played?,
         never = attend_job => never,
     }
     Ok(play.events.into_inner())
@@ -128,12 +123,18 @@ struct Play<'a> {
 }
 
 impl Play<'_> {
-    async fn run(&self, number: u32, leader: &MemberView, mut job: Result<&Job<'_>, String>) {
-        if let Ok(created) = job {
-            job = created
+    async fn run(
+        &self,
+        number: u32,
+        leader: &MemberView,
+        job: Result<&Job<'_>, String>,
+    ) -> Result<(), Failure> {
+        match &job {
+            Ok(job) => job
                 .until_in_flight(self.drill.args.limits.max_staging)
                 .await
-                .map(|()| created);
+                .map_err(Failure::usage)?,
+            Err(why) => note(format!("round {number} has no job: {why}")),
         }
         note(format!(
             "round {number}: taking away master {} at {}",
@@ -152,6 +153,7 @@ impl Play<'_> {
         self.events.borrow_mut().job = outcome;
         // A thawed master may still apply what it had received.
         sleep(CALM).await;
+        Ok(())
     }
 
     /// Also lets the job end, once another master leads.
@@ -191,7 +193,7 @@ impl Play<'_> {
             })
             .await;
         }
-        let (result, healed) = (injected.and(fault.heal().await), Instant::now());
+        let (result, healed) = (injected.and(fault.heal(&self.drill.poller).await), Instant::now());
         self.events.borrow_mut().command_error = result.err();
         self.events.borrow_mut().healed = Some(healed);
         self.until(|events| events.has_recovered() || healed.elapsed() > args.limits.max_recovery)

@@ -10,8 +10,8 @@ use futures_util::{FutureExt, StreamExt, future::join_all, stream::FuturesUnorde
 use mooncake_api_client::http;
 use mooncake_proto::{
     api::{
-        CreateToken, HEADER_APPLIED_INDEX, HEADER_SERVED_BY, HEADER_TERM, Problem, ProblemCode, Role,
-        SetQuota, TeamList,
+        CreateToken, DRILL_TEAMS, HEADER_APPLIED_INDEX, HEADER_SERVED_BY, HEADER_TERM, Problem, ProblemCode,
+        Role, SetQuota, TeamList,
     },
     digest::Digest,
     text::cut,
@@ -26,18 +26,12 @@ use tokio::time::MissedTickBehavior;
 
 /// The name of a token that exists while a drill runs, so that no two take a master away at the same time.
 pub(super) const LOCK: &str = "mooncake-drill";
-/// A write that hangs occupies its register, so there are enough for the others to go on.
-const REGISTERS: usize = 8;
 /// One read is sent every tick, and one write every other tick.
 const TICK: Duration = Duration::from_millis(50);
 /// Concurrent requests.
 const MAX_REQUESTS: usize = 256;
 /// Requests that find out which masters are behind an endpoint.
 const PROBES: usize = 24;
-
-fn team(register: usize) -> String {
-    format!("{LOCK}-{register}")
-}
 
 /// Creates and removes the teams.
 pub(super) struct Registers<'a> {
@@ -52,7 +46,7 @@ impl<'a> Registers<'a> {
     }
 
     pub(super) async fn create(&self) -> Result<(), Failure> {
-        match self.create_token(LOCK, 0).await {
+        match self.create_token(LOCK, DRILL_TEAMS[0]).await {
             Err(error) if error.is(ProblemCode::TokenConflict) => {
                 return Err(Failure::usage(format!(
                     "another drill is running. If it was killed, run `mooncakectl token revoke {LOCK}`"
@@ -61,19 +55,22 @@ impl<'a> Registers<'a> {
             created => created?,
         }
         self.has_lock.set(true);
-        for register in 0..REGISTERS {
-            // A quota needs a team, and a team begins with a token.
-            let team = team(register);
-            self.api.revoke_token(&team).await?;
-            self.create_token(&team, register).await?;
-            self.api.set_quota(&team, &quota(Some(1))).await?;
-            self.api.revoke_token(&team).await?;
+        for team in DRILL_TEAMS {
+            match self.api.set_quota(team, &quota(Some(1))).await {
+                // On masters of 0.7.0, these teams begin with a token like any other.
+                Err(error) if error.is(ProblemCode::NotFound) => {
+                    self.create_token(team, team).await?;
+                    self.api.set_quota(team, &quota(Some(1))).await?;
+                    self.api.revoke_token(team).await?;
+                }
+                result => drop(result?),
+            }
         }
         Ok(())
     }
 
     /// Nobody knows its secret.
-    async fn create_token(&self, name: &str, register: usize) -> Result<(), Failure> {
+    async fn create_token(&self, name: &str, team: &str) -> Result<(), Failure> {
         let sha256 = Some(Digest::sha256(uuid::Uuid::new_v4().as_bytes()).to_string());
         let request = CreateToken {
             name: name.into(),
@@ -82,7 +79,7 @@ impl<'a> Registers<'a> {
             models: None,
             sources: None,
             expires_in_s: None,
-            team: Some(team(register)),
+            team: Some(team.into()),
             shared_models: Vec::new(),
         };
         self.api.create_token(&request).await?;
@@ -93,11 +90,12 @@ impl<'a> Registers<'a> {
         if !self.has_lock.get() {
             return Ok(());
         }
-        for team in (0..REGISTERS).map(team) {
-            match self.api.set_quota(&team, &quota(None)).await {
-                Err(error) if !error.is(ProblemCode::NotFound) => return Err(error.into()),
-                _ => self.api.revoke_token(&team).await?,
-            };
+        for team in DRILL_TEAMS {
+            if let Err(error) = self.api.set_quota(team, &quota(None)).await
+                && !error.is(ProblemCode::NotFound)
+            {
+                return Err(error.into());
+            }
         }
         self.api.revoke_token(LOCK).await?;
         Ok(())
@@ -157,7 +155,8 @@ impl Traffic {
         join_all(self.kept_alive.clients().map(|(url, _)| http::resolve(url))).await;
         let (began, mut ticks) = (Instant::now(), tokio::time::interval(TICK));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let (mut requests, mut idle) = (FuturesUnordered::new(), Vec::from_iter(0..REGISTERS));
+        // A write that hangs occupies its register, so there are enough for the others to go on.
+        let (mut requests, mut idle) = (FuturesUnordered::new(), Vec::from_iter(0..DRILL_TEAMS.len()));
         let (mut reads, mut writes) = (0, 0);
         while !is_over.get() {
             tokio::select! {
@@ -209,9 +208,17 @@ impl Traffic {
         }
     }
 
+    /// Writes a new value as the manual tells callers to: it gives up on a silent master, resends the request, and moves on.
     async fn write(&self, began: Instant, number: usize, register: usize) {
         let value = self.last_value.replace(self.last_value.get() + 1) + 1;
-        let path = format!("api/v1/teams/{}/quota", team(register));
+        if let Outcome::Unknown = self.send_write(began, number, register, value).await {
+            // With several endpoints, this number takes the next one.
+            self.send_write(began, number + 2, register, value).await;
+        }
+    }
+
+    async fn send_write(&self, began: Instant, number: usize, register: usize, value: u64) -> Outcome {
+        let path = format!("api/v1/teams/{}/quota", DRILL_TEAMS[register]);
         let request = self.request(Method::POST, &path, number.is_multiple_of(2), number / 2);
         // No load balancer may resend a write, so its caller has to give up on a silent master.
         let outcome = match request
@@ -247,6 +254,7 @@ impl Traffic {
             outcome,
         };
         self.history.borrow_mut().writes.push(write);
+        outcome
     }
 
     /// With several endpoints it moves on from a silent one, as `mooncakectl` does.
@@ -282,7 +290,7 @@ impl Traffic {
             let (at, list) = (position(&response), response.json::<TeamList>().await?);
             let value = |name| list.teams.iter().find(|team| team.name == name)?.quota_bytes;
             Ok(Seen::Values(
-                Vec::from_iter((0..REGISTERS).map(|n| value(team(n)).unwrap_or(0))),
+                DRILL_TEAMS.map(|team| value(team).unwrap_or(0)).into(),
                 at,
             ))
         };

@@ -120,19 +120,7 @@ impl Round {
         let recovered = events.recovered.filter(|_| events.has_recovered());
         let mut checks = vec![
             failover(events, has_outage),
-            Check::new(
-                "writes",
-                requests.lost_or_doubled_writes == 0,
-                format!(
-                    "{} lost or doubled, of {} acknowledged, {} refused and {} with an unknown outcome",
-                    requests.lost_or_doubled_writes,
-                    requests.acknowledged_writes,
-                    requests.refused_writes,
-                    requests.unknown_writes
-                ),
-                "a proxy resends writes, the endpoint leads to two clusters, or a master's disk loses synced data. Retry only \
-                 GET requests, and run `mooncakectl doctor` with every master's address",
-            ),
+            writes(requests),
             Check::new(
                 "reads",
                 requests.stale_reads == 0,
@@ -214,6 +202,28 @@ fn failover(events: &Events, has_outage: bool) -> Check {
         ),
     };
     Check::new("failover", holds, detail, cause)
+}
+
+fn writes(requests: &Summary) -> Check {
+    let (damaged, late) = (requests.lost_or_doubled_writes, requests.late_writes);
+    let mut detail = format!(
+        "{damaged} lost or doubled, of {} acknowledged, {} refused and {} with an unknown outcome",
+        requests.acknowledged_writes, requests.refused_writes, requests.unknown_writes
+    );
+    if late > 0 {
+        detail += &format!("; {late} that their callers had abandoned undid a later write");
+    }
+    let cause = match damaged {
+        0 => {
+            "a master carried out writes after their callers had left. Have the load balancer close such requests, as this \
+              release's haproxy.cfg does with `option abortonclose`, and upgrade the masters"
+        }
+        _ => {
+            "a proxy resends writes, the endpoint leads to two clusters, or a master's disk loses synced data. Retry only \
+              GET requests, and run `mooncakectl doctor` with every master's address"
+        }
+    };
+    Check::new("writes", damaged + late == 0, detail, cause)
 }
 
 fn outage_cause(events: &Events, requests: &Summary) -> String {
@@ -443,7 +453,11 @@ mod tests {
         fn job(events: &mut Events) -> &mut JobEvents {
             events.job.as_mut().ok().unwrap()
         }
-        let cases: [(Spoil, &str); 13] = [
+        let cases: [(Spoil, &str); 14] = [
+            (
+                |requests, _| requests.late_writes = 1,
+                "writes: a master carried out",
+            ),
             (
                 |requests, _| requests.lost_or_doubled_writes = 1,
                 "writes: a proxy resends",

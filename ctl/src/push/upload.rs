@@ -121,6 +121,11 @@ impl Uploader {
         self.sent_bytes.load(Relaxed)
     }
 
+    /// Whether the seed was called and has not responded yet.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        self.unanswered_since.borrow().is_some()
+    }
+
     /// Whether the seed has never responded, although it has had the time.
     pub(crate) fn is_out_of_reach(&self) -> bool {
         self.unanswered_since
