@@ -265,7 +265,7 @@ impl Flags {
     pub fn read(command_line: impl IntoIterator<Item = impl Into<OsString>>) -> Result<Self, clap::Error> {
         let loaded = config::load::<Self>(command_line.into_iter().map(Into::into), ENV_PREFIX)?;
         Ok(Self {
-            warnings: loaded.empty_keys,
+            warnings: loaded.warnings,
             ..loaded.flags
         })
     }

@@ -39,6 +39,9 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
         eprintln!("error: {reason}");
         return ExitCode::from(2);
     }
+    for warning in &config.warnings {
+        tracing::warn!("{warning}");
+    }
     if config.check_config {
         let checked = server::check(&config);
         logging::flush();

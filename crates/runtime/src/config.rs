@@ -42,8 +42,8 @@ pub fn hyphens(argument: OsString) -> OsString {
 pub struct Loaded<T> {
     /// The settings.
     pub flags: T,
-    /// One message for each key in the file that has no value, so that its default applies.
-    pub empty_keys: Vec<String>,
+    /// One message for each variable that has the program's prefix and names no setting.
+    pub warnings: Vec<String>,
 }
 
 /// Parses `arguments` (program name first), the variables that start with `env_prefix`, and the `--config` file.
@@ -51,13 +51,14 @@ pub fn load<T: Parser>(
     arguments: impl IntoIterator<Item = OsString>,
     env_prefix: &str,
 ) -> Result<Loaded<T>, clap::Error> {
-    load_from(arguments, env_prefix, |name| std::env::var_os(name))
+    let variables = std::env::vars_os().map(|(name, value)| (name.to_string_lossy().into(), value));
+    load_from(arguments, env_prefix, &variables.collect())
 }
 
 fn load_from<T: Parser>(
     arguments: impl IntoIterator<Item = OsString>,
     env_prefix: &str,
-    env: impl Fn(&str) -> Option<OsString>,
+    env: &BTreeMap<String, OsString>,
 ) -> Result<Loaded<T>, clap::Error> {
     let command = help::keep_examples(T::command());
     let mut line: Vec<OsString> = arguments.into_iter().map(hyphens).collect();
@@ -73,24 +74,20 @@ fn load_from<T: Parser>(
         .get_arguments()
         .filter(|arg| is_setting(arg) && !is_set(&matches, arg))
     {
-        let names = arg.get_long_and_visible_aliases().unwrap_or_default();
-        let mut variables = names
-            .iter()
-            .map(|name| env_prefix.to_owned() + &name.replace('-', "_").to_uppercase());
-        if let Some((value, variable)) = variables.find_map(|variable| Some((env(&variable)?, variable))) {
+        if let Some((variable, value)) = variables(arg, env_prefix).find_map(|name| env.get_key_value(&name))
+        {
             let values = match value.to_str().filter(|_| is_repeatable(arg)) {
                 Some(list) => list
                     .split_terminator(',')
                     .map(|item| item.trim().into())
                     .collect(),
-                None => vec![value],
+                None => vec![value.clone()],
             };
-            insert(&mut line, &command, arg, values).map_err(|why| invalid(&variable, &why))?;
+            insert(&mut line, &command, arg, values).map_err(|why| invalid(variable, &why))?;
         }
     }
 
     let matches = command.clone().try_get_matches_from(&line)?;
-    let mut empty_keys = Vec::new();
     if let Some(path) = matches.get_one::<PathBuf>("config") {
         let origin = format!("configuration file {}", path.display());
         let mut seen = BTreeMap::new();
@@ -106,17 +103,16 @@ fn load_from<T: Parser>(
                     &format!("conflicts with {other}. Remove one of them"),
                 ));
             }
-            if is_set(&matches, arg) {
-                continue;
-            }
+            // The default could turn a check off, or start a second cluster.
             if value.is_null() {
                 let default = arg
                     .get_default_values()
                     .first()
                     .map_or("none".into(), |d| d.to_string_lossy());
-                empty_keys.push(format!(
-                    "{origin} has no value (default: {default}). Set it or remove the key"
-                ));
+                let why = format!("it has no value (default: {default}). Set it or remove the key");
+                return Err(invalid(&origin, &why));
+            }
+            if is_set(&matches, arg) {
                 continue;
             }
             values(arg, &value)
@@ -126,8 +122,34 @@ fn load_from<T: Parser>(
     }
     Ok(Loaded {
         flags: T::try_parse_from(line)?,
-        empty_keys,
+        warnings: unknown_variables(&command, env_prefix, env),
     })
+}
+
+/// The names of the variables that set `arg`.
+fn variables<'a>(arg: &'a Arg, env_prefix: &'a str) -> impl Iterator<Item = String> + 'a {
+    let names = arg.get_long_and_visible_aliases().unwrap_or_default().into_iter();
+    names.map(move |name| env_prefix.to_owned() + &name.replace('-', "_").to_uppercase())
+}
+
+fn unknown_variables(command: &Command, env_prefix: &str, env: &BTreeMap<String, OsString>) -> Vec<String> {
+    let settings = command.get_arguments().filter(|arg| is_setting(arg));
+    let known = Vec::from_iter(settings.flat_map(|arg| variables(arg, "")));
+    let lowercase = Vec::from_iter(known.iter().map(|name| name.to_lowercase()));
+    let given = env.keys().filter_map(|name| name.strip_prefix(env_prefix));
+    // The systemd units pass PREFIX_ARGS as the command line.
+    let unknown = given.filter(|name| *name != "ARGS" && !known.iter().any(|known| known == name));
+    let warning = |name: &str| {
+        let advice = match input::closest(name, lowercase.iter().map(String::as_str)) {
+            Some(nearest) => format!("Did you mean {env_prefix}{}?", nearest.to_uppercase()),
+            None => format!("See {} --help", command.get_name()),
+        };
+        format!(
+            "the variable {env_prefix}{} names no setting, and is ignored. {advice}",
+            escape(&cut(name))
+        )
+    };
+    unknown.map(warning).collect()
 }
 
 fn invalid(origin: &str, why: &str) -> clap::Error {
@@ -305,15 +327,10 @@ mod tests {
     fn read(yaml: impl AsRef<[u8]>, env: &[(&str, &str)], args: &str) -> Result<Loaded<Flags>, String> {
         let file = tempfile::Builder::new().suffix(".YAML").tempfile().unwrap();
         std::fs::write(&file, yaml).unwrap();
-        let env = |name: &str| match name {
-            "X_CONFIG" => Some(file.path().into()),
-            _ => env
-                .iter()
-                .find(|(key, _)| *key == name)
-                .map(|(_, value)| value.into()),
-        };
+        let mut env = BTreeMap::from_iter(env.iter().map(|(name, value)| (name.to_string(), value.into())));
+        env.insert("X_CONFIG".into(), file.path().into());
         let line = ["x"].into_iter().chain(args.split_whitespace()).map(Into::into);
-        load_from(line, "X_", env).map_err(|e| e.to_string())
+        load_from(line, "X_", &env).map_err(|e| e.to_string())
     }
 
     #[test]
@@ -395,8 +412,21 @@ mod tests {
             let error = read(text, &[], "").unwrap_err();
             assert!(error.contains(says), "{error}");
         }
-        assert!(
-            read("root:", &[], "").unwrap().empty_keys[0].contains("root has no value (default: models)")
+        for args in ["", "--root=a"] {
+            let error = read("root:", &[], args).unwrap_err();
+            assert!(
+                error.contains("root: it has no value (default: models)"),
+                "{error}"
+            );
+        }
+    }
+
+    #[test]
+    fn an_unknown_variable_gets_a_warning_with_the_nearest_name() {
+        let env = [("X_ROOT", "a"), ("X_ROOTS", "b"), ("X_ARGS", ""), ("Y_ROOTS", "")];
+        assert_eq!(
+            read("", &env, "").unwrap().warnings,
+            ["the variable X_ROOTS names no setting, and is ignored. Did you mean X_ROOT?"]
         );
     }
 }

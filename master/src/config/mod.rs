@@ -35,6 +35,8 @@ const ENV_PREFIX: &str = "MOONCAKE_MASTER_";
 /// The master's configuration, checked.
 #[derive(Clone, Debug)]
 pub struct Config {
+    /// What to log about the settings at the start.
+    pub warnings: Vec<String>,
     /// This master's Raft id.
     pub node_id: NodeId,
     /// The cluster's name.
@@ -116,12 +118,11 @@ impl std::error::Error for ConfigError {}
 impl Config {
     /// From command line, environment and file.
     pub fn load(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, ConfigError> {
-        let mut loaded = config::load::<Flags>(arguments, ENV_PREFIX).map_err(ConfigError::Usage)?;
-        // Falling back to the default id or data directory could start a second cluster.
-        match loaded.empty_keys.pop() {
-            Some(message) => Err(ConfigError::Invalid(message)),
-            None => Self::checked(loaded.flags),
-        }
+        let loaded = config::load::<Flags>(arguments, ENV_PREFIX).map_err(ConfigError::Usage)?;
+        Ok(Self {
+            warnings: loaded.warnings,
+            ..Self::checked(loaded.flags)?
+        })
     }
 
     fn checked(flags: Flags) -> Result<Self, ConfigError> {
@@ -148,6 +149,7 @@ impl Config {
             host: address.host,
         };
         Ok(Self {
+            warnings: Vec::new(),
             node_id: flags.node_id,
             cluster_id: flags.cluster_id,
             data_dir: flags.data_dir,
