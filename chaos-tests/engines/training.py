@@ -119,8 +119,8 @@ def trainer_command(site: Site, python: Path, script: str, *arguments: str) -> l
 
 def follow(site: Site, *flags: str) -> None:
     site.variables["SGLANG_ADMIN_API_KEY"] = KEY
-    node = "--node=https://127.0.0.1:9301"
-    site.start("mooncakectl", "follow", "follow", "chat", f"--sglang={ENGINE}", node, *flags, *site.options)
+    common = ["--node=https://127.0.0.1:9301", "--min-healthy=0s"]
+    site.start("mooncakectl", "follow", "follow", "chat", f"--sglang={ENGINE}", *common, *flags, *site.options)
 
 
 def train(site: Site, python: Path) -> tuple[list[str], str]:

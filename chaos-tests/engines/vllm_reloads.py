@@ -10,7 +10,7 @@ import tempfile
 import threading
 import urllib.request
 from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from http.client import HTTPResponse
@@ -29,6 +29,8 @@ FLAGS = "--served-model-name=chat --enforce-eager --dtype=float32 --max-num-seqs
 SWITCHES = "VLLM_SERVER_DEV_MODE VLLM_ALLOW_RUNTIME_LORA_UPDATING VLLM_NO_USAGE_STATS DO_NOT_TRACK HF_HUB_DISABLE_TELEMETRY"
 SWITCHES += " HF_HUB_OFFLINE OMP_NUM_THREADS TORCHDYNAMO_DISABLE"
 WEIGHTS = "model.safetensors"
+# Tokens that take several times as long as an update needs to reach the engine.
+LONG_ANSWER = 1500
 
 
 class Scene(ExitStack):
@@ -89,6 +91,9 @@ class Scene(ExitStack):
         request = urllib.request.Request(f"http://{self.address}/{route}", data, {"Content-Type": "application/json"})
         return urllib.request.urlopen(request, timeout=300)
 
+    def post(self, route: str) -> None:
+        urllib.request.urlopen(f"http://{self.address}/{route}", b"", timeout=300).close()
+
     def answers(self, name: str = "chat") -> list[list[int]]:
         body = {"model": name, "max_tokens": NEW_TOKENS, "temperature": 0, "return_token_ids": True}
         return [json.load(self.open("v1/completions", prompt=ids, **body))["choices"][0]["token_ids"] for ids in PROMPTS]
@@ -119,6 +124,21 @@ class Scene(ExitStack):
                 done.set()
             reading.result()
 
+    def answer_during(self, change: Callable[[], None], name: str, length: int) -> tuple[list[int], str | None]:
+        """Makes the change while an answer is being written. Returns its tokens and its finish reason."""
+        body = {"max_tokens": length, "temperature": 0, "ignore_eos": True, "stream": True, "return_token_ids": True}
+        with self.open("v1/completions", model=name, prompt=PROMPTS[0], **body) as stream, ThreadPoolExecutor() as pool:
+            events = (json.loads(line.removeprefix(b"data: ")) for line in stream if line.startswith(b"data: {"))
+            choices = next(events)["choices"]
+            changing = pool.submit(change)
+            choices += [choice for event in events for choice in event.get("choices", [])]
+            changing.result()
+        return [token for choice in choices for token in choice["token_ids"]], choices[-1]["finish_reason"]
+
+    def pauses(self) -> list[str]:
+        """The modes of the pauses that have ended."""
+        return re.findall(r"POST /pause\?mode=(\w+)", (self.directory / "vllm.log").read_text())
+
     def pin(self, model: str, name: str = "chat") -> str:
         """Returns the directory that an engine starts with."""
         source = shutil.copytree(self.models.root / model, self.directory / model)
@@ -127,7 +147,8 @@ class Scene(ExitStack):
 
     def follow(self, name: str, *flags: str, status: str = "loaded") -> str:
         """Waits for the status, and returns its reason."""
-        self.cluster.start("mooncakectl", f"follow-{name}", "follow", name, f"--vllm=http://{self.address}", self.node, *flags)
+        common = [f"--vllm=http://{self.address}", self.node, "--min-healthy=0s"]
+        self.cluster.start("mooncakectl", f"follow-{name}", "follow", name, *common, *flags)
         return until(f"{name} is {status}", lambda: [it for it in self.engines(name) if it["status"] == status])[0]["detail"]
 
     def engines(self, name: str) -> list[dict]:
@@ -154,7 +175,7 @@ def misstate_type(header: dict) -> None:
 
 def weights(scene: Scene) -> None:
     scene.serve(scene.pin("v1"))
-    scene.follow("chat", "--ignore=tensors")
+    scene.follow("chat", "--ignore=tensors", "--drain=off")
     scene.has("v1")
     scene.update("v2")
     scene.has("v2")
@@ -175,6 +196,33 @@ def weights(scene: Scene) -> None:
     assert tokens[:NEW_TOKENS] == scene.models.answers["v1"][0]
     assert tokens[-NEW_TOKENS:] == continuation(scene.models.load("v3"), PROMPTS[0] + tokens[:-NEW_TOKENS])
     scene.has("v3")
+
+
+def whole_answers(scene: Scene) -> None:
+    scene.serve(scene.pin("v1"), "--enable-lora", "--max-cpu-loras=4")
+    scene.pin("a1", "style")
+    scene.follow("chat", "--drain=5m")
+    scene.follow("style", "--lora=style", "--drain=0s")
+
+    expected, _ = scene.answer_during(lambda: None, "chat", LONG_ANSWER)
+    assert expected[:NEW_TOKENS] == scene.models.answers["v1"][0]
+    assert scene.answer_during(partial(scene.update, "v2"), "chat", LONG_ANSWER) == (expected, "length")
+    assert scene.pauses() == ["wait", "abort", "keep"]
+    scene.has("v2")
+
+    expected, _ = scene.answer_during(lambda: None, "style", LONG_ANSWER)
+    tokens, reason = scene.answer_during(partial(scene.update, "a2", "style"), "style", LONG_ANSWER)
+    assert (tokens, reason) == (expected[: len(tokens)], "abort")
+    scene.has("v2+a2", "style")
+
+    # What `follow` relies on: after a drain, the last pause makes new requests wait.
+    for mode in ("wait", "abort", "keep"):
+        scene.post(f"pause?mode={mode}")
+    with ThreadPoolExecutor() as pool:
+        queued = pool.submit(scene.has, "v2")
+        assert not wait([queued], timeout=2).done
+        scene.post("resume")
+        queued.result()
 
 
 def refusal(scene: Scene) -> None:
@@ -263,6 +311,7 @@ with tempfile.TemporaryDirectory() as directory:
     saved = Models(Path(directory))
     for title, body, is_older_release in (
         ("weights, a rollback and failed loads", weights, False),
+        ("an answer comes from one version", whole_answers, False),
         ("adapters and a queued request", adapters, False),
         ("an embedding model", embeddings, False),
         ("a model by its hub name", by_name, False),

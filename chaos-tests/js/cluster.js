@@ -145,7 +145,7 @@ export class Cluster {
       "node-url": `${this.#secure ? "https" : "http"}://${node.http}`,
       ...(this.#secure && { "ca-file": `${this.dir}/tls/ca.crt`, "token-file": `${this.dir}/token` }),
     };
-    return this.spawn(binary("mooncakectl"), ["follow", pin, ...flags(options), ...args]);
+    return this.spawn(binary("mooncakectl"), ["follow", pin, ...flags(options), "--min-healthy=0s", ...args]);
   }
 
   /** Creates a source directory and returns its path. */

@@ -657,7 +657,7 @@ test("a pin's details show what its engines have loaded", async (t) => {
   await cluster.addNode();
   await cluster.ctl("pin", "create", "chat", cluster.source("only", 1), "--all", "--step=73", "--watch");
   const node = `--node=http://${cluster.nodes[0].http}`;
-  cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=true"]);
+  cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=true", "--min-healthy=0s"]);
   cluster.spawn(binary("mooncakectl"), ["follow", "chat", node, "--exec=false", `--name=${MARKUP}`]);
   const { page, faults, dialog } = await open(t, cluster, await cluster.leader(), "#pin=chat");
   const engines = dialog.getByRole("region", { name: "Engines" });

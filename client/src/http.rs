@@ -399,9 +399,9 @@ async fn look<T: Send + 'static>(
         .map_err(|e| problem(ProblemCode::Internal, e.to_string()))
 }
 
-async fn show_metrics(State(http): State<Http>) -> Response {
+async fn show_metrics(State(http): State<Http>, headers: axum::http::HeaderMap) -> Response {
     // This route needs no token.
-    let (sources, names_models) = (http.metrics.clone(), !http.policy.has_scopes());
+    let (sources, names_models) = (http.metrics.clone(), http.policy.may_see_all(&headers));
     let mut gauges = vec![(
         "allowed_sources",
         "Number of --allow-source prefixes",

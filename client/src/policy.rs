@@ -144,10 +144,12 @@ impl Policy {
         Vec::from_iter(policy.masters.iter().map(|master| master.disk_id.clone()))
     }
 
-    /// Whether some token may see only some models.
-    pub(crate) fn has_scopes(&self) -> bool {
-        let policy = self.current();
-        policy.is_some_and(|policy| policy.limited_tokens.iter().any(|grant| grant.scope.is_some()))
+    /// Whether the caller may learn the name of every model: the cluster has no tokens, or the caller's has no scope.
+    pub(crate) fn may_see_all(&self, headers: &HeaderMap) -> bool {
+        match self.current().filter(|policy| policy.tokens_required) {
+            Some(policy) => identify(&policy, headers).is_ok_and(|caller| caller.scope.is_none()),
+            None => !self.admission.require_token && !self.unreadable,
+        }
     }
 
     /// The caller, or why the request is refused.
@@ -259,6 +261,29 @@ fn save(root: &Path, policy: &pb::Policy) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn with_tokens_only_one_without_a_scope_sees_all_names() {
+        let grant = |token: &str, scope| pb::TokenGrant {
+            sha256: Digest::sha256(token.as_bytes()).as_bytes().to_vec().into(),
+            role: pb::Role::Read.into(),
+            scope,
+            ..pb::TokenGrant::default()
+        };
+        let policy = Policy::default();
+        assert!(policy.may_see_all(&HeaderMap::new()));
+        policy.current.send_replace(Some(Arc::new(pb::Policy {
+            tokens_required: true,
+            tokens: vec![grant("plain", None)],
+            limited_tokens: vec![grant("scoped", Some(pb::Scope::default()))],
+            ..pb::Policy::default()
+        })));
+        assert!(!policy.may_see_all(&HeaderMap::new()));
+        for (token, sees) in [("plain", true), ("scoped", false), ("wrong", false)] {
+            let headers = HeaderMap::from_iter([(AUTHORIZATION, format!("Bearer {token}").parse().unwrap())]);
+            assert_eq!(policy.may_see_all(&headers), sees, "{token}");
+        }
+    }
 
     #[test]
     fn only_masters_that_knew_a_pin_can_delete_it() {

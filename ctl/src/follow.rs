@@ -8,6 +8,7 @@ mod health;
 mod loaded;
 mod profile;
 mod reload;
+mod reload_lock;
 mod server;
 mod settings;
 mod turn;
@@ -105,9 +106,14 @@ pub(crate) struct FollowArgs {
     /// Longest time for loading one version, and for the engine's start
     #[arg(long, value_name = "DURATION", default_value = "30m", value_parser = units::positive_duration)]
     load_timeout: Duration,
-    /// Under the pin's --max-reloading, keep the turn until the reloaded engine has been healthy for this long
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = units::duration, requires = "engine")]
+    /// Under the pin's --max-reloading, keep the turn until the reloaded engine has been healthy for this long.
+    /// A return to the good version needs only one check
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration, requires = "engine")]
     min_healthy: Duration,
+    /// How long vLLM may finish its running requests before a reload. The rest are aborted. With `off`, they pause
+    /// and continue with the new weights, so one answer can come from two versions
+    #[arg(long, value_name = "DURATION|off", default_value = "30s", value_parser = parse_drain, requires = "vllm")]
+    drain: Drain,
     /// The node's --root or a volume, where the engine has it too [default: the node's own path, from --node-url]
     #[arg(long, value_name = "DIR", env = "MOONCAKE_ROOT", value_parser = input::path())]
     root: Option<PathBuf>,
@@ -117,6 +123,20 @@ pub(crate) struct FollowArgs {
     /// The engine's name in `pin get` [default: this host's name and the server's address]
     #[arg(long)]
     name: Option<String>,
+}
+
+/// What happens to vLLM's running requests before a reload.
+#[derive(Clone, Copy, Debug)]
+enum Drain {
+    Within(Duration),
+    Off,
+}
+
+fn parse_drain(text: &str) -> Result<Drain, String> {
+    match text {
+        "off" => Ok(Drain::Off),
+        _ => units::duration(text).map(Drain::Within),
+    }
 }
 
 fn parse_server(text: &str) -> Result<Url, String> {
@@ -351,7 +371,11 @@ async fn report(cli: &Globals, node: &mut Api, mut reports: watch::Receiver<Opti
                     Error::Unreachable(errors) => errors.join("; "),
                     other => Failure::from(other).to_string(),
                 };
-                format!("warning: cannot report to the node, so `pin get` does not show this engine: {}. Check --node-url", escape(&cause))
+                format!(
+                    "warning: cannot report to the node: {}. Until that works, `pin get` does not show this engine, and it gets \
+                     no turn to reload. Check --node-url, the CA and the token, or give the pin --max-reloading 100%",
+                    escape(&cause)
+                )
             }));
         }
         // A node that has restarted knows no engine until it hears of it.

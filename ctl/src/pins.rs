@@ -2,6 +2,7 @@
 
 mod apply;
 mod args;
+pub(crate) mod confirm;
 mod engines;
 mod export;
 mod file;
@@ -28,8 +29,8 @@ use engines::Engines;
 use mooncake_model_files::{check_model, files_lock, is_incomplete};
 use mooncake_proto::{
     api::{
-        ManifestSpec, MaxReloading, PIN_SCHEME, PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec,
-        PinStatus, PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin,
+        ManifestSpec, PIN_SCHEME, PinApplied, PinDetails, PinOutcome, PinRequest, PinSpec, PinStatus,
+        PinView, ProblemCode, RollbackPin, SourceOptions, TransferPin, VersionKind, VersionOrigin,
         VersionRequest, Wait, Warning,
     },
     ids::ModelRef,
@@ -79,6 +80,7 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             let history = api.pin_history(name).await?;
             print(format, &history, output::history);
         }
+        PinCommand::Confirm { names, yes } => confirm::run(api, names, *yes, format).await?,
         PinCommand::Export => export::run(api, format).await?,
         PinCommand::Create {
             name,
@@ -384,13 +386,7 @@ async fn request_for(
         .as_ref()
         .map(|pin| pin.rollout.min_ready)
         .unwrap_or_default();
-    let max_reloading = existing
-        .as_ref()
-        .map(|pin| pin.rollout.max_reloading)
-        .unwrap_or_default();
-    let wanted_limit = args
-        .max_reloading
-        .or(existing.is_none().then_some(MaxReloading::NEW_PIN));
+    let max_reloading = existing.as_ref().map(|pin| pin.rollout.max_reloading);
     let stopped = existing
         .as_ref()
         .filter(|it| it.rollout.reloads_stopped.is_some());
@@ -436,7 +432,7 @@ async fn request_for(
     // These are set only if they change something, because `apply` lists the changes from them.
     pin.min_ready = args.min_ready.filter(|wanted| *wanted != min_ready);
     pin.keep_last_copy = args.keep_last_copy.filter(|keep| *keep != keeps_last_copy);
-    pin.max_reloading = wanted_limit.filter(|wanted| *wanted != max_reloading);
+    pin.max_reloading = args.max_reloading.filter(|wanted| Some(*wanted) != max_reloading);
     pin.hold = args.hold.then_some(true);
     pin.step = args.step.or_else(|| source.and_then(crate::checkpoint::step));
     let request = Request {
@@ -550,16 +546,6 @@ async fn send(api: &Api, mut request: Request, change: ChangeArgs) -> Result<(Pi
                     return Err(error.into());
                 }
                 (request.pin.if_generation, tries) = (Some(pin.generation), tries + 1);
-            }
-            // Masters of 0.6.0 neither store requests nor know locks.
-            Err(error)
-                if error.has_fault("unknown_member")
-                    && (request.pin.typed_request.is_some() || request.pin.lock.is_some()) =>
-            {
-                request.pin.typed_request = None;
-                if let Some(lock) = request.pin.lock.take() {
-                    apply::check_lock_by_dry_run(api, request.pin.clone(), &lock).await?;
-                }
             }
             other => break other?,
         }

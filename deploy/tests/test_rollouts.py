@@ -346,7 +346,7 @@ def test_a_sidecar_follows_its_pin_and_a_pod_can_push(platform: Platform) -> Non
     third = sidecars_take_turns(platform, second, source)
     platform.until("the wait", lambda: "for its turn" in run("kubectl", "logs", "-n", TEAM, "engine"))
     assert has_loaded(unrouted, second)
-    no_limit = '{"spec": {"maxReloading": null}}'
+    no_limit = '{"spec": {"maxReloading": "100%"}}'
     run("kubectl", "patch", "-n", TEAM, "pin/chat", "--type=merge", f"--patch={no_limit}")
     platform.until("the third version", lambda: has_loaded(unrouted, third))
 

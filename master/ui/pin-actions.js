@@ -12,8 +12,7 @@ import { count, fullName, labelText } from "./widgets.js";
 /** @param {PinSettings} settings */
 const targetsText = ({ target_nodes, selector }) => target_nodes?.join(", ") ?? labelText(selector ?? {});
 
-/** As in mooncakectl, so that one bad version cannot take every engine. */
-const NEW_PIN = { targets: "", count: "", keep: "", max_reloading: "25%" };
+const NEW_PIN = { targets: "", count: "", keep: "", max_reloading: "" };
 
 /** @param {typeof NEW_PIN} values */
 const settingsFields = ({ targets, count, keep, max_reloading }) => [
@@ -22,11 +21,12 @@ const settingsFields = ({ targets, count, keep, max_reloading }) => [
     field("Number of nodes", "count", "All targets", { type: "number", min: 1, value: count }),
     field("Versions to keep", "keep", "2", { type: "number", min: 1, value: keep }),
   ),
-  field("Engines that reloads may take", "max_reloading", "2, or 25%", { required: true, value: max_reloading }),
+  field("Engines that reloads may take", "max_reloading", "25%", { value: max_reloading }),
 ];
 
 /** @param {Values} values */
 function parseMaxReloading({ max_reloading }) {
+  if (!max_reloading) return undefined;
   if (/^([1-9]\d{0,5}|([1-9]\d?|100)%)$/.test(max_reloading)) return max_reloading;
   throw new FieldError("max_reloading", "Give a number of engines such as 2, or a share from 1% to 100%");
 }

@@ -41,7 +41,7 @@ function targets(settings) {
 export const isDegraded = (pin) => Boolean(pin.engine_health?.degraded || pin.reloads_stopped);
 
 /** @param {PinDetails} pin */
-export const statusBadge = (pin) => liveBadge(pin.summary, isDegraded(pin) ? "bad" : TONES[pin.status]);
+export const statusBadge = (pin) => liveBadge(pin.summary, isDegraded(pin) || pin.unconfirmed ? "bad" : TONES[pin.status]);
 
 /** @param {PinDetails} pin */
 const serving = ({ engine_health: health }) =>
@@ -128,6 +128,14 @@ const transfer = (pin) => [
 
 /** @param {PinDetails} pin */
 const engineTrouble = (pin) => [
+  pin.unconfirmed &&
+    h(
+      "p.error",
+      {},
+      ...prose(
+        `This pin was restored from a backup, so its links do not move. Update it, or run \`mooncakectl pin confirm ${pin.name}\`.`,
+      ),
+    ),
   !!pin.failed_engines && h("p.error", {}, `${count(pin.failed_engines, "engine")} could not load the version`),
   stopReason(pin) && h("p.error", {}, stopReason(pin)),
   pin.vanished_engines &&

@@ -1,6 +1,7 @@
 //! `mooncakectl follow`, beside mock engines and commands.
 
 mod budget;
+mod defaults;
 mod engine;
 mod order;
 mod rollouts;
@@ -37,7 +38,15 @@ impl Fleet {
         self.next_version(BYTES, &format!("{UNLIMITED} {flags}")).await
     }
 
+    /// One health check ends a turn, unless the flags say otherwise.
     fn follow(&self, name: &str, flags: &[&str]) -> Result<Process> {
+        let has = |prefix: &str| flags.iter().any(|flag| flag.starts_with(prefix));
+        let has_turns = ["--exec", "--sglang", "--vllm"].into_iter().any(has);
+        let short_turns = (has_turns && !has("--min-healthy")).then_some("--min-healthy=0s");
+        self.follow_by_default(name, &[flags, short_turns.as_slice()].concat())
+    }
+
+    fn follow_by_default(&self, name: &str, flags: &[&str]) -> Result<Process> {
         let node = format!("--node={}", self.cluster.client_endpoints[0]);
         self.background(name, &[&["follow", "chat", &node], flags].concat())
     }

@@ -1,10 +1,12 @@
 //! A name means one commit on every node, and a commit is the union of its staged files.
 
 mod cache;
+mod locks;
 mod manifests;
 mod parts;
 mod prune;
 mod pulls;
+mod restores;
 pub(crate) mod upstream;
 
 use crate::{fleet::Fleet, sources::serve};

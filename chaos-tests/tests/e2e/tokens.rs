@@ -73,6 +73,7 @@ const ACCESS: [(&str, &[&str]); 4] = [
             "POST /api/v1/pins",
             "POST /api/v1/pins/{name}/begin",
             "POST /api/v1/pins/{name}/rollback",
+            "POST /api/v1/pins/{name}/confirm",
             "POST /api/v1/pins/{name}/use",
             "POST /api/v1/pushes",
         ],

@@ -134,6 +134,7 @@ async fn every_route_gives_respelled_requests_the_same_response() -> Result<()> 
             json!({"name": "x", "manifest": job["manifest"], "settings": {"count": 1, "policy": {"extra": true}}, "min_ready": 1}),
         ),
         ("pins/{name}/rollback", json!({"to": with_extra})),
+        ("pins/{name}/confirm", json!({"version": with_extra})),
         (
             "pins/{name}/use",
             json!({"versions": [{"model_ref": with_extra, "nodes": [node]}]}),

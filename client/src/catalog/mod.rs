@@ -69,6 +69,8 @@ pub(crate) struct Publisher {
     catalog: watch::Sender<Arc<NodeCatalog>>,
     /// See [`NodeCatalog::passed_over`].
     pub(crate) passed_over: watch::Sender<Vec<ModelRef>>,
+    /// What the node links for each pin that is unconfirmed after a restore of the masters.
+    pub(crate) unconfirmed_links: watch::Sender<Vec<(String, ModelRef)>>,
     sampler: Sampler,
     pub(crate) trees: Trees,
     signed_links: Option<SignedLinks>,
@@ -133,6 +135,7 @@ impl Publisher {
             hub_cache,
             catalog: watch::Sender::default(),
             passed_over: watch::Sender::default(),
+            unconfirmed_links: watch::Sender::default(),
             sampler: Sampler::default(),
             state: Mutex::new(State {
                 pulled,
@@ -348,6 +351,14 @@ impl Publisher {
         passed_over.truncate(MAX_PASSED_OVER);
         if *self.passed_over.borrow() != passed_over {
             self.passed_over.send_replace(passed_over);
+        }
+        let pins = state.policy.iter().flat_map(|policy| &policy.pins);
+        let links = pins
+            .filter(|pin| pin.is_unconfirmed)
+            .filter_map(|pin| Some((pin.name.clone(), catalog.pin(&pin.name)?.model.clone())));
+        let links = Vec::from_iter(links);
+        if *self.unconfirmed_links.borrow() != links {
+            self.unconfirmed_links.send_replace(links);
         }
         // JavaScript's numbers have 53 bits.
         let digest = Algorithm::Blake3.digest(&json);

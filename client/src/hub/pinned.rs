@@ -72,7 +72,8 @@ impl Hub {
             self.publisher.catalog().borrow().clone(),
         );
         let mut found = Vec::new();
-        for pin in policy.iter().flat_map(|policy| &policy.pins) {
+        let pins = policy.iter().flat_map(|policy| &policy.pins);
+        for pin in pins.filter(|pin| !pin.is_unconfirmed) {
             for (model, is_pending) in [(&pin.model, false), (&pin.pending, true)] {
                 let model = model.clone().map(ModelRef::from);
                 let model = model.filter(|model| {

@@ -239,6 +239,7 @@ impl Startup {
             engines: Default::default(),
             awaited: Default::default(),
             passed_over: publisher.passed_over.clone(),
+            unconfirmed_links: publisher.unconfirmed_links.clone(),
             push_url: config.allow.push_url(http_url).unwrap_or_default(),
             push_secret: rand::random::<[u8; 32]>().to_vec().into(),
         };

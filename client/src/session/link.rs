@@ -222,6 +222,11 @@ pub(super) async fn run(
         pb::node_frame::Body::PassedOver,
         data.downgrade(),
     );
+    let links = super::pump::list(
+        fixed.leader.unconfirmed_links.subscribe(),
+        pb::node_frame::Body::UnconfirmedLinks,
+        data.downgrade(),
+    );
     let awaited = super::pump::list(
         fixed.leader.awaited.all.subscribe(),
         pb::node_frame::Body::Awaited,
@@ -233,7 +238,7 @@ pub(super) async fn run(
     let _lists = AbortOnDrop(
         fixed
             .main
-            .spawn(async { ((), (), ()) = tokio::join!(engines, passed_over, awaited) }),
+            .spawn(async { ((), (), (), ()) = tokio::join!(engines, passed_over, links, awaited) }),
     );
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;

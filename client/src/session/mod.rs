@@ -68,6 +68,7 @@ pub(crate) struct Leader {
     pub(crate) engines: Engines,
     pub(crate) awaited: crate::awaited::Awaited,
     pub(crate) passed_over: watch::Sender<Vec<mooncake_proto::ids::ModelRef>>,
+    pub(crate) unconfirmed_links: watch::Sender<Vec<(String, mooncake_proto::ids::ModelRef)>>,
     /// As in the registration.
     pub(crate) push_url: String,
     pub(crate) push_secret: bytes::Bytes,

@@ -407,6 +407,11 @@ impl Client {
         self.post(&["pins", name, "rollback"], Some(request)).await
     }
 
+    /// Lets the nodes of a restored pin link the backup's version.
+    pub async fn confirm_pin(&self, name: &str, request: &ConfirmPin) -> Result<PinDetails> {
+        self.post(&["pins", name, "confirm"], Some(request)).await
+    }
+
     /// Gives a pin to a team, or to none.
     pub async fn transfer_pin(&self, name: &str, request: &TransferPin) -> Result<PinTransferred> {
         self.post(&["pins", name, "transfer"], Some(request)).await

@@ -121,6 +121,16 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
             format!(" ({} of {} engines serving)", health.serving, health.following)
         });
         let advice = stop_advice(&pin.name, &pin.current.model_ref, rollout.good_version.as_ref());
+        if rollout.unconfirmed.is_some() {
+            check.warn(
+                "pin_unconfirmed",
+                format!(
+                    "pin {} was restored from a backup, and its links do not move yet",
+                    pin.name
+                ),
+                &crate::pins::confirm::advice(&pin.name),
+            );
+        }
         if engine_health.is_some_and(|health| health.down > 0) {
             check.warn(
                 "engines_down",

@@ -3,7 +3,8 @@
 use super::{
     FollowArgs,
     command::Command,
-    reload::{Protocol, Reload, Step, Weights},
+    reload::{Fault, Protocol, Reload, Step, Weights},
+    reload_lock::ReloadLock,
     server::Server,
     version::Version,
 };
@@ -63,9 +64,24 @@ impl Engine {
             .map_or(Protocol::Command, |server| server.protocol())
     }
 
-    /// Runs a reload to its end.
-    pub(super) async fn reload(&self, load: &Load<'_>, weights: Weights, can_restore: bool) -> Reload {
+    /// Waits until no other `follow` is reloading a server.
+    pub(super) async fn lock(&self) -> Result<Option<ReloadLock>, Fault> {
+        match self.server() {
+            Some(server) => server.lock().await.map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Runs a reload to its end. `lock` is the result of [`Self::lock`].
+    pub(super) async fn reload(
+        &self,
+        lock: Result<Option<ReloadLock>, Fault>,
+        load: &Load<'_>,
+        weights: Weights,
+        can_restore: bool,
+    ) -> Reload {
         let mut reload = Reload::new(self.protocol(), weights, can_restore);
+        let _lock = lock.map_err(|fault| reload.advance(Err(fault)));
         while let Some(step) = reload.next() {
             reload.advance(match (self, step) {
                 (Self::Server(server), _) => server.perform(step, load).await,

@@ -301,6 +301,7 @@ impl<'a> Follower<'a> {
         self.turn.judge(&Facts {
             health: &self.health,
             granted: &self.gate.tickets,
+            is_good_version: self.gate.is_good,
             is_starting: self.is_starting(),
             is_whole: self.is_whole(),
             has_wanted: has_wanted && self.loaded.is_reloaded() != Some(false),
@@ -353,7 +354,7 @@ impl<'a> Follower<'a> {
             Ok(version) => version.map_or(Predecessor::None, Predecessor::Loaded),
             Err(mooncake_api_client::Error::Unreachable(_)) => {
                 return Err(
-                    "waiting for the node's HTTP port, which --max-reloading needs. Check --node-url".into(),
+                    "cannot reach the node's HTTP port, which the pin's --max-reloading needs. Check --node-url, or give the pin --max-reloading 100%".into(),
                 );
             }
             Err(_) => Predecessor::Unknown,
@@ -374,11 +375,13 @@ impl<'a> Follower<'a> {
         // SGLang loses its mark with a load, also with one that ends after this process has given up on it.
         let has_lost_mark = self.loaded.was_marked() && !seen.is_marked;
         if self.pause == Pause::Stuck {
+            let _lock = server.lock().await?;
             server.resume().await?;
         } else if !seen.is_marked
             && (self.pause == Pause::Unknown || has_lost_mark)
             && server.may_be_left_paused().await?
         {
+            let _lock = server.lock().await?;
             // Without the right key, no `follow` has paused it.
             server
                 .resume()
@@ -643,6 +646,7 @@ impl<'a> Follower<'a> {
 
     /// Runs one reload, and records what the engine has afterwards.
     async fn reload(&mut self, new: &Version, difference: Option<&str>, can_restore: bool) -> Reload {
+        let lock = self.engine.lock().await;
         self.health.begin_load(!self.has_weights());
         self.health_check = None;
         self.is_reloading.send_replace(true);
@@ -662,7 +666,7 @@ impl<'a> Follower<'a> {
         };
         let started = Instant::now();
         let reload = tokio::select! {
-            reload = self.engine.reload(&load, weights, can_restore) => reload,
+            reload = self.engine.reload(lock, &load, weights, can_restore) => reload,
             never = self.report_delays(&new.model) => never,
         };
         let seen = match self.engine.server() {
@@ -690,8 +694,9 @@ impl<'a> Follower<'a> {
     /// Runs beside a reload, which can go on past `--load-timeout` in order to leave the engine with whole weights.
     async fn report_delays(&self, model: &ModelRef) -> ! {
         let (mut report, limit) = (self.report.clone(), self.args.load_timeout);
+        let drain = self.engine.server().map_or_default(|server| server.drain_time());
         let overdue = MIN_OVERDUE.max(self.load_time * 2).min(limit);
-        sleep(overdue).await;
+        sleep(drain.saturating_add(overdue)).await;
         if report.availability == Some(EngineAvailability::Reloading) {
             report.availability = Some(EngineAvailability::Unavailable);
             report.detail = format!("loading {model} for more than {} s", overdue.as_secs());

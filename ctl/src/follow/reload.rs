@@ -41,7 +41,7 @@ pub(super) enum Target {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Makes new requests wait.
+    /// Ends the running requests, and makes new ones wait.
     Pause,
     /// Records in the engine that its weights are unknown.
     Mark,
@@ -138,8 +138,7 @@ impl Reload {
             initial: weights,
             weights,
             next: Some(match protocol {
-                Protocol::Vllm | Protocol::SglangAdapter => Step::Pause,
-                Protocol::VllmAdapter => Step::Unload(Target::New),
+                Protocol::Vllm | Protocol::VllmAdapter | Protocol::SglangAdapter => Step::Pause,
                 _ => Step::Load(Target::New),
             }),
             is_paused: is_disabled,

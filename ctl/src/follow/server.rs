@@ -1,9 +1,10 @@
 //! The HTTP routes of SGLang and vLLM.
 
 use super::{
-    FollowArgs,
+    Drain, FollowArgs,
     engine::Load,
     reload::{Fault, FaultKind, Protocol, Step, Target},
+    reload_lock::ReloadLock,
     settings::{self, Settings},
     version::label,
 };
@@ -60,6 +61,7 @@ pub(super) struct Server {
     api_key: Option<String>,
     admin_key: Option<String>,
     load_timeout: Duration,
+    drain: Drain,
     /// A load that has timed out, and that the engine is still working on. A later one must not overtake it.
     overdue: Mutex<Option<Sending>>,
 }
@@ -115,6 +117,7 @@ impl Server {
             api_key: key(args.api_key_file.as_deref(), "MOONCAKE_ENGINE_API_KEY")?,
             admin_key: admin_key.filter(|_| args.sglang.is_some()),
             load_timeout: args.load_timeout,
+            drain: args.drain,
             overdue: Mutex::default(),
         }))
     }
@@ -155,6 +158,8 @@ impl Server {
             return Ok(Settings::of_vllm(&info));
         }
         let mut settings = Settings::of_vllm_adapter(&info, self.adapters().await?.len());
+        // Without development mode it cannot be drained, but running requests keep an adapter that is unloaded.
+        settings.lacks_adapter_room |= info.is_null() && self.drains();
         if self.caches_by_adapter_name().await? {
             // The route takes only POST, so this changes nothing.
             let probed = self.get("reset_prefix_cache").await;
@@ -270,30 +275,85 @@ impl Server {
     /// Whether a `follow` that was killed can have left it paused without a mark. SGLang does not say.
     pub(super) async fn may_be_left_paused(&self) -> Result<bool, Fault> {
         Ok(match self.protocol() {
-            Protocol::Vllm => if_routed(self.get("is_paused").await)?["is_paused"] == true,
-            protocol => protocol != Protocol::VllmAdapter,
+            Protocol::VllmAdapter if !self.drains() => false,
+            Protocol::Vllm | Protocol::VllmAdapter => {
+                if_routed(self.get("is_paused").await)?["is_paused"] == true
+            }
+            _ => true,
         })
     }
 
-    pub(super) async fn resume(&self) -> Result<(), Fault> {
-        // The `follow` of the base model may have taken the engine out of service.
-        if self.protocol() == Protocol::SglangAdapter
-            && let Ok(info) = self.get("model_info").await
-            && info["weight_version"]
+    /// Waits until no other `follow` is reloading this server.
+    pub(super) async fn lock(&self) -> Result<ReloadLock, Fault> {
+        let why = match timeout(self.load_timeout, ReloadLock::acquire(&self.url)).await {
+            Ok(Ok(lock)) => return Ok(lock),
+            Ok(Err(error)) => format!("cannot lock the engine for a reload: {error}"),
+            Err(_) => "another `follow` has been reloading the engine for longer than --load-timeout".into(),
+        };
+        Err(Fault::new(FaultKind::Ignored, why))
+    }
+
+    /// The longest time for which a reload waits for running requests.
+    pub(super) fn drain_time(&self) -> Duration {
+        match self.drain {
+            Drain::Within(limit) if self.is_vllm => limit,
+            _ => Duration::ZERO,
+        }
+    }
+
+    fn drains(&self) -> bool {
+        matches!(self.drain, Drain::Within(_))
+    }
+
+    /// Ends vLLM's running requests, and then makes new ones wait.
+    async fn pause_vllm(&self) -> Result<(), Fault> {
+        let Drain::Within(limit) = self.drain else {
+            return self.post("pause?mode=keep", json!({})).await;
+        };
+        let route = "pause?mode=wait";
+        let drained = self.call(route, self.client.post(self.route(route)), self.write_key());
+        if let Ok(Err(fault)) = timeout(limit, drained).await {
+            return Err(fault);
+        }
+        // Even a complete drain leaves preempted requests in the queue, with a part of their answers.
+        for route in ["pause?mode=abort", "pause?mode=keep"] {
+            // The engine is paused by now, so no failure is one without an effect.
+            let paused = self.post(route, json!({})).await;
+            paused.map_err(|fault| Fault::new(FaultKind::Failed, fault.detail))?;
+        }
+        Ok(())
+    }
+
+    /// Whether running requests would see the adapter change. They keep one that is unloaded first.
+    async fn must_pause_for_adapter(&self) -> Result<bool, Fault> {
+        Ok(self.drains()
+            && self.has_adapter().await != Some(false)
+            && !self.settings().await?.lacks_adapter_room
+            && !self.is_disabled_by_base().await)
+    }
+
+    /// Whether this is an adapter's `follow`, and that of the base model has taken the engine out of service.
+    async fn is_disabled_by_base(&self) -> bool {
+        let route = if self.is_vllm { "weight_info" } else { "model_info" };
+        let is_marked = |info: Value| {
+            info["weight_version"]
                 .as_str()
-                .is_some_and(|version| version.starts_with(MARK))
-        {
+                .is_some_and(|it| it.starts_with(MARK))
+        };
+        self.lora.is_some() && self.get(route).await.is_ok_and(is_marked)
+    }
+
+    pub(super) async fn resume(&self) -> Result<(), Fault> {
+        let is_running = self.protocol() == Protocol::VllmAdapter && !self.may_be_left_paused().await?;
+        if is_running || self.is_disabled_by_base().await {
             return Ok(());
         }
-        self.post(
-            if self.is_vllm {
-                "resume"
-            } else {
-                "continue_generation"
-            },
-            json!({}),
-        )
-        .await
+        let route = if self.is_vllm {
+            "resume"
+        } else {
+            "continue_generation"
+        };
+        self.post(route, json!({})).await
     }
 
     pub(super) async fn perform(&self, step: Step, load: &Load<'_>) -> Result<(), Fault> {
@@ -314,7 +374,12 @@ impl Server {
         };
         let set_label = |label: String| self.post("update_weight_version", json!({"new_version": label}));
         match step {
-            Step::Pause if self.is_vllm => self.post("pause?mode=keep", json!({})).await,
+            Step::Pause
+                if self.protocol() == Protocol::VllmAdapter && !self.must_pause_for_adapter().await? =>
+            {
+                Ok(())
+            }
+            Step::Pause if self.is_vllm => self.pause_vllm().await,
             // In this mode, vLLM refuses requests instead of keeping them waiting.
             Step::Disable if self.is_vllm => self.post("pause?mode=abort", json!({})).await,
             // Pausing aborts every running request, and without an adapter there is nothing to replace.

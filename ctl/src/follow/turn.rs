@@ -28,6 +28,8 @@ pub(super) struct Facts<'a> {
     pub(super) health: &'a Health,
     /// The tickets that the leader has granted.
     pub(super) granted: &'a [u64],
+    /// The node links the pin's good version, which has already proved itself.
+    pub(super) is_good_version: bool,
     /// It is not paused, and has yet to pass its first check.
     pub(super) is_starting: bool,
     /// It has weights of the pin, and is not paused.
@@ -163,7 +165,11 @@ impl Turn {
         };
         // The next version may be the repair, so a failing engine does not wait for the verdict on the last.
         let is_obsolete = !facts.has_wanted && health.failure().is_some();
-        let has_passed = health.has_passed_for(self.min_healthy) || facts.now - since > self.max_trial;
+        let min_healthy = match facts.is_good_version && facts.has_wanted {
+            true => Duration::ZERO,
+            false => self.min_healthy,
+        };
+        let has_passed = health.has_passed_for(min_healthy) || facts.now - since > self.max_trial;
         if is_dead || is_obsolete || has_passed || !facts.is_whole || !is_granted(ticket) {
             self.stage = Stage::None;
         }
@@ -262,6 +268,7 @@ mod tests {
             turn.judge(&Facts {
                 health: &health,
                 granted: &granted,
+                is_good_version: false,
                 is_starting: health.availability() == EngineAvailability::Starting,
                 is_whole: true,
                 has_wanted: turn.wanted == version("new"),

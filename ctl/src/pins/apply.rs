@@ -15,7 +15,10 @@ use crate::{
 };
 use mooncake_model_files::files_lock;
 use mooncake_proto::{
-    api::{MODEL_SCHEME, PinApplied, PinOutcome, PinRequest, PinSpec, PinTeam, PinView, VersionRequest},
+    api::{
+        ConfirmPin, Lock, MODEL_SCHEME, PinApplied, PinOutcome, PinRequest, PinSpec, PinTeam, PinView,
+        VersionRequest,
+    },
     catalog::is_commit,
     digest::Digest,
     ids::ModelRef,
@@ -102,6 +105,13 @@ async fn apply(
     let pin = &request.pin;
     let options = json!({"keep_last_copy": pin.keep_last_copy, "max_reloading": pin.max_reloading, "min_ready": pin.min_ready});
     let (applied, did) = send(api, request, change).await?;
+    if entry.lock.as_ref().is_some_and(|text| !Lock::is_bound(text)) {
+        note(format!(
+            "warning: the lock of pin {} does not name its source, so an empty cluster refuses it once the source has moved. \
+             Run `mooncakectl pin export` again",
+            entry.name
+        ));
+    }
     if change.dry_run {
         for difference in earlier
             .iter()
@@ -144,15 +154,23 @@ async fn entry_request(
         lock,
         args,
     } = entry;
-    let wanted = VersionRequest {
-        lock: lock.clone(),
-        ..typed_request(source, args)
-    };
+    let mut wanted = typed_request(source, args);
+    let value = lock.as_ref().map(|text| Lock::value(text, &wanted.source));
+    let value = value.transpose().map_err(Failure::usage)?;
+    wanted.lock = value.map(Into::into);
     let kept = api.find_pin(name).await?.filter(|details| {
         let step = export::latest(details).and_then(|it| it.step);
         keeps_version(export::request_of(details), wanted) && args.step.is_none_or(|new| Some(new) == step)
     });
     if let Some(details) = kept {
+        // The entry names this version, although the request below does not.
+        if details.rollout.unconfirmed.is_some() && !args.hold && !dry_run {
+            let request = ConfirmPin {
+                version: Some(details.pin.wanted().model_ref.clone()),
+                if_generation: Some(details.pin.generation),
+            };
+            api.confirm_pin(name, &request).await?;
+        }
         let (mut bare, is_held) = (PinRequest::default(), details.rollout.held);
         bare.name.clone_from(name);
         let (mut request, pin) =
@@ -164,9 +182,7 @@ async fn entry_request(
     }
     // An export without a stored request has the revision as its lock. One that the user has chosen fits any files.
     let is_derived = |lock: &str| is_commit(lock) || is_fingerprint(lock) || lock.parse::<Digest>().is_ok();
-    if let Some(lock) = lock
-        .as_ref()
-        .filter(|lock| args.model.revision.as_ref() == Some(lock) && !is_derived(lock))
+    if let Some(lock) = value.filter(|lock| args.model.revision.as_deref() == Some(lock) && !is_derived(lock))
     {
         return Err(Failure::usage(format!(
             "the lock {} is only a name, so nothing shows that the source still has the exported files. If you know that it has, remove `lock`",
@@ -174,11 +190,11 @@ async fn entry_request(
         )));
     }
     let (mut request, pin) = request(api, name, Some(source), args, dry_run).await?;
-    match (lock, &request.pin.manifest) {
+    match (value, &request.pin.manifest) {
         (Some(lock), Some(manifest)) => {
             let actual = files_lock(manifest);
             // A pin without a stored request is locked to its revision.
-            if *lock != actual && manifest.revision.as_ref() != Some(lock) {
+            if lock != actual && manifest.revision.as_deref() != Some(lock) {
                 return Err(lock_mismatch(&source.to_string_lossy(), &actual, lock));
             }
         }
@@ -200,22 +216,6 @@ fn keeps_version(stored: VersionRequest, mut wanted: VersionRequest) -> bool {
     }
     wanted.is_unversioned = stored.is_unversioned;
     wanted == stored
-}
-
-/// Fails unless the request, which has no lock, gives the locked revision.
-pub(super) async fn check_lock_by_dry_run(
-    api: &Api,
-    mut request: PinRequest,
-    lock: &str,
-) -> Result<(), Failure> {
-    request.dry_run = true;
-    let pin = api.apply_pin(&request).await?.pin;
-    let revision = &pin.wanted().model_ref.revision;
-    // A subset of a commit has the revision COMMIT-DIGEST.
-    match revision == lock || revision.split('-').next() == Some(lock) {
-        true => Ok(()),
-        false => Err(lock_mismatch("the source", revision, lock)),
-    }
 }
 
 fn lock_mismatch(source: &str, actual: &str, lock: &str) -> Failure {

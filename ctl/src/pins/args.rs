@@ -72,6 +72,15 @@ pub(crate) enum PinCommand {
         #[arg(long, short)]
         watch: bool,
     },
+    /// After a restore, let the nodes link the backup's version of pins that wait
+    Confirm {
+        /// Pin names [default: all that wait]
+        #[arg(value_parser = pin_name)]
+        names: Vec<String>,
+        /// Do not ask
+        #[arg(long, short)]
+        yes: bool,
+    },
     /// Show who deployed which version of a pin, and when
     History {
         /// Pin name

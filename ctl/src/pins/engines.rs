@@ -159,7 +159,8 @@ impl Engines {
                     || (group.status == EngineStatus::Waiting && !is_loading)
             })
         };
-        if loaded > 0 && missing == 0 && groups.iter().all(|group| has_it(&group) || is_starting(&group)) {
+        let is_everywhere = groups.iter().all(|group| has_it(&group) || is_starting(&group));
+        if loaded > 0 && missing == 0 && is_everywhere && rollout.reloads_stopped.is_none() {
             Verdict::Loaded(starting)
         } else if let Some(group) = groups.iter().filter(has_failed).find(is_final) {
             Verdict::Failed(describe(group))

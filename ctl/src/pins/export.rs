@@ -9,7 +9,7 @@ use crate::{
 };
 use mooncake_proto::{
     api::{
-        MODEL_SCHEME, MinReady, ModelSpec, PIN_SCHEME, PUSH_SOURCE, PinDetails, PinTeam, VersionKind,
+        Lock, MODEL_SCHEME, MinReady, ModelSpec, PIN_SCHEME, PUSH_SOURCE, PinDetails, PinTeam, VersionKind,
         VersionOrigin, VersionRequest, listed_source,
     },
     digest::Digest,
@@ -37,6 +37,18 @@ pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {
             "pin {name} holds an update to {}, which a file would either put live or cancel. Run `mooncakectl pin promote {name}` \
              or `mooncakectl pin rollback {name}` first",
             escape(&update)
+        )));
+    }
+    let is_stopped = |it: &&PinDetails| it.rollout.reloads_stopped.is_some() && it.pin.pending.is_none();
+    if let Some(stopped) = own.iter().find(is_stopped) {
+        let (name, version) = (
+            &stopped.pin.name,
+            label(&stopped.versions, &stopped.pin.current.model_ref),
+        );
+        return Err(Failure::usage(format!(
+            "the rollout of {} in pin {name} has stopped, and a file would put that version live. Run `mooncakectl pin rollback \
+             {name}` or `mooncakectl pin update {name} --resume-reloads` first",
+            escape(&version)
         )));
     }
     for details in others {
@@ -133,6 +145,9 @@ fn gaps(details: &PinDetails, request: &VersionRequest) -> Vec<&'static str> {
         ),
     };
     let others = [
+        details.rollout.unconfirmed.is_some().then_some(
+            "was restored from a backup and is not confirmed, so the file has the backup's version. See `mooncakectl pin confirm`",
+        ),
         request.omitted.is_some().then_some(
             "had a URL with a query or credentials, which are not stored. Add them to the file to create it again",
         ),
@@ -153,10 +168,11 @@ fn fields(details: &PinDetails, request: VersionRequest) -> Fields {
     let is_all = spec.count.is_none() && spec.selector.as_ref().is_some_and(|labels| labels.is_empty());
     // With a step, a pin that names itself would request a version.
     let step = latest(details).and_then(|it| it.step.filter(|_| !request.source.starts_with(PIN_SCHEME)));
+    let lock = request.lock.map(|value| Lock::bind(&value, &request.source));
     let fields = [
         ("name", json!(pin.name), Value::Null),
         ("source", json!(request.source), Value::Null),
-        ("lock", json!(request.lock), Value::Null),
+        ("lock", json!(lock), Value::Null),
         ("weights", json!(request.weights), Value::Null),
         ("include", json!(request.include), json!([])),
         ("exclude", json!(request.exclude), json!([])),

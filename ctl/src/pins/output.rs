@@ -233,6 +233,10 @@ pub(crate) fn get(
                 .map(|f| line("error", format!("on {}: {}", f.node_id, f.error))),
         );
     }
+    if let Some(comparison) = super::confirm::comparison(pin) {
+        let advice = super::confirm::advice(&pin.pin.name);
+        text += &line("restore", format!("{comparison}. {advice}"));
+    }
     if rollout.min_ready != MinReady::ALL {
         text += &line("switch", format!("at --min-ready {}", rollout.min_ready));
     }

@@ -55,6 +55,8 @@ impl std::error::Error for Refusal {}
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Request {
     pub body: PinRequest,
+    /// The spec's version, if the masters have it only from a backup.
+    pub confirms: Option<ModelRef>,
     /// To be resolved and added to `body`.
     pub base: Option<String>,
     /// The version that the masters have lost, and the source to send if the spec's no longer means that version.
@@ -176,20 +178,26 @@ impl Policy<'_> {
         let rollout = actual.map(|actual| actual.rollout.clone()).unwrap_or_default();
         let min_ready = spec.min_ready.unwrap_or_default();
         body.min_ready = (min_ready != rollout.min_ready).then_some(min_ready);
-        body.max_reloading =
-            Some(spec.max_reloading.unwrap_or_default()).filter(|limit| *limit != rollout.max_reloading);
+        body.max_reloading = spec
+            .max_reloading
+            .filter(|limit| actual.is_none() || *limit != rollout.max_reloading);
         body.hold = (spec.hold || rollout.held).then_some(spec.hold);
         let source_digest = source_digest(&spec);
         let same_version = applied(pin).zip(actual).filter(|(applied, actual)| {
             applied.source_digest == source_digest
                 && applied.model == actual.pin.wanted().model_ref.to_string()
         });
+        // The spec names its own version, but not the good one to which a stopped rollout would return.
+        let confirms = same_version
+            .filter(|_| rollout.unconfirmed.is_some() && !spec.hold && !rollout.links_good_version)
+            .map(|(_, actual)| actual.pin.wanted().model_ref.clone());
         match same_version {
             Some((applied, actual)) => {
                 let has_terms = min_ready == rollout.min_ready
                     && body.max_reloading.is_none()
                     && rollout.held == (spec.hold && actual.pin.pending.is_some());
                 if has_terms
+                    && confirms.is_none()
                     && applied.generation == generation(pin)
                     && applied.settings_digest == settings_digest(actual)
                 {
@@ -217,6 +225,7 @@ impl Policy<'_> {
         });
         Ok(Some(Request {
             body,
+            confirms,
             lost,
             base: spec.base.filter(|_| same_version.is_none()),
             source: spec.source,

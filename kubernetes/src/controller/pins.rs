@@ -218,7 +218,15 @@ async fn apply(
                 request.body.source = Some(at_commit);
             }
         }
-        masters.apply_pin(&request.body).await
+        let applied = masters.apply_pin(&request.body).await?;
+        if let Some(version) = request.confirms.take() {
+            let confirmation = mooncake_proto::api::ConfirmPin {
+                version: Some(version),
+                if_generation: Some(applied.pin.generation),
+            };
+            masters.confirm_pin(&applied.pin.name, &confirmation).await?;
+        }
+        Ok(applied)
     };
     let applied = send.await.map_err(|error| match error {
         // The pin changed after this round read it.

@@ -24,9 +24,9 @@ use crate::{
 use axum::{Extension, extract::State, http::StatusCode, response::Response};
 use mooncake_proto::{
     api::{
-        Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails, PinHistory,
-        PinList, PinOutcome, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
-        RollbackPin, UpdateBegun, VersionRequest, Warning, WarningCode, parse_pin_name,
+        ConfirmPin, Fleet, FleetNode, MAX_PIN_USES, MODEL_SCHEME, PIN_SCHEME, PinApplied, PinDetails,
+        PinHistory, PinList, PinOutcome, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
+        RollbackPin, UpdateBegun, VersionRequest, VersionUse, Warning, WarningCode, parse_pin_name,
     },
     catalog::MAIN,
     ids::ModelRef,
@@ -51,6 +51,7 @@ pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Operate), Kind::Create, routes!(apply));
     api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(begin));
     api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(rollback));
+    api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(confirm));
     api.leader(scoped(Role::Operate), Kind::Lifecycle, routes!(delete));
     api.leader(Role::Operate, Kind::Lifecycle, routes!(set_use));
 }
@@ -219,7 +220,12 @@ async fn apply(
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
     let request = ResolvedPin::new(&ctx, &listings, &access, prepared.body.bytes.clone()).await?;
+    let names_version = request.names_version(&ctx.consensus.state());
     let (outcome, mut pin) = put(&ctx, &access, &request).await?;
+    if names_version && !request.body.dry_run {
+        let named = request.content.as_ref().unwrap_or(&pin.latest().content);
+        confirm_versions(&ctx, &access, &request.body.name, Some(&named.model)).await?;
+    }
     let state = ctx.consensus.state();
     if request.body.dry_run {
         crate::placement::assume_placed(&state, &mut pin);
@@ -358,6 +364,10 @@ async fn rollback(
         check_owner(&state, &name, None)?;
         let is_current = pin.current.content.model == to;
         if is_current && pin.pending.is_none() {
+            if state.is_unconfirmed_version(&name, &to) {
+                check_generation(&name, if_generation, pin.generation)?;
+                confirm_versions(&ctx, &access, &name, Some(&to)).await?;
+            }
             return show(&ctx, &access, &name, warnings);
         }
         if !is_current && pin.rollback_versions().all(|version| version.content.model != to) {
@@ -381,10 +391,65 @@ async fn rollback(
             model: to.clone(),
         };
         if commit(&ctx, &access, &name, change.at(ctx.now_ms())).await? {
+            confirm_versions(&ctx, &access, &name, Some(&to)).await?;
             return show(&ctx, &access, &name, warnings);
         }
     }
     Err(changed(&name))
+}
+
+/// Let the nodes of a restored pin link the backup's version.
+#[utoipa::path(
+    post, path = "/api/v1/pins/{name}/confirm", operation_id = "confirm_pin", params(("name" = String, Path)),
+    request_body = ConfirmPin,
+    responses((status = 200, description = "The pin afterwards", body = PinDetails))
+)]
+async fn confirm(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    Segment(name): Segment,
+    JsonBody(request, warnings): JsonBody<ConfirmPin>,
+) -> Result<Response, ApiError> {
+    let state = ctx.consensus.state();
+    let pin = find(&state, &access, &name)?;
+    access.acts_on(&pin.current.content.model);
+    access.check_pin_team(&state, &name)?;
+    check_generation(&name, request.if_generation, pin.generation)?;
+    if let Some(model) = request.version.as_ref().filter(|it| pin.version(it).is_none()) {
+        let detail = format!(
+            "pin {name} does not keep {}. Update the pin instead",
+            cut(&model.to_string())
+        );
+        return Err(ApiError::new(ProblemCode::PinConflict, detail));
+    }
+    confirm_versions(&ctx, &access, &name, request.version.as_ref()).await?;
+    show(&ctx, &access, &name, warnings)
+}
+
+/// Confirms one of the pin's versions, or all of them. Does nothing unless they come from a backup.
+async fn confirm_versions(
+    ctx: &MasterContext,
+    access: &Access,
+    name: &str,
+    only: Option<&ModelRef>,
+) -> Result<(), ApiError> {
+    for _ in 0..MAX_TRIES {
+        let state = ctx.consensus.state();
+        let mut versions = Vec::from_iter(state.unconfirmed_versions(name).cloned());
+        versions.retain(|version| only.is_none_or(|only| only == version));
+        let Some(pin) = state.pin(name).filter(|_| !versions.is_empty()) else {
+            return Ok(());
+        };
+        let change = Mutation::ConfirmPin {
+            name: name.to_owned(),
+            generation: pin.generation,
+            versions,
+        };
+        if commit(ctx, access, name, change.at(ctx.now_ms())).await? {
+            return Ok(());
+        }
+    }
+    Err(changed(name))
 }
 
 /// Say on which nodes engines use a pin.
@@ -480,6 +545,16 @@ fn show(
         !facts.knows_engines_of(id) && state.takes_new_work(id) && state.is_selected(pin, id)
     });
     details.unreported_nodes = unreported.count() as u64;
+    if let Some(unconfirmed) = &mut details.rollout.unconfirmed {
+        let links = facts.unconfirmed_links(name).into_iter();
+        let visible = links.filter(|(model, _)| access.sees(model));
+        unconfirmed
+            .links
+            .extend(visible.map(|(model_ref, nodes)| VersionUse {
+                model_ref,
+                nodes: nodes.into_iter().collect(),
+            }));
+    }
     drop(facts);
     let mut engines = PinEngines::collect(ctx, &state, |pin| pin == name).remove(name);
     details.engine_ids = engines.as_mut().map(|engines| std::mem::take(&mut engines.ids));
@@ -577,6 +652,9 @@ pub(super) fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin
             .extend(options.filters().map(|(_, text)| text.to_owned()));
     }
     details.rollout = pin_rollout(state, access, pin, &details.pin);
+    if details.rollout.unconfirmed.is_some() {
+        details.summary = "unconfirmed".into();
+    }
     details.owner = state.pin_owner(name).map(str::to_owned);
     details.versions = state.version_origins(name, pin);
     let is_hidden = |source: &mut String| match (access.scope(), source.strip_prefix(PIN_SCHEME)) {

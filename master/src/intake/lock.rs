@@ -4,13 +4,16 @@ use super::{Caller, Seeding, SlowListings, list_or_join, listing::Listed, slow_l
 use crate::{caller::Access, context::MasterContext, problem::ApiError};
 use mooncake_model_files::files_lock;
 use mooncake_proto::{
-    api::{ListSource, ProblemCode, SourceListing, Warning, WarningCode, listed_source, without_secrets},
+    api::{
+        ListSource, Lock, ProblemCode, SourceListing, Warning, WarningCode, listed_source, without_secrets,
+    },
     catalog::is_commit,
     digest::Digest,
     names::short_ref,
     source::{HubPath, Reference, Source, at_commit, registry::Object},
     text::cut,
 };
+use mooncake_state::State;
 use std::sync::Arc;
 
 /// The values that identify the listing's files, the best first. A pin without a stored request has only its revision.
@@ -48,6 +51,18 @@ fn behind_name(source: &str, lock: &str) -> Option<(String, Option<String>)> {
     Some((at_commit(source, lock)?, name))
 }
 
+/// Whether a pin that the caller sees keeps a version for which this source resolved to this lock.
+fn has_stored(state: &State, access: &Access, source: &str, lock: &str) -> bool {
+    let source = listed_source(source);
+    let source = without_secrets(&source);
+    let pins = state.pins().filter(|(name, _)| access.sees_pin(state, name));
+    let mut requests = pins.flat_map(|(name, pin)| {
+        pin.versions()
+            .filter_map(|version| state.version_request(name, &version.content.model))
+    });
+    requests.any(|stored| stored.source == source && stored.lock.as_deref() == Some(lock))
+}
+
 /// Lists a pin's source as it was when it had this lock, or fails.
 pub(crate) async fn list_locked(
     ctx: &Arc<MasterContext>,
@@ -58,6 +73,8 @@ pub(crate) async fn list_locked(
     seeding: Seeding<'_>,
 ) -> Result<Listed, ApiError> {
     let source = request.request.source.trim().to_owned();
+    let is_bound = Lock::is_bound(lock);
+    let lock = Lock::value(lock, &source).map_err(|why| ApiError::new(ProblemCode::ArtifactConflict, why))?;
     let has_lock = |listed: &Listed| locks(&listed.0).any(|other| other == lock);
     let mismatch = |(listing, ..): Listed| {
         let detail = format!(
@@ -69,24 +86,26 @@ pub(crate) async fn list_locked(
         );
         ApiError::new(ProblemCode::ArtifactConflict, detail)
     };
-    let error = match list_or_join(ctx, listings, Caller::Pin(pin), request.clone(), seeding.clone()).await {
-        Ok(listed) if has_lock(&listed) => return Ok(listed),
-        Ok(listed) => mismatch(listed),
-        Err(error) if is_still_listing(&error) => return Err(error),
-        // The branch may have been deleted.
-        Err(error) => error,
-    };
+    let mut error =
+        match list_or_join(ctx, listings, Caller::Pin(pin), request.clone(), seeding.clone()).await {
+            Ok(listed) if has_lock(&listed) => return Ok(listed),
+            Ok(listed) => mismatch(listed),
+            Err(error) if is_still_listing(&error) => return Err(error),
+            // The branch may have been deleted.
+            Err(error) => error,
+        };
     let state = ctx.consensus.state().state;
-    // Somebody has edited the source and overlooked the lock, which would give the new tag to the old files.
-    let latest = state.pin(pin).map(|it| &it.latest().content.model);
-    let is_edited = latest
-        .and_then(|model| state.version_request(pin, model))
-        .is_some_and(|stored| {
-            stored.lock.as_deref() == Some(lock) && stored.source != without_secrets(&listed_source(&source))
-        });
-    let Some((locked, name)) = behind_name(&source, lock).filter(|_| !is_edited) else {
+    let Some((locked, name)) = behind_name(&source, lock) else {
         return Err(error);
     };
+    if !is_bound && !has_stored(&state, access, &source, lock) {
+        error.problem.detail += &format!(
+            ". The lock does not say which source it was exported with. If that was this one, replace these keys of the \
+             entry and remove `lock`: {{name: {pin}, source: {:?}}}",
+            cut(&without_secrets(&locked))
+        );
+        return Err(error);
+    }
     access.check_sources([&*locked].into_iter())?;
     request.request.source = locked;
     let mut listed = list_or_join(ctx, listings, Caller::Pin(pin), request, seeding).await?;

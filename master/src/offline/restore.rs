@@ -9,7 +9,7 @@ use mooncake_proto::backup::{self, Backup};
 use mooncake_proto::digest::Digest;
 use mooncake_raft_store::{
     Membership, NewLife, Node, NodeId, SnapshotMeta, StoredMembership, Vote, create_folder_on,
-    create_private_dir, decode_snapshot_meta, is_vacant, log_id,
+    create_private_dir, decode_snapshot_meta, is_vacant, log_id, sabotage,
 };
 use mooncake_state::State;
 use std::ops::Range;
@@ -55,6 +55,20 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
         count => format!(
             "  tokens          {count} stored, and some may have been revoked since the backup. They open nothing until an admin\n\
              \x20                 runs `mooncakectl token confirm`, with a token from --admin-token-file\n"
+        ),
+    };
+    let is_guarded = sabotage::is_broken("trust_restored_pins") || state.distrust_pins();
+    let pins = match (state.pins().count(), is_guarded) {
+        (0, _) => String::new(),
+        (count, true) => format!(
+            "  pins            {count} stored. Each keeps its links until all of its nodes turn out to link the backup's version, or\n\
+             \x20                 until you name a version or run `mooncakectl pin confirm`\n"
+        ),
+        (count, false) => format!(
+            "  pins            {count} stored. Warning: a backup of cluster version {} cannot guard them. Their links and names\n\
+             \x20                 return to the backup's versions within seconds, and engines reload. Stop `follow` first if you\n\
+             \x20                 have rolled out since\n",
+            state.cluster_version()
         ),
     };
     // The time of the backup, not of now: every master must make the same state of it.
@@ -106,7 +120,7 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
          \x20 from            {} of {}, log index {}: {}\n\
          \x20 members         {members}\n\
          \x20 recovery epoch  {} -> {epoch}: {effect}\n\
-         {tokens}{next}",
+         {pins}{tokens}{next}",
         flags.data_dir.display(),
         flags.snapshot.display(),
         info.taken_at,

@@ -89,6 +89,7 @@ impl<'a> Round<'a> {
                 (*rest == Rest::Complete || !may_start)
                     && earlier.still_holds(state, name, pin)
                     && !refused.contains(name)
+                    && !state.is_frozen(name, pin)
             });
             let rest = rest.or_else(|| self.pin(name, pin, may_start, &mut recent_targets, &mut due));
             names.extend(rest.map(|rest| (name.clone(), rest)));
@@ -126,8 +127,9 @@ impl<'a> Round<'a> {
         let (state, lane) = (self.state, ActionLane::Pin(name.to_owned()));
         let (targets, unavailable) = selected(state, name, pin);
         let placing = self.place(name, pin, targets.iter().chain(&unavailable).copied());
-        let change = placing
-            .change
+        let change = self
+            .confirmation(name, pin)
+            .or(placing.change)
             .or_else(|| self.advance(name, pin, &targets, &unavailable));
         let mut needs = self.needs(name, pin, &targets);
         let mut commands = Vec::from_iter(change);
@@ -202,6 +204,24 @@ impl<'a> Round<'a> {
                 self.start(lane, Action::Start(jobs));
             }
         }
+    }
+
+    /// Confirms the version of a restored pin if that moves no link on any of the backup's nodes.
+    fn confirmation(&self, name: &str, pin: &Pin) -> Option<Entry> {
+        let (state, model) = (self.state, &self.state.linked_version(name, pin).content.model);
+        let witnesses = state.witnesses(name).filter(|nodes| !nodes.is_empty())?;
+        let links_it = |node: &NodeId| {
+            let report = self.reports.nodes.get(node);
+            report.is_some_and(|report| report.unconfirmed_links.get(name) == Some(model))
+        };
+        (state.is_frozen(name, pin) && witnesses.iter().all(links_it)).then(|| {
+            Mutation::ConfirmPin {
+                name: name.to_owned(),
+                generation: pin.generation,
+                versions: vec![model.clone()],
+            }
+            .at(self.now_ms)
+        })
     }
 
     /// The change of the pin's versions that is due, if any.

@@ -3,7 +3,7 @@
 //! When versions come faster than engines reload, no rollout ever finishes. So the pin keeps one **candidate**, even after it has
 //! moved on, until most engines are healthy with that version or a later one.
 
-use super::rules::{Observed, holder, is_healthy, turns};
+use super::rules::{Observed, holder, is_down, is_healthy, turns};
 use mooncake_proto::{
     api::{EngineAvailability, EngineReport, EngineStatus},
     ids::ModelRef,
@@ -16,6 +16,8 @@ use std::{
 
 /// How long the current version must go without turns. A killed `follow` shows within that time.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
+/// The same while a watched engine is down. `follow` needs a minute to call that a failure.
+const SETTLING_TIME_IN_DOUBT: Duration = Duration::from_secs(120);
 
 /// Only the leader's memory has this, so a failover delays a promotion.
 #[derive(Default)]
@@ -54,7 +56,12 @@ impl Promotion {
         let since = finished
             .filter(|(version, _)| version == current)
             .map_or(observed.now, |(_, since)| since);
-        let has_settled = next.is_finished && (next.good.is_none() || observed.now - since >= SETTLING_TIME);
+        let mut watched = next.reloaded.iter().filter_map(|id| observed.report(id));
+        let settling_time = match watched.any(is_down) {
+            true => SETTLING_TIME_IN_DOUBT,
+            false => SETTLING_TIME,
+        };
+        let has_settled = next.is_finished && (next.good.is_none() || observed.now - since >= settling_time);
         if is_proven && (!is_current || has_settled) {
             (next.good, next.is_finished) = (Some(candidate), false);
         } else if is_eligible && in_use.contains(&candidate) {

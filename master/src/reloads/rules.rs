@@ -196,6 +196,7 @@ impl<'a> Observed<'a> {
 
     /// Rule 3. `is_over`: no engine wants or holds a turn.
     fn watch(&self, next: &mut Reloads, is_over: bool) {
+        let has_ended = is_over && next.good.as_ref() == Some(self.current);
         let holders = BTreeSet::from_iter(turns(next).map(holder));
         for id in take(&mut next.reloaded) {
             let report = self.report(&id);
@@ -203,7 +204,7 @@ impl<'a> Observed<'a> {
                 self.heed_verdict(next, &id, report, true);
             }
             let is_awaited = (self.node)(&id.0) == NodeState::Awaited;
-            if report.map_or(is_awaited, |report| !is_over || is_down(report)) {
+            if report.map_or(is_awaited, |report| !has_ended || is_down(report)) {
                 next.reloaded.insert(id);
             }
         }

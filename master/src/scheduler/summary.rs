@@ -23,6 +23,8 @@ pub(crate) struct Summary {
     pub damaged: BTreeMap<ModelRef, Damage>,
     /// By copy: the pins that the node does not link to it, because its trusted keys refuse the copy.
     pub refused_pins: BTreeMap<ModelRef, Vec<String>>,
+    /// What it links for each pin whose version is unconfirmed after a restore.
+    pub unconfirmed_links: BTreeMap<String, ModelRef>,
     /// Why it could not carry out a pending deletion.
     pub deletion_errors: BTreeMap<ModelRef, String>,
     /// The names that its engines wait for.

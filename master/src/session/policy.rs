@@ -1,6 +1,6 @@
 //! Sends each node the masters, the tokens, and the pins and names that apply to it.
 
-use super::names::{NodeNames, RecentNames};
+use super::names::{NodeNames, RecentNames, withhold_unconfirmed};
 use crate::{context::MasterContext, threads::thread_time};
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
@@ -129,6 +129,7 @@ pub(super) async fn push(
             // Tokens and pins come first. Without its names, the node goes by its own order.
             if policy.encoded_len() + names.size_bytes < MAX_SESSION_FRAME_BYTES - FRAME_OVERHEAD_BYTES {
                 policy.repositories.clone_from(&names.repositories);
+                withhold_unconfirmed(&state, &mut policy.repositories);
             }
             next_build += backoff(thread_time().saturating_sub(cpu_before), state.node_count());
         }
@@ -189,9 +190,12 @@ fn policy(
     has_keys: bool,
 ) -> pb::Policy {
     let labels = state.node(node).map(|node| &node.about.labels);
+    let is_linked =
+        |name: &str, pin: &Pin| labels.is_some_and(|labels| state.rollout(name).links(pin, node, labels));
+    // Any node may have linked a restored pin since the backup.
     let pins = state
         .pins()
-        .filter(|(name, pin)| labels.is_some_and(|labels| state.rollout(name).links(pin, node, labels)));
+        .filter(|(name, pin)| is_linked(name, pin) || state.is_frozen(name, pin));
     let location = labels.map(Location::of).unwrap_or_default();
     let (pins, mut spare_bytes) = (Vec::from_iter(pins), MAX_LAGGING_BYTES);
     pb::Policy {
@@ -206,8 +210,19 @@ fn policy(
         pins: pins
             .into_iter()
             .map(|(name, pin)| {
+                if state.is_frozen(name, pin) {
+                    return pb::PinLink {
+                        name: name.clone(),
+                        model: is_linked(name, pin).then(|| pin.current.content.model.clone().into()),
+                        is_unconfirmed: true,
+                        ..pb::PinLink::default()
+                    };
+                }
                 let good = state.linked_good_version(name, pin).map(|good| &good.content);
-                let content = good.or(fallbacks.get(name)).unwrap_or(&pin.current.content);
+                let fallback = fallbacks
+                    .get(name)
+                    .filter(|it| !state.is_unconfirmed_version(name, &it.model));
+                let content = good.or(fallback).unwrap_or(&pin.current.content);
                 let pending = pin.pending.as_ref().and_then(|pending| {
                     let model = &pending.content.model;
                     spare_bytes = spare_bytes.checked_sub(model.to_string().len() + MODEL_FRAMING_BYTES)?;
@@ -222,6 +237,7 @@ fn policy(
                         true => state.pin_origin_for_trust(content),
                         false => String::new(),
                     },
+                    is_unconfirmed: false,
                 }
             })
             .collect(),
@@ -237,6 +253,12 @@ fn reload_gate(
     node: &NodeId,
     spare_bytes: &mut usize,
 ) -> Option<pb::ReloadGate> {
+    let mut gate = pb::ReloadGate::default();
+    // The backup does not say whether the rollout of what the node links was limited or stopped, so no engine gets a turn.
+    if state.is_frozen(name, pin) {
+        (gate.pin, gate.is_limited) = (name.to_owned(), true);
+        return Some(gate);
+    }
     let (reloads, lagging) = (
         state.reloads(name),
         Vec::from_iter(state.lagging_nodes(name, pin)),
@@ -244,10 +266,10 @@ fn reload_gate(
     if !reloads.has_turns() && lagging.is_empty() {
         return None;
     }
-    let mut gate = pb::ReloadGate::default();
     (gate.pin, gate.is_limited) = (name.to_owned(), reloads.has_turns());
     gate.is_stopped = reloads.failure.is_some();
     gate.links_good_version = state.linked_good_version(name, pin).is_some();
+    gate.is_good = reloads.good.as_ref() == Some(&state.linked_version(name, pin).content.model);
     gate.tickets.extend(
         reloads
             .slots

@@ -485,6 +485,12 @@ impl Opening {
             Some(node_frame::Body::PassedOver(json)) => {
                 ctx.sessions.facts_mut().set_passed_over(node, number, &json)?
             }
+            Some(node_frame::Body::UnconfirmedLinks(json)) => {
+                ctx.sessions
+                    .facts_mut()
+                    .set_unconfirmed_links(node, number, &json)?;
+                ctx.wake.notify_one();
+            }
             Some(node_frame::Body::Awaited(json)) => {
                 ctx.sessions.facts_mut().set_waiters(node, number, &json)?;
                 ctx.sessions.replan.notify_one();

@@ -46,6 +46,7 @@ mod pin;
 mod placement;
 mod reloads;
 mod reply;
+mod restored_pins;
 mod retries;
 mod rollout;
 pub mod rules;

@@ -287,6 +287,9 @@ variants! {
         }
         /// The verified bytes that a node last reported for each of its jobs, before its session ended.
         49 => RecordProgress("record_progress") { 1 => node: NodeId, 2 => progress: Vec<(JobId, u64)>, }
+
+        /// Lets nodes link these versions of a restored pin.
+        50 => ConfirmPin("confirm_pin") { 1 => name: String, 2 => generation: u64, 3 => versions: Vec<ModelRef>, }
     }
 }
 

@@ -41,6 +41,8 @@ record! {
             11 => order: u64,
             /// The training steps of the versions that it keeps or has in its history.
             12 => steps: Shared<BTreeMap<ModelRef, u64>>,
+            /// The nodes that linked it in the backup that it was restored from, while they may still confirm a version.
+            13 => witnesses: Shared<BTreeSet<NodeId>>,
         }
     }
 }
@@ -60,6 +62,8 @@ record! {
             5 => source: Option<String>,
             /// `None` if the version predates cluster version 22, was pushed, or its request is unknown or too large.
             6 => request: Option<Box<StoredRequest>>,
+            /// It comes from a backup, and may have been withdrawn since.
+            7 => is_unconfirmed: bool,
         }
     }
 }

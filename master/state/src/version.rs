@@ -11,16 +11,18 @@ pub const MIN_CLUSTER_VERSION: u32 = 21;
 /// The cluster version from which an unchecked digest is never called verified, a pin can leave any number of nodes,
 /// labels outlive a disk, a pin stores each version's whole request and a candidate, and a stopped rollout outlasts its limit.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
-/// The cluster version from which every master serves HTTP/2.
-const HTTP2_CLUSTER_VERSION: u32 = 23;
+/// The cluster version from which every master serves HTTP/2, a restored pin waits for a confirmation, and only listed
+/// placeholders count as no checksum.
+pub(crate) const GUARDS_CLUSTER_VERSION: u32 = 23;
 /// The newest cluster version that this build can run under.
-pub const SUPPORTED_CLUSTER_VERSION: u32 = HTTP2_CLUSTER_VERSION;
+pub const SUPPORTED_CLUSTER_VERSION: u32 = GUARDS_CLUSTER_VERSION;
 
 impl Entry {
     /// The lowest cluster version at which a leader may propose this entry.
     pub fn required_version(&self) -> u32 {
         match self.mutation {
             Mutation::SetClusterVersion { .. } => 1,
+            Mutation::ConfirmPin { .. } => GUARDS_CLUSTER_VERSION,
             _ => MIN_CLUSTER_VERSION,
         }
     }
@@ -29,7 +31,11 @@ impl Entry {
 impl State {
     /// Whether every master serves reads over HTTP/2.
     pub fn has_http2(&self) -> bool {
-        self.cluster_version() >= HTTP2_CLUSTER_VERSION
+        self.cluster_version() >= GUARDS_CLUSTER_VERSION
+    }
+
+    pub(crate) fn has_guards(&self) -> bool {
+        self.cluster_version() >= GUARDS_CLUSTER_VERSION
     }
 
     pub(crate) fn has_safe_defaults(&self) -> bool {

@@ -154,7 +154,7 @@ pub struct PinRequest {
     /// How the caller made `manifest`, or with a `source` only the path of `signature`. It is only stored, for `pin export`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub typed_request: Option<super::VersionRequest>,
-    /// The `lock` of an earlier request for `source`. A branch or tag is read at that commit, and any other source that has
+    /// The `lock` that `pin export` printed for `source`, or that a pin has stored for it. A branch or tag is read at that commit, and any other source that has
     /// changed is refused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lock: Option<String>,
@@ -196,7 +196,7 @@ pub struct PinRequest {
     /// Drop the good version if it is beyond `keep`. Lowering `keep` does that too.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub release_good_version: bool,
-    /// How many engines reloads may make unavailable. Default: unchanged, or `100%` for a new pin, where `mooncakectl` sends `25%`.
+    /// How many engines reloads may make unavailable. Default: unchanged, or `25%` for a new pin.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_reloading: Option<super::MaxReloading>,
     /// The training step of the version.

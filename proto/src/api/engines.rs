@@ -34,7 +34,7 @@ impl PartialSchema for MaxReloading {
 impl ToSchema for MaxReloading {}
 
 impl MaxReloading {
-    /// What `mooncakectl` gives a new pin.
+    /// What the masters give a new pin whose request names no limit.
     pub const NEW_PIN: Self = Self(MinReady::Percent(25));
 
     /// Whether engines must wait for each other. The default lets them all reload together.

@@ -106,6 +106,26 @@ impl PartialSchema for MinReady {
 
 impl ToSchema for MinReady {}
 
+/// Why the links of a restored pin do not move.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Unconfirmed {
+    /// How many nodes linked the pin according to the backup. It is confirmed once all of them link the backup's version.
+    pub nodes: u64,
+    /// What the connected nodes link. Only the response for a single pin has this.
+    pub links: Vec<VersionUse>,
+}
+
+/// Lets the nodes of a restored pin link what the backup had.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ConfirmPin {
+    /// Only this version. Default: all that the pin keeps, including a pending update.
+    pub version: Option<ModelRef>,
+    /// Refuse unless the pin has this generation.
+    pub if_generation: Option<u64>,
+}
+
 /// The state of a pin's rollout.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
@@ -125,6 +145,9 @@ pub struct PinRollout {
     /// Nodes link the good version, because the rollout has stopped and no engine serves the current one.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub links_good_version: bool,
+    /// The pin was restored from a backup, and its links stay as they are until it is confirmed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unconfirmed: Option<Unconfirmed>,
     /// The pending version waits to be promoted. The pin is `ready` once that would switch immediately.
     pub held: bool,
     /// Since when the pin has had an update pending without switching, in RFC 3339.

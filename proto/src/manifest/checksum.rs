@@ -45,13 +45,24 @@ impl Checksum {
         self.sha256().is_some() || self.git_blob_id().is_some()
     }
 
-    /// Whether this has a label or the length of a digest, although no node can compare a file with it. The state machine
-    /// uses this, so the result must be the same on every master of a cluster version.
+    /// Whether this is meant as a digest, although no node can compare a file with it. The state machine uses this, so the
+    /// result must be the same on every master of a cluster version.
     pub fn is_unknown_digest(&self) -> bool {
+        const PLACEHOLDERS: [&str; 5] = ["", "dummy", "none", "placeholder", "unknown"];
+        self.unchecked_text()
+            .is_some_and(|text| !PLACEHOLDERS.iter().any(|it| it.eq_ignore_ascii_case(text)))
+    }
+
+    fn unchecked_text(&self) -> Option<&str> {
+        let is_known = self.is_digest() || self.source_version().is_some() || ExtraDigest::of(self).is_some();
+        self.after("").filter(|_| !is_known).map(str::trim)
+    }
+
+    /// What stands for [`Self::is_unknown_digest`] at cluster version 22: a label, or the length of a digest.
+    pub fn looks_like_unknown_digest(&self) -> bool {
         /// An MD5 in hex.
         const SHORTEST_DIGEST_CHARS: usize = 32;
-        let is_known = self.is_digest() || self.source_version().is_some() || ExtraDigest::of(self).is_some();
-        let Some(text) = self.after("").filter(|_| !is_known).map(str::trim) else {
+        let Some(text) = self.unchecked_text() else {
             return false;
         };
         // `crc32-…` and `crc-1a2b3c4d` have a label, and `not-set` has none. A final `=` is the padding of base64.
@@ -183,9 +194,27 @@ mod tests {
     }
 
     #[test]
-    fn label_or_length_makes_an_unchecked_text_an_unknown_digest() {
+    fn only_the_listed_placeholders_are_no_unknown_digest() {
+        let is_unknown = |text: &str| Checksum::parse(text).is_unknown_digest();
+        for text in [
+            "n03x6A==",
+            "1B2M2Y8AsgTpgAmY7PhCfg==",
+            "1a2b3c4d",
+            "0",
+            "not-set",
+            "dummy2",
+        ] {
+            assert!(is_unknown(text), "{text}");
+        }
+        for text in ["", " ", "dummy", " None ", "source-version:1", &"a".repeat(64)] {
+            assert!(!is_unknown(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn label_or_length_makes_an_unknown_digest_at_cluster_version_22() {
         let is_unknown =
-            |form: &str| Checksum::parse(&form.replace('@', &"a".repeat(32))).is_unknown_digest();
+            |form: &str| Checksum::parse(&form.replace('@', &"a".repeat(32))).looks_like_unknown_digest();
         for form in [
             "@",
             "@@@@",

@@ -54,6 +54,8 @@ pub(super) struct Engine {
     pub(super) settings: Value,
     /// An unloaded adapter comes back unless generation is paused, as under traffic.
     pub(super) is_busy: bool,
+    /// A request never finishes, so a drain does not end.
+    pub(super) never_drains: bool,
     /// The paths of the POST requests.
     pub(super) calls: Vec<String>,
     /// Cancel it to close the port, as a crash does.
@@ -123,7 +125,9 @@ impl Engine {
                 self.load(&body["model_path"])?;
                 (self.path, self.label) = (self.weights.clone(), text(&body["weight_version"]));
             }
-            "/pause?mode=keep" | "/pause?mode=abort" | "/pause_generation" => self.is_paused = true,
+            "/pause?mode=keep" | "/pause?mode=wait" | "/pause?mode=abort" | "/pause_generation" => {
+                self.is_paused = true
+            }
             "/resume" | "/continue_generation" => self.is_paused = false,
             "/unload_lora_adapter" if self.is_busy && !self.is_paused => {}
             "/collective_rpc" if self.is_paused && body["method"] == "reload_weights" => {
@@ -156,6 +160,9 @@ async fn respond(
     // `follow` takes this status for a lost request.
     if *connection.is_closing.lock() {
         return (StatusCode::BAD_GATEWAY, Json(Value::Null));
+    }
+    if uri.query() == Some("mode=wait") && engine.lock().never_drains {
+        return std::future::pending().await;
     }
     let body: Value = serde_json::from_str(&body).unwrap_or_default();
     if let Some(path) = body.get("model_path").or(body.pointer("/kwargs/weights_path")) {

@@ -96,6 +96,7 @@ fn master_cases(
             none.clone(),
         ),
         ("POST /api/v1/model-distribution/jobs", Target, "", job),
+        ("POST /api/v1/pins/{name}/confirm", Target, "", json!({})),
         (
             "POST /api/v1/pins/{name}/rollback",
             Target,

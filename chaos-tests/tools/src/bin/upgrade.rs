@@ -398,7 +398,14 @@ impl Bed {
     async fn make_good(&mut self, binaries: &Path, pin: &str) -> Result<()> {
         let security = self.cluster.security().context("no TLS")?;
         let _follow = tokio::process::Command::new(binaries.join("mooncakectl"))
-            .args(["follow", pin, "--exec=true", "--name=engine", "--node-url"])
+            .args([
+                "follow",
+                pin,
+                "--exec=true",
+                "--min-healthy=0s",
+                "--name=engine",
+                "--node-url",
+            ])
             .arg(&self.cluster.client_endpoints[0])
             .env("MOONCAKE_CA_FILE", security.ca_file())
             .env("MOONCAKE_TOKEN_FILE", security.token_file())

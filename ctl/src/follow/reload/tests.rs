@@ -240,11 +240,21 @@ fn vllm_adapter_is_taken_back_if_the_cache_cannot_be_reset() {
     let replace = |target| [Unload(target), Load(target), Verify(target), ResetCache(target)];
     assert_eq!(
         run(Protocol::VllmAdapter, true, |_| None),
-        (replace(New).to_vec(), Weights::Changed)
+        (
+            [&[Pause][..], &replace(New), &[Resume]].concat(),
+            Weights::Changed
+        )
     );
     let ended = run(Protocol::VllmAdapter, true, |step| {
         (step == ResetCache(New)).then_some(Rejected)
     });
-    let steps = [&replace(New)[..], &[ResetCache(New); 2], &replace(Previous)].concat();
+    let steps = [
+        &[Pause][..],
+        &replace(New),
+        &[ResetCache(New); 2],
+        &replace(Previous),
+        &[Resume],
+    ]
+    .concat();
     assert_eq!(ended, (steps, Weights::Untouched));
 }

@@ -66,7 +66,8 @@ spec:
                 maxReloading:
                   description: >-
                     How many engines that run `mooncakectl follow` may have a turn to reload, or a share such as 25%.
-                    Under a limit, each needs --node-url, the CA and a token. A change does not resume a stopped rollout. Default: 100%.
+                    Under a limit, each needs --node-url, the CA and a token. A change does not resume a stopped rollout.
+                    Default: 25% for a new Pin. Removing the field keeps the limit.
                   x-kubernetes-int-or-string: true
                 hold: {description: Stage an update without switching to it. Only volumes that name its new source get it., type: boolean}
                 allowIncomplete: {description: Accept a source with missing shards or Git LFS pointers., type: boolean}

@@ -279,10 +279,27 @@ fn max_reloading_is_sent_until_the_masters_have_it() {
         .record(&mut pin, &actual);
     assert_eq!(limit(&pin, &actual), Some(json!("10%")));
     actual.rollout.max_reloading = "10%".parse().unwrap();
+    assert_eq!((limit(&pin, &actual), limit(&plain, &actual)), (None, None));
+    let created = |pin: &Pin| json!(plan(pin, None).unwrap().unwrap().body)["max_reloading"].clone();
+    let unlimited = edited(plain.clone(), "maxReloading", json!("100%"));
     assert_eq!(
-        (limit(&pin, &actual), limit(&plain, &actual)),
-        (None, Some(json!("100%")))
+        (created(&plain), created(&unlimited)),
+        (json!(null), json!("100%"))
     );
+}
+
+#[test]
+fn a_restored_pin_is_confirmed_without_its_source_unless_it_is_held() {
+    let (pin, mut actual) = updating();
+    assert_eq!(plan(&pin, Some(&actual)), Ok(None));
+    actual.rollout.unconfirmed = Some(Default::default());
+    let request = plan(&pin, Some(&actual)).unwrap().unwrap();
+    assert!(!request.needs_node());
+    assert_eq!(request.confirms.as_ref(), Some(&actual.pin.wanted().model_ref));
+    let held = edited(pin.clone(), "hold", json!(true));
+    assert_eq!(plan(&held, Some(&actual)).unwrap().unwrap().confirms, None);
+    actual.rollout.links_good_version = true;
+    assert_eq!(plan(&pin, Some(&actual)), Ok(None));
 }
 
 #[test]

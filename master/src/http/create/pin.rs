@@ -12,8 +12,8 @@ use bytes::Bytes;
 use mooncake_model_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        ListRequest, OptionKind, PIN_SCHEME, PUSH_SOURCE, PinRequest, PinSpec, SourceOptions, VersionRequest,
-        Warning, WarningCode, listed_source, parse_pin_name, without_secrets,
+        ListRequest, MaxReloading, OptionKind, PIN_SCHEME, PUSH_SOURCE, PinRequest, PinSpec, SourceOptions,
+        VersionRequest, Warning, WarningCode, listed_source, parse_pin_name, without_secrets,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
@@ -300,6 +300,15 @@ impl ResolvedPin {
         )
     }
 
+    /// Whether the request asks for the pin's latest version to go live, which confirms that version after a restore.
+    /// `before` is the state to which the request applies.
+    pub fn names_version(&self, before: &State) -> bool {
+        let source_pin = self.source.as_ref().and_then(|it| it.strip_prefix(PIN_SCHEME));
+        let has_source = self.content.is_some() && source_pin != Some(&self.body.name);
+        let was_held = before.rollout(&self.body.name).terms.hold;
+        (has_source || was_held) && !self.terms(before).hold && self.supersession(before).is_none()
+    }
+
     /// Fails if the name belongs to a pin that the caller may not change.
     pub fn check_access(&self, state: &State, access: &Access) -> Result<(), ApiError> {
         let pin = state.pin(&self.body.name);
@@ -392,6 +401,7 @@ impl ResolvedPin {
             .filter(|_| source_pin == Some(&self.body.name));
         let recorded = own.and_then(|content| state.pin_source(&self.body.name, &content.model));
         let request = self.request.clone().filter(|_| state.stores_requests());
+        let is_new = state.pin(&self.body.name).is_none();
         PinChange {
             name: self.body.name.clone(),
             generation: state.pin(&self.body.name).map_or(0, |pin| pin.generation),
@@ -410,7 +420,10 @@ impl ResolvedPin {
             retry: self.body.retry,
             resume_reloads: self.body.resume_reloads,
             release_good_version: self.body.release_good_version,
-            max_reloading: self.body.max_reloading,
+            max_reloading: self
+                .body
+                .max_reloading
+                .or(is_new.then_some(MaxReloading::NEW_PIN)),
             step: self.body.step,
             began: self.content.as_ref().map(|_| self.began),
             unless_superseded: self.body.unless_superseded,

@@ -62,6 +62,31 @@ impl Facts {
         Ok(())
     }
 
+    pub(crate) fn set_unconfirmed_links(
+        &mut self,
+        node: &NodeId,
+        number: u64,
+        json: &[u8],
+    ) -> Result<(), Violation> {
+        let links: Vec<(String, ModelRef)> =
+            serde_json::from_slice(json).map_err(|_| Violation("its list of links is unreadable".into()))?;
+        if let Some(session) = self.session_mut(node, number) {
+            session.summary.unconfirmed_links = links.into_iter().collect();
+        }
+        Ok(())
+    }
+
+    /// By version: the nodes that link it for a restored pin.
+    pub(crate) fn unconfirmed_links(&self, pin: &str) -> BTreeMap<ModelRef, Vec<NodeId>> {
+        let mut nodes = BTreeMap::<_, Vec<_>>::new();
+        for (node, session) in &self.observed.sessions {
+            if let Some(model) = session.summary.unconfirmed_links.get(pin) {
+                nodes.entry(model.clone()).or_default().push(node.clone());
+            }
+        }
+        nodes
+    }
+
     /// By version: the nodes that resolve its name to an earlier version, because their copy of it is incomplete.
     pub(crate) fn passed_over(&self) -> BTreeMap<ModelRef, Vec<NodeId>> {
         let mut nodes = BTreeMap::<_, Vec<_>>::new();

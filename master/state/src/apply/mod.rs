@@ -266,6 +266,11 @@ impl Apply<'_> {
                 released,
             } => done(self.amend_pin_job(name, *generation, job, *priority, released)),
             SkipUpdate { name, generation } => done(self.skip_update(name, *generation)),
+            ConfirmPin {
+                name,
+                generation,
+                versions,
+            } => done(self.confirm_pin(name, *generation, versions)),
             UsePin { name, in_use } => done(self.use_pin(name, in_use)),
             BeginUpdate { pin } => self.begin_update(pin.as_deref()),
             SetReloads {
@@ -321,7 +326,7 @@ impl Apply<'_> {
                 self.release_downloads(&model);
             }
         }
-        if current < crate::version::SAFE_DEFAULTS_CLUSTER_VERSION && self.state.has_safe_defaults() {
+        if current < version.min(crate::version::GUARDS_CLUSTER_VERSION) && self.state.has_safe_defaults() {
             for model in Vec::from_iter(self.state.wanted_models().cloned()) {
                 if let Some(manifest) = self
                     .state

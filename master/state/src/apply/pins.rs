@@ -157,6 +157,24 @@ impl Apply<'_> {
         Ok(())
     }
 
+    pub(super) fn confirm_pin(
+        &mut self,
+        name: &str,
+        generation: u64,
+        versions: &[ModelRef],
+    ) -> Result<(), Reply> {
+        let mut record = self.state.pin_at(name, generation)?.clone();
+        for (model, version) in &mut record.versions {
+            version.is_unconfirmed &= !versions.contains(model);
+        }
+        if record.versions.values().all(|version| !version.is_unconfirmed) {
+            record.witnesses = Shared::default();
+        }
+        self.state.data.policy_revision += 1;
+        self.replace_record(name, record);
+        Ok(())
+    }
+
     pub(super) fn skip_update(&mut self, name: &str, generation: u64) -> Result<(), Reply> {
         let mut record = self.state.pin_at(name, generation)?.clone();
         let next = record.pin.queued().ok_or_else(|| stale("no update is queued"))?;

@@ -11,7 +11,7 @@ use mooncake_proto::{
     api::{JobStatus, NodeStatus, PlacementState, WarningCode},
     digest::Digest,
     ids::{JobId, NodeId},
-    manifest::{BLOCK_SIZE_RANGE, MAX_TARGETS, Manifest, PRIORITY_RANGE, Sources},
+    manifest::{BLOCK_SIZE_RANGE, Checksum, MAX_TARGETS, Manifest, PRIORITY_RANGE, Sources},
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -362,10 +362,11 @@ impl Apply<'_> {
         model: &mooncake_proto::ids::ModelRef,
         manifest: &Manifest,
     ) {
-        let has_any = manifest
-            .files
-            .iter()
-            .any(|file| file.checksum.is_unknown_digest());
+        let is_unknown = match self.state.has_guards() {
+            true => Checksum::is_unknown_digest,
+            false => Checksum::looks_like_unknown_digest,
+        };
+        let has_any = manifest.files.iter().any(|file| is_unknown(&file.checksum));
         self.model_record(model).has_unknown_digest = has_any && self.state.has_safe_defaults();
     }
 

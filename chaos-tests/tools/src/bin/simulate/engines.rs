@@ -49,6 +49,8 @@ pub struct Fleet {
     pub is_ending: bool,
     /// The id of the operator's last version.
     last: Option<String>,
+    /// What each version consists of.
+    manifest: Value,
 }
 
 /// An engine and its `follow`.
@@ -365,6 +367,7 @@ impl Fleet {
             history: History::default(),
             is_ending: false,
             last: None,
+            manifest: Value::Null,
         }
     }
 
@@ -426,9 +429,19 @@ impl Fleet {
     }
 }
 
+/// Updates the pin to a new version of a random kind, and keeps its settings.
+pub async fn push(api: Api, number: u32) -> Option<Value> {
+    let pin = api.write(Method::GET, &format!("pins/{PIN}"), None).await?;
+    let mut manifest = FLEET.lock().manifest.clone();
+    manifest["model_id"] = json!(format!("{}-late-{number}", KINDS[random_range(..KINDS.len())]));
+    let request = json!({"name": PIN, "settings": pin["settings"], "manifest": manifest});
+    api.write(Method::POST, "pins", Some(request)).await
+}
+
 /// Updates, rolls back, resumes and removes nodes at random, and ends with a sound version or a rollback to the good one.
 /// After that it resumes only if the pin shows that it is degraded.
 pub async fn operate(api: Api, mut manifest: Value) {
+    FLEET.lock().manifest = manifest.clone();
     let (limit, resumes, removes) = (FLEET.lock().limit, random_bool(0.5), random_bool(0.5));
     let settings =
         json!({"selector": {node::LABEL.0: node::LABEL.1}, "keep": random_range(1..=2), "priority": 10});

@@ -15,6 +15,7 @@
 //!   it has every running node. A copy that no node has joined stops serving once it finds the working cluster.
 //! - `copy_harmless`: A mistaken recovery or stray restore stops no master of a working cluster, and takes no node that
 //!   reaches that cluster.
+//! - `links_stay`: After a restore of a backup from the middle of a rollout, no node's link moves until the pin is confirmed.
 //! - `split_named`: If two recovery epochs have nodes, both report it.
 //! - `keeps_running`, `panic`: No master exits unless it was stopped or removed, and no task panics.
 //! - `linear`: Besides jobs, no master shows an older pin, accepts a revoked token, or refuses a new one.

@@ -1,6 +1,7 @@
 //! A node that finds its leader with the client's own code, and finishes transfers by time like the benchmarks' nodes.
 
 use crate::{
+    budget::PIN,
     cluster::{SECRET, STRANGER_ID},
     engines::{FLEET, TICK},
     network::{Host, ip},
@@ -12,6 +13,7 @@ use mooncake_chaos::{
     session::NodeSession,
 };
 use mooncake_client::session::{Masters, dialer::Ended};
+use mooncake_proto::ids::ModelRef;
 use mooncake_proto::{
     DEFAULT_CLUSTER_ID,
     hello::{HelloConfig, Secret},
@@ -61,6 +63,38 @@ pub struct Stored {
 impl Stored {
     pub fn replace_disk(&mut self) {
         (self.disk, self.policy, self.epoch) = (self.disk + 1, Policy::default(), 0);
+    }
+
+    /// The version that it links for the engines' pin. A link moves as soon as the policy says so.
+    pub fn link(&self) -> Option<ModelRef> {
+        Some(self.pin()?.model.clone()?.into())
+    }
+
+    /// Whether the masters have told it to leave that link alone.
+    pub fn is_link_unconfirmed(&self) -> bool {
+        self.pin().is_some_and(|pin| pin.is_unconfirmed)
+    }
+
+    fn pin(&self) -> Option<&pb::PinLink> {
+        self.policy.pins.iter().find(|pin| pin.name == PIN)
+    }
+
+    /// Stores the policy, and returns the frame that reports the link if that is unconfirmed.
+    fn adopt(&mut self, mut policy: Policy) -> NodeFrame {
+        let mut unconfirmed = Vec::new();
+        if let Some(pin) = policy
+            .pins
+            .iter_mut()
+            .find(|pin| pin.name == PIN && pin.is_unconfirmed)
+        {
+            pin.model = self.link().map(Into::into);
+            unconfirmed.extend(self.link().map(|model| (PIN, model)));
+        }
+        self.policy = policy;
+        let json = serde_json::to_vec(&unconfirmed).expect("plain data");
+        NodeFrame {
+            body: Some(node_frame::Body::UnconfirmedLinks(json.into())),
+        }
     }
 
     /// The addresses from its policy, unless its configuration has changed since.
@@ -201,7 +235,8 @@ impl Client<'_> {
                 self.stored.lock().heard = crate::interpose::now();
                 if let Body::Policy(policy) = &mut body {
                     self.masters.adopt(policy);
-                    self.stored.lock().policy = policy.clone();
+                    let links = self.stored.lock().adopt(policy.clone());
+                    let _ = engines_up.send(links).await;
                 }
                 let _ = down.send(Ok(MasterFrame { body: Some(body) })).await;
             }

@@ -1,6 +1,7 @@
 //! One seed: draws a cluster and its faults, runs them, and checks the result.
 
 mod disaster;
+mod restored_pins;
 mod stray;
 
 use crate::{
@@ -97,7 +98,7 @@ pub fn run(seed: u64, log_filter: Option<&str>) -> Result<Outcome> {
             _ if timeline::failure().is_some() => {}
             0..4 => disaster::run(&mut scenario)?,
             4..7 => stray::run(&mut scenario)?,
-            _ => {}
+            _ => restored_pins::run(&mut scenario)?,
         }
         Ok(Outcome {
             simulated: now(),

@@ -1,0 +1,133 @@
+//! A restore moves no link and no name.
+
+use super::*;
+use std::{fs, time::Duration};
+
+impl Hubs {
+    /// Moves `main`, and gives its commit to the pin `chat`.
+    async fn release(&self, command: &str) -> Result<String> {
+        let commit = self.push("main", MODEL);
+        self.fleet
+            .ok(&format!("pin {command} chat hf://Org/m --all --watch"))
+            .await?;
+        self.expect_links(&commit).await?;
+        Ok(commit)
+    }
+
+    fn links(&self, node: usize, commit: &str) -> bool {
+        fs::read_link(self.fleet.link(node)).is_ok_and(|target| target.to_string_lossy().contains(commit))
+    }
+
+    async fn expect_links(&self, commit: &str) -> Result<()> {
+        for node in 0..2 {
+            eventually("the link", async || Ok(self.links(node, commit).then_some(()))).await?;
+            self.expect(node, "main", commit).await?;
+        }
+        Ok(())
+    }
+
+    async fn back_up(&self) -> Result<()> {
+        let command = format!(
+            "cluster snapshot save {}/backup",
+            self.fleet.cluster.dir().display()
+        );
+        self.fleet.ok(&command).await.map(drop)
+    }
+
+    async fn restore(&mut self) -> Result<String> {
+        self.fleet.cluster.masters[0].kill();
+        let output = self
+            .fleet
+            .restore(&self.fleet.cluster.dir().join("backup"))
+            .await?;
+        self.fleet.start_masters().await?;
+        Ok(output)
+    }
+
+    /// Backs up a pin, updates it, and restores. Returns the backup's commit and the linked one.
+    async fn restored_after_an_update() -> Result<(Self, String, String)> {
+        let mut hubs = Self::start(1, &["", ""]).await?;
+        let old = hubs.release("create").await?;
+        hubs.back_up().await?;
+        let new = hubs.release("update").await?;
+        assert!(hubs.restore().await?.contains("pin confirm"));
+        let reported = "/unconfirmed/links/0/nodes";
+        hubs.fleet
+            .until("pins/chat", reported, serde_json::json!(["n0:1", "n1:1"]))
+            .await?;
+        Ok((hubs, old, new))
+    }
+
+    async fn assert_stays(&self, commit: &str) -> Result<()> {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        assert!(self.links(0, commit) && self.links(1, commit));
+        self.expect_links(commit).await
+    }
+}
+
+#[tokio::test]
+async fn only_a_confirmation_returns_to_the_backups_version() -> Result<()> {
+    let (hubs, old, new) = Hubs::restored_after_an_update().await?;
+    let fleet = &hubs.fleet;
+    assert!(fleet.ok("pin get chat").await?.contains("pin confirm chat"));
+    assert!(fleet.ctl("doctor").await?.1.contains("pin confirm chat"));
+    hubs.push("main", MODEL);
+    for change in ["--keep=3", "pin://chat", "hf://Org/m --hold", "--to=n0:1"] {
+        fleet.ok(&format!("pin update chat {change}")).await?;
+    }
+    hubs.assert_stays(&new).await?;
+    fleet.ok("pin update chat --all").await?;
+    fleet.fails("pin confirm", 2, &new[..7]).await?;
+    fleet.ok("pin confirm --yes").await?;
+    hubs.expect_links(&old).await
+}
+
+#[tokio::test]
+async fn an_update_moves_links_only_to_its_own_version() -> Result<()> {
+    let (hubs, _, new) = Hubs::restored_after_an_update().await?;
+    hubs.fleet.cluster.clients[1].freeze()?;
+    let next = hubs.push("main", MODEL);
+    hubs.fleet.ok("pin update chat hf://Org/m --seed=n0:1").await?;
+    assert!(hubs.fleet.json("pin get chat").await?["unconfirmed"].is_null());
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    assert!(hubs.links(0, &new) || hubs.links(0, &next));
+    hubs.fleet.cluster.clients[1].thaw()?;
+    hubs.expect_links(&next).await
+}
+
+#[tokio::test]
+async fn a_pin_confirms_itself_once_all_of_its_nodes_link_the_backups_version() -> Result<()> {
+    let mut hubs = Hubs::start(1, &["", ""]).await?;
+    let commit = hubs.release("create").await?;
+    hubs.fleet
+        .ok("pin create idle pin://chat --selector=pool=none")
+        .await?;
+    hubs.back_up().await?;
+    hubs.fleet.cluster.clients[1].kill();
+    hubs.restore().await?;
+    hubs.fleet
+        .until("pins/chat", "/unconfirmed/links/0/nodes/0", "n0:1")
+        .await?;
+    hubs.expect(0, "main", &commit).await?;
+    hubs.fleet.cluster.clients[1].start()?;
+    hubs.fleet.until("pins/chat", "/summary", "ready").await?;
+    assert_eq!(hubs.fleet.json("pin get idle").await?["summary"], "unconfirmed");
+    hubs.assert_stays(&commit).await
+}
+
+#[tokio::test]
+async fn under_a_hold_the_restore_says_what_it_cannot_guard() -> Result<()> {
+    let mut fleet = Fleet::launch(1, "--max-cluster-version=22", &[""]).await?;
+    let version = fleet.version("m@1")?;
+    fleet
+        .ok(&format!("pin create chat {version} --all --watch"))
+        .await?;
+    let backup = fleet.cluster.dir().join("backup");
+    fleet
+        .ok(&format!("cluster snapshot save {}", backup.display()))
+        .await?;
+    fleet.cluster.masters[0].kill();
+    assert!(fleet.restore(&backup).await?.contains("cannot guard"));
+    fleet.start_masters().await?;
+    fleet.until("pins/chat", "/summary", "ready").await
+}

@@ -1,0 +1,40 @@
+//! Keeps the `follow` processes of one server, such as those of its adapters, from reloading it at the same time.
+//! Otherwise one could resume the server while another is replacing weights.
+
+use mooncake_proto::digest::Digest;
+use std::{
+    io,
+    os::{
+        linux::net::SocketAddrExt,
+        unix::net::{SocketAddr, UnixDatagram},
+    },
+    time::Duration,
+};
+use url::Url;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// A name in the abstract socket namespace. The containers of a pod share that, and the kernel frees it with its process.
+pub(super) struct ReloadLock {
+    _socket: UnixDatagram,
+}
+
+impl ReloadLock {
+    /// `None` while another process has the lock.
+    fn try_acquire(server: &Url) -> io::Result<Option<Self>> {
+        let name = format!("mooncake-follow/{}", Digest::sha256(server.as_str().as_bytes()));
+        match UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?) {
+            Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
+            bound => Ok(Some(Self { _socket: bound? })),
+        }
+    }
+
+    pub(super) async fn acquire(server: &Url) -> io::Result<Self> {
+        loop {
+            if let Some(lock) = Self::try_acquire(server)? {
+                return Ok(lock);
+            }
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    }
+}

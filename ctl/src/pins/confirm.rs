@@ -1,0 +1,95 @@
+//! `pin confirm`: after a restore, lets the nodes link the backup's versions.
+
+use super::output::label;
+use crate::{
+    api::Api,
+    error::Failure,
+    output::{Format, names, note, print},
+    prompt,
+};
+use mooncake_proto::{
+    api::{ConfirmPin, PinDetails, PinTeam},
+    text::escape,
+};
+
+pub(super) async fn run(api: &Api, named: &[String], is_sure: bool, format: Format) -> Result<(), Failure> {
+    let waiting = find_waiting(api, named).await?;
+    for details in &waiting {
+        let comparison = comparison(details).unwrap_or_default();
+        note(format!("pin {}: {comparison}", details.pin.name));
+    }
+    let question = "Move these pins to the backup's versions, and reload their engines?";
+    let advice = "Update each pin that should keep a newer version, then run `mooncakectl pin confirm --yes`";
+    if !(waiting.is_empty() || is_sure || prompt::confirm(question, advice)?) {
+        return Err(Failure::usage(format!("no pin was confirmed. {advice}")));
+    }
+    let mut confirmed = Vec::new();
+    for PinDetails { pin, .. } in waiting {
+        let request = ConfirmPin {
+            version: None,
+            if_generation: Some(pin.generation),
+        };
+        api.confirm_pin(&pin.name, &request).await?;
+        confirmed.push(pin.name);
+    }
+    print(
+        format,
+        &serde_json::json!({"confirmed": confirmed}),
+        |_| match confirmed.is_empty() {
+            true => "no pin waits for a confirmation".into(),
+            false => format!("confirmed: {}", names(&confirmed)),
+        },
+    );
+    Ok(())
+}
+
+/// Those of the named pins that wait, or all that do and that the caller may change.
+async fn find_waiting(api: &Api, named: &[String]) -> Result<Vec<PinDetails>, Failure> {
+    let mut candidates = named.to_vec();
+    if named.is_empty() {
+        let pins = api.pins().await?.pins.into_iter();
+        let own = pins.filter(|it| it.rollout.unconfirmed.is_some() && it.team != Some(PinTeam::Other));
+        candidates.extend(own.map(|details| details.pin.name));
+    }
+    let mut waiting = Vec::new();
+    for name in candidates {
+        waiting.extend(Some(api.pin(&name).await?).filter(|it| it.rollout.unconfirmed.is_some()));
+    }
+    Ok(waiting)
+}
+
+/// What the backup has and what the nodes link, if the pin waits.
+pub(super) fn comparison(details: &PinDetails) -> Option<String> {
+    let (pin, rollout) = (&details.pin, &details.rollout);
+    let unconfirmed = rollout.unconfirmed.as_ref()?;
+    let label = |model| label(&details.versions, model);
+    let good = rollout
+        .good_version
+        .as_ref()
+        .filter(|_| rollout.links_good_version);
+    let update = pin
+        .pending
+        .as_ref()
+        .map_or_default(|it| format!(" with an update to {}", label(&it.model_ref)));
+    let links = unconfirmed
+        .links
+        .iter()
+        .map(|it| format!("{} on {}", label(&it.model_ref), names(&it.nodes)));
+    let links = match Vec::from_iter(links).join("; ") {
+        none if none.is_empty() => "No connected node reports a link".into(),
+        links => format!("The nodes link {links}"),
+    };
+    let backup = label(good.unwrap_or(&pin.current.model_ref));
+    let text = format!(
+        "the backup has {backup}{update}, on {} nodes. {links}",
+        unconfirmed.nodes
+    );
+    Some(escape(&text).into())
+}
+
+/// What ends the wait.
+pub(crate) fn advice(pin: &str) -> String {
+    format!(
+        "Run `mooncakectl pin confirm {pin}` to move the links to the backup's version, or update the pin to the version that it should have"
+    )
+}
