@@ -10,7 +10,7 @@ for log; do logs+=("$(realpath "$log")"); done
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
-release=2a01fce cluster_version=21
+release=d58acf2 cluster_version=22
 work=$mooncake_cache/replay
 mkdir -p "$work"
 

@@ -108,6 +108,9 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
             let sets_version = source
                 .as_deref()
                 .is_some_and(|source| !names_itself(name, source));
+            if earlier.rollout.unconfirmed.is_some() && (args.hold || !sets_version) {
+                note(format!("warning: {}", confirm::explanation(name)));
+            }
             let began = match sets_version && !change.dry_run {
                 true => api.begin_update(name).await?,
                 false => None,
@@ -328,6 +331,8 @@ async fn reasons(api: &Api, pin: &PinView) -> Vec<Wait> {
 
 /// A request, and what `send` needs to know about it.
 struct Request {
+    /// `apply` must confirm the pin's version afterwards, because it was restored from a backup.
+    confirms: bool,
     pin: PinRequest,
     /// The pin's settings before it.
     earlier: Option<PinSpec>,
@@ -439,6 +444,7 @@ async fn request_for(
         pin,
         earlier: existing.as_ref().map(|pin| pin.settings.clone()),
         stopped,
+        confirms: false,
         warnings,
         is_quiet: false,
     };

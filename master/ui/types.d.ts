@@ -236,7 +236,7 @@ interface PinDetails extends Pin {
   min_ready?: string;
   max_reloading?: string;
   reloads_stopped?: string;
-  unconfirmed?: { nodes: number };
+  unconfirmed?: object;
   good_version?: ModelRef;
   links_good_version?: boolean;
   engine_health?: {

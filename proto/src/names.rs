@@ -147,6 +147,17 @@ impl Repository {
         names.map(String::as_str).collect()
     }
 
+    /// Removes the branches and tags that mean this version, in such a way that [`keep_forgotten`] restores a node's own.
+    pub fn withdraw_names(&mut self, model: &ModelRef) {
+        let target = target(model);
+        let means_it = |name: &&str| self.named(name, |_| true).is_some_and(|it| it.target == target);
+        let withdrawn = Vec::from_iter(self.names().into_iter().filter(means_it).map(str::to_owned));
+        for revision in &mut self.revisions {
+            revision.names.retain(|name, _| !withdrawn.contains(name));
+            revision.order = revision.order.min(MOVED_ORDER);
+        }
+    }
+
     /// What a branch or tag refers to. A commit that `is_here` is available, even if its record does not say so yet.
     pub fn named(&self, name: &str, is_here: impl Fn(&str) -> bool) -> Option<&Revision> {
         let requested = self.revisions.iter().filter(|revision| {

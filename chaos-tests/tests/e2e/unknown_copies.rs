@@ -89,6 +89,7 @@ async fn a_restored_pin_can_be_updated_to_the_version_that_its_nodes_have() -> R
     fleet.cluster.masters[0].kill();
     fleet.restore(&backup).await?;
     fleet.start_masters().await?;
+    fleet.ok("pin confirm --yes").await?;
     fleet.wait_links(&[0, 1], &v1).await?;
 
     fleet.ok(&update).await?;

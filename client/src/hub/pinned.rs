@@ -73,7 +73,7 @@ impl Hub {
         );
         let mut found = Vec::new();
         let pins = policy.iter().flat_map(|policy| &policy.pins);
-        for pin in pins.filter(|pin| !pin.is_unconfirmed) {
+        for pin in pins.filter(|pin| !pin.manifest_digest.is_empty()) {
             for (model, is_pending) in [(&pin.model, false), (&pin.pending, true)] {
                 let model = model.clone().map(ModelRef::from);
                 let model = model.filter(|model| {

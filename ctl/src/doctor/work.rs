@@ -108,6 +108,21 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
     if let Some((serving, following)) = counts.reduce(|sum, pin| (sum.0 + pin.0, sum.1 + pin.1)) {
         check.summary += &format!(", {serving} of {following} engines serving");
     }
+    let pins = fleet.into_iter().flat_map(|fleet| &fleet.pins);
+    let unconfirmed = Vec::from_iter(
+        pins.filter(|it| it.rollout.unconfirmed.is_some())
+            .map(|it| &it.pin.name),
+    );
+    if !unconfirmed.is_empty() {
+        check.warn(
+            "pin_unconfirmed",
+            format!(
+                "these pins were restored from a backup, and their links do not move yet: {}",
+                crate::output::names(&unconfirmed)
+            ),
+            "Run `mooncakectl pin confirm`, which compares the backup's versions with the links and asks",
+        );
+    }
     for PinDetails {
         pin,
         rollout,
@@ -121,16 +136,6 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
             format!(" ({} of {} engines serving)", health.serving, health.following)
         });
         let advice = stop_advice(&pin.name, &pin.current.model_ref, rollout.good_version.as_ref());
-        if rollout.unconfirmed.is_some() {
-            check.warn(
-                "pin_unconfirmed",
-                format!(
-                    "pin {} was restored from a backup, and its links do not move yet",
-                    pin.name
-                ),
-                &crate::pins::confirm::advice(&pin.name),
-            );
-        }
         if engine_health.is_some_and(|health| health.down > 0) {
             check.warn(
                 "engines_down",

@@ -104,7 +104,22 @@ async fn apply(
     // A request has these only if they change.
     let pin = &request.pin;
     let options = json!({"keep_last_copy": pin.keep_last_copy, "max_reloading": pin.max_reloading, "min_ready": pin.min_ready});
-    let (applied, did) = send(api, request, change).await?;
+    let confirms = request.confirms;
+    let (mut applied, did) = send(api, request, change).await?;
+    if confirms {
+        let confirmation = ConfirmPin {
+            version: Some(applied.pin.wanted().model_ref.clone()),
+            if_generation: Some(applied.pin.generation),
+        };
+        if !change.dry_run {
+            api.confirm_pin(&entry.name, &confirmation).await?;
+        }
+        note(format!(
+            "pin {}: the file confirms the backup's version, so its links move there",
+            entry.name
+        ));
+        applied.outcome = PinOutcome::Updated;
+    }
     if entry.lock.as_ref().is_some_and(|text| !Lock::is_bound(text)) {
         note(format!(
             "warning: the lock of pin {} does not name its source, so an empty cluster refuses it once the source has moved. \
@@ -163,14 +178,7 @@ async fn entry_request(
         keeps_version(export::request_of(details), wanted) && args.step.is_none_or(|new| Some(new) == step)
     });
     if let Some(details) = kept {
-        // The entry names this version, although the request below does not.
-        if details.rollout.unconfirmed.is_some() && !args.hold && !dry_run {
-            let request = ConfirmPin {
-                version: Some(details.pin.wanted().model_ref.clone()),
-                if_generation: Some(details.pin.generation),
-            };
-            api.confirm_pin(name, &request).await?;
-        }
+        let confirms = details.rollout.unconfirmed.is_some() && !args.hold;
         let (mut bare, is_held) = (PinRequest::default(), details.rollout.held);
         bare.name.clone_from(name);
         let (mut request, pin) =
@@ -178,6 +186,8 @@ async fn entry_request(
         (request.pin.base, request.pin.step) = (None, None);
         // As with a source, a file without `hold` promotes the update.
         request.pin.hold = (is_held || args.hold).then_some(args.hold);
+        // The entry names the version, although this request does not.
+        request.confirms = confirms;
         return Ok((request, pin));
     }
     // An export without a stored request has the revision as its lock. One that the user has chosen fits any files.

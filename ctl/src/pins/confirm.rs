@@ -36,7 +36,8 @@ pub(super) async fn run(api: &Api, named: &[String], is_sure: bool, format: Form
         format,
         &serde_json::json!({"confirmed": confirmed}),
         |_| match confirmed.is_empty() {
-            true => "no pin waits for a confirmation".into(),
+            true if named.is_empty() => "no pin waits for a confirmation".into(),
+            true => format!("already confirmed: {}", names(named)),
             false => format!("confirmed: {}", names(&confirmed)),
         },
     );
@@ -67,29 +68,32 @@ pub(super) fn comparison(details: &PinDetails) -> Option<String> {
         .good_version
         .as_ref()
         .filter(|_| rollout.links_good_version);
-    let update = pin
-        .pending
-        .as_ref()
-        .map_or_default(|it| format!(" with an update to {}", label(&it.model_ref)));
-    let links = unconfirmed
-        .links
-        .iter()
-        .map(|it| format!("{} on {}", label(&it.model_ref), names(&it.nodes)));
-    let links = match Vec::from_iter(links).join("; ") {
-        none if none.is_empty() => "No connected node reports a link".into(),
-        links => format!("The nodes link {links}"),
-    };
-    let backup = label(good.unwrap_or(&pin.current.model_ref));
-    let text = format!(
-        "the backup has {backup}{update}, on {} nodes. {links}",
-        unconfirmed.nodes
-    );
+    let mut text = format!("the backup has {}", label(good.unwrap_or(&pin.current.model_ref)));
+    if let Some(update) = &pin.pending {
+        text += &format!(", with a pending update to {}", label(&update.model_ref));
+    }
+    for link in &unconfirmed.links {
+        text += &format!(". {} is linked on {}", label(&link.model_ref), names(&link.nodes));
+    }
+    if !unconfirmed.silent_nodes.is_empty() {
+        let nodes = names(&unconfirmed.silent_nodes);
+        text += &format!(". No link is reported by {nodes} (down, empty, or of 0.7.0)");
+    }
     Some(escape(&text).into())
 }
 
 /// What ends the wait.
-pub(crate) fn advice(pin: &str) -> String {
+pub(super) fn advice(pin: &str) -> String {
     format!(
-        "Run `mooncakectl pin confirm {pin}` to move the links to the backup's version, or update the pin to the version that it should have"
+        "Run `mooncakectl pin confirm {pin}` to move the links to the backup's version. Or update the pin to the version \
+         that it should have, or delete it"
+    )
+}
+
+/// Why the pin's links do not move, and what ends that.
+pub(crate) fn explanation(pin: &str) -> String {
+    format!(
+        "pin {pin} was restored from a backup, and its links do not move yet. {}",
+        advice(pin)
     )
 }

@@ -140,7 +140,11 @@ async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<Str
             ));
         }
     }
-    let pin = api.find_pin(&parse_pin_name(&name.model).ok()?).await.ok()??.pin;
+    let details = api.find_pin(&parse_pin_name(&name.model).ok()?).await.ok()??;
+    let pin = details.pin;
+    if details.rollout.unconfirmed.is_some() {
+        return Some(crate::pins::confirm::explanation(&pin.name));
+    }
     if matches!(pin.status, PinStatus::Ready | PinStatus::WaitingForNodes) {
         return Some(format!(
             "pin {0} is {1}, but not meant for this node. Compare the targets in `mooncakectl pin get {0}` with \

@@ -221,10 +221,16 @@ async fn apply(
 ) -> Result<Response, ApiError> {
     let request = ResolvedPin::new(&ctx, &listings, &access, prepared.body.bytes.clone()).await?;
     let names_version = request.names_version(&ctx.consensus.state());
-    let (outcome, mut pin) = put(&ctx, &access, &request).await?;
-    if names_version && !request.body.dry_run {
-        let named = request.content.as_ref().unwrap_or(&pin.latest().content);
-        confirm_versions(&ctx, &access, &request.body.name, Some(&named.model)).await?;
+    let (mut outcome, mut pin) = put(&ctx, &access, &request).await?;
+    let (name, named) = (
+        &request.body.name,
+        request.content.as_ref().unwrap_or(&pin.latest().content),
+    );
+    if names_version && ctx.consensus.state().is_unconfirmed_version(name, &named.model) {
+        outcome = PinOutcome::Updated;
+        if !request.body.dry_run {
+            confirm_versions(&ctx, &access, name, Some(&named.model)).await?;
+        }
     }
     let state = ctx.consensus.state();
     if request.body.dry_run {
@@ -546,8 +552,11 @@ fn show(
     });
     details.unreported_nodes = unreported.count() as u64;
     if let Some(unconfirmed) = &mut details.rollout.unconfirmed {
-        let links = facts.unconfirmed_links(name).into_iter();
-        let visible = links.filter(|(model, _)| access.sees(model));
+        let links = facts.unconfirmed_links(name);
+        let witnesses = state.witnesses(name).into_iter().flatten();
+        let silent = witnesses.filter(|node| links.values().all(|nodes| !nodes.contains(node)));
+        unconfirmed.silent_nodes.extend(silent.cloned());
+        let visible = links.into_iter().filter(|(model, _)| access.sees(model));
         unconfirmed
             .links
             .extend(visible.map(|(model_ref, nodes)| VersionUse {

@@ -331,10 +331,9 @@ pub(crate) fn rollout(state: &State, access: &Access, pin: &Pin, view: &PinView)
         .map(|text| if sees_all { text } else { "an engine".into() });
     shown.good_version = reloads.good.clone().filter(|good| access.sees(good));
     shown.links_good_version = state.linked_good_version(&view.name, pin).is_some();
-    shown.unconfirmed = state.awaits_confirmation(&view.name, pin).then(|| Unconfirmed {
-        nodes: state.witnesses(&view.name).map_or(0, |nodes| nodes.len() as u64),
-        links: Vec::new(),
-    });
+    shown.unconfirmed = state
+        .awaits_confirmation(&view.name, pin)
+        .then(Unconfirmed::default);
     let since_ms = rollout.pending_since_ms.unwrap_or(pin.updated_ms);
     shown.pending_since = pin.pending.as_ref().map(|_| rfc3339(since_ms));
     let ahead = pin.pending.as_ref().filter(|_| pin.queued().is_some());

@@ -89,7 +89,7 @@ impl<'a> Round<'a> {
                 (*rest == Rest::Complete || !may_start)
                     && earlier.still_holds(state, name, pin)
                     && !refused.contains(name)
-                    && !state.is_frozen(name, pin)
+                    && !state.awaits_confirmation(name, pin)
             });
             let rest = rest.or_else(|| self.pin(name, pin, may_start, &mut recent_targets, &mut due));
             names.extend(rest.map(|rest| (name.clone(), rest)));
@@ -206,22 +206,22 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Confirms the version of a restored pin if that moves no link on any of the backup's nodes.
+    /// Confirms the linked or the pending version of a restored pin, if all of the backup's nodes already link it.
     fn confirmation(&self, name: &str, pin: &Pin) -> Option<Entry> {
-        let (state, model) = (self.state, &self.state.linked_version(name, pin).content.model);
+        let state = self.state;
         let witnesses = state.witnesses(name).filter(|nodes| !nodes.is_empty())?;
-        let links_it = |node: &NodeId| {
-            let report = self.reports.nodes.get(node);
-            report.is_some_and(|report| report.unconfirmed_links.get(name) == Some(model))
+        let links = |node: &NodeId| self.reports.nodes.get(node)?.unconfirmed_links.get(name);
+        let candidates = [state.linked_version(name, pin)].into_iter().chain(&pin.pending);
+        let model = candidates.map(|version| &version.content.model).find(|model| {
+            state.is_unconfirmed_version(name, model)
+                && witnesses.iter().all(|node| links(node) == Some(model))
+        })?;
+        let change = Mutation::ConfirmPin {
+            name: name.to_owned(),
+            generation: pin.generation,
+            versions: vec![model.clone()],
         };
-        (state.is_frozen(name, pin) && witnesses.iter().all(links_it)).then(|| {
-            Mutation::ConfirmPin {
-                name: name.to_owned(),
-                generation: pin.generation,
-                versions: vec![model.clone()],
-            }
-            .at(self.now_ms)
-        })
+        Some(change.at(self.now_ms))
     }
 
     /// The change of the pin's versions that is due, if any.
@@ -253,6 +253,12 @@ impl<'a> Round<'a> {
             return (keeps_extra && is_available(state, &pin.current.content.model))
                 .then(|| switch_to(&pin.current));
         };
+        // An update from a backup may have been abandoned since.
+        if state.is_unconfirmed_version(&name, &pending.content.model) {
+            return pin
+                .queued()
+                .map(|_| Mutation::SkipUpdate { name, generation }.at(now_ms));
+        }
         if has_fault!(self, RestartsPromote) && state.is_scaled_to_zero(&pin.settings) {
             return Some(switch_to(pending));
         }
@@ -288,6 +294,7 @@ impl<'a> Round<'a> {
         let good = state
             .linked_good_version(name, pin)
             .map(|good| &good.content.model);
+        let is_frozen = state.is_frozen(name, pin);
         let mut needs = Needs {
             is_quiet: true,
             ..Needs::default()
@@ -338,6 +345,8 @@ impl<'a> Round<'a> {
                         needs.urgent_jobs.extend(is_urgent.then_some(job));
                         false
                     }
+                    // A node without a link would serve such a version by its name.
+                    _ if is_frozen && state.is_unconfirmed_version(name, &version.content.model) => continue,
                     _ if !standing[at].is_used && !state.admits(&version.content.model, node) => continue,
                     Progress::Missing => true,
                     Progress::Failed { retry_ms, .. } => self.has_passed(retry_ms),

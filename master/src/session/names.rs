@@ -5,7 +5,7 @@ use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
     digest::{Algorithm, Digest},
     ids::{ModelRef, NodeId},
-    names::{self, MOVED_ORDER, Repository},
+    names::Repository,
 };
 use mooncake_state::State;
 use prost::Message;
@@ -32,24 +32,12 @@ pub(super) struct RecentNames {
     names: VecDeque<Arc<NodeNames>>,
 }
 
-/// Leaves out the branches and tags that mean an unconfirmed version of a frozen pin. A node takes that as names which
-/// the cluster has lost, and keeps the meaning that it has for them: see [`names::keep_forgotten`].
+/// Leaves out the branches and tags that mean an unconfirmed version of a frozen pin, so that nodes keep their own.
 pub(super) fn withhold_unconfirmed(state: &State, repositories: &mut [Repository]) {
     let frozen = state.pins().filter(|(name, pin)| state.is_frozen(name, pin));
     for model in frozen.flat_map(|(name, _)| state.unconfirmed_versions(name)) {
-        let Some(repository) = repositories.iter_mut().find(|it| it.is_called(&model.model_id)) else {
-            continue;
-        };
-        let target = names::target(model);
-        let means_it = |name: &&str| {
-            repository
-                .named(name, |_| true)
-                .is_some_and(|it| it.target == target)
-        };
-        let withheld = Vec::from_iter(repository.names().into_iter().filter(means_it).map(str::to_owned));
-        for revision in &mut repository.revisions {
-            revision.names.retain(|name, _| !withheld.contains(name));
-            revision.order = revision.order.min(MOVED_ORDER);
+        if let Some(repository) = repositories.iter_mut().find(|it| it.is_called(&model.model_id)) {
+            repository.withdraw_names(model);
         }
     }
 }

@@ -237,7 +237,7 @@ fn policy(
                         true => state.pin_origin_for_trust(content),
                         false => String::new(),
                     },
-                    is_unconfirmed: false,
+                    is_unconfirmed: state.awaits_confirmation(name, pin),
                 }
             })
             .collect(),

@@ -110,10 +110,10 @@ impl ToSchema for MinReady {}
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Unconfirmed {
-    /// How many nodes linked the pin according to the backup. It is confirmed once all of them link the backup's version.
-    pub nodes: u64,
-    /// What the connected nodes link. Only the response for a single pin has this.
+    /// What the connected nodes link. Only the response for a single pin has this and `silent_nodes`.
     pub links: Vec<VersionUse>,
+    /// The nodes that linked the pin according to the backup, and have reported no link.
+    pub silent_nodes: Vec<NodeId>,
 }
 
 /// Lets the nodes of a restored pin link what the backup had.

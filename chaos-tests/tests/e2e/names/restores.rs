@@ -70,7 +70,7 @@ async fn only_a_confirmation_returns_to_the_backups_version() -> Result<()> {
     let (hubs, old, new) = Hubs::restored_after_an_update().await?;
     let fleet = &hubs.fleet;
     assert!(fleet.ok("pin get chat").await?.contains("pin confirm chat"));
-    assert!(fleet.ctl("doctor").await?.1.contains("pin confirm chat"));
+    assert!(fleet.ctl("doctor").await?.1.contains("pin confirm"));
     hubs.push("main", MODEL);
     for change in ["--keep=3", "pin://chat", "hf://Org/m --hold", "--to=n0:1"] {
         fleet.ok(&format!("pin update chat {change}")).await?;
@@ -113,6 +113,65 @@ async fn a_pin_confirms_itself_once_all_of_its_nodes_link_the_backups_version() 
     hubs.fleet.until("pins/chat", "/summary", "ready").await?;
     assert_eq!(hubs.fleet.json("pin get idle").await?["summary"], "unconfirmed");
     hubs.assert_stays(&commit).await
+}
+
+#[tokio::test]
+async fn a_new_node_serves_no_unconfirmed_version_and_a_deletion_moves_no_name() -> Result<()> {
+    let (mut hubs, _, new) = Hubs::restored_after_an_update().await?;
+    hubs.fleet.stop(1).await?;
+    fs::remove_dir_all(&hubs.fleet.cluster.roots[1])?;
+    hubs.fleet.cluster.clients[1].start()?;
+    hubs.fleet.cluster.wait_ready().await?;
+    let wait = format!(
+        "wait chat --max-wait=4s --node={}",
+        hubs.fleet.cluster.client_endpoints[1]
+    );
+    assert!(hubs.fleet.ctl(&wait).await?.2.contains("pin confirm chat"));
+    assert_eq!(
+        hubs.get(1, &format!("{REPO}/resolve/main/config.json"))
+            .await?
+            .status(),
+        404
+    );
+
+    hubs.fleet.ok("pin delete chat").await?;
+    eventually("the link goes", async || Ok((!hubs.links(0, &new)).then_some(()))).await?;
+    hubs.expect(0, "main", &new).await
+}
+
+#[tokio::test]
+async fn a_pending_update_of_the_backup_waits_even_if_its_current_version_is_linked() -> Result<()> {
+    let mut hubs = Hubs::start(1, &["", ""]).await?;
+    let old = hubs.release("create").await?;
+    hubs.fleet.cluster.clients[1].freeze()?;
+    let abandoned = hubs.push("main", MODEL);
+    hubs.fleet.ok("pin update chat hf://Org/m --seed=n0:1").await?;
+    hubs.back_up().await?;
+    hubs.fleet.ok("pin rollback chat").await?;
+    hubs.fleet.cluster.clients[1].thaw()?;
+    hubs.restore().await?;
+    hubs.fleet.until("pins/chat", "/pending/staged_nodes", 2).await?;
+    hubs.assert_stays(&old).await?;
+    hubs.fleet.fails("pin confirm", 2, "pending update").await?;
+    hubs.fleet.ok("pin confirm --yes").await?;
+    hubs.expect_links(&abandoned).await
+}
+
+#[tokio::test]
+async fn an_exported_file_confirms_its_version_and_says_so() -> Result<()> {
+    let (hubs, old, new) = Hubs::restored_after_an_update().await?;
+    let file = hubs.fleet.cluster.dir().join("pins.yaml");
+    fs::write(&file, hubs.fleet.ok("pin export").await?)?;
+    let apply = format!("apply -f {}", file.display());
+    assert!(
+        hubs.fleet
+            .ok(&format!("{apply} --dry-run"))
+            .await?
+            .contains("updated")
+    );
+    hubs.assert_stays(&new).await?;
+    assert!(hubs.fleet.ok(&apply).await?.contains("updated"));
+    hubs.expect_links(&old).await
 }
 
 #[tokio::test]

@@ -28,6 +28,8 @@ const WEIGHTS: &str = "weights.bin";
 /// The pin, and the id of its model.
 const PIN: &str = "chat";
 /// The hold of a cluster that can return to 0.5.0.
+/// Only the last release must allow a rolling upgrade.
+const LAST_RELEASE_VERSION: u32 = 22;
 const OLD_HOLD: &str = "--max-cluster-version=18";
 
 /// Upgrades a cluster after a full stop.
@@ -52,12 +54,14 @@ async fn main() -> Result<()> {
     build_product()?;
     let version = stop_and_upgrade(&args.old, None).await?;
     println!("passed: a full stop at cluster version {version}");
-    if version < u64::from(MIN_CLUSTER_VERSION) {
+    if version == u64::from(MIN_CLUSTER_VERSION) {
+        stop_and_upgrade(&args.old, Some(OLD_HOLD)).await?;
+        yield_to_old_hold(&args.old).await?;
+        println!("passed: clusters with {OLD_HOLD}");
+    }
+    if version < u64::from(LAST_RELEASE_VERSION) {
         return Ok(());
     }
-    stop_and_upgrade(&args.old, Some(OLD_HOLD)).await?;
-    yield_to_old_hold(&args.old).await?;
-    println!("passed: clusters with {OLD_HOLD}");
     for order in [[MASTER, CLIENT], [CLIENT, MASTER]] {
         let mut bed = Bed::start(&args.old, ClusterOptions::calm()).await?;
         roll(&mut bed, &args.old, order).await?;
@@ -479,7 +483,7 @@ async fn stop_and_upgrade(old: &Path, hold: Option<&str>) -> Result<u64> {
         bed.cluster.masters[master].start()?;
     }
     bed.cluster.wait_masters_ready().await?;
-    ensure!(bed.cluster_version().await? == u64::from(MIN_CLUSTER_VERSION));
+    ensure!(bed.cluster_version().await? == version.max(MIN_CLUSTER_VERSION.into()));
     if version < u64::from(MIN_CLUSTER_VERSION) && hold.is_none() {
         let client = &mut bed.cluster.clients[0];
         client.start()?;
@@ -579,7 +583,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         let version = if new_masters == 3 {
             SUPPORTED_CLUSTER_VERSION
         } else {
-            MIN_CLUSTER_VERSION
+            LAST_RELEASE_VERSION
         };
         bed.wait_cluster_version(version).await?;
 

@@ -110,6 +110,22 @@ impl Apply<'_> {
         }
     }
 
+    /// Forgets the branches and tags that mean this version, so that each node keeps the meaning that it has for them.
+    pub(super) fn withdraw_names(&mut self, model: &ModelRef) {
+        let Some(mut repository) = self.state.repository(&model.model_id) else {
+            return;
+        };
+        repository.withdraw_names(model);
+        let id = self.state.data.names.repository(&model.model_id);
+        for (target, _) in self.records_of(&id) {
+            if let Some(revision) = repository.revision(&target) {
+                let record = self.record_mut(&(id.clone(), target));
+                record.names.retain(|name, _| revision.names.contains_key(name));
+                record.order = record.order.min(revision.order);
+            }
+        }
+    }
+
     fn records_of(&self, repository: &str) -> Vec<(String, CommitRecord)> {
         let records = self.state.data.names.of(repository);
         Vec::from_iter(records.map(|(target, record)| (target.clone(), record.clone())))

@@ -195,6 +195,11 @@ impl Apply<'_> {
             None => {}
         }
         let heir = self.state.name_heir(name, &old.pin);
+        if self.state.is_frozen(name, &old.pin) {
+            for model in Vec::from_iter(self.state.unconfirmed_versions(name).cloned()) {
+                self.withdraw_names(&model);
+            }
+        }
         self.state.data.policy_revision += 1;
         self.state.data.pins.remove(name);
         // An owner's users cannot delete models, so their versions become expendable rather than fill the disks.

@@ -9,6 +9,7 @@ mod metadata;
 mod placement;
 mod policy;
 mod rebuild;
+mod restored_pins;
 mod rollouts;
 mod scheduling;
 mod teams;

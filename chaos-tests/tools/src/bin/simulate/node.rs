@@ -87,8 +87,10 @@ impl Stored {
             .iter_mut()
             .find(|pin| pin.name == PIN && pin.is_unconfirmed)
         {
-            pin.model = self.link().map(Into::into);
-            unconfirmed.extend(self.link().map(|model| (PIN, model)));
+            if pin.manifest_digest.is_empty() {
+                pin.model = self.link().map(Into::into);
+            }
+            unconfirmed.extend(pin.model.clone().map(|model| (PIN, ModelRef::from(model))));
         }
         self.policy = policy;
         let json = serde_json::to_vec(&unconfirmed).expect("plain data");

@@ -1,0 +1,62 @@
+//! Unconfirmed pins, which cluster version 23 introduces.
+
+use super::*;
+use log::Mutation;
+
+fn confirmation(generation: u64) -> log::Entry {
+    let (name, versions) = ("chat".into(), vec![model()]);
+    Mutation::ConfirmPin {
+        name,
+        generation,
+        versions,
+    }
+    .at(1_000)
+}
+
+#[test]
+fn entry_is_frozen() {
+    let (entry, name) = (confirmation(7), format!("{NUMBERED}/32_confirm_pin.hex"));
+    check_file(&name, &entry.encode().unwrap());
+    assert_eq!(log::Entry::decode(&read_file(&name)), Ok(entry));
+}
+
+#[test]
+fn record_is_frozen_and_an_earlier_cluster_version_keeps_its_bytes() {
+    let mut state = state();
+    let commit = |state: &mut State, entry: log::Entry| {
+        let reply = state.apply_entry(400, entry).reply;
+        assert!(!reply.is_refusal(), "{reply:?}");
+    };
+    commit(&mut state, Mutation::SetClusterVersion { version: 22 }.at(1_000));
+    let content = crate::PinContent {
+        model: model(),
+        manifest: state.artifact(&model()).unwrap().manifest,
+        sources: state.job(&job()).unwrap().sources,
+        total_size_bytes: 1,
+        listed_by: None,
+    };
+    let settings = crate::PinSettings {
+        nodes: [node()].into(),
+        keep: 2,
+        ..Default::default()
+    };
+    let change = Box::new(log::PinChange {
+        content: Some(content),
+        ..log::PinChange::new("chat".into(), 0, settings)
+    });
+    commit(&mut state, Mutation::PutPin { change }.at(1_000));
+    let held = state.encode_snapshot();
+    assert!(!state.distrust_pins());
+    assert_eq!(state.encode_snapshot(), held);
+
+    commit(&mut state, Mutation::SetClusterVersion { version: 23 }.at(1_000));
+    assert!(state.distrust_pins());
+    let name = format!("{NUMBERED}/snapshot_with_unconfirmed_pin.hex");
+    check_file(&name, &state.encode_snapshot());
+    let mut state = State::decode_snapshot(&read_file(&name)).unwrap();
+    let pin = state.pin("chat").unwrap().clone();
+    assert!(state.awaits_confirmation("chat", &pin));
+    assert_eq!(state.witnesses("chat"), Some(&[node()].into()));
+    commit(&mut state, confirmation(pin.generation));
+    assert!(!state.is_frozen("chat", &pin));
+}
