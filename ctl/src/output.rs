@@ -5,6 +5,7 @@ mod lifecycle;
 pub(crate) mod meter;
 mod node;
 pub(crate) mod table;
+pub(crate) mod unconfirmed;
 pub(crate) mod waiting;
 
 pub(crate) use lifecycle::refs;

@@ -2,7 +2,7 @@
 
 mod apply;
 mod args;
-pub(crate) mod confirm;
+mod confirm;
 mod engines;
 mod export;
 mod file;
@@ -109,7 +109,10 @@ async fn pin(api: &Api, command: &PinCommand, format: Format) -> Result<(), Fail
                 .as_deref()
                 .is_some_and(|source| !names_itself(name, source));
             if earlier.rollout.unconfirmed.is_some() && (args.hold || !sets_version) {
-                note(format!("warning: {}", confirm::explanation(name)));
+                note(format!(
+                    "warning: {}",
+                    crate::output::unconfirmed::explanation(name)
+                ));
             }
             let began = match sets_version && !change.dry_run {
                 true => api.begin_update(name).await?,

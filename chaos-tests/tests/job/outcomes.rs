@@ -115,6 +115,8 @@ async fn digest_that_no_node_can_compute_is_not_called_verified() -> Result<()> 
         ("a", "dummy", true),
         ("b", md5, false),
         ("c", "crc32:352441c2", false),
+        ("d", "kAFQmDzST7DWlj99KOF/cg==", false),
+        ("e", "NSRBwg==", false),
     ] {
         bed.model = Model::existing(&bed.model.folder, id);
         // The second job finds one copy, and replicates another.

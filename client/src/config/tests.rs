@@ -18,13 +18,20 @@ fn the_command_is_well_formed() {
 }
 
 #[test]
+fn a_trusted_key_without_a_value_is_refused() {
+    let file = file(".yaml", "trusted_key:\n");
+    let config = format!("--config={}", file.path().display());
+    let error = Flags::read(["mooncake_client", &config]).unwrap_err().to_string();
+    assert!(error.contains("trusted_key: it has no value"), "{error}");
+}
+
+#[test]
 fn min_free_by_flag_and_file() {
-    let file = file(".yaml", "min_free: 15 %\nroot:\n");
+    let file = file(".yaml", "min_free: 15 %\n");
     let config = format!("--config={}", file.path().display());
     let read = |args: &[&str]| Flags::read(["mooncake_client"].iter().chain(args)).unwrap();
     assert_eq!(read(&[]).min_free, MinFree::default());
     assert_eq!(read(&[&config]).min_free, MinFree::Percent(15.0));
-    assert_eq!(read(&[&config]).warnings.len(), 1);
     let flags = read(&[&config, "--min-free=1%", "--min_free", "2GB"]);
     assert_eq!(flags.min_free, MinFree::Bytes(2_000_000_000));
 }

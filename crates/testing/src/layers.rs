@@ -4,7 +4,7 @@ use std::{fs, path::Path};
 
 /// From the bottom up. A module imports only from its own line and from earlier ones.
 const MASTER: &[&str] = &[
-    "clock resources threads manifests waiters",
+    "clock resources stalls threads manifests waiters",
     "config consensus",
     "backup offline problem work",
     "request",

@@ -81,19 +81,3 @@ pub(super) fn comparison(details: &PinDetails) -> Option<String> {
     }
     Some(escape(&text).into())
 }
-
-/// What ends the wait.
-pub(super) fn advice(pin: &str) -> String {
-    format!(
-        "Run `mooncakectl pin confirm {pin}` to move the links to the backup's version. Or update the pin to the version \
-         that it should have, or delete it"
-    )
-}
-
-/// Why the pin's links do not move, and what ends that.
-pub(crate) fn explanation(pin: &str) -> String {
-    format!(
-        "pin {pin} was restored from a backup, and its links do not move yet. {}",
-        advice(pin)
-    )
-}

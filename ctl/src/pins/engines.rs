@@ -244,7 +244,7 @@ impl Engines {
             ) = (&details, details.unreported_nodes);
             let mut coming = pin.pending.iter().chain(&rollout.ahead);
             let mut verdict = if rollout.unconfirmed.is_some() && rollout.reloads_stopped.is_none() {
-                Verdict::Doubtful(super::confirm::explanation(name))
+                Verdict::Doubtful(crate::output::unconfirmed::explanation(name))
             } else if pin.current.model_ref == *model {
                 self.judge(&details)
             } else if !coming.any(|version| version.model_ref == *model) {

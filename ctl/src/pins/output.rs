@@ -234,7 +234,7 @@ pub(crate) fn get(
         );
     }
     if let Some(comparison) = super::confirm::comparison(pin) {
-        let advice = super::confirm::advice(&pin.pin.name);
+        let advice = crate::output::unconfirmed::advice(&pin.pin.name);
         text += &line("restore", format!("{comparison}. {advice}"));
     }
     if rollout.min_ready != MinReady::ALL {

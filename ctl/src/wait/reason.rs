@@ -143,7 +143,7 @@ async fn ask_masters(api: &Api, source: &Source, name: &ModelName) -> Option<Str
     let details = api.find_pin(&parse_pin_name(&name.model).ok()?).await.ok()??;
     let pin = details.pin;
     if details.rollout.unconfirmed.is_some() {
-        return Some(crate::pins::confirm::explanation(&pin.name));
+        return Some(crate::output::unconfirmed::explanation(&pin.name));
     }
     if matches!(pin.status, PinStatus::Ready | PinStatus::WaitingForNodes) {
         return Some(format!(

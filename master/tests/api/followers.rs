@@ -257,6 +257,33 @@ async fn response_to_a_retry_does_not_hide_an_unknown_outcome() -> Result<()> {
     Ok(())
 }
 
+/// A poll's URI, and where to send the status of its response. Without a status, the poll's stream is reset.
+type Poll = (String, tokio::sync::oneshot::Sender<Option<u16>>);
+
+/// Hands over each long poll. Followers forward those over HTTP/2.
+async fn relay_polls(listener: tokio::net::TcpListener, polls: tokio::sync::mpsc::UnboundedSender<Poll>) {
+    use hyper_util::rt::{TokioExecutor, TokioIo};
+    while let Ok((stream, _)) = listener.accept().await {
+        let polls = polls.clone();
+        let service = hyper::service::service_fn(move |request: hyper::Request<_>| {
+            let (respond, status) = tokio::sync::oneshot::channel();
+            let _ = polls.send((request.uri().to_string(), respond));
+            async move {
+                let status = status
+                    .await?
+                    .ok_or_else(|| anyhow::anyhow!("the leader has died"))?;
+                anyhow::Ok(
+                    hyper::Response::builder()
+                        .status(status)
+                        .body(String::from("{}"))?,
+                )
+            }
+        });
+        let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+        tokio::spawn(server.serve_connection(TokioIo::new(stream), service));
+    }
+}
+
 /// What changes while a long poll looks for the next leader is not missed: it goes on from what there was when it came.
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_long_poll_continues_from_its_start() -> Result<()> {
@@ -277,22 +304,27 @@ async fn retried_long_poll_continues_from_its_start() -> Result<()> {
     // It leads on, but something else is where it answers: a leader that steps down, or dies, then the next one.
     cluster.masters[leader].stop_serving().await;
     let listener = tokio::net::TcpListener::bind(&cluster.masters[leader].http).await?;
-    let stepped_down = "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
-    let changed = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\n{}";
-    for first in [stepped_down, ""] {
+    let (polls, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let _server = tokio_util::task::AbortOnDropHandle::new(tokio::spawn(relay_polls(listener, polls)));
+    for first in [Some(503), None] {
         for path in [
             format!("{JOBS}/polled?wait=50s"),
             format!("{JOBS}?job_id=polled&wait=50s"),
         ] {
             let fake = async {
-                let one = serve_once(&listener, first).await?;
-                Ok::<_, anyhow::Error>((one, serve_once(&listener, changed).await?))
+                let mut uris = Vec::new();
+                for status in [first, Some(200)] {
+                    let (uri, respond) = received.recv().await.expect("the server runs");
+                    uris.push(uri);
+                    let _ = respond.send(status);
+                }
+                uris
             };
-            let (answer, heads) = tokio::join!(cluster.get(follower, &path), fake);
+            let (answer, uris) = tokio::join!(cluster.get(follower, &path), fake);
             assert_eq!(answer?.status, 200);
-            let (one, two) = heads?;
+            let [one, two] = &uris[..] else { unreachable!() };
             assert!(!one.contains("since="), "{one}");
-            assert!(two.contains(&format!("since={version} ")), "{two}");
+            assert!(two.ends_with(&format!("since={version}")), "{two}");
         }
     }
     Ok(())

@@ -59,8 +59,11 @@ async fn avoids_busy_nodes_and_takes_no_leader_away_for_a_job_that_cannot_start(
     );
     assert!(round["requests"]["acknowledged_writes"].as_u64() > Some(20));
     let entries = audit_log()?.split_off(before);
+    let writes = entries
+        .lines()
+        .filter(|entry| !entry.contains(r#""method":"GET""#));
     assert!(
-        (1..20).contains(&entries.lines().count()) && !entries.contains("/quota"),
+        (1..=12).contains(&writes.count()) && !entries.contains("/quota"),
         "{entries}"
     );
 

@@ -272,9 +272,23 @@ fn an_engine_that_has_passed_counts_while_it_is_down_and_only_its_verdict_stops_
 }
 
 #[test]
-fn an_engine_that_dies_after_the_rollout_holds_up_no_later_one() {
+fn an_engine_that_dies_after_the_last_turn_stops_the_version_once_follow_says_so() {
     let mut fleet = Fleet::new("1", 3);
     (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
+    fleet.after(29);
+    fleet.report(0, Unreachable);
+    assert_eq!(fleet.good_after(60), "good");
+    fleet.edit(0, |it| it.has_failed = true);
+    fleet.after(0);
+    assert!(fleet.is_stopped());
+}
+
+#[test]
+fn an_engine_that_dies_once_its_version_is_good_holds_up_no_later_one() {
+    let mut fleet = Fleet::new("1", 3);
+    (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
+    assert_ne!(fleet.good_after(30), "good");
+    fleet.after(1);
     fleet.report(0, Unreachable);
     fleet.edit(0, |it| it.has_failed = true);
     assert!(!fleet.is_stopped());
@@ -380,7 +394,7 @@ fn a_candidate_that_only_a_dead_engine_has_gives_way() {
     for engine in [1, 2] {
         fleet.report(engine, Loaded);
     }
-    assert_eq!(fleet.good_after(30), "next");
+    assert_eq!(fleet.good_after(120), "next");
 }
 
 #[test]

@@ -31,7 +31,7 @@ fn record_is_frozen_and_an_earlier_cluster_version_keeps_its_bytes() {
     let content = crate::PinContent {
         model: model(),
         manifest: state.artifact(&model()).unwrap().manifest,
-        sources: state.job(&job()).unwrap().sources,
+        sources: state.jobs().next().unwrap().1.sources,
         total_size_bytes: 1,
         listed_by: None,
     };
