@@ -127,15 +127,12 @@ const transfer = (pin) => [
 ];
 
 /** @param {PinDetails} pin */
+const unconfirmedText = ({ name }) =>
+  `This pin was restored from a backup, so its links do not move. Update it, or run \`mooncakectl pin confirm ${name}\`.`;
+
+/** @param {PinDetails} pin */
 const engineTrouble = (pin) => [
-  pin.unconfirmed &&
-    h(
-      "p.error",
-      {},
-      ...prose(
-        `This pin was restored from a backup, so its links do not move. Update it, or run \`mooncakectl pin confirm ${pin.name}\`.`,
-      ),
-    ),
+  pin.unconfirmed && h("p.error", {}, ...prose(unconfirmedText(pin))),
   !!pin.failed_engines && h("p.error", {}, `${count(pin.failed_engines, "engine")} could not load the version`),
   stopReason(pin) && h("p.error", {}, stopReason(pin)),
   pin.vanished_engines &&

@@ -276,7 +276,7 @@ fn has_free_slot(node: &NodeEntry) -> bool {
 }
 
 /// The `named` nodes, or else the seed and those that are likeliest to share its network: the nearest by their labels, and then
-/// by their addresses. Among those, nodes with a free slot are preferred. Fails if one of them might have to evict a model.
+/// by their addresses. Nodes with a free slot come before all others. Fails if one of them might have to evict a model.
 fn pick_nodes(
     nodes: &[NodeEntry],
     seed: &NodeId,
@@ -301,7 +301,7 @@ fn pick_nodes(
     let picked = match nodes.iter().find(|node| node.node_id == *seed) {
         Some(seed) if named.is_empty() => {
             let peers = others.clone().filter(|node| has_space(node, size_bytes));
-            let rank = |node: &NodeEntry| (distance(node, seed), !has_free_slot(node));
+            let rank = |node: &NodeEntry| (!has_free_slot(node), distance(node, seed));
             let best = peers.clone().map(rank).min();
             let nearest = peers.filter(|node| Some(rank(node)) == best).take(MAX_PEERS);
             Vec::from_iter([seed].into_iter().chain(nearest).map(|node| node.node_id.clone()))
