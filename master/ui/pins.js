@@ -41,7 +41,8 @@ function targets(settings) {
 export const isDegraded = (pin) => Boolean(pin.engine_health?.degraded || pin.reloads_stopped);
 
 /** @param {PinDetails} pin */
-export const statusBadge = (pin) => liveBadge(pin.summary, isDegraded(pin) || pin.unconfirmed ? "bad" : TONES[pin.status]);
+export const statusBadge = (pin) =>
+  liveBadge(pin.summary, isDegraded(pin) || pin.unconfirmed ? "bad" : TONES[pin.status]);
 
 /** @param {PinDetails} pin */
 const serving = ({ engine_health: health }) =>
