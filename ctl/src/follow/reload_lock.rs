@@ -20,21 +20,17 @@ pub(super) struct ReloadLock {
 }
 
 impl ReloadLock {
-    /// `None` while another process has the lock.
-    fn try_acquire(server: &Url) -> io::Result<Option<Self>> {
-        let name = format!("mooncake-follow/{}", Digest::sha256(server.as_str().as_bytes()));
-        match UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?) {
-            Err(error) if error.kind() == io::ErrorKind::AddrInUse => Ok(None),
-            bound => Ok(Some(Self { _socket: bound? })),
-        }
-    }
-
+    /// Waits while another process has the lock.
     pub(super) async fn acquire(server: &Url) -> io::Result<Self> {
+        let name = format!("mooncake-follow/{}", Digest::sha256(server.as_str().as_bytes()));
+        let address = SocketAddr::from_abstract_name(name)?;
         loop {
-            if let Some(lock) = Self::try_acquire(server)? {
-                return Ok(lock);
+            match UnixDatagram::bind_addr(&address) {
+                Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
+                    tokio::time::sleep(RETRY_PAUSE).await
+                }
+                bound => return Ok(Self { _socket: bound? }),
             }
-            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 }

@@ -303,10 +303,14 @@ impl ResolvedPin {
     /// Whether the request asks for the pin's latest version to go live, which confirms that version after a restore.
     /// `before` is the state to which the request applies.
     pub fn names_version(&self, before: &State) -> bool {
-        let source_pin = self.source.as_ref().and_then(|it| it.strip_prefix(PIN_SCHEME));
-        let has_source = self.content.is_some() && source_pin != Some(&self.body.name);
+        let has_source = self.content.is_some() && !self.is_own_source();
         let was_held = before.rollout(&self.body.name).terms.hold;
         (has_source || was_held) && !self.terms(before).hold && self.supersession(before).is_none()
+    }
+
+    /// Whether the source, as it was typed, is `pin://` of this pin.
+    fn is_own_source(&self) -> bool {
+        self.source.as_ref().and_then(|it| it.strip_prefix(PIN_SCHEME)) == Some(&self.body.name)
     }
 
     /// Fails if the name belongs to a pin that the caller may not change.
@@ -391,14 +395,7 @@ impl ResolvedPin {
     pub fn change(&self, state: &State) -> PinChange {
         let name = self.version.as_ref().and_then(|version| version.name.as_ref());
         // A pin that names itself as its source keeps the record of where its version came from.
-        let source_pin = self
-            .source
-            .as_ref()
-            .and_then(|source| source.strip_prefix(PIN_SCHEME));
-        let own = self
-            .content
-            .as_ref()
-            .filter(|_| source_pin == Some(&self.body.name));
+        let own = self.content.as_ref().filter(|_| self.is_own_source());
         let recorded = own.and_then(|content| state.pin_source(&self.body.name, &content.model));
         let request = self.request.clone().filter(|_| state.stores_requests());
         let is_new = state.pin(&self.body.name).is_none();

@@ -17,6 +17,16 @@ pub(super) const ABSENCE_GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add
 /// A node's `push_url` and `push_secret`.
 pub(crate) type PushAddress = (String, bytes::Bytes);
 
+fn by_version<'a>(
+    pairs: impl Iterator<Item = (&'a NodeId, &'a ModelRef)>,
+) -> BTreeMap<ModelRef, Vec<NodeId>> {
+    let mut nodes = BTreeMap::<_, Vec<_>>::new();
+    for (node, model) in pairs {
+        nodes.entry(model.clone()).or_default().push(node.clone());
+    }
+    nodes
+}
+
 impl Facts {
     pub(crate) fn set_engines(&mut self, node: &NodeId, number: u64, json: &[u8]) -> Result<(), Violation> {
         let engines = serde_json::from_slice::<Vec<EngineReport>>(json).ok();
@@ -78,24 +88,14 @@ impl Facts {
 
     /// By version: the nodes that link it for a restored pin.
     pub(crate) fn unconfirmed_links(&self, pin: &str) -> BTreeMap<ModelRef, Vec<NodeId>> {
-        let mut nodes = BTreeMap::<_, Vec<_>>::new();
-        for (node, session) in &self.observed.sessions {
-            if let Some(model) = session.summary.unconfirmed_links.get(pin) {
-                nodes.entry(model.clone()).or_default().push(node.clone());
-            }
-        }
-        nodes
+        let sessions = self.observed.sessions.iter();
+        by_version(sessions.filter_map(|(node, it)| Some((node, it.summary.unconfirmed_links.get(pin)?))))
     }
 
     /// By version: the nodes that resolve its name to an earlier version, because their copy of it is incomplete.
     pub(crate) fn passed_over(&self) -> BTreeMap<ModelRef, Vec<NodeId>> {
-        let mut nodes = BTreeMap::<_, Vec<_>>::new();
-        for (node, session) in &self.observed.sessions {
-            for model in &session.passed_over {
-                nodes.entry(model.clone()).or_default().push(node.clone());
-            }
-        }
-        nodes
+        let sessions = self.observed.sessions.iter();
+        by_version(sessions.flat_map(|(node, it)| it.passed_over.iter().map(move |model| (node, model))))
     }
 
     pub(crate) fn set_push_address(&mut self, node: &NodeId, number: u64, address: PushAddress) {
