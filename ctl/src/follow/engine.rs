@@ -72,17 +72,21 @@ impl Engine {
         }
     }
 
-    /// Runs a reload to its end. `lock` is the result of [`Self::lock`].
+    /// Runs a reload to its end. `lock` is the result of [`Self::lock`]. `drained` is notified once the engine is paused.
     pub(super) async fn reload(
         &self,
         lock: Result<Option<ReloadLock>, Fault>,
         load: &Load<'_>,
         weights: Weights,
         can_restore: bool,
+        drained: &tokio::sync::Notify,
     ) -> Reload {
         let mut reload = Reload::new(self.protocol(), weights, can_restore);
         let _lock = lock.map_err(|fault| reload.advance(Err(fault)));
         while let Some(step) = reload.next() {
+            if step != Step::Pause {
+                drained.notify_one();
+            }
             reload.advance(match (self, step) {
                 (Self::Server(server), _) => server.perform(step, load).await,
                 (Self::Command(command), Step::Load(target)) => command.run(load, target).await,

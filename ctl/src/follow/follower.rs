@@ -664,10 +664,10 @@ impl<'a> Follower<'a> {
         } else {
             Weights::Untouched
         };
-        let started = Instant::now();
+        let (started, drained) = (Instant::now(), tokio::sync::Notify::new());
         let reload = tokio::select! {
-            reload = self.engine.reload(lock, &load, weights, can_restore) => reload,
-            never = self.report_delays(&new.model) => never,
+            reload = self.engine.reload(lock, &load, weights, can_restore, &drained) => reload,
+            never = self.report_delays(&new.model, &drained) => never,
         };
         let seen = match self.engine.server() {
             Some(server) => server.observe().await.ok(),
@@ -692,11 +692,13 @@ impl<'a> Follower<'a> {
     }
 
     /// Runs beside a reload, which can go on past `--load-timeout` in order to leave the engine with whole weights.
-    async fn report_delays(&self, model: &ModelRef) -> ! {
+    /// The time that the engine takes to finish its running requests does not count.
+    async fn report_delays(&self, model: &ModelRef, drained: &tokio::sync::Notify) -> ! {
         let (mut report, limit) = (self.report.clone(), self.args.load_timeout);
         let drain = self.engine.server().map_or_default(|server| server.drain_time());
         let overdue = MIN_OVERDUE.max(self.load_time * 2).min(limit);
-        sleep(drain.saturating_add(overdue)).await;
+        let _ = tokio::time::timeout(drain, drained.notified()).await;
+        sleep(overdue).await;
         if report.availability == Some(EngineAvailability::Reloading) {
             report.availability = Some(EngineAvailability::Unavailable);
             report.detail = format!("loading {model} for more than {} s", overdue.as_secs());
