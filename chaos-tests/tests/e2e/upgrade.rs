@@ -6,6 +6,7 @@
 //! Release fd15eed adds a quota, and the pin `trained` with two pushed versions, the second of them held.
 //! Release 63c6374 gives that pin steps and a reload limit, and a31f5c9 a good version.
 //! Release 2a01fce adds the model `contradicted`, which was sealed although a file has another checksum than was declared.
+//! Release d58acf2 refuses such a model, and has everything else.
 
 use crate::{
     JOB,
@@ -327,6 +328,16 @@ async fn data_directories_of_2a01fce_open_with_a_recorded_mismatch() -> Result<(
 #[tokio::test]
 async fn a_backup_of_2a01fce_restores_with_a_recorded_mismatch() -> Result<()> {
     check_recorded_mismatch(&mut restore("2a01fce").await?).await
+}
+
+#[tokio::test]
+async fn data_directories_of_d58acf2_open_whole() -> Result<()> {
+    check_good_version(&mut unpack("d58acf2").await?).await
+}
+
+#[tokio::test]
+async fn a_backup_of_d58acf2_restores_whole() -> Result<()> {
+    check_good_version(&mut restore("d58acf2").await?).await
 }
 
 #[tokio::test]

@@ -794,12 +794,6 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         bed.ctl(old, &args)?;
     }
     bed.make_good(old, "trained").await?;
-    let model = Model::create(&bed.folder.join("contradicted"), "contradicted", &[("w.dat", 9)])?;
-    let node = bed.cluster.nodes[1].clone();
-    let mut request = model.request("contradicted", &model.folder.to_string_lossy(), &node, &[&node])?;
-    request["manifest"]["files"][0]["checksum"] = "47DEQpj8HBSa+/TImW+5JCeuQeRkm5NMpJWZG3hSuFU=".into();
-    bed.cluster.complete(&request, DEADLINE).await?;
-    fs::write(bed.cluster.dir().join("contradicted.json"), request.to_string())?;
     bed.start_partial(2).await?;
     let dir = bed.cluster.dir().display().to_string();
     bed.ctl(
@@ -822,7 +816,8 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         );
     }
     let options = ["-czf", archive, "-C", &dir, "--format=posix", "--exclude=LOG*"];
-    let content = "source backup.mcb master-1 client-0 client-1 reader.token revoked.token team.token listed.json contradicted.json";
+    let content =
+        "source backup.mcb master-1 client-0 client-1 reader.token revoked.token team.token listed.json";
     command(
         "tar",
         &Vec::from_iter(options.into_iter().chain(content.split(' '))),
