@@ -166,7 +166,9 @@ fn edited(text: &str, masters: &[String]) -> Result<String> {
             out += line;
             out.push('\n');
         } else if line.contains(FIRST_MASTER) {
-            for (i, master) in masters.iter().enumerate() {
+            // The HAProxy file needs three lines.
+            let count = masters.len().max(if line.contains("setenv") { 3 } else { 1 });
+            for (i, master) in masters.iter().cycle().take(count).enumerate() {
                 let name = format!("MASTER_{}", i + 1);
                 out += &line.replace(FIRST_MASTER, master).replace("MASTER_1", &name);
                 out.push('\n');

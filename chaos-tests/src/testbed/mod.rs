@@ -159,6 +159,16 @@ impl Testbed {
         Ok(bed)
     }
 
+    /// Three masters and a node with TLS, behind a balancer.
+    pub async fn start_secure_behind(kind: BalancerKind) -> Result<Self> {
+        let options = TestbedOptions {
+            clients: 1,
+            balancer: Some(kind),
+            ..Default::default()
+        };
+        Self::start_with(options, |bed| bed.cluster.secure()).await
+    }
+
     /// Makes hosts, disks and folders; nothing runs yet.
     pub async fn prepare(options: TestbedOptions) -> Result<Self> {
         ensure!(

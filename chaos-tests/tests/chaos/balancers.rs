@@ -286,12 +286,7 @@ async fn watch(http: reqwest::Client, url: String) -> Result<()> {
 
 /// The leader freezes, loses power, or stops gracefully, while every master has long polls on a job that then ends.
 async fn long_polls_leave_a_lost_master(kind: BalancerKind) -> Result<()> {
-    let options = TestbedOptions {
-        clients: 1,
-        balancer: Some(kind),
-        ..Default::default()
-    };
-    let mut bed = Testbed::start_with(options, |bed| bed.cluster.secure()).await?;
+    let mut bed = Testbed::start_secure_behind(kind).await?;
     let folder = bed.dir().join("models");
     std::fs::create_dir(&folder)?;
     let (source, node) = (
@@ -395,6 +390,29 @@ async fn a_second_haproxy_does_not_share_a_port_with_the_first() -> Result<()> {
         );
     }
     first.stop().await
+}
+
+#[test]
+fn haproxy_refuses_a_file_in_which_a_masters_line_is_misspelled() -> Result<()> {
+    let (text, dir) = (
+        std::fs::read_to_string("../deploy/haproxy.cfg")?,
+        tempfile::tempdir()?,
+    );
+    let file = dir.path().join("haproxy.cfg");
+    for number in 1..=3 {
+        let line = format!("setenv MASTER_{number}");
+        std::fs::write(&file, text.replace(&line, &line.replace('_', "")))?;
+        let check = std::process::Command::new("/usr/sbin/haproxy")
+            .args(["-c", "-f"])
+            .arg(&file)
+            .output()?;
+        let error = String::from_utf8_lossy(&check.stderr);
+        assert!(
+            !check.status.success() && error.contains("missing or misspelled"),
+            "{error}"
+        );
+    }
+    Ok(())
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use crate::JOB;
 use anyhow::{Context, Result, ensure};
-use mooncake_testbed::{Model, Testbed, TestbedOptions, testbed::BalancerKind};
+use mooncake_testbed::{Model, Testbed, testbed::BalancerKind};
 use mooncake_testing::eventually;
 use parking_lot::Mutex;
 use std::{
@@ -49,12 +49,7 @@ struct Outcome {
 impl Load {
     async fn start(kind: BalancerKind) -> Result<Self> {
         mooncake_runtime::process::raise_open_files();
-        let options = TestbedOptions {
-            clients: 1,
-            balancer: Some(kind),
-            ..Default::default()
-        };
-        let mut bed = Testbed::start_with(options, |bed| bed.cluster.secure()).await?;
+        let mut bed = Testbed::start_secure_behind(kind).await?;
         let folder = bed.dir().join("models");
         let model = Model::create(&folder, "m", &[("w.bin", 4096)])?;
         let (source, node) = (
