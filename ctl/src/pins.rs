@@ -334,8 +334,6 @@ async fn reasons(api: &Api, pin: &PinView) -> Vec<Wait> {
 
 /// A request, and what `send` needs to know about it.
 struct Request {
-    /// `apply` must confirm the pin's version afterwards, because it was restored from a backup.
-    confirms: bool,
     pin: PinRequest,
     /// The pin's settings before it.
     earlier: Option<PinSpec>,
@@ -447,7 +445,6 @@ async fn request_for(
         pin,
         earlier: existing.as_ref().map(|pin| pin.settings.clone()),
         stopped,
-        confirms: false,
         warnings,
         is_quiet: false,
     };

@@ -97,14 +97,13 @@ async fn apply(
     planned: &mut Planned,
 ) -> Result<(PinApplied, Change), Failure> {
     let settings = entry.args.settings(PinSpec::default())?;
-    let (mut request, earlier) = entry_request(api, entry, change.dry_run).await?;
+    let (mut request, earlier, confirms) = entry_request(api, entry, change.dry_run).await?;
     request.pin.settings = settings;
     let spec = request.pin.manifest.as_ref().filter(|_| change.dry_run);
     let digest = spec.and_then(|spec| manifest::check(spec).ok());
     // A request has these only if they change.
     let pin = &request.pin;
     let options = json!({"keep_last_copy": pin.keep_last_copy, "max_reloading": pin.max_reloading, "min_ready": pin.min_ready});
-    let confirms = request.confirms;
     let (mut applied, did) = send(api, request, change).await?;
     if confirms {
         let confirmation = ConfirmPin {
@@ -157,12 +156,13 @@ async fn apply(
     Ok((applied, did))
 }
 
-/// The entry's request without its settings, and the pin as it is now. If the pin keeps its version, no source is read.
+/// The entry's request without its settings, the pin as it is now, and whether a restored pin must be confirmed afterwards.
+/// If the pin keeps its version, no source is read, and only the entry names that version.
 async fn entry_request(
     api: &Api,
     entry: &Entry,
     dry_run: bool,
-) -> Result<(Request, Option<PinView>), Failure> {
+) -> Result<(Request, Option<PinView>, bool), Failure> {
     let Entry {
         name,
         source,
@@ -186,9 +186,7 @@ async fn entry_request(
         (request.pin.base, request.pin.step) = (None, None);
         // As with a source, a file without `hold` promotes the update.
         request.pin.hold = (is_held || args.hold).then_some(args.hold);
-        // The entry names the version, although this request does not.
-        request.confirms = confirms;
-        return Ok((request, pin));
+        return Ok((request, pin, confirms));
     }
     // An export without a stored request has the revision as its lock. One that the user has chosen fits any files.
     let is_derived = |lock: &str| is_commit(lock) || is_fingerprint(lock) || lock.parse::<Digest>().is_ok();
@@ -210,7 +208,7 @@ async fn entry_request(
         }
         _ => request.pin.lock.clone_from(lock),
     }
-    Ok((request, pin))
+    Ok((request, pin, false))
 }
 
 /// Whether a file asks for the stored request again, and reading the source either must not or could not confirm the version.
