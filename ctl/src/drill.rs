@@ -51,7 +51,7 @@ pub(crate) struct DrillArgs {
     /// Shell command that makes the leader fail [default: transfer leadership]
     #[arg(long, value_name = "COMMAND")]
     fault: Option<String>,
-    /// Shell command that undoes --fault. It also runs after a failure or Ctrl-C, and again if it fails, so make it safe to repeat
+    /// Shell command that undoes --fault. It also runs after a failure or Ctrl-C, and up to three times if it fails, so make it safe to repeat
     #[arg(long, value_name = "COMMAND", requires = "fault")]
     heal: Option<String>,
     /// How many times to take the leader away. Each master takes its turn, and the drill stops at the first failure
@@ -152,7 +152,7 @@ pub(crate) async fn run(cli: &Globals, args: &DrillArgs) -> Result<(), Failure> 
     if result.is_ok() {
         report.conclude();
     }
-    if !report.rounds.is_empty() {
+    if !(report.rounds.is_empty() && report.leftovers.is_empty()) {
         // The exit code must give the verdict even if the reader of a pipe is gone.
         let text = output::formatted(cli.format(&args.output), &report, Report::text);
         let _ = writeln!(std::io::stdout(), "{text}");

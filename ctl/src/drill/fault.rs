@@ -10,6 +10,9 @@ const FAULT: &str = "--fault";
 const HEAL: &str = "--heal";
 /// How long healing waits for a `--fault` command that was running when the drill was interrupted.
 const INTERRUPTED_FAULT_TIME: Duration = Duration::from_secs(30);
+/// How often `--heal` runs before it counts as failed, and the pause between two runs.
+const HEAL_ATTEMPTS: u32 = 3;
+const HEAL_PAUSE: Duration = Duration::from_secs(1);
 
 /// The master that takes the fault, and the variables that name it to the commands.
 #[derive(Clone)]
@@ -22,8 +25,10 @@ pub(super) struct Fault {
     /// `None` transfers leadership.
     inject: Option<String>,
     heal: Option<String>,
-    /// Set from before the fault's command starts until the healing one has succeeded.
+    /// Set from before the fault's command starts until healing has ended.
     victim: RefCell<Option<Victim>>,
+    /// Why the last healing failed.
+    unhealed: RefCell<Option<String>>,
     /// The running command. It outlives an interruption, so that no fault takes effect after its healing.
     running: Mutex<Option<Script>>,
 }
@@ -34,6 +39,7 @@ impl Fault {
             inject,
             heal,
             victim: RefCell::default(),
+            unhealed: RefCell::default(),
             running: Mutex::default(),
         }
     }
@@ -67,22 +73,36 @@ impl Fault {
         self.run(FAULT, command, &victim).await
     }
 
-    /// Does nothing unless a fault may be in effect. A failure is also reported to the masters, because nobody may be
-    /// reading the drill's output any more.
+    /// Heals a fault that may be in effect, and fails if healing has failed now or earlier. A failure is also reported
+    /// to the masters, because nobody may be reading the drill's output any more.
     pub(super) async fn heal(&self, api: &Api) -> Result<(), String> {
         let victim = self.victim.borrow().clone();
         if let Some((command, victim)) = self.heal.as_ref().zip(victim)
-            && let Err(why) = self.run(HEAL, command, &victim).await
+            && let Err(why) = self.run_heal(command, &victim).await
         {
             if let Err(error) = api.report_heal_failed(victim.id).await {
                 note(format!(
-                    "cannot record the failure of {HEAL} in the audit log: {error}"
+                    "cannot record the failure of {HEAL} in the audit log, which needs masters of this release: {error}"
                 ));
             }
-            return Err(why);
+            self.unhealed.replace(Some(format!(
+                "{why}, so master {} may still have the fault",
+                victim.id
+            )));
         }
         self.victim.take();
-        Ok(())
+        self.unhealed.borrow().clone().map_or(Ok(()), Err)
+    }
+
+    async fn run_heal(&self, command: &str, victim: &Victim) -> Result<(), String> {
+        for _ in 1..HEAL_ATTEMPTS {
+            let Err(why) = self.run(HEAL, command, victim).await else {
+                return Ok(());
+            };
+            note(format!("{why}. Trying again"));
+            tokio::time::sleep(HEAL_PAUSE).await;
+        }
+        self.run(HEAL, command, victim).await
     }
 
     async fn run(&self, option: &'static str, command: &str, victim: &Victim) -> Result<(), String> {

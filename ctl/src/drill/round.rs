@@ -48,6 +48,11 @@ pub(super) async fn prepare(
         }
         _ => next_victim(before.healthy_voters(&[]).into_iter(), attendance.leader, earlier),
     };
+    if let ([only], None) = (&reached[..], &drill.args.fault) {
+        note(format!(
+            "warning: the endpoint reaches only master {only}, so its callers would lose the API if that one failed"
+        ));
+    }
     let nodes = attendance.connected;
     if victim != attendance.leader {
         let request = TransferLeadership {

@@ -188,7 +188,11 @@ impl Round {
 
 fn failover(events: &Events, has_outage: bool) -> Check {
     let (holds, detail, cause) = match (&events.command_error, events.successor) {
-        (Some(error), _) => (false, error.clone(), "its output above says more. Try it by hand"),
+        (Some(error), _) => (
+            false,
+            error.clone(),
+            "the command does not work here. Try it by hand, without a terminal",
+        ),
         (None, Some(successor)) => (
             true,
             format!("master {successor} took over from master {}", events.leader),
@@ -473,7 +477,7 @@ mod tests {
             ),
             (
                 |_, events| events.command_error = Some("failed".into()),
-                "failover: its output",
+                "failover: the command",
             ),
             (
                 |_, events| events.recovered = None,

@@ -2,7 +2,7 @@
 //!
 //! The master that produces the response writes the entry: the leader, or a follower that refuses the request or
 //! gets no response. No request header can suppress it. Only the fields in [`TARGET_FIELDS`] are copied from a
-//! body, and error details are omitted, because both can contain signed URLs. A drill's test writes get no entry.
+//! body, and error details are omitted, because both can contain signed URLs. A drill's test traffic gets no entry.
 
 use super::forward::forwarded_for;
 use crate::{
@@ -16,7 +16,7 @@ use axum::{
 };
 use bytes::Bytes;
 use mooncake_proto::{
-    api::{DRILL_TEAMS, HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
+    api::{DRILL_MODEL_ID, DRILL_TEAMS, HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
     digest::Digest,
     http::Connection,
     ids::JobId,
@@ -137,7 +137,12 @@ impl<'a> Entry<'a> {
     fn write(&mut self, response: Option<&Response>) -> Option<oneshot::Receiver<()>> {
         let status = response.map(|response| response.status().as_u16());
         let mut fields = self.fields.take();
-        if is_drill_write(fields["path"].as_str()?) && !matches!(status, Some(401 | 403)) {
+        let polls_drill = fields["method"] == "GET"
+            && self
+                .access
+                .subject()
+                .is_some_and(|model| model.model_id.as_str() == DRILL_MODEL_ID);
+        if (polls_drill || is_drill_write(fields["path"].as_str()?)) && !matches!(status, Some(401 | 403)) {
             return None;
         }
         fields["status"] = status.into();

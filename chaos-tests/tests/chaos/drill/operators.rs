@@ -59,11 +59,8 @@ async fn avoids_busy_nodes_and_takes_no_leader_away_for_a_job_that_cannot_start(
     );
     assert!(round["requests"]["acknowledged_writes"].as_u64() > Some(20));
     let entries = audit_log()?.split_off(before);
-    let writes = entries
-        .lines()
-        .filter(|entry| !entry.contains(r#""method":"GET""#));
     assert!(
-        (1..=12).contains(&writes.count()) && !entries.contains("/quota"),
+        (1..=12).contains(&entries.lines().count()) && !entries.contains("/quota"),
         "{entries}"
     );
 
@@ -144,5 +141,43 @@ async fn heal_runs_to_its_end_without_a_reader_and_despite_further_signals() -> 
         let audit = fs::read_to_string(dir.path().join("audit.log"))?;
         assert_eq!(audit.contains("/drill/heal-failed/"), heal_code != 0, "{audit}");
     }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_failed_heal_is_repeated_at_once_and_names_its_master_if_it_never_works() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let cluster = start(dir.path(), 3, 0, "/none").await?;
+    let runs = dir.path().join("runs");
+    for (failures, has_failed) in [(1, false), (3, true)] {
+        fs::write(&runs, "")?;
+        let heal = format!(
+            "--heal=echo >>{0}; [ $(wc -l <{0}) -gt {failures} ]",
+            runs.display()
+        );
+        let flags = [
+            "--no-push",
+            "--max-hang=900ms",
+            "--max-gap=1s",
+            "--max-recovery=2s",
+            "--fault=true",
+            &heal,
+        ];
+        let (_, out, error) = drill(&cluster, &flags).await?;
+        assert_eq!(fs::read(&runs)?.len(), 3.min(failures + 1), "{out}{error}");
+        let report: Value = serde_json::from_str(&out)?;
+        let named = format!(
+            "master {} may still have the fault",
+            report["rounds"][0]["old_leader"]
+        );
+        assert_eq!(
+            report["leftovers"].to_string().contains(&named),
+            has_failed,
+            "{out}"
+        );
+        assert_eq!(out.contains("the --heal command failed"), has_failed, "{out}");
+    }
+    let audit = fs::read_to_string(dir.path().join("audit.log"))?;
+    assert_eq!(audit.matches("/drill/heal-failed/").count(), 1, "{audit}");
     Ok(())
 }
