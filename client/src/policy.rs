@@ -111,7 +111,7 @@ impl Policy {
         if let Some(earlier) = self.current() {
             inherit(&mut policy, &earlier);
             if policy.inherited_pins.len() > earlier.inherited_pins.len() {
-                tracing::warn!(pins = ?policy.inherited_pins, "the new masters do not know these pins. Their links stay. Create the pins again, or delete ROOT/pins/NAME");
+                tracing::warn!(pins = ?policy.inherited_pins, "the new masters do not have these pins on this node. Their links stay. Create or update the pins so that they select it, or delete ROOT/pins/NAME");
             }
         }
         if self.current().as_deref() != Some(&policy) {
@@ -229,12 +229,18 @@ fn identify(policy: &pb::Policy, headers: &HeaderMap) -> Result<Caller, String> 
     })
 }
 
-/// Masters that share no disk with the earlier ones may never have known a pin, so its absence is no deletion.
+/// Masters that share no disk with the earlier ones may never have known a pin, so its absence is no deletion. The same
+/// holds for a restored pin that did not select this node at the time of its backup, and therefore comes without a version.
 fn inherit(policy: &mut pb::Policy, earlier: &pb::Policy) {
     let remains = |old: &pb::Master| policy.masters.iter().any(|new| new.disk_id == old.disk_id);
     let is_rebuilt = !earlier.masters.is_empty() && !earlier.masters.iter().any(remains);
     let orphans = earlier.pins.iter().filter(|_| is_rebuilt).map(|pin| &pin.name);
-    let is_unknown = |name: &&String| !policy.pins.iter().any(|pin| pin.name == **name);
+    let is_unknown = |name: &&String| {
+        !policy
+            .pins
+            .iter()
+            .any(|pin| pin.name == **name && pin.model.is_some())
+    };
     policy.inherited_pins = earlier
         .inherited_pins
         .iter()
@@ -303,6 +309,7 @@ mod tests {
             };
             let pin = |name: char| pb::PinLink {
                 name: name.into(),
+                model: Some(Default::default()),
                 ..Default::default()
             };
             let mut policy = pb::Policy {

@@ -91,7 +91,7 @@ pub(super) fn pins(survey: &Survey, check: &mut Check) {
                     "{} has links from its former cluster, which get no updates: {count}",
                     host.name
                 ),
-                "Create those pins again so that they select the node, or delete ROOT/pins/NAME there. Its log names them",
+                "Create or update those pins so that they select the node, or delete ROOT/pins/NAME there. Its log names them",
             );
         }
     }

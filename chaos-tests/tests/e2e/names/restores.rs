@@ -83,6 +83,27 @@ async fn only_a_confirmation_returns_to_the_backups_version() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_node_that_the_pin_gained_after_the_backup_keeps_its_link() -> Result<()> {
+    let mut hubs = Hubs::start(1, &["", ""]).await?;
+    let commit = hubs.push("main", MODEL);
+    hubs.fleet
+        .ok("pin create chat hf://Org/m --to=n0:1 --watch")
+        .await?;
+    hubs.back_up().await?;
+    hubs.fleet.ok("pin update chat --all --watch").await?;
+    hubs.expect_links(&commit).await?;
+    // The other node must see the pin while it still waits.
+    hubs.fleet.cluster.clients[0].kill();
+    hubs.restore().await?;
+    hubs.fleet
+        .until("pins/chat", "/unconfirmed/links/0/nodes/0", "n1:1")
+        .await?;
+    hubs.fleet.cluster.clients[0].start()?;
+    hubs.fleet.until("pins/chat", "/summary", "ready").await?;
+    hubs.assert_stays(&commit).await
+}
+
+#[tokio::test]
 async fn an_update_moves_links_only_to_its_own_version() -> Result<()> {
     let (hubs, _, new) = Hubs::restored_after_an_update().await?;
     hubs.fleet.cluster.clients[1].freeze()?;
