@@ -85,10 +85,9 @@ impl Fault {
                     "cannot record the failure of {HEAL} in the audit log, which needs masters of this release: {error}"
                 ));
             }
-            self.unhealed.replace(Some(format!(
-                "{why}, so master {} may still have the fault",
-                victim.id
-            )));
+            let why = format!("{why}, so master {} may still have the fault", victim.id);
+            note(format!("{why}. Heal it by hand now"));
+            self.unhealed.replace(Some(why));
         }
         self.victim.take();
         self.unhealed.borrow().clone().map_or(Ok(()), Err)

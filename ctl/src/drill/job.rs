@@ -151,7 +151,7 @@ impl<'a> Jobs<'a> {
             format: Some(format!("drill-{:.8}", unique.to_string())),
             ..ModelArgs::default()
         };
-        let id = format!("drill-{unique}");
+        let id = format!("{}{unique}", mooncake_proto::api::DRILL_JOB_PREFIX);
         match &self.args.source {
             Some(source) => self.plan_download(id, &name, source).await,
             None => self.plan_upload(id, &name).await,

@@ -48,9 +48,12 @@ pub(super) async fn prepare(
         }
         _ => next_victim(before.healthy_voters(&[]).into_iter(), attendance.leader, earlier),
     };
-    if let ([only], None) = (&reached[..], &drill.args.fault) {
+    let mut missed = before.healthy_voters(&[]);
+    missed.retain(|id| !reached.contains(id));
+    if !missed.is_empty() && earlier.is_empty() {
         note(format!(
-            "warning: the endpoint reaches only master {only}, so its callers would lose the API if that one failed"
+            "warning: no request reached these healthy masters through the endpoint: {}. Check the load balancer's list of masters",
+            crate::output::names(missed)
         ));
     }
     let nodes = attendance.connected;

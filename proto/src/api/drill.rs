@@ -14,3 +14,6 @@ pub const DRILL_TEAMS: [&str; 8] = [
     "mooncake-drill-6",
     "mooncake-drill-7",
 ];
+
+/// The start of the ids of a drill's jobs.
+pub const DRILL_JOB_PREFIX: &str = "drill-";
