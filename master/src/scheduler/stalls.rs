@@ -17,7 +17,7 @@
 use super::{Round, assignment::Peer, observed::Sent, routes::Obstacle};
 use mooncake_proto::{
     SOURCE_TIMEOUT,
-    api::{PlacementState, WaitReason},
+    api::{PlacementState, WaitReason, WarningCode},
     failure::Code,
     ids::{ModelRef, NodeId},
 };
@@ -235,7 +235,7 @@ impl<'a> Round<'a> {
                         source_pause_ms: timer.source_pause_ms(self.now_ms),
                     });
                 } else if timer.is_source_stalled(observed.leader_since_ms, self.now_ms)
-                    && self.has_other_download(model, artifact, (id, placement), timer)
+                    && self.has_other_supply(model, artifact, (id, placement), timer)
                 {
                     self.stop(model, id, StopReason::SourceStalled);
                 }
@@ -253,8 +253,8 @@ impl<'a> Round<'a> {
         ) && yields.any(|ms| self.now_ms < ms.saturating_add(self.observed.config.no_progress_ms))
     }
 
-    /// Whether a job with other sources, or another seed, could take over the model's only download.
-    fn has_other_download(
+    /// Whether a node that has the model, a job with other sources, or another seed could take over from the download.
+    fn has_other_supply(
         &self,
         model: &'a ModelRef,
         artifact: &ModelVersion,
@@ -262,8 +262,12 @@ impl<'a> Round<'a> {
         timer: &StallTimer,
     ) -> bool {
         let state = self.state;
-        let is_movable = !state.is_available(artifact);
-        let rank = self.ranks.of_model(state, model).filter(|_| is_movable);
+        if state.is_available(artifact) {
+            // A download for a separate network runs because its nodes cannot reach the others.
+            let mut warnings = state.live_jobs_of(model).flat_map(|(_, job)| &job.warnings);
+            return download.sources.is_some() && !warnings.any(|it| it.is(WarningCode::NetworkDownload));
+        }
+        let rank = self.ranks.of_model(state, model);
         let Some((rank, sources)) = rank.zip(download.sources) else {
             return false;
         };

@@ -73,6 +73,25 @@ fn download_moves_to_another_source_or_seed_when_it_ends_fails_or_times_out() {
 }
 
 #[test]
+fn stalled_download_gives_way_to_a_node_that_returns_with_the_model() {
+    let mut sim = Sim::new(2);
+    sim.create(0, 0, 1, &[1]);
+    sim.settle();
+    sim.kill(1);
+    sim.pass(60_000);
+    sim.fake(0).paused = true;
+    sim.create(1, 0, 0, &[0]);
+    sim.settle();
+    sim.connect(1);
+    sim.pass(30_000);
+    assert_eq!(downloading(&sim), Some(1));
+    back_off(&mut sim, 0);
+    sim.pass(1_000);
+    let placement = &sim.state.artifact(&model(0)).unwrap().placements[&node(0)];
+    assert_eq!(placement.kind, TaskKind::Replicate);
+}
+
+#[test]
 fn download_continues_for_a_job_with_the_same_source_and_seed() {
     let mut sim = with_jobs(&[(0, 0), (0, 0), (1, 1)]);
     sim.cancel(0);
