@@ -78,6 +78,8 @@ pub struct Cluster {
     pub leaving: Option<Host>,
     /// The masters that start with `--max-cluster-version`.
     pub holding: Vec<Host>,
+    /// When a master that was told to stop last exited.
+    pub last_stop: Duration,
     /// Of the masters that have not been told to stop.
     signals: BTreeMap<Host, mpsc::Sender<Stop>>,
 }
@@ -97,6 +99,7 @@ impl Cluster {
             log,
             leaving: None,
             holding: Vec::new(),
+            last_stop: Duration::ZERO,
             signals: BTreeMap::new(),
         })
     }
@@ -215,6 +218,9 @@ impl Cluster {
 
     fn exited(&mut self, host: Host, result: anyhow::Result<()>) {
         self.processes.remove(&host);
+        if host < CALLERS {
+            self.last_stop = now();
+        }
         let error = match result {
             Ok(()) if self.signals.contains_key(&host) => anyhow::anyhow!("nothing has stopped it"),
             Ok(()) => return,

@@ -93,9 +93,13 @@ impl Probes {
     }
 
     /// A master that has stayed ready since `start` must have served a request.
-    pub fn check_ready_masters(&self, start: Duration) {
+    pub fn check_ready_masters(&self, start: Duration, last_stop: Duration) {
         // A follower stays ready for 5 s without a leader. The probes of its writes and of its readiness each add an interval.
         let earliest = start.saturating_sub(2 * PROBE_INTERVAL);
+        // A leader that stops sends heartbeats while it closes its connections, so the 5 s begin when it exits.
+        if last_stop > earliest {
+            return;
+        }
         for (host, seen) in self.0.lock().range(..CALLERS) {
             if seen.ready_since.is_some_and(|since| since < start) && seen.last_served < earliest {
                 timeline::fail(

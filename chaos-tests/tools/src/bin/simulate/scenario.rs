@@ -400,7 +400,7 @@ impl Scenario {
         }
         healthy.retain(|host| !self.active.iter().any(|fault| fault.disables(*host)));
         let overdue = self.watch_scheduler()?;
-        self.probes.check_ready_masters(start);
+        self.probes.check_ready_masters(start, self.cluster.last_stop);
         if !liveness::has_connected_majority(&healthy, &voter_sets, &self.cluster.network.impaired()) {
             return Ok(());
         }
