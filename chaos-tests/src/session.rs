@@ -138,7 +138,7 @@ impl NodeSession {
             Some(Body::Check(_) | Body::Inspect(_)) => Some(Code::CopyLost),
             Some(Body::Access(_) | Body::List(_)) => Some(Code::SourceNotAllowed),
             Some(Body::Dial(_)) => Some(Code::InvalidRequest),
-            Some(Body::Purge(_)) => None,
+            Some(Body::Purge(_) | Body::SampleUsage(_) | Body::Fit(_)) => None,
         };
         let failure = code.map(|code| pb::Failure {
             code: code.name().into(),

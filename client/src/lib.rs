@@ -32,5 +32,6 @@ pub mod source;
 pub mod store;
 pub mod swarm;
 mod task;
+mod traffic;
 mod transfers;
 pub mod transport;

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 /// One for each of the three loops.
 pub(crate) const BLOCKING_CALLS: usize = 3;
-/// How often file metadata and use are sampled, unless the scrub interval is shorter.
+/// How often file metadata is sampled, unless the scrub interval is shorter.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The lowest automatic rate, in bytes per second.
 const MIN_AUTO_RATE: u64 = 32 << 20;
@@ -67,14 +67,9 @@ impl Scrubber {
         let samples = self.sampler.next(self.store.artifacts(), SWEEP_FILES);
         for (artifact, files) in self.until_stopped(samples) {
             if self.rate != Some(0)
-                && let Err(error) = self
-                    .store
-                    .start_check(artifact.model(), files.clone(), Depth::Changed)
+                && let Err(error) = self.store.start_check(artifact.model(), files, Depth::Changed)
             {
                 tracing::warn!(model = %artifact.model(), %error, "cannot check a published model");
-            }
-            if self.store.evicts() && artifact.is_published() {
-                artifact.sample_use(files);
             }
         }
     }

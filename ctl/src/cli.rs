@@ -52,7 +52,7 @@ impl Cli {
         arguments: impl IntoIterator<Item = impl Into<OsString> + Clone>,
     ) -> Result<Self, clap::Error> {
         let mut definition = Self::definition();
-        let mut arguments = Vec::from_iter(arguments.into_iter().map(Into::into));
+        let mut arguments = join_node_lists(arguments.into_iter().map(Into::into));
         if let Some((index, name)) = omitted_default(&arguments) {
             arguments.insert(index, name.into());
         }
@@ -61,6 +61,42 @@ impl Cli {
             .map_err(|error| help::suggest_subcommands(&Self::definition(), error))?;
         Self::from_arg_matches(&matches).map_err(|error| error.format(&mut definition))
     }
+}
+
+/// Rewrites lists of nodes that are separated by spaces or lines with commas, so that `--to "$(cat rack)"` works. Without
+/// the quotes, the arguments that follow `--to` belong to it as long as they have the form HOST:PORT.
+fn join_node_lists(arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let (mut arguments, mut joined) = (arguments.peekable(), Vec::new());
+    let is_node = |text: &OsString| {
+        text.to_str()
+            .is_some_and(|text| crate::options::parse_node(text).is_ok())
+            && !std::path::Path::new(text).exists()
+    };
+    while let Some(argument) = arguments.next() {
+        let text = argument.to_str().unwrap_or_default();
+        let (option, value) = text
+            .split_once('=')
+            .map_or((text, None), |(option, value)| (option, Some(value.into())));
+        let is_value = |next: &OsString| next.to_str().is_some_and(|text| !text.starts_with('-'));
+        let list = ["--to", "--from", "--on"]
+            .contains(&option)
+            .then(|| value.or_else(|| arguments.next_if(is_value)));
+        let Some(mut list) = list.flatten() else {
+            joined.push(argument);
+            continue;
+        };
+        while let Some(node) = arguments.next_if(|next| option == "--to" && is_node(next)) {
+            list.extend([",".into(), node]);
+        }
+        joined.push(
+            format!(
+                "{option}={}",
+                crate::nodes::split(&list.to_string_lossy()).join(",")
+            )
+            .into(),
+        );
+    }
+    joined
 }
 
 /// The subcommand that a noun runs by default, and where to insert it, if the noun is followed by an option that it does
@@ -84,6 +120,25 @@ fn omitted_default(arguments: &[OsString]) -> Option<(usize, &'static str)> {
     Some((index, name))
 }
 
+impl Command {
+    /// The options that may name a node by its host alone. `nodes` resolves its own arguments.
+    pub(crate) fn node_options(&mut self) -> Vec<&mut mooncake_proto::ids::NodeId> {
+        match self {
+            Self::Distribute(args) => args.to.iter_mut().chain(&mut args.seed).collect(),
+            Self::Jobs {
+                command: Some(JobsCommand::List { node, .. }),
+            } => node.iter_mut().collect(),
+            Self::Models(Group {
+                command: Some(command),
+                ..
+            }) => command.node_options(),
+            Self::Pins(command) => command.node_options(),
+            Self::Push(command) => command.node_options(),
+            _ => Vec::new(),
+        }
+    }
+}
+
 /// Every command, in the order of the help text.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -102,7 +157,7 @@ pub(crate) enum Command {
     /// List, show, label, drain and remove nodes
     #[command(alias = "node")]
     Nodes(Group<NodesCommand>),
-    /// List, verify and delete models
+    /// List, verify, prune and delete models
     #[command(alias = "model")]
     Models(Group<ModelsCommand>),
     /// Manage the masters: status, membership, backups and failover drills
@@ -201,9 +256,6 @@ mod tests {
             "a create request names its own nodes; the command says so where there are none"
         );
         assert!(parse(&["distribute", "x", "--to", "a:1", "--all"]).is_err());
-        assert!(
-            parse(&["distribute", "x", "--to", "a"]).is_err(),
-            "a node id has a port"
-        );
+        assert!(parse(&["distribute", "x", "--to", "a:b"]).is_err());
     }
 }

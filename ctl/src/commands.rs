@@ -11,8 +11,9 @@ use crate::{
 pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
     let Cli {
         globals: cli,
-        command,
+        mut command,
     } = cli;
+    nodes::complete(&cli, command.node_options()).await?;
     let format = |args| cli.format(args);
     let api = || cli.api();
     match &command {

@@ -17,12 +17,11 @@ use crate::{
 };
 use mooncake_model_files::{Filter, METADATA_SKIPPED, Tree, Weights, derive_revision};
 use mooncake_proto::{
-    api::{ChosenBy, JobPolicy, MODEL_SCHEME, ManifestJob, ManifestSpec, ProblemCode, SourceJob, Warning},
+    api::{JobPolicy, JobPreview, MODEL_SCHEME, ManifestJob, ManifestSpec, SourceJob, Warning},
     ids::{JobId, ModelRef, NodeId},
     manifest::SIGNATURE_FILE,
 };
 use std::{path::Path, time::Duration};
-use targets::Targets;
 
 /// A SOURCE argument, and the options that select its files and name it.
 pub(crate) struct Input<'a> {
@@ -131,9 +130,9 @@ async fn from_source(
         output::note("listing the source");
     }
     if args.dry_run {
-        let preview = api.create_source_job(&request).await?;
+        let preview: JobPreview = api.create_source_job(&request).await?;
         output::print(format, &preview, output::preview);
-        return Ok(());
+        return crate::watch::check_fit("the model", preview.fit.as_ref());
     }
     let response = api.create_source_job(&request).await;
     watch::created(api, &id, response, args.watch, format).await
@@ -153,10 +152,10 @@ async fn from_path(
         request = document::read(api, input).await?;
     }
     let id = args.job_id.clone().or_else(|| request.job_id.take().map(JobId));
-    // Hashing can take hours, so find the nodes first.
-    let targets = Targets::find(api, args, &request, id.as_ref()).await?;
-    if args.dry_run {
-        targets::check_named(api, args, &request).await?;
+    targets::set(args, &mut request)?;
+    // A rerun must find its job, whichever nodes there are now.
+    if !is_document && id.is_none() {
+        targets::check_spelling(api, &request).await?;
     }
     let mut warnings = Vec::new();
     if !is_document {
@@ -167,31 +166,24 @@ async fn from_path(
     if request.model.is_none() {
         request.model = request.manifest.as_ref().map(manifest::model_of);
     }
-    let chosen_by = ChosenBy {
-        selector: targets::selector(args)?,
-        count: args.count,
-        any_seed: args.seed.is_none() && request.seed_node_id.is_none(),
-    };
-    targets.apply(api, args, &mut request).await?;
     let id = id.unwrap_or_else(JobId::generate);
     request.job_id = Some(id.to_string());
     request.policy = policy(args.max_attempts, args.deadline, request.policy);
     request.priority = args.priority.or(request.priority);
-    request.chosen_by = Some(chosen_by).filter(|chosen_by| *chosen_by != ChosenBy::default());
     request.incomplete = warnings
         .iter()
         .any(mooncake_model_files::is_broken)
         .then_some(true);
     (request.seeds, request.base, request.dry_run) = (args.seeds, base, args.dry_run.then_some(true));
     if args.dry_run {
-        let preview: mooncake_proto::api::JobPreview = create(api, request).await?;
+        let preview: JobPreview = create(api, &request).await?;
         // A person has already seen the local warnings.
         let mut whole = preview.clone();
         whole.warnings.extend(warnings);
         output::print(format, &whole, |_| output::preview(&preview));
-        return Ok(());
+        return crate::watch::check_fit("the model", preview.fit.as_ref());
     }
-    watch::created(api, &id, create(api, request).await, args.watch, format).await
+    watch::created(api, &id, create(api, &request).await, args.watch, format).await
 }
 
 fn reject_local_options(args: &Input<'_>) -> Result<(), Failure> {
@@ -284,22 +276,19 @@ async fn existing_with_metadata(
         .then_some(spec))
 }
 
-async fn create<T: serde::de::DeserializeOwned>(
-    api: &Api,
-    mut request: ManifestJob,
-) -> mooncake_api_client::Result<T> {
-    let first_target = request.target_nodes.iter().flatten().next().cloned();
-    let is_any_seed = request
-        .chosen_by
-        .as_ref()
-        .is_some_and(|chosen_by| chosen_by.any_seed);
-    let may_be_replaced = is_any_seed && request.seed_node_id != first_target;
-    match api.create_manifest_job(&request).await {
-        // A rerun names the existing job's seed. If the cluster chose that one, the original request named the first target.
-        Err(error) if may_be_replaced && error.is(ProblemCode::JobConflict) => {
-            request.seed_node_id = first_target;
-            api.create_manifest_job(&request).await
+async fn create<T: serde::de::DeserializeOwned>(api: &Api, request: &ManifestJob) -> Result<T, Failure> {
+    match api.create_manifest_job(request).await {
+        Err(mooncake_api_client::Error::Refused(problem))
+            if request.target_nodes.is_none()
+                && problem
+                    .errors
+                    .iter()
+                    .any(|fault| fault.pointer == "/target_nodes") =>
+        {
+            Err(Failure::usage(
+                "the masters are too old to choose the nodes for a local path or a manifest. Upgrade the masters first, or pass --to",
+            ))
         }
-        response => response,
+        response => Ok(response?),
     }
 }

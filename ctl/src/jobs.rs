@@ -31,6 +31,8 @@ pub(crate) async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Fail
             status,
             node,
             model_id,
+            pin,
+            since,
             limit,
             output,
         } => {
@@ -39,6 +41,8 @@ pub(crate) async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Fail
                 node: node.as_ref().map(ToString::to_string),
                 model_id: model_id.clone(),
                 id_prefix: None,
+                pin: pin.clone(),
+                created_since: since.map(|time| time.to_string()),
             };
             let mut page = api.jobs(&filter, *limit).await?;
             // It may be a name as other commands print it.
@@ -48,7 +52,12 @@ pub(crate) async fn run(cli: &Globals, command: &JobsCommand) -> Result<(), Fail
                 filter.model_id = Some(id);
                 page = api.jobs(&filter, *limit).await?;
             }
-            output::print(cli.format(output), &page, output::job_page);
+            output::print(cli.format(output), &page, |page| {
+                match pin.is_some() || since.is_some() {
+                    true => output::job_page(page) + &output::total_cost(&page.jobs),
+                    false => output::job_page(page),
+                }
+            });
         }
         JobsCommand::Get { job_id, output } => {
             let job = with_id(api, job_id, async |id| api.job(id).await).await?;

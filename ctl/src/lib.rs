@@ -25,7 +25,6 @@ mod drill;
 mod error;
 mod follow;
 mod jobs;
-mod labels;
 mod man;
 mod manifest;
 mod models;

@@ -79,7 +79,11 @@ pub(crate) fn run(
 pub(crate) fn create(path: &Path, args: &ModelArgs, filter: &FilterArgs) -> Result<ManifestSpec, Failure> {
     let tree = list(path, self::filter(filter)?, args)?;
     output::warn(&tree.warnings);
-    hash_tree(&tree, args)
+    // Equal files must give an equal document.
+    hash_tree(&tree, args).map(|spec| ManifestSpec {
+        listing: None,
+        ..spec
+    })
 }
 
 pub(crate) fn filter(args: &FilterArgs) -> Result<Filter, Failure> {
@@ -134,7 +138,8 @@ pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, F
             url: url_of(file, args.url_prefix.as_ref())?,
         });
     }
-    let spec = mooncake_model_files::manifest(&args.name(), derived, entries, args.chunk_size);
+    let mut spec = mooncake_model_files::manifest(&args.name(), derived, entries, args.chunk_size);
+    spec.listing = args.revision.is_none().then(|| tree.listing());
     check(&spec)?;
     Ok(spec)
 }

@@ -16,9 +16,11 @@ use crate::{
     watch,
 };
 use args::DeleteArgs;
+use mooncake_api_client::ModelFilter;
 use mooncake_proto::{
     api::{
-        DeleteModel, HoldKind, ManifestSpec, ModelDeleted, ModelDetails, NodeStatus, ProblemCode, VerifyModel,
+        DeleteModel, Hold, HoldKind, ManifestSpec, ModelDeleted, ModelDetails, NodeStatus, ProblemCode,
+        VerifyModel,
     },
     ids::{JobId, ModelRef, NodeId},
 };
@@ -33,12 +35,9 @@ const MAX_SHOWN_FILES: usize = 100;
 
 pub(crate) async fn run(api: &Api, command: Option<&ModelsCommand>, format: Format) -> Result<(), Failure> {
     match command {
-        None | Some(ModelsCommand::List { node: None }) => {
-            output::print(format, &api.models(None).await?, output::model_list)
-        }
-        Some(ModelsCommand::List { node: Some(node) }) => {
-            let list = api.models_on(&api.node(node).await?.node_id).await?;
-            output::print(format, &list, output::model_list)
+        None => list(api, None, None, format).await?,
+        Some(ModelsCommand::List { node, unused_for }) => {
+            list(api, node.as_ref(), *unused_for, format).await?
         }
         Some(ModelsCommand::Get(name)) => get(api, name, format).await?,
         Some(ModelsCommand::Prune(args)) => prune::run(api, args, format).await?,
@@ -62,6 +61,25 @@ pub(crate) async fn run(api: &Api, command: Option<&ModelsCommand>, format: Form
         }
         Some(ModelsCommand::Deletions) => output::print(format, &api.deletions().await?, output::deletions),
     }
+    Ok(())
+}
+
+async fn list(
+    api: &Api,
+    node: Option<&NodeId>,
+    unused_for: Option<Duration>,
+    format: Format,
+) -> Result<(), Failure> {
+    if let Some(node) = node {
+        api.node(node).await?;
+    }
+    let filter = ModelFilter {
+        node: node.map(NodeId::to_string),
+        unused_for,
+        is_brief: format == Format::Table && !output::is_wide(),
+        ..ModelFilter::default()
+    };
+    output::print(format, &api.filtered_models(filter).await?, output::model_list);
     Ok(())
 }
 
@@ -100,24 +118,18 @@ async fn get(api: &Api, name: &ModelName, format: Format) -> Result<(), Failure>
     Ok(())
 }
 
-/// The nodes of a deletion on which a pin's link points to the version. A node that lags behind its pin links a version that
-/// the pin no longer keeps.
-async fn linking_nodes(api: &Api, plan: &ModelDeleted) -> Result<Vec<NodeId>, Failure> {
-    let copies = api.model_details(&plan.model_ref).await?.copies.into_iter();
-    let linked = copies.filter(|copy| {
-        plan.nodes.contains(&copy.node_id) && copy.kept_by.iter().any(|hold| hold.kind == HoldKind::Link)
-    });
-    Ok(linked.map(|copy| copy.node_id).collect())
-}
-
-/// This is advisory.
-async fn warn_of_links(api: &Api, plan: &ModelDeleted) {
-    let linked = linking_nodes(api, plan).await.unwrap_or_default();
-    if !linked.is_empty() {
-        note(format!(
-            "warning: a pin's link points to this version on {}. It is gone until they have the pin's current version",
-            names(linked)
-        ));
+/// A deletion goes ahead where a prune would not.
+fn warn_of_holds(plan: &ModelDeleted) {
+    for Hold { kind, detail } in &plan.kept_by {
+        note(match kind {
+            HoldKind::InUse => format!(
+                "warning: this version is {detail}. An engine there could not read it again, or restart"
+            ),
+            HoldKind::Link => format!(
+                "warning: this version has {detail}, which is gone until the pin's current version is there"
+            ),
+            _ => format!("warning: a prune would keep this version: {detail}"),
+        });
     }
 }
 
@@ -162,7 +174,7 @@ async fn delete(api: &Api, args: &DeleteArgs, format: Format) -> Result<(), Fail
             names(without_copy)
         ));
     }
-    warn_of_links(api, &plan).await;
+    warn_of_holds(&plan);
     if args.dry_run {
         output::print(format, &plan, output::deleted);
         return Ok(());
@@ -229,11 +241,10 @@ async fn report_pending(
     timeout: Duration,
 ) -> Result<Vec<NodeId>, Failure> {
     let start = Instant::now();
+    let models = std::collections::BTreeSet::from_iter(deleted.iter().map(|one| &one.model_ref));
     loop {
         let mut pending = api.deletions().await?;
-        pending
-            .deletions
-            .retain(|d| deleted.iter().any(|one| one.model_ref == d.model_ref));
+        pending.deletions.retain(|d| models.contains(&d.model_ref));
         if pending.deletions.is_empty() {
             return Ok(Vec::new());
         }

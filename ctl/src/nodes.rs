@@ -1,211 +1,177 @@
 //! `nodes …`.
 
 mod args;
+mod drain;
+mod labels;
+mod names;
 
 pub(crate) use args::NodesCommand;
+pub(crate) use names::{Selection, complete, find, selector_labels, split};
 
 use crate::{
     api::Api,
     error::Failure,
     output::{self, Format, names, note},
 };
+use args::RemoveArgs;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use jiff::Timestamp;
+use mooncake_api_client::ModelFilter;
 use mooncake_proto::{
-    api::{DrainProgress, NodeEntry, NodeStatus, PinList, ProblemCode, STILL_CHECKING},
+    api::{DrainProgress, NodeEntry, NodeStatus, ProblemCode, STILL_CHECKING},
     ids::NodeId,
     labels::is_cordoned,
-    text::escape,
 };
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Nodes for which a command has a request in flight.
+const CONCURRENT_NODES: usize = 16;
 
 pub(crate) async fn run(api: &Api, command: Option<&NodesCommand>, format: Format) -> Result<(), Failure> {
     match command {
-        None | Some(NodesCommand::List) => {
-            let mut list = api.nodes().await?;
-            // Only the choice of nodes uses this figure.
-            list.nodes.iter_mut().for_each(|node| node.queued_bytes = None);
-            let report = match format == Format::Table
-                && list.nodes.iter().any(|node| node.status != NodeStatus::Up)
-            {
-                true => api.members().await.ok(),
-                false => None,
-            };
-            let cut_off = report.as_ref().map(output::cut_off_nodes).unwrap_or_default();
-            output::print(format, &list, |list| output::node_list(list) + &cut_off);
-        }
-        Some(NodesCommand::Get { node }) => {
-            let details = output::NodeDetails {
-                node: api.node(node).await?,
-                models: api.models_on(node).await?.models,
-                jobs: api.unfinished_jobs(Some(node.as_str())).await?,
-            };
-            output::print(format, &details, output::node_details);
+        None => list(api, &Selection::default(), None, format).await,
+        Some(NodesCommand::List { nodes, status }) => list(api, nodes, status.as_deref(), format).await,
+        Some(NodesCommand::Get(nodes)) => {
+            let details = for_each(api, nodes, async |node| get(api, node, format).await).await?;
+            print_each(format, nodes, &details, |one| output::node_details(one) + "\n");
+            Ok(())
         }
         Some(NodesCommand::Drain {
-            node,
+            nodes,
             wait,
             wait_timeout,
         }) => {
-            let mut progress = api.drain(node).await?;
-            if *wait {
-                progress = wait_for_drain(api, progress, api.max_wait.unwrap_or(*wait_timeout)).await?;
-            }
-            output::print(format, &progress, output::drain);
-            if progress.only_copies.is_empty() {
-                warn_of_short_pins(api, node).await;
-            }
-            if !is_working(&progress) && !progress.only_copies.is_empty() {
-                let first = progress.blocked.iter().flatten().next();
-                let why = first
-                    .map(|b| format!(" ({}: {})", b.model_ref, b.reason))
-                    .unwrap_or_default();
-                return Err(Failure::Job(format!(
-                    "cannot replicate the only copies on {node}, or move its pins{}. Check that it is up and that another node in \
-                     service has space and accepts them, or delete those models",
-                    escape(&why)
-                )));
-            }
+            drain::run(
+                api,
+                nodes,
+                wait.then(|| api.max_wait.unwrap_or(*wait_timeout)),
+                format,
+            )
+            .await
         }
-        Some(NodesCommand::Undrain { node }) => {
-            let progress = DrainProgress {
-                blocked: None,
-                ..api.undrain(node).await?
-            };
-            output::print(format, &progress, output::drain);
-            if api.node(node).await.is_ok_and(|view| is_cordoned(&view.labels)) {
-                note(format!(
-                    "warning: {node} is still cordoned. Run `mooncakectl nodes uncordon {node}`"
-                ));
-            }
+        Some(NodesCommand::Undrain(nodes)) => {
+            let progress = for_each(api, nodes, async |node| undrain(api, node).await).await?;
+            print_each(format, nodes, &progress, output::drain);
+            Ok(())
         }
-        Some(NodesCommand::Label(command)) => crate::labels::run(api, command, format).await?,
-        Some(NodesCommand::Remove(args)) => {
-            let timeout = api.max_wait.unwrap_or(args.wait_timeout);
-            match &args.node {
-                Some(node) => remove_one(api, node, args.force, timeout, format).await?,
-                None => {
-                    remove_down(
-                        api,
-                        args.down_for.unwrap_or_default(),
-                        args.force,
-                        timeout,
-                        format,
-                    )
-                    .await?
-                }
-            }
-        }
+        Some(NodesCommand::Label(command)) => labels::run(api, command, format).await,
+        Some(NodesCommand::Remove(args)) => remove_all(api, args, format).await,
     }
-    Ok(())
 }
 
-/// A drain does not wait for a replacement that does not exist, because then no pool could shrink. This is advisory.
-async fn warn_of_short_pins(api: &Api, node: &NodeId) {
-    let (Ok(PinList { pins }), Ok(view)) = (api.pins().await, api.node(node).await) else {
-        return;
-    };
-    for pin in pins
-        .iter()
-        .map(|details| &details.pin)
-        .filter(|pin| pin.unavailable_nodes > 0)
-    {
-        let settings = &pin.settings;
-        let matches = settings
-            .selector
+/// The results of `request` for each selected node, in order.
+pub(crate) async fn for_each<T>(
+    api: &Api,
+    selection: &Selection,
+    request: impl AsyncFn(&NodeId) -> Result<T, Failure>,
+) -> Result<Vec<T>, Failure> {
+    let nodes = selection.resolve(api).await?;
+    stream::iter(&nodes)
+        .map(|node| request(node))
+        .buffered(CONCURRENT_NODES)
+        .try_collect()
+        .await
+}
+
+/// Prints one result for each selected node.
+pub(crate) fn print_each<T: serde::Serialize>(
+    format: Format,
+    selection: &Selection,
+    results: &[T],
+    text: impl Fn(&T) -> String,
+) {
+    match results {
+        [only] if selection.is_single() => output::print(format, only, text),
+        _ => output::print(format, &results, |all| {
+            Vec::from_iter(all.iter().map(text)).join("\n")
+        }),
+    }
+}
+
+async fn list(api: &Api, selection: &Selection, status: Option<&str>, format: Format) -> Result<(), Failure> {
+    let mut list = api.nodes().await?;
+    let (selector, has_any) = (selector_labels(&selection.selector)?, !list.nodes.is_empty());
+    let names = Vec::from_iter(
+        selection
+            .names
             .iter()
-            .flatten()
-            .all(|(key, value)| view.labels.get(key) == Some(value))
-            && settings
-                .target_nodes
-                .as_ref()
-                .is_none_or(|nodes| nodes.contains(&node.0));
-        if matches && pin.nodes < settings.count.unwrap_or(1).into() {
-            note(format!(
-                "warning: pin {} has {} nodes in service, which is too few, and no other node can take over",
-                escape(&pin.name),
-                pin.nodes
-            ));
-        }
-    }
-}
-
-/// Whether a job runs, or the leader is checking a copy.
-fn is_working(status: &DrainProgress) -> bool {
-    !status.jobs.is_empty()
-        || status
-            .blocked
-            .as_ref()
-            .is_some_and(|blocked| blocked.len() < status.only_copies.len())
-}
-
-async fn wait_for_drain(
-    api: &Api,
-    mut progress: DrainProgress,
-    timeout: Duration,
-) -> Result<DrainProgress, Failure> {
-    let start = Instant::now();
-    let mut shown = Vec::new();
-    while is_working(&progress) {
-        if progress.jobs != shown && !progress.jobs.is_empty() {
-            note(format!("waiting for jobs {}", names(&progress.jobs)));
-            shown.clone_from(&progress.jobs);
-        }
-        if start.elapsed() >= timeout {
-            return Err(Failure::Job(format!(
-                "the node is still draining after {timeout:?}. Rerun the command to keep waiting"
-            )));
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-        progress = api.drain(&progress.node_id).await?;
-    }
-    Ok(progress)
-}
-
-async fn remove_one(
-    api: &Api,
-    node: &NodeId,
-    force: bool,
-    timeout: Duration,
-    format: Format,
-) -> Result<(), Failure> {
-    let existed = api.nodes().await?.nodes.iter().any(|n| n.node_id == *node);
-    let status = remove(api, node, force, existed, Instant::now() + timeout).await?;
-    output::print(format, &status, removed);
+            .flat_map(|text| split(text))
+            .map(String::from),
+    );
+    let named = find(&list.nodes, &names, &Default::default())?;
+    list.nodes.retain(|node| {
+        node.matches(status, &selector) && (named.is_empty() || named.contains(&node.node_id))
+    });
+    let report = match format == Format::Table && list.nodes.iter().any(|node| node.status != NodeStatus::Up)
+    {
+        true => api.members().await.ok(),
+        false => None,
+    };
+    let cut_off = report.as_ref().map(output::cut_off_nodes).unwrap_or_default();
+    output::print(format, &list, |list| match has_any && list.nodes.is_empty() {
+        true => "no node matches".into(),
+        false => output::node_list(list) + &cut_off,
+    });
     Ok(())
 }
 
-/// A node that cannot be removed does not hold up the others.
-async fn remove_down(
-    api: &Api,
-    down_for: Duration,
-    force: bool,
-    timeout: Duration,
-    format: Format,
-) -> Result<(), Failure> {
-    let (now, deadline) = (Timestamp::now(), Instant::now() + timeout);
+async fn get(api: &Api, node: &NodeId, format: Format) -> Result<output::NodeDetails, Failure> {
+    let filter = ModelFilter {
+        node: Some(node.to_string()),
+        is_brief: format == Format::Table,
+        ..ModelFilter::default()
+    };
+    Ok(output::NodeDetails {
+        node: api.node(node).await?,
+        models: api.filtered_models(filter).await?.models,
+        jobs: api.unfinished_jobs(Some(node.as_str())).await?,
+    })
+}
+
+async fn undrain(api: &Api, node: &NodeId) -> Result<DrainProgress, Failure> {
+    let progress = api.undrain(node).await?;
+    if api.node(node).await.is_ok_and(|view| is_cordoned(&view.labels)) {
+        note(format!(
+            "warning: {node} is still cordoned. Run `mooncakectl nodes uncordon {node}`"
+        ));
+    }
+    Ok(DrainProgress {
+        blocked: None,
+        ..progress
+    })
+}
+
+/// Among several nodes, one that cannot be removed does not hold up the others.
+async fn remove_all(api: &Api, args: &RemoveArgs, format: Format) -> Result<(), Failure> {
+    let (now, known) = (Timestamp::now(), api.nodes().await?.nodes);
+    let deadline = Instant::now() + api.max_wait.unwrap_or(args.wait_timeout);
+    let nodes = match args.down_for {
+        None => args.nodes.resolve(api).await?,
+        Some(time) => {
+            let selector = selector_labels(&args.nodes.selector)?;
+            let down = known
+                .iter()
+                .filter(|node| node.matches(None, &selector) && is_down_for(node, time, now));
+            down.map(|node| node.node_id.clone()).collect()
+        }
+    };
     let (mut done, mut refused) = (Vec::new(), Vec::new());
-    for node in api
-        .nodes()
-        .await?
-        .nodes
-        .iter()
-        .filter(|node| is_down_for(node, down_for, now))
-    {
-        match remove(api, &node.node_id, force, true, deadline).await {
+    for node in nodes {
+        let existed = known.iter().any(|known| known.node_id == node);
+        match remove(api, &node, args.force, existed, deadline).await {
             Ok(status) => done.push(status),
-            Err(error) if error.is(ProblemCode::NodeInUse) => {
+            Err(error) if error.is(ProblemCode::NodeInUse) && !args.nodes.is_single() => {
                 error.print();
-                refused.push(node.node_id.clone());
+                refused.push(node);
             }
             Err(error) => return Err(error),
         }
     }
-    output::print(format, &done, |done| match done.is_empty() {
-        true => "no node was removed".into(),
-        false => Vec::from_iter(done.iter().map(removed)).join("\n"),
-    });
+    match done.is_empty() {
+        true => output::print(format, &done, |_| "no node was removed".into()),
+        false => print_each(format, &args.nodes, &done, removed),
+    }
     match refused.is_empty() {
         true => Ok(()),
         false => Err(Failure::Usage(format!("not removed: {}", names(refused)))),

@@ -55,7 +55,14 @@ impl Globals {
     }
 
     pub(crate) fn format(&self, args: &OutputArgs) -> Format {
-        if self.json { Format::Json } else { args.output }
+        if args.output == Output::Wide {
+            crate::output::set_wide();
+        }
+        if self.json || args.output == Output::Json {
+            Format::Json
+        } else {
+            Format::Table
+        }
     }
 
     /// Whether the user gave an endpoint.
@@ -90,7 +97,17 @@ pub(crate) struct OutputArgs {
         global = true,
         display_order = 100
     )]
-    pub output: Format,
+    pub output: Output,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Output {
+    /// Human-readable tables
+    Table,
+    /// Tables with every column, paths, whole commits and exact times
+    Wide,
+    /// The API response
+    Json,
 }
 
 /// A command group that lists its objects when it has no subcommand.
@@ -202,6 +219,14 @@ pub(crate) fn parse_prefix(text: &str) -> Result<Url, String> {
 
 pub(crate) fn parse_node(text: &str) -> Result<NodeId, String> {
     NodeId::parse(text.trim())
+}
+
+/// Also accepts a host without a port, which `nodes::complete` replaces before the command runs.
+pub(crate) fn parse_node_or_host(text: &str) -> Result<NodeId, String> {
+    match NodeId::is_host(text.trim()) {
+        true => Ok(NodeId(text.trim().into())),
+        false => parse_node(text),
+    }
 }
 
 pub(crate) fn parse_label(text: &str) -> Result<(String, String), String> {

@@ -1,43 +1,80 @@
 //! What people see: tables, numbers, colour, progress bars. Colour and bars only on a terminal; `NO_COLOR` is
 //! honoured.
 
+mod fit;
+mod jobs;
 mod lifecycle;
 pub(crate) mod meter;
+mod models;
 mod node;
 pub(crate) mod table;
 pub(crate) mod unconfirmed;
 pub(crate) mod waiting;
 
+pub(crate) use fit::fit_lines;
+pub(crate) use jobs::{job, job_details, job_page, total_cost, wire};
 pub(crate) use lifecycle::refs;
 pub(crate) use lifecycle::{deleted, deletions, drain, preview};
 pub(crate) use lifecycle::{manifest_files, model_details};
-pub(crate) use node::{NodeDetails, node_details};
+pub(crate) use models::model_list;
+pub(crate) use node::{NodeDetails, node_details, node_list};
 
 pub(crate) use mooncake_proto::text::bytes;
 
-use clap::ValueEnum;
 use comfy_table::{Cell, Color};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use mooncake_proto::api::{
-    ClusterReport, ClusterStatus, JobDetails, JobEntry, JobKind, JobList, JobStatus, MembershipAnswer,
-    ModelList, NodeList, NodeStatus, PlacementState, Transfer, Warning,
-};
+use mooncake_proto::api::{ClusterReport, ClusterStatus, MembershipAnswer, PlacementState, Warning};
 use mooncake_proto::{
     backup::BackupInfo,
+    ids::ModelRef,
     text::{escape, escape_json},
-    transport::RDMA,
 };
 use serde::Serialize;
-use std::{collections::BTreeMap, fmt::Display, io::IsTerminal};
+use std::{
+    fmt::Display,
+    io::IsTerminal,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 use table::{cell, render, table};
 
 /// Which format standard output has.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// Human-readable tables
     Table,
-    /// The API response
     Json,
+}
+
+/// Set by `-o wide`. Like colour, it applies to everything that the process prints.
+static IS_WIDE: AtomicBool = AtomicBool::new(false);
+
+pub(crate) fn set_wide() {
+    IS_WIDE.store(true, Relaxed);
+}
+
+pub(crate) fn is_wide() -> bool {
+    IS_WIDE.load(Relaxed)
+}
+
+/// An RFC 3339 time as a table shows it: how long ago it was, or exactly with `-o wide`.
+pub(crate) fn time(text: &str) -> String {
+    let Some(time) = text.parse::<jiff::Timestamp>().ok().filter(|_| !is_wide()) else {
+        return text.into();
+    };
+    match jiff::Timestamp::now().duration_since(time).as_secs().max(0) {
+        seconds @ ..120 => format!("{seconds}s ago"),
+        seconds @ ..7_200 => format!("{}m ago", seconds / 60),
+        seconds @ ..172_800 => format!("{}h ago", seconds / 3_600),
+        seconds => format!("{}d ago", seconds / 86_400),
+    }
+}
+
+/// A version by the label that the masters gave it, or with `-o wide` by its whole name.
+pub(crate) fn version(model: &ModelRef, label: &str) -> String {
+    match label {
+        _ if is_wide() => model.to_string(),
+        "" => mooncake_proto::names::label(model, None),
+        label => label.into(),
+    }
 }
 
 /// A reader that has seen enough (`mooncakectl … | head`) ends this program silently, as it ends others.
@@ -168,16 +205,6 @@ pub(crate) fn line(label: &str, value: impl Display) -> String {
     format!("{label:7} {}\n", escape(&value.to_string()))
 }
 
-fn job_cell(status: JobStatus) -> Cell {
-    let cell = cell(name(status));
-    match status {
-        JobStatus::Completed => cell.fg(Color::Green),
-        JobStatus::Failed => cell.fg(Color::Red),
-        JobStatus::Canceled => cell.fg(Color::Yellow),
-        _ => cell.fg(Color::Cyan),
-    }
-}
-
 fn placement_cell(state: PlacementState) -> Cell {
     let cell = cell(name(state));
     match state {
@@ -190,258 +217,6 @@ fn placement_cell(state: PlacementState) -> Cell {
 
 fn shown(text: Option<&str>) -> &str {
     text.unwrap_or("-")
-}
-
-pub(crate) fn job_page(page: &JobList) -> String {
-    match page.next_page_token {
-        None if page.jobs.is_empty() => "no jobs".into(),
-        None => job_table(&page.jobs),
-        Some(_) => job_table(&page.jobs) + "(there are more: raise --limit)\n",
-    }
-}
-
-fn job_table(jobs: &[JobEntry]) -> String {
-    let mut t = table(&[
-        "JOB", "STATUS", "PRIORITY", "MODEL", "STAGED", "BYTES", "CREATED", "KIND", "BY", "WAITING", "ERROR",
-    ]);
-    for job in jobs {
-        let (p, origin, wait) = (&job.progress, &job.origin, &job.wait);
-        t.add_row(vec![
-            cell(&job.job_id),
-            job_cell(job.status),
-            cell(job.priority),
-            cell(&job.model_ref),
-            cell(format!("{}/{}", p.placements_staged, p.placements_total)),
-            cell(format!("{}%", percent(p.bytes_staged, p.bytes_total))),
-            cell(&job.created_at),
-            cell(shown(origin.kind.map(name).as_deref())),
-            cell(shown(origin.created_by.as_deref())),
-            cell(shown(wait.as_ref().map(waiting::describe).as_deref())),
-            cell(shown(job.last_error.as_deref())),
-        ]);
-    }
-    render(t)
-}
-
-/// A job that was just created.
-pub(crate) fn job(job: &JobDetails) -> String {
-    job_details(job, true)
-}
-
-/// The bytes on the wire, if compression has saved any.
-pub(crate) fn wire(transfer: &Transfer) -> Option<String> {
-    let (wire_bytes, content_bytes) = (transfer.wire_bytes, transfer.content_bytes);
-    let share = 100.0 * wire_bytes as f64 / content_bytes as f64;
-    (wire_bytes < content_bytes)
-        .then(|| format!("{} for {} ({share:.1}%)", bytes(wire_bytes), bytes(content_bytes)))
-}
-
-pub(crate) fn job_details(job: &JobDetails, with_error: bool) -> String {
-    let (transfer, origin) = (job.transfer.as_ref(), &job.origin);
-    let p = &job.progress;
-    let left = waiting::time_left(p).filter(|_| !job.status.is_terminal());
-    let left = left.map_or_default(|left| format!(", {left}"));
-    let mut text = format!(
-        "job     {}\nstatus  {}\nmodel   {}\nseed    {}\nbytes   {} of {} ({}%), {}/s{left}\n",
-        escape(job.job_id.as_str()),
-        name(job.status),
-        escape(&job.model_ref.to_string()),
-        escape(job.seed_node_id.as_str()),
-        bytes(p.bytes_staged),
-        bytes(p.bytes_total),
-        percent(p.bytes_staged, p.bytes_total),
-        bytes(p.bytes_per_second),
-    );
-    if let Some(wire) = transfer.and_then(wire) {
-        text += &line("wire", format!("{wire} from peers"));
-    }
-    for base in transfer.iter().flat_map(|transfer| &transfer.bases) {
-        text += &line("base", base.to_string());
-    }
-    for (status, at) in &job.transitions {
-        text += &line("", format!("{at} {}", name(status)));
-    }
-    for (label, value) in [
-        ("kind", &origin.kind.map(name)),
-        ("pin", &origin.pin),
-        ("by", &origin.created_by),
-        ("source", &origin.source),
-    ] {
-        text.extend(value.iter().map(|value| line(label, value)));
-    }
-    // A verification has tasks only for its repairs.
-    if origin.kind == Some(JobKind::Verify) && !job.tasks.is_empty() {
-        text += &line("repair", names(job.tasks.iter().map(|task| &task.node_id)));
-    }
-    if origin.kind == Some(JobKind::Verify) && job.status == JobStatus::Completed {
-        text += &line(
-            "result",
-            if job.tasks.is_empty() {
-                "every copy is intact"
-            } else {
-                "every copy is intact after its repair"
-            },
-        );
-    }
-    if job.priority != 0 {
-        text.push_str(&format!("priority {}\n", job.priority));
-    }
-    if with_error && let Some(error) = &job.last_error {
-        text += &line("error", error);
-    }
-    text.extend(
-        waiting::lines(&job.waiting)
-            .iter()
-            .map(|reason| line("waits", reason)),
-    );
-    text += &warning_lines(&job.warnings);
-    let is_job_error = |error: &str| {
-        let cause = error.trim_start_matches("seed failed: ");
-        job.last_error.as_ref().is_some_and(|e| e.contains(cause))
-    };
-    let mut first_with_error = BTreeMap::new();
-    let mut t = table(&[
-        "NODE", "STATE", "BYTES", "VERIFIED", "FAILURES", "BY", "PATH", "ERROR",
-    ]);
-    for placement in &job.placements {
-        let error = match &placement.last_error {
-            None => "-".into(),
-            Some(error) if is_job_error(error) => "see job error".into(),
-            Some(error) => match *first_with_error.entry(error).or_insert(&placement.node_id) {
-                first if *first == placement.node_id => error.clone(),
-                first => format!("same as {first}"),
-            },
-        };
-        let remark = if placement.requested { "" } else { " (seed only)" };
-        t.add_row(vec![
-            cell(format!("{}{remark}", placement.node_id)),
-            placement_cell(placement.state),
-            cell(bytes(placement.staged_bytes)),
-            cell(if placement.checksum_verified { "yes" } else { "no" }),
-            cell(placement.failures),
-            cell(match placement.transports.is_empty() {
-                true => "-".into(),
-                false => placement.transports.join(","),
-            }),
-            cell(shown(placement.local_path.as_deref())),
-            cell(error),
-        ]);
-    }
-    text + "\n" + &render(t)
-}
-
-/// `nodes`.
-pub(crate) fn node_list(list: &NodeList) -> String {
-    let mut t = table(&[
-        "NODE",
-        "STATUS",
-        "SINCE",
-        "FREE",
-        "CAPACITY",
-        "MODELS",
-        "TRANSPORTS",
-        "LABELS",
-        "VERSION",
-    ]);
-    for node in &list.nodes {
-        let status = cell(&node.summary).fg(match node.status {
-            NodeStatus::Up => Color::Green,
-            NodeStatus::Suspected => Color::Yellow,
-            NodeStatus::Down => Color::Red,
-        });
-        let labels: Vec<_> = node.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
-        t.add_row(vec![
-            cell(&node.node_id),
-            status,
-            cell(&node.since),
-            cell(bytes(node.free_bytes)),
-            cell(bytes(node.capacity_bytes)),
-            cell(node.staged_models),
-            cell(node.transports.join(",")),
-            cell(if labels.is_empty() {
-                "-".into()
-            } else {
-                labels.join(",")
-            }),
-            cell(&node.version),
-        ]);
-    }
-    if list.nodes.is_empty() {
-        return "no nodes: start mooncake_client on some".into();
-    }
-    render(t) + &transport_problems(list)
-}
-
-/// Nodes that are named one by one where several have the same problem.
-const MAX_NAMED: usize = 3;
-
-/// What is the matter with nodes' RDMA, below the table: each once, for a fleet often has it everywhere.
-fn transport_problems(list: &NodeList) -> String {
-    let mut whose = BTreeMap::<(bool, &str), Vec<&str>>::new();
-    for node in &list.nodes {
-        let works = node.transports.iter().any(|t| t == RDMA);
-        for problem in &node.transport_problems {
-            whose
-                .entry((works, problem))
-                .or_default()
-                .push(node.node_id.as_str());
-        }
-    }
-    let lines = whose.into_iter().map(|((works, problem), nodes)| {
-        let more = match nodes.len().saturating_sub(MAX_NAMED) {
-            0 => String::new(),
-            n => format!(" and {n} more"),
-        };
-        let named = nodes[..nodes.len().min(MAX_NAMED)].join(", ");
-        let verdict = if works { "RDMA works, but" } else { "no RDMA:" };
-        format!("\n{}{more}: {verdict} {}\n", escape(&named), escape(problem))
-    });
-    lines.collect()
-}
-
-/// `models`.
-pub(crate) fn model_list(list: &ModelList) -> String {
-    let mut t = table(&[
-        "MODEL",
-        "REVISION",
-        "FORMAT",
-        "PROVIDER",
-        "SIZE",
-        "FILES",
-        "SEALED",
-        "STAGED ON",
-        "CREATED",
-        "SOURCE",
-    ]);
-    for model in &list.models {
-        let staged: Vec<_> = model
-            .placements
-            .iter()
-            .filter(|p| p.state == PlacementState::Staged)
-            .map(|p| p.node_id.as_str())
-            .collect();
-        t.add_row(vec![
-            cell(&model.model_ref.model_id),
-            cell(&model.model_ref.revision),
-            cell(&model.model_ref.format),
-            cell(&model.model_ref.provider),
-            cell(bytes(model.total_size_bytes)),
-            cell(model.files),
-            cell(if model.sealed { "yes" } else { "no" }),
-            cell(if staged.is_empty() {
-                "-".into()
-            } else {
-                staged.join(",")
-            }),
-            cell(shown(model.created_at.as_deref())),
-            cell(shown(model.source.as_deref())),
-        ]);
-    }
-    if list.models.is_empty() {
-        "no models".into()
-    } else {
-        render(t)
-    }
 }
 
 /// `cluster status`.
@@ -460,7 +235,7 @@ pub(crate) fn cluster(status: &ClusterStatus) -> String {
         status.cluster_version,
         status.recovery_epoch,
     );
-    let mut t = table(&["MASTER", "ROLE", "HTTP", "RPC", "LAG", "SILENT", "DISK"]);
+    let mut t = table(&["MASTER", "ROLE", "HTTP", "RPC", "LAG", "SILENT", "DISK"]).spare(&["DISK", "RPC"]);
     for member in &status.members {
         t.add_row(vec![
             cell(member.id),
@@ -590,31 +365,6 @@ mod tests {
         assert_eq!(percent(999, 1000), 99, "100 % is all of it");
         assert_eq!((percent(0, 0), percent(5, 5), percent(7, 5)), (100, 100, 100));
         assert_eq!(percent(u64::MAX / 2, u64::MAX), 49);
-        assert_eq!(name(JobStatus::Replicating), "replicating");
-    }
-
-    #[test]
-    fn what_keeps_nodes_from_rdma_is_said_once() {
-        let node = |n: usize, problem: Option<&str>| {
-            serde_json::json!({
-                "node_id": format!("n{n}:25001"), "status": "up", "data_address": "", "http_address": "",
-                "transports": ["tcp"], "transport_problems": Vec::from_iter(problem), "labels": {}, "incarnation": 1,
-                "version": "", "capacity_bytes": 0, "free_bytes": 0, "staged_models": 0, "since": "",
-            })
-        };
-        let mut nodes: Vec<_> = (1..=5).map(|n| node(n, Some("too little; raise it"))).collect();
-        nodes.extend([node(6, Some("it is down; pull it up")), node(7, None)]);
-        nodes.push(node(8, Some("its MTU is small; raise it")));
-        nodes[7]["transports"] = serde_json::json!(["tcp", "rdma"]);
-        let list = serde_json::from_value(serde_json::json!({ "nodes": nodes })).unwrap();
-        let said = node_list(&list);
-        for line in [
-            "\nn1:25001, n2:25001, n3:25001 and 2 more: no RDMA: too little; raise it\n",
-            "\nn6:25001: no RDMA: it is down; pull it up\n",
-            "\nn8:25001: RDMA works, but its MTU is small; raise it\n",
-        ] {
-            assert!(said.contains(line), "{said}");
-        }
-        assert!(!said.contains("n7:25001: "), "{said}");
+        assert_eq!(name(PlacementState::Acquiring), "acquiring");
     }
 }

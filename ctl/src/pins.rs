@@ -606,9 +606,14 @@ async fn submit(
         origins.insert(0, origin);
     }
     print(format, &applied, |applied| {
-        output::outcome(applied) + "\n" + &output::details(&applied.pin, &origins)
+        let details = output::details(&applied.pin, &origins);
+        output::outcome(applied)
+            + "\n"
+            + details.trim_end()
+            + "\n\n"
+            + &crate::output::fit_lines(applied.fit.as_ref())
     });
-    Ok(())
+    crate::watch::check_fit("the model", applied.fit.as_ref())
 }
 
 /// Waits for what `--watch` and `--until-loaded` ask for.

@@ -7,7 +7,7 @@ mod upload;
 
 use crate::{
     api::Api,
-    distribute::{self, Input, targets},
+    distribute::{self, Input},
     error::Failure,
     models,
     options::{Globals, OutputArgs},
@@ -87,6 +87,13 @@ pub(crate) struct PushArgs {
     options: PinArgs,
     #[command(flatten)]
     output: OutputArgs,
+}
+
+impl Command {
+    pub(crate) fn node_options(&mut self) -> Vec<&mut NodeId> {
+        let Self::Push(args) = self;
+        args.options.node_options()
+    }
 }
 
 /// The result of a push.
@@ -181,7 +188,7 @@ async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed>, Failure>
     if args.dry_run {
         let preview: JobPreview = api.create_push(&request).await?;
         output::print(format, &preview, output::preview);
-        return Ok(None);
+        return crate::watch::check_fit("the model", preview.fit.as_ref()).map(|()| None);
     }
     let size_bytes = request.manifest.total_size_bytes.unwrap_or_default();
     let mut push = Push {
@@ -263,7 +270,7 @@ fn check_options(args: &PushArgs) -> Result<(), Failure> {
 
 async fn request(api: &Api, args: &PushArgs, manifest: ManifestSpec) -> Result<PushRequest, Failure> {
     let (options, mut request) = (&args.options, PushRequest::default());
-    let labels = targets::labels(&options.selector)?;
+    let labels = crate::nodes::selector_labels(&options.selector)?;
     (request.manifest, request.pin, request.dry_run) = (manifest, args.pin.clone(), args.dry_run);
     request.target_nodes =
         (!options.to.is_empty()).then(|| options.to.iter().map(NodeId::to_string).collect());

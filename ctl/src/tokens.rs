@@ -246,7 +246,8 @@ fn token_table(list: &TokenList) -> String {
     if list.tokens.is_empty() {
         return "no tokens".into();
     }
-    let mut rows = table(&["NAME", "ROLE", "CREATED", "MODELS", "SOURCES", "EXPIRES", "TEAM"]);
+    let mut rows = table(&["NAME", "ROLE", "CREATED", "MODELS", "SOURCES", "EXPIRES", "TEAM"])
+        .spare(&["CREATED", "SOURCES"]);
     for token in &list.tokens {
         let mark = if token.limits.unconfirmed {
             " (unconfirmed)"
@@ -256,7 +257,7 @@ fn token_table(list: &TokenList) -> String {
         let mut row = vec![
             cell(format!("{}{mark}", token.name)),
             cell(token.role),
-            cell(&token.created_at),
+            cell(crate::output::time(&token.created_at)),
         ];
         row.extend(limits(&token.limits).map(cell));
         rows.add_row(row);

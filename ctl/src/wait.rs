@@ -187,7 +187,7 @@ impl Source {
         }
     }
 
-    /// Has the node evict these versions after those that nobody has asked for. Best effort.
+    /// Tells the node that these versions were asked for, which eviction and pruning take into account. Best effort.
     async fn record_use(&self, versions: &[PathBuf]) {
         for version in versions {
             match self {

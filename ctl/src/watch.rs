@@ -36,7 +36,7 @@ pub(crate) async fn created(
     if watch {
         output::note(format!(
             "job {id}: {} on {}",
-            job.model_ref,
+            output::version(&job.model_ref, &job.model_label),
             output::names(&job.target_nodes)
         ));
         output::warn(&job.warnings);
@@ -172,4 +172,15 @@ fn show(meter: &mut Meter, job: &JobDetails) {
     let base = base.map(|base| format!(", base {base}"));
     meter.show(progress, &String::from_iter(wire.into_iter().chain(base)));
     meter.set_status(format!("{status} {staged}/{total} staged{failed}"));
+}
+
+/// Fails a dry run if the real command would fail for lack of space.
+pub(crate) fn check_fit(subject: &str, fit: Option<&mooncake_proto::api::Fit>) -> Result<(), Failure> {
+    match fit {
+        Some(fit) if !fit.fits => Err(Failure::Job(format!(
+            "{subject} does not fit: not enough space on {} of the nodes. Free some with `mooncakectl models prune`, or choose other nodes",
+            fit.short_nodes.len()
+        ))),
+        _ => Ok(()),
+    }
 }

@@ -203,6 +203,13 @@ impl Access {
         self.sees(model)
     }
 
+    /// Whether a caller that sees the version may also delete it.
+    pub fn may_delete(&self, state: &State, model: &ModelRef) -> bool {
+        self.team()
+            .is_some_and(|team| state.is_kept_only_for(team, model))
+            || !self.only_uses(state, &model.model_id)
+    }
+
     pub fn subject(&self) -> Option<ModelRef> {
         self.subject.lock().clone()
     }

@@ -24,6 +24,7 @@ mod reconciler;
 mod reloads;
 mod request;
 pub mod resources;
+mod retention;
 mod scheduler;
 pub mod server;
 mod serving;

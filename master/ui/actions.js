@@ -25,7 +25,7 @@ export function distribute() {
     const job = await post(JOBS, { ...jobRequest(values), dry_run: true });
     const size = `${count(Object.keys(job.files).length, "file")}, ${bytes(job.total_size_bytes)}`;
     const summary = `${fullName(job.model_ref)}: ${size} to ${count(job.target_nodes.length, "node")}`;
-    return { summary, warnings: job.warnings };
+    return { summary, warnings: job.warnings, fit: job.fit };
   });
   const content = [sourceField(true), targetsField(), ...contentFields(), preview];
   const form = openForm({ title: "Distribute a model", button: "Start job", content }, (values) =>
@@ -84,11 +84,29 @@ async function deleteCopies(body) {
   }
 }
 
+/**
+ * A notice that appears once the masters have said what would keep a prune from making this deletion.
+ * @param {{model: ModelRef, all?: boolean, nodes?: string[]}} body
+ */
+function holdsNotice(body) {
+  const notice = h("div", { "aria-live": "polite" });
+  post("models/delete", { ...body, dry_run: true }).then(
+    (/** @type {{kept_by?: Hold[]}} */ { kept_by = [] }) => {
+      const holds = kept_by.map(({ detail }) => detail).join(", ");
+      if (holds) notice.append(h("p.notice.warn", {}, `A prune would keep it: ${holds}.`));
+    },
+    // The deletion itself reports a refusal.
+    () => {},
+  );
+  return notice;
+}
+
 /** @param {ModelBase} model */
 export function deleteModel({ model_ref, generation, total_size_bytes }) {
   const content = [
     h("p", {}, `Removes ${fullName(model_ref)}, ${bytes(total_size_bytes)}, from `, h("strong", {}, "every node"), "."),
     h("p.notice.warn", {}, `No copy will be left. ${LOSS}`),
+    holdsNotice({ model: model_ref, all: true }),
   ];
   openForm({ title: "Delete this model?", button: "Delete", destructive: true, content }, () =>
     deleteCopies({ model: model_ref, generation, all: true }).then(() => {}),
@@ -121,7 +139,11 @@ export function deleteCopy(model, node) {
       : `This is the last copy on a node in service. ${LOSS}`);
   describe();
   const what = `Removes ${fullName(model_ref)}, ${bytes(total_size_bytes)}, from `;
-  const content = [h("p", {}, what, h("strong", {}, node), "."), consequence];
+  const content = [
+    h("p", {}, what, h("strong", {}, node), "."),
+    consequence,
+    holdsNotice({ model: model_ref, nodes: [node] }),
+  ];
   openForm({ title: "Delete this copy?", button: "Delete", destructive: true, content }, async () => {
     const promised = others;
     others = otherCopies((await get("models", model_ref)).models[0], node);

@@ -4,6 +4,7 @@ import { asApiError } from "./api.js";
 import { h, prose, update } from "./dom.js";
 import { explain, inFormWords } from "./form-errors.js";
 import { refresh, report, select } from "./state.js";
+import { bytes, count } from "./widgets.js";
 
 /** @typedef {Record<string, string>} Values */
 /** @typedef {{show: import("./links.js").Subject | null, notes?: string[]}} Outcome The details to show afterwards. */
@@ -118,7 +119,7 @@ export const warningTexts = (warnings) => warnings.map(({ detail }) => `Warning:
 
 /**
  * A Preview button and its result, which is discarded when the form changes.
- * @param {(values: Values) => Promise<{summary: string, warnings: Warning[]}>} dryRun
+ * @param {(values: Values) => Promise<{summary: string, warnings: Warning[], fit?: Fit}>} dryRun
  */
 export function previewRow(dryRun) {
   const result = h("output.muted");
@@ -133,8 +134,9 @@ export function previewRow(dryRun) {
     clearErrors(form);
     update(result, "Checking…");
     try {
-      const { summary, warnings } = await dryRun(formValues(form));
-      if (isCurrent) update(result, ...prose([summary, ...warningTexts(warnings.slice(0, 3))].join(". ")));
+      const { summary, warnings, fit } = await dryRun(formValues(form));
+      if (isCurrent)
+        update(result, ...prose([summary, ...fitTexts(fit), ...warningTexts(warnings.slice(0, 3))].join(". ")));
     } catch (error) {
       if (!isCurrent) return;
       update(result);
@@ -142,4 +144,20 @@ export function previewRow(dryRun) {
     }
   };
   return h("div.row", {}, h("button", { type: "button", onclick }, "Preview"), result);
+}
+
+/**
+ * What a dry run says about space, unless there is enough without an eviction.
+ * @param {Fit} [fit]
+ */
+function fitTexts(fit) {
+  const [short] = fit?.short_nodes ?? [];
+  return [
+    ...(fit && short
+      ? [
+          `It fits on ${fit.fitting_nodes} of ${count(fit.nodes, "node")}, and ${short.node_id} lacks ${bytes(short.lacking_bytes)}`,
+        ]
+      : []),
+    ...(fit?.evictions.length ? [`Copies of ${count(fit.evictions.length, "other version")} would be evicted`] : []),
+  ];
 }

@@ -8,6 +8,7 @@ import { MODELS_PER_PAGE, refresh, state } from "./state.js";
 import {
   action,
   actionsHeading,
+  ago,
   badge,
   byUrgency,
   bytes,
@@ -105,7 +106,17 @@ function gridColumns(nodes) {
 }
 
 /** @type {(key: string, title: Node | string) => HTMLElement} */
-const groupRow = (key, title) => h("tr", { "data-key": key }, h("th", { colspan: 5 }, title));
+const groupRow = (key, title) => h("tr", { "data-key": key }, h("th", { colspan: 6 }, title));
+
+/** @param {ModelBase} model */
+const keptBy = ({ usage }) => `kept by ${usage?.kept_by.map(({ detail }) => detail).join(", ") || "nothing"}`;
+
+/** @param {ModelBase} model */
+function lastUse(model) {
+  const { nodes_in_use, last_used_at } = model.usage ?? {};
+  if (nodes_in_use) return h("small", { title: keptBy(model) }, `now, on ${count(nodes_in_use, "node")}`);
+  return last_used_at ? ago(last_used_at) : h("small", {}, "unknown");
+}
 
 /** @param {Data} data */
 export function modelGrid({ models, matching_models, nodes, pins }) {
@@ -118,6 +129,7 @@ export function modelGrid({ models, matching_models, nodes, pins }) {
       name,
       bytes(model.total_size_bytes),
       number(model.states.match(/s/g)?.length ?? 0),
+      lastUse(model),
       h(
         "div.cells",
         { role: "img", "aria-label": describe(model.states) },
@@ -146,7 +158,7 @@ export function modelGrid({ models, matching_models, nodes, pins }) {
   return h(
     "div",
     {},
-    table(["Model", "Size", "Copies", heading, actionsHeading()], rows),
+    table(["Model", "Size", "Copies", "Last use", heading, actionsHeading()], rows),
     pager("models", MODELS_PER_PAGE, matching_models, refresh),
   );
 }
@@ -170,6 +182,7 @@ export function modelDetails(model) {
   const digest = model.root ? `root digest ${model.root}` : "not fully downloaded";
   return [
     h("small", {}, `${count(model.files, "file")} · ${bytes(model.total_size_bytes)} · ${digest}`),
+    ...(model.usage ? [h("small", {}, keptBy(model))] : []),
     ...(model.source ? [h("small", {}, `from ${model.source}`)] : []),
     ...description().map((text) => h("small", {}, text)),
     ...(state.details.signers ?? []).map((signer) => h("small", {}, `signed by ${signer}`)),

@@ -118,9 +118,9 @@ async function change(pin, path, body) {
  */
 function openPinForm(title, button, fields, apply) {
   const preview = previewRow(async (values) => {
-    const { outcome, pin, warnings } = await apply(values, true);
+    const { outcome, pin, warnings, fit } = await apply(values, true);
     const model = fullName((pin.pending ?? pin.current).model_ref);
-    return { summary: `The pin would be ${outcome}: ${model} on ${count(pin.nodes, "node")}`, warnings };
+    return { summary: `The pin would be ${outcome}: ${model} on ${count(pin.nodes, "node")}`, warnings, fit };
   });
   return openForm({ title, button, content: [...fields, preview] }, async (values) => {
     const { pin, warnings } = await apply(values, false);

@@ -110,6 +110,7 @@ interface Preview {
   target_nodes: string[];
   total_size_bytes: number;
   files: Record<string, number>;
+  fit?: Fit;
   warnings: Warning[];
 }
 
@@ -117,6 +118,19 @@ interface ModelBase {
   model_ref: ModelRef;
   generation: number;
   total_size_bytes: number;
+  usage?: { nodes_in_use: number | null; last_used_at: string | null; kept_by: Hold[] };
+}
+
+interface Hold {
+  kind: string;
+  detail: string;
+}
+
+interface Fit {
+  nodes: number;
+  fitting_nodes: number;
+  short_nodes: { node_id: string; lacking_bytes: number }[];
+  evictions: unknown[];
 }
 
 interface GridRow extends ModelBase {
@@ -269,6 +283,7 @@ interface PinDetails extends Pin {
 interface PinApplied {
   outcome: string;
   pin: Pin;
+  fit?: Fit;
   warnings: Warning[];
 }
 

@@ -17,6 +17,31 @@ pub const MAX_MODEL_COMPONENT_BYTES: usize = 256;
 pub struct NodeId(pub String);
 
 impl NodeId {
+    /// The one of `known` whose host is `host`, or why there is none.
+    pub fn with_host<'a>(host: &str, known: impl IntoIterator<Item = &'a Self>) -> Result<Self, String> {
+        let has_host = |id: &&Self| {
+            id.0.rsplit_once(':')
+                .is_some_and(|(own, _)| own.eq_ignore_ascii_case(host))
+        };
+        let (found, host) = (
+            Vec::from_iter(known.into_iter().filter(has_host)),
+            crate::text::cut(host),
+        );
+        match found[..] {
+            [only] => Ok(only.clone()),
+            [] => Err(format!("no node has the host '{host}'")),
+            [first, second, ..] => Err(format!(
+                "{} nodes have the host '{host}', such as {first} and {second}. Add the port",
+                found.len()
+            )),
+        }
+    }
+
+    /// Whether `text` is the host of a node id, without a port.
+    pub fn is_host(text: &str) -> bool {
+        Self::parse(&format!("{text}:1")).is_ok()
+    }
+
     /// Parses `host:port`; the host is a name, an IPv4 literal or a bracketed IPv6 literal; the port is
     /// 1–65535. The error says what is wrong.
     pub fn parse(text: &str) -> Result<Self, String> {
@@ -105,7 +130,7 @@ impl JobId {
 
     /// Whether the id is a UUID, as a generated one is.
     pub fn is_uuid(&self) -> bool {
-        uuid::Uuid::try_parse(&self.0).is_ok()
+        uuid::Uuid::try_parse(self.0.trim_prefix("push-")).is_ok()
     }
 
     /// The id as text.

@@ -82,6 +82,11 @@ impl Location {
     }
 }
 
+/// Whether `labels` has every label of `selector`.
+pub fn matches(selector: &Labels, labels: &Labels) -> bool {
+    selector.iter().all(|(key, value)| labels.get(key) == Some(value))
+}
+
 /// See [`CORDONED`].
 pub fn is_cordoned(labels: &Labels) -> bool {
     labels.get(CORDONED).is_some_and(|value| value == "true")

@@ -8,6 +8,11 @@ pub fn rfc3339(ms: u64) -> String {
     format!("{at:.3}")
 }
 
+/// The inverse of [`rfc3339`], for any offset. A time before 1970 gives 0.
+pub fn parse_rfc3339(text: &str) -> Option<u64> {
+    Some(text.parse::<jiff::Timestamp>().ok()?.as_millisecond().max(0) as u64)
+}
+
 /// How long to collect changes before redoing work that is proportional to a node's model versions. In a burst, each change
 /// then costs the same however many there are.
 pub fn batch_interval(versions: usize) -> std::time::Duration {

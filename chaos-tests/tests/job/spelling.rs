@@ -151,6 +151,11 @@ async fn every_route_gives_respelled_requests_the_same_response() -> Result<()> 
             json!({"assigned": {"rack": "a", "zone": null}}),
         ),
         (
+            "models/prune",
+            json!({"all": true, "keep": 2, "unused_for_s": 60, "dry_run": true}),
+        ),
+        ("drains", json!({"nodes": [node]})),
+        (
             "cluster/add",
             json!({"id": 1, "rpc_address": member["rpc_address"]}),
         ),

@@ -75,7 +75,6 @@ pub(crate) struct Publisher {
     pub(crate) trees: Trees,
     signed_links: Option<SignedLinks>,
     may_link: Arc<Notify>,
-    /// Only a node that evicts has them.
     markers: Option<uses::Markers>,
     /// Held for the whole of an update.
     state: Mutex<State>,
@@ -128,7 +127,7 @@ impl Publisher {
         let publisher = Self {
             signed_links: verifier.map(|verifier| SignedLinks::new(verifier, may_link.clone())),
             may_link,
-            markers: store.evicts().then(uses::Markers::new).flatten(),
+            markers: uses::Markers::new(),
             trees: Trees::new(store.root()),
             store,
             policy,
@@ -183,7 +182,7 @@ impl Publisher {
         };
         let uses = async {
             if let Err(error) = self.record_uses().await {
-                tracing::warn!(%error, "cannot watch for uses of models, so eviction relies on access times");
+                tracing::warn!(%error, "cannot watch for uses of models, so eviction and pruning rely on access times");
             }
         };
         tokio::join!(updates, checks, uses);

@@ -27,7 +27,7 @@ pub(super) struct Markers {
 impl Markers {
     pub(super) fn new() -> Option<Self> {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK).inspect_err(|error| {
-            tracing::warn!(%error, "cannot use inotify, so eviction relies on access times. Check fs.inotify.max_user_instances");
+            tracing::warn!(%error, "cannot use inotify, so eviction and pruning rely on access times. Check fs.inotify.max_user_instances");
         });
         inotify.ok().map(|inotify| Self { inotify })
     }

@@ -24,6 +24,7 @@ mod share;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod usage;
 mod worker;
 
 pub(crate) use decide::TaskKind;

@@ -134,15 +134,50 @@ impl Shared {
             })
     }
 
-    /// A link stays on an old version until the node has the pin's current one.
     pub(super) fn is_linked(&self, model: &ModelRef) -> bool {
-        self.publisher.as_ref().is_some_and(|publisher| {
+        self.linked_versions().contains(model)
+    }
+
+    /// A link stays on an old version until the node has the pin's current one.
+    pub(super) fn linked_versions(&self) -> Vec<ModelRef> {
+        self.publisher.as_ref().map_or_default(|publisher| {
             let catalog = publisher.catalog().borrow().clone();
-            catalog
-                .versions
-                .iter()
-                .any(|version| version.model == *model && !version.pins.is_empty())
+            let linked = catalog.versions.iter().filter(|version| !version.pins.is_empty());
+            linked.map(|version| version.model.clone()).collect()
         })
+    }
+
+    /// The request for space that staging this version would cause now. It needs no bytes if the version fits.
+    pub(super) async fn preview_reclaim(
+        self: &Arc<Self>,
+        wanted: pb::Reclaimable,
+    ) -> Result<pb::Reclaim, TaskFailure> {
+        let (this, slot) = (self.clone(), self.inspections.clone().acquire_owned().await);
+        let preview = move || {
+            let _slot = slot;
+            let needed_bytes = match this.store.find(&wanted.model.unwrap_or_default().into()) {
+                Some(_) => 0,
+                None if !this.store.is_writable() => {
+                    return Ok(pb::Reclaim {
+                        needed_bytes: wanted.size_bytes.max(1),
+                        ..Default::default()
+                    });
+                }
+                None => this
+                    .store
+                    .shortage_bytes(wanted.size_bytes)
+                    .map_err(|error| store_failure(&error))?,
+            };
+            Ok(pb::Reclaim {
+                needed_bytes,
+                candidates: (needed_bytes > 0)
+                    .then(|| this.candidates())
+                    .flatten()
+                    .unwrap_or_default(),
+                ..Default::default()
+            })
+        };
+        blocking(preview).await?
     }
 
     /// Staging first, then models by last use. `None` if the store is empty.

@@ -248,6 +248,11 @@ impl Entry {
             }
         };
         report.outcome = outcome as i32;
+        // A final report is built only once.
+        if self.outcome.is_final() {
+            let artifact = live.and_then(|live| live.artifact.get());
+            report.traffic = artifact.map_or(Some(pb::Traffic::default()), |it| it.traffic.take());
+        }
         report
     }
 }

@@ -1,4 +1,4 @@
-//! Handles the leader's requests: check, describe or delete a copy, list a source, connect to a peer.
+//! Handles the leader's requests: check, describe or delete a copy, sample usage and space, list a source, connect to a peer.
 
 use super::{Assignment, Executor, Payload, run::undecodable, store_failure};
 use crate::{
@@ -44,6 +44,8 @@ impl Executor {
             Some(Body::Check(check)) => self.check(check, progress).await?,
             Some(Body::Purge(purge)) => self.purge(purge).await?,
             Some(Body::Inspect(inspect)) => return Ok(self.inspect(inspect).await?.encode_to_vec()),
+            Some(Body::SampleUsage(model_id)) => self.shared.sample_usage(model_id).await?,
+            Some(Body::Fit(wanted)) => return Ok(self.shared.preview_reclaim(wanted).await?.encode_to_vec()),
             Some(Body::Access(source)) => transfer.check_access(source).await?,
             Some(Body::Dial(peer)) => transfer.dial(peer.into()).await?,
             Some(Body::List(json)) => {
@@ -196,6 +198,7 @@ impl Executor {
         let slot = shared.inspections.clone().acquire_owned().await;
         blocking(move || {
             let _slot = slot;
+            artifact.sample_usage(shared.is_linked(artifact.model()));
             let manifest = inspect.with_manifest.then(|| artifact.encode_manifest());
             let manifest = manifest
                 .transpose()
@@ -214,6 +217,9 @@ impl Executor {
     async fn purge(&self, purge: pb::Purge) -> Result<(), TaskFailure> {
         let model = ModelRef::from(purge.model.unwrap_or_default());
         let fence = Fence::from(purge.fence.unwrap_or_default());
+        let unused_since = Some(purge.unless_used_within_ms)
+            .filter(|ms| *ms > 0)
+            .and_then(|ms| std::time::SystemTime::now().checked_sub(Duration::from_millis(ms)));
         let payload = Payload::Revoke("the model is being deleted".into());
         self.assign(Assignment::new(model.clone(), 0, fence, 0, payload));
         // A task that is still running after this fails when the store closes its files.
@@ -229,13 +235,14 @@ impl Executor {
             blocking(move || {
                 let _slot = slot;
                 let (store, publisher) = (&shared.store, shared.publisher.as_ref());
-                let lock = store
-                    .find(&model)
-                    .filter(|_| purge.unless_in_use)
-                    .map(|artifact| artifact.lock_if_unused().filter(|_| !shared.is_linked(&model)));
+                let lock = store.find(&model).filter(|_| purge.unless_in_use).map(|copy| {
+                    let lock = copy.lock_if_unused();
+                    let was_used = unused_since.is_some() && copy.is_published() && copy.last_use() > unused_since;
+                    lock.filter(|_| !was_used && !shared.is_linked(&model))
+                });
                 let exclusion = store.exclude_leases(&model);
                 if matches!(lock, Some(None)) || (purge.unless_in_use && exclusion.is_err()) {
-                    tracing::info!(%model, "not evicting a model that is in use");
+                    tracing::info!(%model, "not evicting a model that is in use, or was used since it was pruned");
                     return Ok(());
                 }
                 let _exclusion = exclusion.map_err(|why| TaskFailure::transient(Code::DeleteFailed, why))?;

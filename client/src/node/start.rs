@@ -381,6 +381,7 @@ impl Startup {
             upkeep::expire(store.clone(), executor.clone(), max_age, session.status()),
         );
         tasks.spawn("eviction", executor.clone().keep_within_limits());
+        tasks.spawn("usage", executor.clone().keep_sampling_usage());
         let scrubber = Scrubber {
             store: store.clone(),
             rate: flags.scrub_rate.fixed(),

@@ -213,6 +213,7 @@ fn inventory(store: &Store) -> Vec<pb::Holding> {
             verified_bytes: artifact
                 .as_ref()
                 .map_or(holding.verified_bytes, |artifact| artifact.stored_bytes()),
+            usage: artifact.as_ref().and_then(|artifact| artifact.usage()),
             refused_pins: artifact.map_or_default(|artifact| artifact.refused_pins()),
             ..wire_holding(holding)
         }
@@ -238,6 +239,7 @@ fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<pb::Holding>)
             rehashing: false,
             damage: None,
             refused_pins: Vec::new(),
+            usage: None,
             ..line.clone()
         });
     let mut out: Vec<_> = gone.collect();
@@ -273,6 +275,7 @@ pub(crate) fn wire_holding(h: Holding) -> pb::Holding {
         rehashing: h.rehashing,
         damage: None,
         refused_pins: Vec::new(),
+        usage: None,
     }
 }
 

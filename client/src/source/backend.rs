@@ -101,6 +101,8 @@ pub(super) struct Tree {
     /// The id of a commit or an artifact, and how many files it has. Without one, the entries give the revision.
     pub(super) whole: Option<(String, usize)>,
     pub(super) entries: Vec<Entry>,
+    /// Without `whole`: identifies all of the source's files, including those that were not selected.
+    pub(super) listing: Option<String>,
     /// By path, what the entries' checksums do not say. Empty files need nothing.
     pub(super) listed: HashMap<String, Listed>,
     /// Why nothing would show a change of some entry, if that is so.

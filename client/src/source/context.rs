@@ -197,6 +197,12 @@ pub(super) struct Context {
 }
 
 impl Context {
+    /// Counts bytes that have arrived from the source.
+    pub(super) fn add_fetched(&self, bytes: u64) {
+        self.counters.add_fetched(bytes);
+        self.artifact.traffic.add(|traffic| traffic.source_bytes += bytes);
+    }
+
     pub(super) fn new(
         artifact: Arc<LocalCopy>,
         allow: AllowList,

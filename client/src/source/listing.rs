@@ -137,6 +137,8 @@ pub(crate) async fn list_source(
         provider: Some(tree.provider.into()),
     };
     listing.manifest = mooncake_model_files::manifest(&request.model, derived, tree.entries, None);
+    let is_derived = request.model.revision.is_none() && !listing.is_unversioned;
+    listing.manifest.listing = tree.listing.filter(|_| is_derived);
     for file in listing.manifest.files.iter_mut().flatten() {
         let listed = file.path.as_ref().and_then(|path| tree.listed.get(path));
         file.artifact = listed

@@ -58,9 +58,9 @@ impl backend::Backend for Local {
             let largest = tree.files.iter().max_by_key(|file| file.size_bytes);
             let has_no_times = largest
                 .is_some_and(|file| is_fixed(file) || !mooncake_model_files::times_show_changes(&file.real));
-            Ok::<_, SourceFailure>((tree, has_no_times))
+            Ok::<_, SourceFailure>((tree.listing(), tree, has_no_times))
         });
-        let (mut tree, has_no_times) = walk.await??;
+        let (listing, mut tree, has_no_times) = walk.await??;
         tree.warnings.extend(tree.hub_cache_warning(&lister.given));
         let entries = tree.files.into_iter().map(|file| Entry {
             path: file.path,
@@ -74,6 +74,7 @@ impl backend::Backend for Local {
             provider: "local",
             model_id: tree.name,
             entries: entries.collect(),
+            listing: Some(listing),
             warnings: tree.warnings,
             unversioned: has_no_times.then_some("the files' times may not change with their content"),
             ..Tree::default()
@@ -345,7 +346,7 @@ async fn read_block(
     });
     let mut buffer = read.await?;
     context.buffers.filled(&mut buffer);
-    context.counters.add_fetched(range.len.into());
+    context.add_fetched(range.len.into());
     context.flow.received(range.len.into());
     Ok(buffer)
 }

@@ -257,7 +257,7 @@ impl Inbox {
             let context = context.as_ref().ok_or(Refusal::Closed)?;
             (context.clone(), context.spawn_write(write))
         };
-        context.counters.add_fetched(header.len.into());
+        context.add_fetched(header.len.into());
         context.flow.received(header.len.into());
         context.flow.slow_down(header.len.into()).await;
         context.config.download.wait(header.len.into()).await;

@@ -50,6 +50,7 @@ pub struct LocalCopy {
     /// Set once a download has verified the extra digests.
     pub(crate) matches_extra_digests: AtomicBool,
     pub(crate) activity: Arc<crate::activity::Activity>,
+    pub(crate) traffic: crate::traffic::Traffic,
     /// This model's share of the node's write slots.
     pub(super) write_slots: Arc<Semaphore>,
     progress: watch::Sender<u64>,
@@ -73,13 +74,17 @@ impl LocalCopy {
             tracing::info!(model = %layout.model(), size_bytes, "writing with direct I/O"
             );
         }
+        let traffic = crate::traffic::Traffic::new(!recorded.is_empty());
         let rescan = Rescan::new(recorded, layout.manifest(), layout.blocks(), Instant::now());
         let state = State::new(
             layout.clone(),
             Phase::Staging(Staging::new(rescan, is_direct)),
             &[],
         );
-        Self::new(plumbing, dir, generation, Locks::new(Some(journal), state))
+        Self {
+            traffic,
+            ..Self::new(plumbing, dir, generation, Locks::new(Some(journal), state))
+        }
     }
 
     /// Creates a published artifact with its sealed digests. It holds no blocks until [`Self::load`].
@@ -110,6 +115,7 @@ impl LocalCopy {
             matches_signature: AtomicBool::default(),
             matches_extra_digests: AtomicBool::default(),
             activity: Arc::default(),
+            traffic: crate::traffic::Traffic::new(false),
             progress: watch::Sender::new(0),
             #[cfg(test)]
             roots_computed: AtomicU64::new(0),

@@ -44,7 +44,7 @@ impl Space {
         match self.min_free {
             0 => 0,
             min_free => min_free
-                .saturating_add(self.booked + needed)
+                .saturating_add(self.booked.saturating_add(needed))
                 .saturating_sub(self.free),
         }
     }
@@ -186,6 +186,21 @@ impl Store {
         Ok(self.space()?.available().min(within_limit.unwrap_or(u64::MAX)))
     }
 
+    /// How many bytes a new model of this size would lack, once the quarantine is empty. Blocking.
+    pub(crate) fn shortage_bytes(&self, size_bytes: u64) -> Result<u64, StoreError> {
+        let space = self.space().map_err(io_error("examine", self.root()))?;
+        let needed_bytes = size_bytes.saturating_add(METADATA_BYTES);
+        let on_disk = space
+            .shortage(needed_bytes)
+            .max(needed_bytes.saturating_sub(space.unbooked()));
+        let limit = self.config().policy.max_bytes.unwrap_or(u64::MAX);
+        let over_limit = self
+            .used_bytes(None)
+            .saturating_add(size_bytes)
+            .saturating_sub(limit);
+        Ok(on_disk.max(over_limit).saturating_sub(self.quarantine_bytes()))
+    }
+
     pub(crate) fn evicts(&self) -> bool {
         self.config().policy.evict
     }
@@ -196,14 +211,13 @@ impl Store {
             .artifacts()
             .into_iter()
             .filter(|artifact| except.is_none_or(|other| other.id != artifact.id));
+        models.map(|artifact| artifact.layout.size_bytes()).sum::<u64>() + self.quarantine_bytes()
+    }
+
+    fn quarantine_bytes(&self) -> u64 {
         let quarantine = walkdir::WalkDir::new(self.inner.plumbing.own.join(QUARANTINE)).into_iter();
-        let files = quarantine
-            .filter_map(|entry| entry.ok()?.metadata().ok())
-            .filter(|meta| meta.is_file());
-        models
-            .map(|artifact| artifact.layout.size_bytes())
-            .chain(files.map(|meta| meta.len()))
-            .sum()
+        let all = quarantine.filter_map(|entry| entry.ok()?.metadata().ok());
+        all.filter(|meta| meta.is_file()).map(|meta| meta.len()).sum()
     }
 
     pub(super) fn check_limit(&self, artifact: &LocalCopy) -> Result<(), StoreError> {

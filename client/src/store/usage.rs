@@ -1,16 +1,15 @@
-//! Whether a published model is in use, and when it last was. Eviction depends on both.
+//! Whether a published model is in use, and when it last was. Eviction and pruning depend on both.
 //!
 //! The node's own reads (checks, local copies, probes) are not a use: they leave access times alone, and never have a
 //! file open while a probe runs.
 
 use super::{LocalCopy, Store, StoreError, naming, tree, version::Version};
 use mooncake_model_files::lease::{Exclusion, Leases};
-use mooncake_proto::{ids::ModelRef, manifest::ManifestFile};
+use mooncake_proto::{ids::ModelRef, manifest::ManifestFile, pb::session as pb};
 use rustix::fs::OFlags;
 use std::{
     fs::File,
     io,
-    ops::Range,
     os::fd::AsRawFd,
     path::PathBuf,
     time::{Duration, Instant, SystemTime},
@@ -21,6 +20,16 @@ const OWN_LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const OWN_LOCK_POLL: Duration = Duration::from_millis(5);
 /// Linux's `fcntl` command that chooses the signal for a broken lease. The libc crate lacks it for glibc.
 const F_SETSIG: libc::c_int = 10;
+/// A sample holds up the node's own reads of a copy only while it probes this many files.
+const FILES_PER_PROBE: usize = 256;
+
+/// Why a probe did not find a copy unused.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Busy {
+    InUse,
+    /// The filesystem does not show whether a file is open.
+    Unknown,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Probe {
@@ -81,20 +90,57 @@ impl LocalCopy {
     /// If the filesystem cannot tell, the model counts as in use.
     pub(crate) fn lock_if_unused(&self) -> Option<File> {
         let mut probe = self.locks.probe();
-        let lock = self.run_probe(&mut probe, self.layout.files());
-        probe.lock_handed_out = lock.is_some();
-        lock
+        let dir = self.lock_unless_leased(&mut probe)?;
+        self.probe_files(self.layout.files()).ok()?;
+        probe.lock_handed_out = !self.dir.is_mapped_through_overlay();
+        probe.lock_handed_out.then_some(dir)
     }
 
-    /// Records a use if the directory is leased or one of these files is open.
-    pub(crate) fn sample_use(&self, files: Range<usize>) {
-        let mut probe = self.locks.probe();
-        if self.run_probe(&mut probe, &self.layout.files()[files]).is_none() {
+    /// Finds out whether the copy is in use and when it last was, for [`Self::usage`]. Blocking.
+    pub(crate) fn sample_usage(&self, is_linked: bool) {
+        let probe_all = || {
+            self.lock_unless_leased(&mut self.locks.probe())
+                .ok_or(Busy::InUse)?;
+            for files in self.layout.files().chunks(FILES_PER_PROBE) {
+                let _probe = self.locks.probe();
+                self.probe_files(files)?;
+            }
+            match self.dir.is_mapped_through_overlay() {
+                true => Err(Busy::InUse),
+                false => Ok(()),
+            }
+        };
+        let in_use = match probe_all() {
+            Ok(()) => Some(false),
+            Err(Busy::InUse) => Some(true),
+            Err(Busy::Unknown) => None,
+        };
+        if in_use == Some(true) {
             self.note_use();
+        }
+        self.set_usage(in_use, is_linked);
+    }
+
+    /// The latest sample, which the inventory reports.
+    pub(crate) fn usage(&self) -> Option<pb::Usage> {
+        self.if_published(|copy| copy.usage).flatten()
+    }
+
+    pub(super) fn set_usage(&self, in_use: Option<bool>, is_linked: bool) {
+        // A copy that stays in use causes no further reports.
+        let last_use = (in_use != Some(true)).then(|| self.last_use()).flatten();
+        let since_epoch = last_use.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+        let usage = Some(pb::Usage {
+            in_use,
+            last_use_ms: since_epoch.unwrap_or_default().as_millis() as u64,
+            is_linked,
+        });
+        if self.if_published(|copy| std::mem::replace(&mut copy.usage, usage) != usage) == Some(true) {
+            self.plumbing.bump();
         }
     }
 
-    fn run_probe(&self, probe: &mut Probe, files: &[ManifestFile]) -> Option<File> {
+    fn lock_unless_leased(&self, probe: &mut Probe) -> Option<File> {
         let leases = Leases::of(self.plumbing.own.parent()?);
         if leases.holder(&naming::final_path(self.model())).ok()?.is_some() {
             return None;
@@ -111,24 +157,38 @@ impl LocalCopy {
             }
             std::thread::sleep(OWN_LOCK_POLL);
         }
+        Some(dir)
+    }
+
+    /// The caller holds the probe lock.
+    fn probe_files(&self, files: &[ManifestFile]) -> Result<(), Busy> {
         self.plumbing.descriptors.close_artifact(self.id);
-        let in_use = files
+        files
             .iter()
-            .any(|file| match tree::open(self.dir.handle(), &file.path, false) {
-                Ok(file) => is_open_elsewhere(&file),
-                Err(error) => error.kind() != io::ErrorKind::NotFound,
-            });
-        (!in_use && !self.dir.is_mapped_through_overlay()).then_some(dir)
+            .try_for_each(|file| match tree::open(self.dir.handle(), &file.path, false) {
+                Ok(file) => check_closed(&file),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+                Err(_) => Err(Busy::Unknown),
+            })
     }
 }
 
 /// The kernel grants a write lease only on a file that nobody else has open or mapped. Unlike a scan of `/proc`, this
 /// sees other users and containers. The lease ends when `file` is closed.
-fn is_open_elsewhere(file: &File) -> bool {
+fn check_closed(file: &File) -> Result<(), Busy> {
     let fd = file.as_raw_fd();
     // SAFETY: the descriptor is open and both commands take an integer. An open during the lease signals this
     // process: SIGURG is ignored by default, whereas SIGIO would terminate it.
-    unsafe {
-        libc::fcntl(fd, F_SETSIG, libc::SIGURG) != 0 || libc::fcntl(fd, libc::F_SETLEASE, libc::F_WRLCK) != 0
+    let is_leased = unsafe {
+        libc::fcntl(fd, F_SETSIG, libc::SIGURG) == 0 && libc::fcntl(fd, libc::F_SETLEASE, libc::F_WRLCK) == 0
+    };
+    if is_leased {
+        return Ok(());
+    }
+    // NFS also refuses with EAGAIN whenever the server has not delegated the file.
+    let is_nfs = || rustix::fs::fstatfs(file).is_ok_and(|fs| fs.f_type == rustix::fs::NFS_SUPER_MAGIC);
+    match io::Error::last_os_error().kind() == io::ErrorKind::WouldBlock && !is_nfs() {
+        true => Err(Busy::InUse),
+        false => Err(Busy::Unknown),
     }
 }

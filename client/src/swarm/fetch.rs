@@ -498,9 +498,16 @@ impl Fetch {
             } => {
                 let len = bytes.len() as u64;
                 self.counters.add_fetched(len);
-                if let Some(session) = self.sessions.get(&peer) {
-                    self.swarm.bytes_by_distance[session.distance as usize].fetch_add(len, Relaxed);
+                let distance = self.sessions.get(&peer).map(|session| session.distance);
+                if let Some(distance) = distance {
+                    self.swarm.bytes_by_distance[distance as usize].fetch_add(len, Relaxed);
                 }
+                self.artifact.traffic.add(|traffic| {
+                    traffic.peer_bytes += len;
+                    if distance == Some(mooncake_proto::labels::Distance::Elsewhere) {
+                        traffic.cross_zone_bytes += len;
+                    }
+                });
                 if by == RDMA {
                     self.flow.received(len);
                     self.counters.add_rdma(len);

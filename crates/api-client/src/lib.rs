@@ -16,4 +16,4 @@ mod routes;
 pub use client::Client;
 pub use credentials::Credentials;
 pub use error::{Error, Result, describe_faults, describe_problem};
-pub use routes::{JobFilter, UNFINISHED};
+pub use routes::{JobFilter, ModelFilter, UNFINISHED};

@@ -32,6 +32,23 @@ pub struct JobFilter {
     pub model_id: Option<String>,
     /// The start of their id.
     pub id_prefix: Option<String>,
+    /// The pin that they belong to.
+    pub pin: Option<String>,
+    /// RFC 3339: the earliest time of their creation.
+    pub created_since: Option<String>,
+}
+
+/// Which model versions to list.
+#[derive(Clone, Debug, Default)]
+pub struct ModelFilter {
+    /// Their id.
+    pub model_id: Option<String>,
+    /// A node on which they have a placement.
+    pub node: Option<String>,
+    /// The time for which they have not been used or requested.
+    pub unused_for: Option<Duration>,
+    /// The caller needs no placements, except the one on `node`. In a large fleet they are most of the response.
+    pub is_brief: bool,
 }
 
 fn v1<'a>(path: &[&'a str]) -> Vec<&'a str> {
@@ -163,6 +180,8 @@ impl Client {
                 ("node", filter.node.clone()),
                 ("model_id", filter.model_id.clone()),
                 ("id_prefix", filter.id_prefix.clone()),
+                ("pin", filter.pin.clone()),
+                ("created_since", filter.created_since.clone()),
                 ("limit", Some(PAGE.min(limit - all.jobs.len() as u32).to_string())),
                 ("page_token", all.next_page_token.take()),
             ]);
@@ -216,21 +235,40 @@ impl Client {
 
     /// Every version of `model_id`, or of all models.
     pub async fn models(&self, model_id: Option<&str>) -> Result<ModelList> {
-        self.filtered_models("model_id", model_id).await
+        let filter = ModelFilter {
+            model_id: model_id.map(Into::into),
+            ..ModelFilter::default()
+        };
+        self.filtered_models(filter).await
     }
 
-    /// The versions with a placement on `node`.
-    pub async fn models_on(&self, node: &NodeId) -> Result<ModelList> {
-        self.filtered_models("node", Some(node.as_str())).await
-    }
-
-    async fn filtered_models(&self, name: &str, value: Option<&str>) -> Result<ModelList> {
+    /// The versions that match.
+    pub async fn filtered_models(&self, mut filter: ModelFilter) -> Result<ModelList> {
         let mut all = ModelList {
             models: Vec::new(),
             next_page_token: None,
         };
         loop {
-            let page: ModelList = self.page(&["models"], (name, value), all.next_page_token).await?;
+            let query = query([
+                ("model_id", filter.model_id.clone()),
+                ("node", filter.node.clone()),
+                (
+                    "unused_for_s",
+                    filter.unused_for.map(|time| time.as_secs().to_string()),
+                ),
+                ("brief", flag(filter.is_brief)),
+                ("limit", Some(PAGE.to_string())),
+                ("page_token", all.next_page_token.clone()),
+            ]);
+            let page: ModelList = match self.get(&["models"], &query).await {
+                // Masters of 0.7.0 send every placement.
+                Err(error)
+                    if error.is(ProblemCode::InvalidParameter) && std::mem::take(&mut filter.is_brief) =>
+                {
+                    continue;
+                }
+                page => page?,
+            };
             all.models.extend(page.models);
             all.next_page_token = page.next_page_token;
             if all.next_page_token.is_none() {
@@ -279,29 +317,18 @@ impl Client {
     pub async fn refs(&self, model_id: Option<&str>) -> Result<RefList> {
         let mut all = RefList::default();
         loop {
-            let page: RefList = self
-                .page(&["models", "refs"], ("model_id", model_id), all.next_page_token)
-                .await?;
+            let query = query([
+                ("model_id", model_id.map(String::from)),
+                ("limit", Some(PAGE.to_string())),
+                ("page_token", all.next_page_token),
+            ]);
+            let page: RefList = self.get(&["models", "refs"], &query).await?;
             all.models.extend(page.models);
             all.next_page_token = page.next_page_token;
             if all.next_page_token.is_none() {
                 return Ok(all);
             }
         }
-    }
-
-    async fn page<T: DeserializeOwned>(
-        &self,
-        path: &[&str],
-        (name, value): (&str, Option<&str>),
-        token: Option<String>,
-    ) -> Result<T> {
-        let (limit, value) = (Some(PAGE.to_string()), value.map(String::from));
-        self.get(
-            path,
-            &query([("limit", limit), (name, value), ("page_token", token)]),
-        )
-        .await
     }
 
     /// Creates a job that rereads copies.
@@ -312,6 +339,11 @@ impl Client {
     /// Deletes copies of a model.
     pub async fn delete_model(&self, request: &DeleteModel) -> Result<ModelDeleted> {
         self.post(&["models", "delete"], Some(request)).await
+    }
+
+    /// Deletes the versions that nothing keeps.
+    pub async fn prune_models(&self, request: &PruneModels) -> Result<ModelsPruned> {
+        self.post(&["models", "prune"], Some(request)).await
     }
 
     /// The deletions that nodes have not confirmed.
@@ -335,6 +367,19 @@ impl Client {
         let path = v1(&["nodes", id.as_str(), "drain"]);
         self.exchange(Method::POST, &path, &[], NO_BODY, Duration::ZERO, true)
             .await
+    }
+
+    /// Starts or continues to drain several nodes together.
+    pub async fn drain_nodes(&self, request: &DrainNodes) -> Result<DrainList> {
+        self.exchange(
+            Method::POST,
+            &v1(&["drains"]),
+            &[],
+            Some(request),
+            Duration::ZERO,
+            true,
+        )
+        .await
     }
 
     /// Returns a node to service.

@@ -54,7 +54,25 @@ pub struct Tree {
     pub warnings: Vec<Warning>,
 }
 
+/// How many files and directories [`Tree::listing`] looks at.
+const MAX_LISTING_ENTRIES: usize = 16_384;
+
 impl Tree {
+    /// Identifies the present content of the root, whichever of its files were selected. Blocks.
+    pub fn listing(&self) -> String {
+        let entries = walkdir::WalkDir::new(&self.root).sort_by_file_name().into_iter();
+        let entries = entries.filter_entry(|entry| {
+            entry.depth() == 0 || !entry.file_name().as_encoded_bytes().starts_with(b".")
+        });
+        let files = Vec::from_iter(entries.take(MAX_LISTING_ENTRIES).filter_map(|entry| {
+            let path = entry.ok()?.into_path();
+            let meta = path.metadata().ok().filter(fs::Metadata::is_file)?;
+            let version = format!("{} {}.{}", meta.len(), meta.ctime(), meta.ctime_nsec());
+            Some((path.to_string_lossy().into_owned(), version))
+        }));
+        crate::derive_revision(files.iter().map(|(path, version)| (&**path, version)))
+    }
+
     /// Advice for a directory in a Hugging Face cache, whose name is not the model's.
     pub fn hub_cache_warning(&self, given: &ModelSpec) -> Option<Warning> {
         let mut parts = self.root.iter().filter_map(|part| part.to_str());

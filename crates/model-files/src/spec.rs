@@ -63,6 +63,7 @@ pub fn manifest(
         provider: given.provider.or(derived.provider),
         total_size_bytes: Some(total),
         file_manifest_version: Some("v1".into()),
+        listing: None,
         files: Some(files.collect()),
     }
 }

@@ -1,6 +1,6 @@
 //! Tells a node that a version was asked for, which access times do not show under `noatime` or on a read-only mount.
 //!
-//! A node that evicts keeps an empty file for each version in [`DIR`], and the kernel tells it when one is opened. That
+//! A node keeps an empty file for each version in [`DIR`], and the kernel tells it when one is opened. That
 //! needs neither write access nor a caller that stays.
 
 use crate::lease::open_below;

@@ -12,7 +12,7 @@ const MASTER: &[&str] = &[
     "scheduler",
     "cluster_report context leader metrics",
     "audit caller",
-    "proposals",
+    "proposals retention",
     "placement",
     "intake pin_metrics pin_watch reloads",
     "session",
@@ -24,7 +24,7 @@ const MASTER: &[&str] = &[
 ];
 
 const CLIENT: &[&str] = &[
-    "activity bits progress budget checksum downlink etag memory pieces rate",
+    "activity bits progress budget checksum downlink etag memory pieces rate traffic",
     "resources",
     "store",
     "awaited engines policy scrub task transport",
@@ -45,7 +45,7 @@ const CTL: &[&str] = &[
     "error",
     "api atomic_file credentials prompt",
     "checkpoint digest_cache options",
-    "labels manifest watch",
+    "manifest watch",
     "models nodes signature",
     "distribute jobs wait",
     "follow pins",

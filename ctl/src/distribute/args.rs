@@ -1,6 +1,6 @@
 //! The arguments of `distribute`.
 
-use crate::options::{FilterArgs, ModelArgs, OutputArgs, parse_label, parse_node};
+use crate::options::{FilterArgs, ModelArgs, OutputArgs, parse_label, parse_node_or_host};
 use clap::Args;
 use mooncake_model_files::Weights;
 use mooncake_proto::ids::{JobId, NodeId};
@@ -26,8 +26,8 @@ pub(crate) struct DistributeArgs {
     /// manifest or a create request with one, or a staged version (model://ID@REV, pin://NAME)
     #[arg(value_name = "SOURCE")]
     pub what: PathBuf,
-    /// Target nodes, comma-separated
-    #[arg(long, value_name = "NODE,…", value_delimiter = ',', value_parser = parse_node)]
+    /// Target nodes, separated by commas, spaces or lines
+    #[arg(long, value_name = "NODE,…", value_delimiter = ',', value_parser = parse_node_or_host)]
     pub to: Vec<NodeId>,
     /// Target every node that is up and not draining
     #[arg(long, conflicts_with_all = ["to", "count"])]
@@ -38,11 +38,11 @@ pub(crate) struct DistributeArgs {
     /// Target this many of the matching nodes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), conflicts_with = "to")]
     pub count: Option<u32>,
-    /// Show the files, name and nodes without creating a job
+    /// Show the files, name and nodes, and whether the model fits, without creating a job
     #[arg(long)]
     pub dry_run: bool,
     /// Node that downloads from the source [default: one with access to it, preferably a target that has the base]
-    #[arg(long, value_name = "NODE", value_parser = parse_node)]
+    #[arg(long, value_name = "NODE", value_parser = parse_node_or_host)]
     pub seed: Option<NodeId>,
     /// Show progress until the job finishes
     #[arg(long, short)]

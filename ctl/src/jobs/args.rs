@@ -1,9 +1,6 @@
 //! The arguments of `jobs`.
 
-use crate::{
-    options::{NewJobArgs, OutputArgs, parse_node},
-    output::Format,
-};
+use crate::options::{NewJobArgs, Output, OutputArgs, parse_node_or_host};
 use clap::Subcommand;
 use mooncake_proto::{
     api::JobStatus,
@@ -19,11 +16,17 @@ pub(crate) enum JobsCommand {
         #[arg(long, value_parser = parse_status)]
         status: Option<JobStatus>,
         /// Only jobs that name this node
-        #[arg(long, value_parser = parse_node)]
+        #[arg(long, value_parser = parse_node_or_host)]
         node: Option<NodeId>,
         /// Only jobs of this model
         #[arg(long)]
         model_id: Option<String>,
+        /// Only jobs of this pin. Also prints what they cost in all
+        #[arg(long, value_name = "NAME", value_parser = crate::models::pin_name)]
+        pin: Option<String>,
+        /// Only jobs created since then, e.g. 12h, 2027-01-08 or 2027-01-08T06:00:00Z. Also prints what they cost in all
+        #[arg(long, value_name = "DURATION|TIME", value_parser = parse_since)]
+        since: Option<jiff::Timestamp>,
         /// Maximum number of jobs to list
         #[arg(long, default_value_t = LISTED_JOBS, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
@@ -74,9 +77,11 @@ impl Default for JobsCommand {
             status: None,
             node: None,
             model_id: None,
+            pin: None,
+            since: None,
             limit: LISTED_JOBS,
             output: OutputArgs {
-                output: Format::Table,
+                output: Output::Table,
             },
         }
     }
@@ -85,4 +90,24 @@ impl Default for JobsCommand {
 fn parse_status(text: &str) -> Result<JobStatus, String> {
     serde_json::from_value(serde_json::Value::String(text.to_owned()))
         .map_err(|_| "use planned, seeding, replicating, completed, failed or canceled".into())
+}
+
+/// A date or a time without an offset is in this machine's time zone.
+fn parse_since(text: &str) -> Result<jiff::Timestamp, String> {
+    let ago = || {
+        let duration = mooncake_runtime::units::duration(text).ok()?;
+        Some(
+            jiff::Timestamp::now()
+                .checked_sub(duration)
+                .unwrap_or(jiff::Timestamp::UNIX_EPOCH),
+        )
+    };
+    let local = || {
+        let time = text.parse::<jiff::civil::DateTime>().ok()?;
+        jiff::tz::TimeZone::system().to_timestamp(time).ok()
+    };
+    let time = text.parse().ok().or_else(local).or_else(ago);
+    time.ok_or_else(|| {
+        "use a duration such as 12h, a date such as 2027-01-08, or a time such as 2027-01-08T06:00:00Z".into()
+    })
 }

@@ -1,6 +1,6 @@
 //! The arguments of `models`.
 
-use crate::options::{NewJobArgs, parse_node};
+use crate::options::{NewJobArgs, parse_node_or_host};
 use clap::{Args, Subcommand};
 use mooncake_proto::ids::{ModelRef, NodeId};
 use mooncake_runtime::units::duration;
@@ -8,10 +8,13 @@ use std::time::Duration;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ModelsCommand {
-    /// List model versions and the nodes that have them (the default)
+    /// List model versions, how they are used and what keeps them (the default)
     List {
+        /// Only versions that nothing has used or requested for this long, e.g. 14d
+        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        unused_for: Option<Duration>,
         /// Only versions that this node has or is receiving
-        #[arg(long, value_parser = parse_node)]
+        #[arg(long, value_parser = parse_node_or_host)]
         node: Option<NodeId>,
     },
     /// Show a model version's source and files, why each copy exists, and what keeps it from eviction
@@ -21,7 +24,7 @@ pub(crate) enum ModelsCommand {
         #[command(flatten)]
         name: ModelName,
         /// Nodes to verify [default: every node that has a copy and is not down]
-        #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node)]
+        #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node_or_host)]
         on: Vec<NodeId>,
         #[command(flatten)]
         job: NewJobArgs,
@@ -29,10 +32,16 @@ pub(crate) enum ModelsCommand {
     /// Delete a model version from some or all nodes
     #[command(mut_arg("model", |arg| arg.value_name("ID@REV").help("Model id with a branch, tag, commit or revision")))]
     Delete(DeleteArgs),
-    /// Delete the older versions of a model from all nodes
+    /// Delete the versions that nothing keeps from all nodes
     ///
-    /// Keeps the versions of pins and running jobs, those that a branch or tag names, and those of unknown age. Subsets of one
-    /// commit count as one version.
+    /// A pin, a running job, a branch or tag, or use on a node keeps a version. Each model's latest version stays too. Subsets of
+    /// one commit or listing count as one version.
+    #[command(after_help = "\
+Examples:
+  mooncakectl models prune --all --unused-for 14d --dry-run
+  mooncakectl models prune org/name --keep 3 --yes
+
+Exits with code 1 if a version stays only because a node cannot say whether it is in use.")]
     Prune(PruneArgs),
     /// List deletions that nodes have not confirmed yet
     Deletions,
@@ -41,6 +50,18 @@ pub(crate) enum ModelsCommand {
         /// Model id [default: all models]
         model: Option<String>,
     },
+}
+
+impl ModelsCommand {
+    pub(crate) fn node_options(&mut self) -> Vec<&mut NodeId> {
+        match self {
+            Self::List { node, .. } => node.iter_mut().collect(),
+            Self::Verify { on: nodes, .. } | Self::Delete(DeleteArgs { from: nodes, .. }) => {
+                nodes.iter_mut().collect()
+            }
+            _ => Vec::new(),
+        }
+    }
 }
 
 #[derive(Debug, Args)]
@@ -76,7 +97,7 @@ pub(crate) struct DeleteArgs {
     #[arg(long, group = "scope")]
     pub all: bool,
     /// Delete the copies on these nodes
-    #[arg(long, group = "scope", value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node)]
+    #[arg(long, group = "scope", value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node_or_host)]
     pub from: Vec<NodeId>,
     /// Do not ask for confirmation. Requires the revision or commit
     #[arg(long, short)]
@@ -90,12 +111,20 @@ pub(crate) struct DeleteArgs {
 }
 
 #[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("models").required(true))]
 pub(crate) struct PruneArgs {
     /// Model id, without a revision
-    pub model: String,
-    /// How many of the newest staged versions to keep
-    #[arg(long, value_name = "N")]
-    pub keep: usize,
+    #[arg(group = "models")]
+    pub model: Option<String>,
+    /// Prune every model
+    #[arg(long, group = "models")]
+    pub all: bool,
+    /// How many of each model's most recently requested versions to keep. With 0, branches and tags keep nothing either [default: 1]
+    #[arg(long, value_name = "N", required_unless_present_any = ["all", "unused_for"])]
+    pub keep: Option<u32>,
+    /// Also keep what was used or requested within this time, e.g. 14d
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    pub unused_for: Option<Duration>,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,

@@ -1,6 +1,9 @@
 //! Output of dry runs, deletions, drains and single models.
 
-use super::{bytes, cell, line, name, names, placement_cell, render, shown, table, warning_lines};
+use super::{
+    bytes, cell, fit_lines, line, models::last_use, name, names, placement_cell, render, shown, table,
+    version, warning_lines,
+};
 use mooncake_proto::api::{
     DeletionList, DrainProgress, JobPreview, ManifestSpec, ModelDeleted, ModelDetails, ModelView, RefList,
 };
@@ -20,6 +23,7 @@ pub(crate) fn preview(preview: &JobPreview) -> String {
         ),
         line("seed", &preview.seed_node_id),
         line("targets", names(&preview.target_nodes)),
+        fit_lines(preview.fit.as_ref()),
         warning_lines(&preview.warnings),
         "\ndry run: no job was created".into(),
     ]
@@ -46,7 +50,7 @@ pub(crate) fn model_details(details: &ModelDetails) -> String {
 
 /// The files in `models get`. The version has `total` of them.
 pub(crate) fn manifest_files(manifest: &ManifestSpec, total: u64) -> String {
-    let mut rows = table(&["FILE", "SIZE", "CHUNKS", "CHECKSUM"]);
+    let mut rows = table(&["FILE", "SIZE", "CHUNKS", "CHECKSUM"]).spare(&["CHUNKS", "CHECKSUM"]);
     let files = manifest.files.as_deref().unwrap_or_default();
     for file in files {
         let layout = file.chunk_layout.clone().unwrap_or_default();
@@ -68,6 +72,12 @@ fn description(details: &ModelDetails) -> String {
     let model = &details.model;
     let mut lines = Vec::from_iter(model.source.iter().map(|source| line("source", source)));
     lines.extend(model.created_at.iter().map(|at| line("created", at)));
+    if !model.usage.kept_by.is_empty() {
+        lines.push(line(
+            "kept by",
+            names(model.usage.kept_by.iter().map(|hold| &hold.detail)),
+        ));
+    }
     if let Some(summary) = &details.summary {
         lines.extend(summary.architecture.iter().map(|name| line("type", name)));
         for part in &summary.components {
@@ -102,11 +112,12 @@ fn parameters(count: u64) -> String {
 }
 
 fn described_model(model: &ModelView, description: String) -> String {
-    let mut copies = table(&["NODE", "STATE", "PATH", "ERROR"]);
+    let mut copies = table(&["NODE", "STATE", "LAST USE", "PATH", "ERROR"]).wide(&["PATH"]);
     for p in &model.placements {
         copies.add_row(vec![
             cell(&p.node_id),
             placement_cell(p.state),
+            cell(last_use(p.in_use == Some(true), p.last_used_at.as_deref())),
             cell(shown(p.local_path.as_deref())),
             cell(shown(p.last_error.as_deref())),
         ]);
@@ -133,7 +144,7 @@ pub(crate) fn deleted(deleted: &ModelDeleted) -> String {
         } else {
             "deleted"
         },
-        names([&deleted.model_ref]),
+        names([version(&deleted.model_ref, &deleted.label)]),
         bytes(deleted.total_size_bytes),
         names(&deleted.nodes),
         if deleted.name_freed {
@@ -154,7 +165,7 @@ pub(crate) fn deletions(list: &DeletionList) -> String {
         t.add_row(vec![
             cell(&d.node_id),
             cell(name(d.node_status)),
-            cell(&d.model_ref),
+            cell(version(&d.model_ref, "")),
             cell(shown(d.last_error.as_deref())),
         ]);
     }
@@ -179,7 +190,10 @@ pub(crate) fn drain(status: &DrainProgress) -> String {
 
 /// `models refs`.
 pub(crate) fn refs(list: &RefList) -> String {
-    let (mut rows, mut former) = (table(&["MODEL", "NAME", "COMMIT", "VERSIONS"]), String::new());
+    let (mut rows, mut former) = (
+        table(&["MODEL", "NAME", "COMMIT", "VERSIONS"]).spare(&["VERSIONS"]),
+        String::new(),
+    );
     for model in &list.models {
         for named in &model.refs {
             let versions =

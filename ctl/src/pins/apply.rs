@@ -21,12 +21,15 @@ use mooncake_proto::{
     },
     catalog::is_commit,
     digest::Digest,
-    ids::ModelRef,
+    ids::{ModelRef, NodeId},
     names::is_fingerprint,
     text::cut,
 };
 use serde_json::{Value, json};
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 /// What a dry run would have changed so far. The masters do not remember it.
 #[derive(Default)]
@@ -35,6 +38,21 @@ struct Planned {
     versions: BTreeMap<ModelRef, (String, u64, Option<Digest>)>,
     /// The pins that the caller can see, and those that it would have created.
     pins: usize,
+    /// The nodes that would get a new copy of each version.
+    copies: BTreeMap<ModelRef, BTreeSet<NodeId>>,
+}
+
+impl Planned {
+    /// The size of the new copies by node, without those of `except`.
+    fn bytes(&self, except: Option<&ModelRef>) -> BTreeMap<String, u64> {
+        let mut bytes = BTreeMap::new();
+        for (model, nodes) in self.copies.iter().filter(|(model, _)| Some(*model) != except) {
+            for node in nodes {
+                *bytes.entry(node.to_string()).or_default() += self.versions[model].1;
+            }
+        }
+        bytes
+    }
 }
 
 /// A pin whose source or settings are refused does not hold up the others, but nothing is pruned then.
@@ -81,6 +99,9 @@ pub(crate) async fn run(
     };
     show(&results, &deleted, change.dry_run, format);
     outcome?;
+    for (applied, _) in &results {
+        crate::watch::check_fit(&format!("pin {}", applied.pin.name), applied.fit.as_ref())?;
+    }
     let all = async {
         for (applied, did) in results.into_iter().filter(|_| change.watch) {
             poll(api, applied.pin, did).await?;
@@ -99,6 +120,8 @@ async fn apply(
     let settings = entry.args.settings(PinSpec::default())?;
     let (mut request, earlier, confirms) = entry_request(api, entry, change.dry_run).await?;
     request.pin.settings = settings;
+    request.pin.planned_bytes = planned.bytes(None);
+    let rehearsal = change.dry_run.then(|| request.pin.clone());
     let spec = request.pin.manifest.as_ref().filter(|_| change.dry_run);
     let digest = spec.and_then(|spec| manifest::check(spec).ok());
     // A request has these only if they change.
@@ -126,7 +149,7 @@ async fn apply(
             entry.name
         ));
     }
-    if change.dry_run {
+    if let Some(mut request) = rehearsal {
         for difference in earlier
             .iter()
             .flat_map(|old| differences(old, &applied.pin, &options))
@@ -141,6 +164,7 @@ async fn apply(
         }
         let version = applied.pin.wanted();
         let (model, size) = (&version.model_ref, version.total_size_bytes);
+        let is_new_version = !planned.versions.contains_key(model);
         let (other, other_size, other_digest) =
             planned
                 .versions
@@ -152,6 +176,22 @@ async fn apply(
             )));
         }
         planned.pins += usize::from(is_new);
+        if !is_new_version {
+            // The first response has counted the version twice on the nodes of the earlier pin.
+            (request.dry_run, request.planned_bytes) = (true, planned.bytes(Some(model)));
+            applied.fit = api.apply_pin(&request).await?.fit;
+        }
+        let receiving = applied.fit.iter().flat_map(|fit| fit.receiving_nodes.clone());
+        planned.copies.entry(model.clone()).or_default().extend(receiving);
+        if applied
+            .fit
+            .as_ref()
+            .is_some_and(|fit| !fit.receiving_nodes.is_empty() || fit.fitting_nodes < fit.nodes)
+        {
+            for line in crate::output::fit_lines(applied.fit.as_ref()).lines() {
+                note(format!("pin {}: {line}", entry.name));
+            }
+        }
     }
     Ok((applied, did))
 }

@@ -4,7 +4,7 @@ use crate::{
     distribute::{policy, targets},
     error::Failure,
     models::pin_name,
-    options::{FilterArgs, ModelArgs, OutputArgs, parse_label, parse_node},
+    options::{FilterArgs, ModelArgs, OutputArgs, parse_label, parse_node_or_host},
 };
 use clap::{Args, Subcommand};
 use mooncake_model_files::Weights;
@@ -56,6 +56,18 @@ unless you pass --prune.")]
         #[command(flatten)]
         output: OutputArgs,
     },
+}
+
+impl Command {
+    pub(crate) fn node_options(&mut self) -> Vec<&mut NodeId> {
+        match self {
+            Self::Pin {
+                command: Some(PinCommand::Create { args, .. } | PinCommand::Update { args, .. }),
+                ..
+            } => args.node_options(),
+            _ => Vec::new(),
+        }
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -201,7 +213,7 @@ pub(crate) struct ChangeArgs {
 #[derive(Debug, Default, Args)]
 pub(crate) struct PinArgs {
     /// Keep the model on these nodes, comma-separated
-    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node)]
+    #[arg(long, value_name = "NODE,...", value_delimiter = ',', value_parser = parse_node_or_host)]
     pub to: Vec<NodeId>,
     /// Keep the model on every node, or on every node that --selector matches
     #[arg(long)]
@@ -235,7 +247,7 @@ pub(crate) struct PinArgs {
     #[arg(long)]
     pub allow_incomplete: bool,
     /// Node that downloads from the source, while it is in service [default: any node with access]
-    #[arg(long, value_name = "NODE", value_parser = parse_node)]
+    #[arg(long, value_name = "NODE", value_parser = parse_node_or_host)]
     pub seed: Option<NodeId>,
     /// Nodes that each download a share of the source, 1 to 16 [default: 1]
     #[arg(long, value_name = "N")]
@@ -265,6 +277,10 @@ pub(crate) struct PinArgs {
 }
 
 impl PinArgs {
+    pub(crate) fn node_options(&mut self) -> Vec<&mut NodeId> {
+        self.to.iter_mut().chain(&mut self.seed).collect()
+    }
+
     /// Refuses `--hold` with `--until-loaded`. Unlike a conflict in clap, it can name the remedy.
     pub(crate) fn check_hold(&self, pin: &str, until_loaded: bool) -> Result<(), Failure> {
         if self.hold && until_loaded {
@@ -278,7 +294,8 @@ impl PinArgs {
 
     /// `base` with the given options applied. Conflicts are checked here because files bypass clap.
     pub(crate) fn settings(&self, base: PinSpec) -> Result<PinSpec, Failure> {
-        let labels = Some(targets::labels(&self.selector)?).filter(|labels| self.all || !labels.is_empty());
+        let labels = Some(crate::nodes::selector_labels(&self.selector)?)
+            .filter(|labels| self.all || !labels.is_empty());
         let by_label = labels.is_some() || self.count.is_some();
         if self.all && self.count.is_some() {
             return Err(Failure::usage("`all` cannot be combined with `count`"));

@@ -70,7 +70,10 @@ pub(super) fn comparison(details: &PinDetails) -> Option<String> {
         .filter(|_| rollout.links_good_version);
     let mut text = format!("the backup has {}", label(good.unwrap_or(&pin.current.model_ref)));
     if let Some(update) = &pin.pending {
-        text += &format!(", with a pending update to {}", label(&update.model_ref));
+        text += &match rollout.held {
+            true => format!(", with an update to {} that stays held", label(&update.model_ref)),
+            false => format!(", with a pending update to {}", label(&update.model_ref)),
+        };
     }
     for link in &unconfirmed.links {
         text += &format!(". {} is linked on {}", label(&link.model_ref), names(&link.nodes));

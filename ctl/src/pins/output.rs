@@ -3,7 +3,7 @@
 use crate::output::{
     bytes, line, meter, name, names,
     table::{cell, render, table},
-    waiting,
+    time, version, waiting,
 };
 use mooncake_proto::api::{
     EngineAvailability, EngineGroup, EngineStatus, MinReady, PinApplied, PinDetails, PinHistory, PinList,
@@ -23,7 +23,10 @@ pub(crate) struct Status {
 /// The version as it was requested, if `origins` know that.
 pub(crate) fn label(origins: &[VersionOrigin], model: &ModelRef) -> String {
     let origin = origins.iter().find(|origin| origin.model_ref == *model);
-    mooncake_proto::names::label(model, origin.and_then(|origin| origin.name.as_deref()))
+    version(
+        model,
+        &mooncake_proto::names::label(model, origin.and_then(|origin| origin.name.as_deref())),
+    )
 }
 
 pub(crate) fn step(origins: &[VersionOrigin], model: &ModelRef) -> Option<u64> {
@@ -100,10 +103,10 @@ pub(crate) fn history(history: &PinHistory) -> String {
     for event in &history.events {
         let by = event.by.as_deref().unwrap_or("-");
         rows.add_row(vec![
-            cell(&event.time),
+            cell(time(&event.time)),
             cell(name(event.action)),
             cell(by),
-            cell(&event.label),
+            cell(version(&event.model_ref, &event.label)),
             cell(optional(event.step)),
         ]);
     }
@@ -118,7 +121,8 @@ pub(crate) fn list(list: &PinList) -> String {
         "NAME", "STATUS", "STAGED", "TARGETS", "CURRENT", "STEP", "PENDING", "PROGRESS", "ENGINES", "ERROR",
         "WAITING",
     ])
-    .optional(&["STEP", "ENGINES"]);
+    .optional(&["STEP", "PENDING", "PROGRESS", "ENGINES"])
+    .spare(&["TARGETS"]);
     for details in &list.pins {
         let PinDetails {
             pin,
@@ -342,7 +346,9 @@ pub(crate) fn details(pin: &PinView, origins: &[VersionOrigin]) -> String {
 }
 
 fn describe(pin: &PinView, origins: &[VersionOrigin], summary: &str) -> String {
-    let mut rows = table(&["VERSION", "MODEL", "STEP", "SIZE", "STAGED", "JOBS"]).optional(&["STEP"]);
+    let mut rows = table(&["VERSION", "MODEL", "STEP", "SIZE", "STAGED", "JOBS"])
+        .optional(&["STEP"])
+        .spare(&["JOBS"]);
     let mut errors = String::new();
     for (role, version) in versions(pin) {
         rows.add_row(vec![

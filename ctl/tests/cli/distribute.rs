@@ -3,12 +3,8 @@
 use crate::*;
 
 #[tokio::test]
-async fn a_folder_goes_to_every_node_that_is_up() {
-    let fake = Fake::start(|r| match r.number {
-        0 => problem(ProblemCode::JobNotFound, "there is no such job yet"),
-        _ => friendly(r),
-    })
-    .await;
+async fn a_folder_is_sent_as_a_manifest_with_a_selector() {
+    let fake = Fake::start(friendly).await;
     let dir = folder();
     let output = ctl(
         &[&fake.url],
@@ -22,22 +18,10 @@ async fn a_folder_goes_to_every_node_that_is_up() {
         ],
     )
     .await;
-    exits(
-        &output,
-        0,
-        &["1 of 3 nodes are not up", "j-1", "completed 1/1 staged", "100%"],
-    );
-    assert!(
-        stdout(&output).contains("/models/local/org--m/r1/bin"),
-        "{}",
-        stdout(&output)
-    );
+    exits(&output, 0, &["j-1", "completed 1/1 staged", "100%"]);
     let request = creates(&fake).remove(0);
-    assert_eq!(
-        request.target_nodes,
-        Some(vec!["n1:25001".into(), "n2:25001".into()])
-    );
-    assert_eq!(request.seed_node_id.as_deref(), Some("n1:25001"));
+    assert_eq!(request.selector, Some(Default::default()));
+    assert_eq!((&request.target_nodes, &request.seed_node_id), (&None, &None));
     assert_eq!(request.job_id.as_deref(), Some("j-1"));
     let valid = validate(
         request,
@@ -100,7 +84,7 @@ async fn a_manifest_in_two_steps() {
     let valid = validate(request, ValidateOptions::default()).unwrap();
     assert_eq!(
         (valid.seed, valid.targets),
-        (node("n9:25001"), vec![node("n2:25001"), node("n1:25001")])
+        (Some(node("n9:25001")), vec![node("n2:25001"), node("n1:25001")])
     );
     assert_eq!(
         (
@@ -173,60 +157,13 @@ async fn a_whole_request_is_sent_as_it_is() {
 }
 
 #[tokio::test]
-async fn a_rerun_finds_a_job_whose_seed_the_cluster_replaced() {
-    let fake = Fake::start(|r| match r.line().as_str() {
-        "GET /api/v1/model-distribution/jobs/j-1" => {
-            let mut job = snapshot("j-1", JobStatus::Planned, 0, 1);
-            (job.target_nodes, job.seed_node_id) = (vec![node("n1:25001")], node("n9:25001"));
-            ok(job)
-        }
-        _ if r.body["seed_node_id"] == "n9:25001" => problem(ProblemCode::JobConflict, "another request"),
-        _ => friendly(r),
-    })
-    .await;
-    let dir = folder();
-    let args = ["distribute", &at(&dir, "m"), "--all", "--job-id", "j-1"];
-    exits(&ctl(&[&fake.url], &args).await, 0, &["j-1 exists"]);
-    let last = fake.posted("/jobs").pop().unwrap();
-    assert_eq!(last["seed_node_id"], "n1:25001");
-    assert_eq!(last["chosen_by"], json!({"selector": {}, "any_seed": true}));
-}
-
-/// Who repeats a command with `--all` under the job's id repeats the same request, whatever nodes are up now.
-#[tokio::test]
-async fn rerun_of_an_existing_job_keeps_its_nodes() {
-    let fake = Fake::start(|r| match r.line().as_str() {
-        "GET /api/v1/model-distribution/jobs/j-1" => {
-            let mut job = snapshot("j-1", JobStatus::Planned, 0, 1);
-            job.target_nodes = ["n7:25001", "n2:25001", "n1:25001"].map(node).to_vec();
-            job.seed_node_id = node("n9:25001");
-            ok(job)
-        }
-        _ => friendly(r),
-    })
-    .await;
-    let dir = folder();
-    let args = ["distribute", &at(&dir, "m"), "--all", "--job-id", "j-1"];
-    exits(&ctl(&[&fake.url], &args).await, 0, &["j-1 exists", "3 nodes"]);
-    let request = creates(&fake).remove(0);
-    assert_eq!(
-        request.target_nodes,
-        Some(["n7:25001", "n2:25001", "n1:25001"].map(String::from).to_vec())
-    );
-    assert_eq!(request.seed_node_id.as_deref(), Some("n9:25001"));
-    // Another seed that is asked for is another request: the master says so.
-    exits(
-        &ctl(&[&fake.url], &[&args[..], &["--seed", "n1:25001"]].concat()).await,
-        0,
-        &[],
-    );
-    assert_eq!(creates(&fake).remove(1).seed_node_id.as_deref(), Some("n1:25001"));
-}
-
-#[tokio::test]
 async fn failover_makes_one_job() {
     // The first cannot serve, the second takes the request and never answers it in time, the third answers.
-    let draining = Fake::start(|_| problem(ProblemCode::Draining, "stopping")).await;
+    let draining = Fake::start(|r| match r.method.as_str() {
+        "GET" => friendly(r),
+        _ => problem(ProblemCode::Draining, "stopping"),
+    })
+    .await;
     let slow = Fake::start(|_| problem(ProblemCode::OutcomeUnknown, "the leader died")).await;
     let good = Fake::start(friendly).await;
     let dead = format!("http://{}", nobody());
@@ -309,60 +246,4 @@ async fn a_url_becomes_a_source_job() {
             &[says],
         );
     }
-}
-
-#[tokio::test]
-async fn selectors_choose_nodes_in_service() {
-    let fake = Fake::start(|r| {
-        if r.path == "/api/v1/models" {
-            let mut unsealed = model_view(model());
-            unsealed.sealed = false;
-            return model_page(r, vec![unsealed]);
-        }
-        if r.body["dry_run"] == true {
-            return ok(json!({
-                "model_ref": model(), "seed_node_id": r.body["seed_node_id"], "target_nodes": r.body["target_nodes"],
-                "total_size_bytes": 0, "files": {}, "warnings": [],
-            }));
-        }
-        if r.path != "/api/v1/nodes" {
-            return friendly(r);
-        }
-        let mut nodes = ["a:1", "b:1", "c:1", "n7:25001"].map(|id| node_view(id, NodeStatus::Up));
-        nodes[0].draining = true;
-        nodes[1].labels.clear();
-        nodes[2].free_bytes *= 2;
-        ok(json!({ "nodes": nodes }))
-    })
-    .await;
-    let dir = folder();
-    let command = format!("distribute {} --dry-run", at(&dir, "m"));
-    for (options, targets) in [
-        ("--all", "b:1, c:1, n7:25001"),
-        ("--selector rack=a", "c:1, n7:25001"),
-        ("--count 1", "c:1"),
-        ("--count 1 --seed b:1", "b:1"),
-        (
-            "--count 1 --model-id org/m --revision r1 --format bin",
-            "n7:25001",
-        ),
-    ] {
-        prints(
-            &run(&fake, &format!("{command} {options}")).await,
-            &format!("targets {targets}\n"),
-        );
-    }
-    exits(
-        &run(&fake, &format!("{command} --count 4")).await,
-        2,
-        &["too few nodes"],
-    );
-    for (options, says) in [
-        ("--to b:1,typo:1", "typo:1 is not registered"),
-        ("--all --seed typo:1", "typo:1 is not registered"),
-        ("--to a:1", "a:1 is draining"),
-    ] {
-        exits(&run(&fake, &format!("{command} {options}")).await, 2, &[says]);
-    }
-    assert!(fake.posted("/jobs").iter().all(|body| body["dry_run"] == true));
 }

@@ -127,8 +127,7 @@ async fn drain_waits_until_it_is_done_or_cannot_proceed() {
     let fake = Fake::start(|r| match r.number {
         1 => draining(&[], &[]),
         4 => draining(&[], &[model()]),
-        _ if r.path == "/api/v1/nodes/n:1" => ok(node_view("n:1", NodeStatus::Up)),
-        _ if r.method == "GET" => ok(json!({"pins": []})),
+        _ if r.method == "GET" => ok(json!({"pins": [], "nodes": []})),
         n => draining(&[&format!("j{n}")], &[model()]),
     })
     .await;

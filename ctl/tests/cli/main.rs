@@ -83,6 +83,8 @@ fn snapshot(id: &str, status: JobStatus, staged: u64, version: u64) -> JobDetail
     };
     JobDetails {
         job_id: JobId(id.into()),
+        model_label: String::new(),
+        cost: None,
         status,
         placements: vec![PlacementView {
             node_id: node("n1:25001"),
@@ -151,6 +153,8 @@ fn node_view(id: &str, status: NodeStatus) -> NodeEntry {
 fn model_view(model_ref: ModelRef) -> ModelView {
     ModelView {
         model_ref,
+        label: String::new(),
+        usage: Default::default(),
         generation: 1,
         manifest_digest: "00".into(),
         sealed: true,
@@ -165,6 +169,8 @@ fn model_view(model_ref: ModelRef) -> ModelView {
             state: PlacementState::Staged,
             local_path: None,
             last_error: None,
+            in_use: None,
+            last_used_at: None,
         }],
         created_at: None,
         source: None,
@@ -354,7 +360,7 @@ async fn refusals_and_usage_errors_exit_with_code_2() {
     let dir = folder();
     let m = at(&dir, "m");
     exits(
-        &ctl(&[&fake.url], &["distribute", &m, "--to", "n1:1"]).await,
+        &ctl(&[&fake.url], &["distribute", &m, "--to", "n1:1", "--job-id=j"]).await,
         2,
         &["/seed_node_id: there is no n1:1", "unknown_node"],
     );
@@ -500,6 +506,8 @@ async fn lists_go_through_all_pages() {
         let jobs = (0..r.query["limit"].parse().unwrap())
             .map(|i| JobEntry {
                 job_id: JobId(format!("j-{page}-{i}")),
+                model_label: String::new(),
+                cost: None,
                 status: JobStatus::Failed,
                 model_ref: model(),
                 priority: 3,
@@ -565,7 +573,7 @@ async fn nodes_models_and_cluster() {
     .await;
     for (args, says) in [
         (&["nodes"][..], &["n3:25001", "down", "1.0 GiB", "rack=a"][..]),
-        (&["models"], &["org/m", "3.0 GiB", "n7:25001"]),
+        (&["models", "-o", "wide"], &["org/m", "3.0 GiB", "n7:25001"]),
         (&["cluster", "status"], &["leader   1", "40 of 42", "m1:9003"]),
     ] {
         let output = ctl(&[&fake.url], args).await;

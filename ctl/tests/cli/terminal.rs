@@ -31,8 +31,8 @@ async fn on_terminal(fake: &Fake, args: &str, typed: &str) -> Output {
 async fn tables_fit_without_cutting_values() {
     let fake = Fake::start(friendly).await;
     for (args, value) in [
-        ("jobs get j", "/models/local/org--m/r1/bin"),
-        ("nodes list", "2026-01-01T00:00:00Z"),
+        ("jobs get j -o wide", "/models/local/org--m/r1/bin"),
+        ("nodes list -o wide", "2026-01-01T00:00:00Z"),
     ] {
         let output = on_terminal(&fake, args, "-n").await;
         prints(&output, value);

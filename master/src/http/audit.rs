@@ -16,7 +16,7 @@ use axum::{
 };
 use bytes::Bytes;
 use mooncake_proto::{
-    api::{DRILL_MODEL_ID, DRILL_TEAMS, HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
+    api::{DRILL_JOB_PREFIX, DRILL_TEAMS, HEADER_SERVED_BY, ProblemCode, Role, looks_like_token},
     digest::Digest,
     http::Connection,
     ids::JobId,
@@ -43,7 +43,9 @@ const TARGET_FIELDS: &[&str] = &[
     "http_address",
     "id",
     "job_id",
+    "keep",
     "model",
+    "model_id",
     "models",
     "name",
     "nodes",
@@ -57,6 +59,7 @@ const TARGET_FIELDS: &[&str] = &[
     "target_nodes",
     "team",
     "to",
+    "unused_for_s",
 ];
 /// Larger bodies are manifests. They are not parsed again; the response identifies their job.
 const MAX_BODY_BYTES: usize = 512 << 10;
@@ -137,12 +140,9 @@ impl<'a> Entry<'a> {
     fn write(&mut self, response: Option<&Response>) -> Option<oneshot::Receiver<()>> {
         let status = response.map(|response| response.status().as_u16());
         let mut fields = self.fields.take();
-        let polls_drill = fields["method"] == "GET"
-            && self
-                .access
-                .subject()
-                .is_some_and(|model| model.model_id.as_str() == DRILL_MODEL_ID);
-        if (polls_drill || is_drill_write(fields["path"].as_str()?)) && !matches!(status, Some(401 | 403)) {
+        if is_drill_traffic(fields["method"].as_str()?, fields["path"].as_str()?)
+            && !matches!(status, Some(401 | 403))
+        {
             return None;
         }
         fields["status"] = status.into();
@@ -190,10 +190,12 @@ impl Drop for Entry<'_> {
     }
 }
 
-/// Whether the route sets the quota of one of a drill's teams, which own nothing.
-fn is_drill_write(path: &str) -> bool {
+/// Whether the request polls a drill's push, or sets the quota of one of a drill's teams, which own nothing.
+fn is_drill_traffic(method: &str, path: &str) -> bool {
     let team = path.strip_circumfix("/api/v1/teams/", "/quota");
+    let push = path.strip_prefix("/api/v1/pushes/").filter(|_| method == "GET");
     team.is_some_and(|team| DRILL_TEAMS.contains(&team))
+        || push.is_some_and(|id| id.starts_with(DRILL_JOB_PREFIX))
 }
 
 fn created_job(response: &Response) -> Option<JobId> {

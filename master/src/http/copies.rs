@@ -10,12 +10,12 @@ use super::{
     routes::{Context, Routes},
     source::model_view,
 };
-use crate::{caller::Access, placement::explain};
+use crate::{caller::Access, placement::explain, retention::Retention};
 use axum::{Extension, extract::State, response::Response};
 use futures_util::future::join_all;
 use mooncake_proto::{
     api::{ModelDetails, Role},
-    ids::NodeId,
+    ids::{ModelRef, NodeId},
     text::cut,
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -48,9 +48,8 @@ async fn copies(
     let model = params.model()?;
     let _permit = ctx.slots.inspections.acquire().await;
     let state = ctx.consensus.state();
-    let view = model_view(&state, &access, &model)
-        .filter(|_| access.sees(&model))
-        .ok_or_else(|| model_not_found(&access, &model))?;
+    let artifact = state.artifact(&model).filter(|_| access.sees(&model));
+    let artifact = artifact.ok_or_else(|| model_not_found(&access, &model))?;
     let (sessions, model) = (&ctx.sessions, &model);
     let ask = |node: NodeId| async move {
         let info = timeout(NODE_TIMEOUT, sessions.inspect(&node, model, false))
@@ -59,12 +58,18 @@ async fn copies(
             .ok()?;
         Some(((node, info.holds().collect()), (info.signer, info.summary)))
     };
-    let local = join_all(
-        view.placements
-            .iter()
-            .map(|placement| ask(placement.node_id.clone())),
+    let local = join_all(artifact.placements.keys().cloned().map(ask)).await;
+    // Each inspection has also updated the use that its node reports.
+    let reported = |model: &ModelRef, node: &NodeId| sessions.facts().usage(model, node);
+    let retention = Retention::new(&state, &access, &reported, ctx.now_ms());
+    let view = model_view(
+        &state,
+        &access,
+        (&retention, retention.standing(model)),
+        model,
+        |_| true,
     )
-    .await;
+    .expect("it was found above");
     let (holds, (signers, summaries)): (_, (BTreeSet<_>, Vec<_>)) = local.into_iter().flatten().unzip();
     let outbound_only = ctx.sessions.facts().outbound_only_nodes();
     let mut details = ModelDetails {

@@ -32,7 +32,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use mooncake_proto::{
-    api::{FileSpec, JobDetails, ManifestJob, PUSH_SOURCE, Role, SourceJob, Warning},
+    api::{ChosenBy, FileSpec, JobDetails, ManifestJob, PUSH_SOURCE, Role, SourceJob, Warning},
     digest::Digest,
     ids::JobId,
     manifest::{Checksum, Terms, ValidJob, ValidateOptions, examine},
@@ -152,7 +152,11 @@ fn validate(
             "a push uploads to one seed. Omit this field",
         ));
     }
-    let (base, chosen_by) = (job.base.take(), job.chosen_by.take().unwrap_or_default());
+    let (base, (chosen_by, pointer)) = (job.base.take(), choice(&mut job)?);
+    let listing = job
+        .manifest
+        .as_ref()
+        .and_then(|manifest| manifest.listing.clone());
     let (dry_run, is_incomplete) = (job.dry_run == Some(true), job.incomplete == Some(true));
     let (seed, targets) = (job.seed_node_id.clone(), job.target_nodes.clone());
     let with_ids = job
@@ -166,34 +170,35 @@ fn validate(
         faults
     })?;
     if chosen_by.count == Some(0) {
-        return Err(ApiError::invalid("/chosen_by/count", "must be at least 1"));
+        return Err(ApiError::invalid(
+            &format!("{pointer}/count"),
+            "must be at least 1",
+        ));
     }
     let checked = chosen_by.selector.iter().try_for_each(pin::check_selector);
-    checked.map_err(|why| ApiError::invalid("/chosen_by/selector", why))?;
+    checked.map_err(|why| ApiError::invalid(&format!("{pointer}/selector"), why))?;
 
     let mut job = examined.job;
     let mut version = Resolved::new(&job.manifest, &job.sources, with_ids, take(&mut job.warnings));
-    version.is_incomplete = is_incomplete;
+    (version.is_incomplete, version.listing) = (is_incomplete, listing);
     if is_push {
         version.origin = Origin::Push(None);
     }
-    let digests = digests(&mut job, extra_seeds);
-    let spares = job.targets.iter().filter(|node| **node != job.seed);
+    let mut digests = digests(&mut job, extra_seeds);
+    if job.targets.is_empty() {
+        digests = selection_digests(&job, digests, &chosen_by, extra_seeds, state);
+    }
+    let is_named = !job.targets.is_empty();
     let mut request = Request {
-        seeds: Vec::from_iter(
-            [&job.seed]
-                .into_iter()
-                .chain(spares.take(extra_seeds as usize))
-                .cloned(),
-        ),
-        seed_choice: SeedChoice::Named,
-        targets: Some(job.targets),
+        seeds: Vec::from_iter(job.seed.clone()),
+        seed_choice: SeedChoice::NamedWithTargets,
+        targets: is_named.then_some(job.targets),
         terms: Terms {
             max_attempts: job.max_attempts,
             deadline_s: job.deadline_s,
             priority: job.priority,
         },
-        replica_count: Some(job.target_replica_count),
+        replica_count: is_named.then_some(job.target_replica_count),
         base,
         warnings,
         violations: examined.policy,
@@ -202,7 +207,7 @@ fn validate(
     request.select(chosen_by.selector, chosen_by.count);
     (request.options.extra_seeds, request.intent.any_seed) = (extra_seeds, chosen_by.any_seed);
     if chosen_by.any_seed {
-        request.intent.preferred_seed = request.intent.selector.is_none().then_some(job.seed);
+        request.intent.preferred_seed = job.seed.filter(|_| request.intent.selector.is_none());
         request.seed_choice = SeedChoice::Search(Vec::from_iter(request.intent.preferred_seed.clone()));
     }
     Ok(ManifestBody {
@@ -212,6 +217,54 @@ fn validate(
         request,
         version,
     })
+}
+
+/// How the job's nodes are or were chosen, and the pointer to the fields that say so.
+fn choice(job: &mut ManifestJob) -> Result<(ChosenBy, &'static str), ApiError> {
+    if job.selector.is_none() && job.count.is_none() {
+        return Ok((job.chosen_by.take().unwrap_or_default(), "/chosen_by"));
+    }
+    if job.target_nodes.is_some() {
+        return Err(ApiError::invalid("/target_nodes", intake::TARGETS_ADVICE));
+    }
+    if job.replica_policy.is_some() {
+        return Err(ApiError::invalid(
+            "/replica_policy",
+            "applies only to target_nodes. With a selector, use count",
+        ));
+    }
+    let chosen_by = ChosenBy {
+        selector: Some(job.selector.clone().unwrap_or_default()),
+        count: job.count,
+        any_seed: job.seed_node_id.is_none(),
+    };
+    Ok((chosen_by, ""))
+}
+
+/// For a job whose nodes the masters choose. Its digest has the selector in place of the nodes, so a retry finds the job
+/// whichever nodes are up. A job that 0.7.0 stored for the same command has the nodes that the command chose.
+fn selection_digests(
+    job: &ValidJob,
+    digests: Digests,
+    chosen_by: &ChosenBy,
+    extra_seeds: u32,
+    state: &Replicated,
+) -> Digests {
+    let selection = serde_json::json!([digests.canonical.to_string(), chosen_by.selector, chosen_by.count]);
+    let canonical = Digest::sha256(selection.to_string().as_bytes());
+    let stored = job
+        .job_id
+        .as_ref()
+        .and_then(|id| state.job(id).zip(state.job_intent(id)));
+    let stored = stored
+        .filter(|(_, intent)| (&intent.selector, intent.count) == (&chosen_by.selector, chosen_by.count));
+    let as_sent = stored.map_or(canonical, |(stored, _)| {
+        let mut named = job.clone();
+        named.seed = named.seed.or(stored.targets.first().cloned());
+        (named.targets, named.target_replica_count) = (stored.targets.clone(), stored.targets.len() as u64);
+        self::digests(&mut named, extra_seeds).canonical
+    });
+    Digests { canonical, as_sent }
 }
 
 /// Rewrites the job, because the order of its files and the spelling of a SHA-256 are no part of the canonical digest.

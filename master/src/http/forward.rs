@@ -78,6 +78,9 @@ const MAX_EMPTY_BODY_BYTES: usize = 64 << 10;
 const STALLED: &str =
     "this master has stalled for seconds since the request arrived, so its caller may have moved on";
 
+/// Enough to name some 25,000 versions.
+const MAX_PRUNE_BYTES: usize = 4 << 20;
+
 /// How a route is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -93,6 +96,8 @@ pub(super) enum Kind {
     DerivedJob,
     /// Deletes copies, or drains or removes a node.
     Lifecycle,
+    /// Prunes models. Like [`Kind::Lifecycle`], but its body can list every version.
+    Prune,
     /// Creates or revokes a token. Never sent again once it may have committed.
     Token,
     /// A read whose response is too large to buffer, and is streamed.
@@ -223,7 +228,7 @@ async fn dispatch(
     let mut watch = ctx.consensus.leadership();
     let mut hold_until = Instant::now() + ctx.options.hold;
     // A deletion that may have committed is not sent again: it could hit content that was distributed since.
-    let is_sent_once = matches!(kind, Kind::Lifecycle | Kind::Token);
+    let is_sent_once = matches!(kind, Kind::Lifecycle | Kind::Prune | Kind::Token);
     let mut maybe_done = false;
     let mut sends = 0;
     let mut asked = false;
@@ -451,6 +456,7 @@ async fn prepare(bodies: &BodyBudget, kind: Kind, parts: &Parts, body: Body) -> 
     let body = match kind {
         Kind::Create => bodies.read(&parts.headers, body, MAX_BODY_BYTES).await?,
         Kind::DerivedJob | Kind::Lifecycle => bodies.read(&parts.headers, body, MAX_TARGETS_BYTES).await?,
+        Kind::Prune => bodies.read(&parts.headers, body, MAX_PRUNE_BYTES).await?,
         Kind::Membership | Kind::Token => bodies.read(&parts.headers, body, MAX_EMPTY_BODY_BYTES).await?,
         Kind::Read | Kind::Cancel | Kind::Download => {
             bodies.skip(&parts.headers, body, MAX_EMPTY_BODY_BYTES).await?;
@@ -556,7 +562,7 @@ async fn given_up(
     if parts.uri.path().starts_with("/api/v1/pins") {
         return ApiError::outcome_unknown_with(format!("{last}. Check the pin, or retry the request"));
     }
-    if kind == Kind::Lifecycle {
+    if matches!(kind, Kind::Lifecycle | Kind::Prune) {
         return ApiError::outcome_unknown_with(format!(
             "{last}. Check the model or node, then retry; send `generation` when retrying a deletion"
         ));

@@ -45,6 +45,8 @@ pub(super) fn register(api: &mut Routes) {
         ("status" = Option<JobStatus>, Query, description = "Filter by status"),
         ("model_id" = Option<String>, Query, description = "Filter by model"),
         ("node" = Option<String>, Query, description = "Filter by node"),
+        ("pin" = Option<String>, Query, description = "Filter by pin"),
+        ("created_since" = Option<String>, Query, description = "Only jobs created at or after this RFC 3339 time"),
         ("id_prefix" = Option<String>, Query, description = "Filter by the start of the job id"),
         ("limit" = Option<u32>, Query, description = "Page size; default 100", minimum = 1, maximum = 1000),
         ("page_token" = Option<String>, Query, description = "The previous `next_page_token`"),
@@ -254,12 +256,14 @@ fn list(
     let model_id = params.get("model_id");
     let after = params.job_token()?;
     let prefix = params.get("id_prefix").unwrap_or_default();
+    let (pin, since_ms) = (params.get("pin"), params.time_ms("created_since")?.unwrap_or(0));
     let is_filtered = status.is_some() || node.is_some() || model_id.is_some() || !prefix.is_empty();
     Ok(with_waits(ctx, consistency, |state, live, waits| {
         let (mut page, mut last) = (Page::new("jobs", limit), None);
         // A page token contains a job's id, so it must be one that the caller sees.
         let jobs = state
             .jobs_newest_first(after)
+            .take_while(|(_, job)| job.created_ms() >= since_ms)
             .filter(|(_, job)| access.sees(&job.model));
         for (scanned, (id, job)) in jobs.enumerate() {
             if page.is_full() || scanned == MAX_SCAN {
@@ -270,6 +274,7 @@ fn list(
             let wanted = (is_filtered || job.model.model_id != DRILL_MODEL_ID)
                 && status.is_none_or(|s| s == job.status)
                 && id.as_str().starts_with(prefix)
+                && pin.is_none_or(|pin| state.job_origin(id).pin.as_deref() == Some(pin))
                 && model_id.is_none_or(|m| m == job.model.model_id)
                 && node.as_ref().is_none_or(|n| job.position(n).is_some());
             if wanted {

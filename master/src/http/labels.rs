@@ -37,7 +37,7 @@ pub(super) fn register(api: &mut Routes) {
     responses((status = 200, description = "The labels", body = NodeLabels))
 )]
 async fn get(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
-    show(&ctx, node_id(&node)?)
+    show(&ctx, node_id(&ctx, &node)?)
 }
 
 /// Change a node's labels.
@@ -53,7 +53,7 @@ async fn change(
     JsonBody(body, _): JsonBody<LabelNode>,
     Extension(prepared): Extension<Prepared>,
 ) -> Result<Response, ApiError> {
-    let node = node_id(&node)?;
+    let node = node_id(&ctx, &node)?;
     if prepared.body.bytes.len() > MAX_BODY_BYTES {
         let detail = format!("the request exceeds {MAX_BODY_BYTES} bytes. Send fewer labels");
         return Err(ApiError::invalid("", detail));

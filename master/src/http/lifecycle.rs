@@ -15,22 +15,27 @@ use crate::{
     caller::Access,
     context::MasterContext,
     intake::{self, Request, Resolved, SeedChoice},
+    retention::Retention,
 };
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{
-        DeleteModel, DeletionList, JobDetails, JobStatus, ModelDeleted, NodeStatus, PendingDeletion,
-        ProblemCode, RetryJob, Role, VerifyModel, Warning, WarningCode,
+        DeleteModel, DeletionList, Hold, HoldKind, JobDetails, JobStatus, ModelDeleted, NodeStatus,
+        PendingDeletion, ProblemCode, RetryJob, Role, VerifyModel, Warning, WarningCode,
     },
     codec,
     digest::Digest,
     ids::{JobId, ModelRef, NodeId},
     manifest::{MAX_TARGETS, Terms},
+    pb::session as pb,
     text::cut,
 };
-use mooncake_state::{DeleteScope, State as Replicated, log::Mutation};
-use std::collections::BTreeSet;
+use mooncake_state::{DeleteScope, Deletion, State as Replicated, log::Mutation};
+use std::{collections::BTreeSet, time::Duration};
 use utoipa_axum::routes;
+
+/// How long the dry run of a deletion waits for the nodes to sample the use of their copies.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(scoped(Role::Operate), Kind::DerivedJob, routes!(verify));
@@ -220,10 +225,7 @@ async fn delete(
         .artifact(&model)
         .filter(|_| access.acts_on(&model))
         .ok_or_else(|| model_not_found(&access, &model))?;
-    let is_kept_for_it = access
-        .team()
-        .is_some_and(|team| state.is_kept_only_for(team, &model));
-    if !is_kept_for_it && access.only_uses(&state, &model.model_id) {
+    if !access.may_delete(&state, &model) {
         return Err(access.shared_denied(&model.model_id, "Ask an admin to delete it"));
     }
     let generation = generation.unwrap_or(artifact.generation);
@@ -241,7 +243,13 @@ async fn delete(
         .filter(|node| !has_nothing(node))
         .cloned()
         .collect();
-    if !dry_run {
+    let mut kept_by = Vec::new();
+    if dry_run {
+        ctx.sessions
+            .sample_usage(&state, std::slice::from_ref(&model), SAMPLE_TIMEOUT)
+            .await;
+        kept_by = holds(&ctx, &state, &access, &model, &deletion);
+    } else {
         commit(
             &ctx,
             Mutation::DeleteModel {
@@ -254,6 +262,8 @@ async fn delete(
         tracing::info!(%model, nodes = deletion.nodes.len(), name_freed = deletion.frees_name, "model deleted");
     }
     let body = ModelDeleted {
+        label: state.label(&model),
+        kept_by,
         model_ref: model,
         generation,
         total_size_bytes: artifact.total_size_bytes,
@@ -265,6 +275,31 @@ async fn delete(
         ctx.consensus.state().applied_index,
         &Warned { body, warnings },
     ))
+}
+
+/// What would keep a prune from making this deletion. Pins and jobs that it affects have refused it already.
+fn holds(
+    ctx: &MasterContext,
+    state: &Replicated,
+    access: &Access,
+    model: &ModelRef,
+    deletion: &Deletion,
+) -> Vec<Hold> {
+    let unused = pb::Usage {
+        in_use: Some(false),
+        ..pb::Usage::default()
+    };
+    let reported = |model: &ModelRef, node: &NodeId| match deletion.nodes.binary_search(node) {
+        Ok(_) => ctx.sessions.facts().usage(model, node),
+        Err(_) => Some(unused),
+    };
+    let mut holds = Retention::new(state, access, &reported, ctx.now_ms())
+        .standing(model)
+        .holds;
+    holds.retain(|hold| {
+        deletion.frees_name || !matches!(hold.kind, HoldKind::Pin | HoldKind::Job | HoldKind::Name)
+    });
+    holds
 }
 
 /// List the deletions that nodes have not confirmed.

@@ -160,6 +160,7 @@ fn manifest_spec(manifest: &Manifest, files: Vec<FileSpec>) -> ManifestSpec {
         provider: Some(model.provider),
         total_size_bytes: Some(manifest.total_size_bytes),
         file_manifest_version: unless_empty(&manifest.file_manifest_version),
+        listing: None,
         files: Some(files),
     }
 }

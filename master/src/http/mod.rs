@@ -26,6 +26,7 @@ mod page;
 mod params;
 mod pins;
 mod probes;
+mod prune;
 mod read;
 mod refs;
 mod routes;
@@ -74,6 +75,7 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     overview::register(&mut api);
     pins::register(&mut api);
     probes::register(&mut api);
+    prune::register(&mut api);
     refs::register(&mut api);
     read::register(&mut api);
     teams::register(&mut api);

@@ -3,20 +3,23 @@
 use super::{
     error::ApiError,
     forward::Kind,
+    json::JsonBody,
     json_at,
     lifecycle::commit,
     params::{Params, Segment},
     routes::{Context, Routes},
 };
-use crate::{context::MasterContext, leader::Departure};
+use crate::{context::MasterContext, intake, leader::Departure};
 use axum::{extract::State, response::Response};
+use futures_util::future::try_join_all;
 use mooncake_proto::{
-    api::{BlockedModel, DrainProgress, ProblemCode, Role, STILL_CHECKING},
+    api::{BlockedModel, DrainList, DrainNodes, DrainProgress, ProblemCode, Role, STILL_CHECKING},
     ids::NodeId,
+    labels,
     manifest::Faults,
     text::cut,
 };
-use mooncake_state::log::Mutation;
+use mooncake_state::{MAX_AUTHORISE_NODES, log::Mutation};
 use std::{collections::BTreeSet, time::Duration};
 use utoipa_axum::routes;
 
@@ -25,6 +28,7 @@ const CHECK_PATIENCE: Duration = Duration::from_secs(4);
 
 pub(super) fn register(api: &mut Routes) {
     api.leader(Role::Operate, Kind::Lifecycle, routes!(drain));
+    api.leader(Role::Operate, Kind::Lifecycle, routes!(drain_several));
     api.leader(Role::Operate, Kind::Lifecycle, routes!(undrain));
     api.leader(Role::Operate, Kind::Lifecycle, routes!(remove_node));
 }
@@ -36,14 +40,68 @@ pub(super) fn register(api: &mut Routes) {
     responses((status = 200, description = "What still depends on the node", body = DrainProgress))
 )]
 async fn drain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
-    let node = node_id(&node)?;
-    if !ctx.consensus.state().is_draining(&node) {
-        ctx.sessions.forget_departure(&node);
-        set_draining(&ctx, &node, true).await?;
-        tracing::info!(%node, "draining the node");
+    let node = node_id(&ctx, &node)?;
+    let progress = drain_together(&ctx, vec![node]).await?;
+    Ok(json_at(ctx.consensus.state().applied_index, &progress[0]))
+}
+
+/// Take several nodes out of service together, so that none of them takes over from another.
+#[utoipa::path(
+    post, path = "/api/v1/drains", operation_id = "drain_nodes", request_body = DrainNodes,
+    responses((status = 200, description = "What still depends on each node", body = DrainList))
+)]
+async fn drain_several(
+    State(ctx): Context,
+    JsonBody(request, _): JsonBody<DrainNodes>,
+) -> Result<Response, ApiError> {
+    let (state, DrainNodes { nodes, selector }) = (ctx.consensus.state(), request);
+    if nodes.is_empty() == selector.is_empty() {
+        return Err(ApiError::invalid(
+            "/nodes",
+            "give either a list of nodes, or a selector with at least one label",
+        ));
     }
-    let departure = check(&ctx, &node).await?;
-    Ok(progress(&ctx, node, departure))
+    let named = nodes
+        .iter()
+        .enumerate()
+        .map(|(at, text)| intake::known_node(&state, &format!("/nodes/{at}"), text));
+    let mut nodes: BTreeSet<_> = named.collect::<Result<_, _>>()?;
+    let selected = state
+        .nodes()
+        .filter(|(_, node)| !selector.is_empty() && labels::matches(&selector, &node.about.labels));
+    nodes.extend(selected.map(|(id, _)| id.clone()));
+    if nodes.is_empty() {
+        let detail = format!(
+            "no node matches the selector{}",
+            intake::label_advice(&state, &selector)
+        );
+        return Err(ApiError::new(ProblemCode::NoMatchingNodes, detail));
+    }
+    let nodes = drain_together(&ctx, nodes.into_iter().collect()).await?;
+    Ok(json_at(ctx.consensus.state().applied_index, &DrainList { nodes }))
+}
+
+/// Every node is draining before the copies of any are checked.
+async fn drain_together(ctx: &MasterContext, nodes: Vec<NodeId>) -> Result<Vec<DrainProgress>, ApiError> {
+    let state = ctx.consensus.state();
+    let new = Vec::from_iter(nodes.iter().filter(|node| !state.is_draining(node)).cloned());
+    new.iter().for_each(|node| ctx.sessions.forget_departure(node));
+    if state.has_guards() {
+        let mutations = new.chunks(MAX_AUTHORISE_NODES).map(|nodes| Mutation::DrainNodes {
+            nodes: nodes.to_vec(),
+        });
+        try_join_all(mutations.map(|mutation| commit(ctx, mutation))).await?;
+    } else {
+        try_join_all(new.iter().map(|node| set_draining(ctx, node, true))).await?;
+    }
+    new.iter()
+        .for_each(|node| tracing::info!(%node, "draining the node"));
+    let departures = try_join_all(nodes.iter().map(|node| check(ctx, node))).await?;
+    Ok(nodes
+        .into_iter()
+        .zip(departures)
+        .map(|(node, departure)| progress(ctx, node, departure))
+        .collect())
 }
 
 /// Return a node to service.
@@ -53,10 +111,13 @@ async fn drain(State(ctx): Context, Segment(node): Segment) -> Result<Response, 
     responses((status = 200, description = "What still depends on the node", body = DrainProgress))
 )]
 async fn undrain(State(ctx): Context, Segment(node): Segment) -> Result<Response, ApiError> {
-    let node = node_id(&node)?;
+    let node = node_id(&ctx, &node)?;
     set_draining(&ctx, &node, false).await?;
     ctx.sessions.forget_departure(&node);
-    Ok(progress(&ctx, node, Departure::default()))
+    Ok(json_at(
+        ctx.consensus.state().applied_index,
+        &progress(&ctx, node, Departure::default()),
+    ))
 }
 
 /// Remove a stopped node.
@@ -76,7 +137,7 @@ async fn remove_node(
     Segment(node): Segment,
     params: Params,
 ) -> Result<Response, ApiError> {
-    let node = node_id(&node)?;
+    let node = node_id(&ctx, &node)?;
     params.only(&["force", "dry_run"])?;
     let (force, dry_run) = (params.flag("force")?, params.flag("dry_run")?);
     let state = ctx.consensus.state();
@@ -141,7 +202,7 @@ async fn check(ctx: &MasterContext, node: &NodeId) -> Result<Departure, ApiError
     })
 }
 
-fn progress(ctx: &MasterContext, node: NodeId, departure: Departure) -> Response {
+fn progress(ctx: &MasterContext, node: NodeId, departure: Departure) -> DrainProgress {
     let state = ctx.consensus.state();
     // A copy may have been staged, or a job may have ended, since the planner looked.
     let mut pending: BTreeSet<_> = state.only_copies(&node).cloned().collect();
@@ -164,16 +225,16 @@ fn progress(ctx: &MasterContext, node: NodeId, departure: Departure) -> Response
         .blocked
         .into_iter()
         .map(|(model_ref, reason)| BlockedModel { model_ref, reason });
-    let progress = DrainProgress {
+    DrainProgress {
         draining: state.is_draining(&node),
         jobs: jobs.into_iter().collect(),
         only_copies: pending.into_iter().collect(),
         node_id: node,
         blocked: Some(blocked.collect()),
-    };
-    json_at(state.applied_index, &progress)
+    }
 }
 
-pub(super) fn node_id(text: &str) -> Result<NodeId, ApiError> {
-    NodeId::parse(text).map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))
+pub(super) fn node_id(ctx: &MasterContext, text: &str) -> Result<NodeId, ApiError> {
+    intake::resolve_node(&ctx.consensus.state(), text)
+        .map_err(|why| ApiError::parameter(format!("node_id: {}", cut(&why))))
 }

@@ -116,7 +116,7 @@ fn add_base_schemas(schemas: &mut Value) {
     // No route refers to this one.
     schemas["CreateJobRequest"] = base_schema(
         &schemas["ManifestJobRequest"],
-        "seeds chosen_by base dry_run incomplete",
+        "selector count seeds chosen_by base dry_run incomplete",
     );
 }
 

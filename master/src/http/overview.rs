@@ -7,12 +7,13 @@ use super::{
     jobs::entry,
     json_at,
     params::{Consistency, Params},
-    pins::requested_name,
     read::with_waits,
     routes::{Context, Routes},
 };
+use crate::retention::Retention;
 use crate::{caller::Access, leader::Waits, work::at_most};
 use axum::{Extension, extract::State, response::Response};
+use mooncake_proto::api::VersionUsage;
 use mooncake_proto::{
     api::{DRILL_MODEL_ID, JobEntry, NodeEntry, NodeStatus, PlacementState, Role},
     ids::{ModelRef, NodeId},
@@ -72,6 +73,8 @@ struct GridRow {
     /// One character for each of `nodes`: `.` no copy, `p` waiting, `0` to `9` tenths transferred, `s` staged,
     /// `u` staged on a node that is down, `f` failed.
     states: String,
+    /// How it is used, and what keeps it.
+    usage: VersionUsage,
 }
 
 /// The progress of every running transfer.
@@ -124,9 +127,19 @@ async fn overview(
         }
         matching.sort_by_key(|(model, _)| positions.get(model).unwrap_or(&usize::MAX));
         let page = matching.iter().skip(offset).take(limit);
+        let reported = |model: &ModelRef, node: &NodeId| ctx.sessions.facts().usage(model, node);
+        let retention = Retention::new(&state, &access, &reported, ctx.now_ms());
         let overview = Overview {
             models: page
-                .map(|(model, artifact)| grid_row(&state, model, artifact, &transfers))
+                .map(|(model, artifact)| {
+                    grid_row(
+                        &state,
+                        model,
+                        artifact,
+                        &transfers,
+                        retention.standing(model).view(),
+                    )
+                })
                 .collect(),
             matching_models: matching.len(),
             nodes: list
@@ -148,7 +161,7 @@ fn has_words(state: &Replicated, access: &Access, model: &ModelRef, search: &str
     let names = LazyCell::new(|| {
         let pins = state.pins_of(model).map(|(pin, _)| pin);
         let pins = Vec::from_iter(pins.filter(|pin| access.sees_pin(state, pin)));
-        let of_pins = pins.iter().filter_map(|pin| requested_name(state, pin, model));
+        let of_pins = pins.iter().filter_map(|pin| state.requested_name(pin, model));
         let refs = state.requested_names(model).into_iter().chain(of_pins);
         let labels = refs.map(|name| label(model, Some(name)));
         let (id, revision) = (&model.model_id, &model.revision);
@@ -229,7 +242,13 @@ fn activity(state: &Replicated, node: NodeEntry, transfers: &Transfers) -> NodeA
     }
 }
 
-fn grid_row(state: &Replicated, model: &ModelRef, artifact: &ModelVersion, transfers: &Transfers) -> GridRow {
+fn grid_row(
+    state: &Replicated,
+    model: &ModelRef,
+    artifact: &ModelVersion,
+    transfers: &Transfers,
+    usage: VersionUsage,
+) -> GridRow {
     let running = transfers.get(model);
     let waiting: HashSet<_> = job_nodes(state, model, PlacementState::Planned).collect();
     let states = state.nodes().map(|(id, node)| {
@@ -255,5 +274,6 @@ fn grid_row(state: &Replicated, model: &ModelRef, artifact: &ModelVersion, trans
         generation: artifact.generation,
         total_size_bytes: artifact.total_size_bytes,
         states: states.collect(),
+        usage,
     }
 }

@@ -188,6 +188,44 @@ impl Params {
         }
     }
 
+    pub fn node_status(&self) -> Result<Option<&str>, ApiError> {
+        let known = mooncake_proto::api::NodeEntry::STATUSES;
+        match self.get("status") {
+            Some(text) if !known.contains(&text) => Err(ApiError::parameter(format!(
+                "status: '{}' is none of {}",
+                cut(text),
+                known.join(", ")
+            ))),
+            status => Ok(status),
+        }
+    }
+
+    pub fn selector(&self) -> Result<std::collections::BTreeMap<String, String>, ApiError> {
+        let pairs = self.get("selector").into_iter().flat_map(|text| text.split(','));
+        let parse = |pair: &str| match pair.split_once('=') {
+            Some((key, value)) => Ok((key.into(), value.into())),
+            None => Err(ApiError::parameter(format!(
+                "selector: '{}' is not KEY=VALUE",
+                cut(pair)
+            ))),
+        };
+        pairs.map(parse).collect()
+    }
+
+    /// An RFC 3339 time, in milliseconds.
+    pub fn time_ms(&self, name: &str) -> Result<Option<u64>, ApiError> {
+        let parse = |text: &str| {
+            let detail = || {
+                format!(
+                    "{name}: '{}' is not a time such as 2027-01-08T06:00:00Z",
+                    cut(text)
+                )
+            };
+            mooncake_proto::time::parse_rfc3339(text).ok_or_else(|| ApiError::parameter(detail()))
+        };
+        self.get(name).map(parse).transpose()
+    }
+
     pub fn status(&self) -> Result<Option<JobStatus>, ApiError> {
         let Some(text) = self.get("status") else {
             return Ok(None);

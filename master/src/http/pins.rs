@@ -28,9 +28,8 @@ use mooncake_proto::{
         PinHistory, PinList, PinOutcome, PinRequest, PinStatus, PinUse, PinView, ProblemCode, Progress, Role,
         RollbackPin, UpdateBegun, VersionRequest, VersionUse, Warning, WarningCode, parse_pin_name,
     },
-    catalog::MAIN,
     ids::ModelRef,
-    names::{hub_commit, label, typed_name},
+    names::{hub_commit, label},
     text::cut,
 };
 use mooncake_state::{
@@ -179,7 +178,7 @@ async fn history(
     );
     for event in &mut history.events {
         event.step = state.pin_step(&name, &event.model_ref);
-        event.label = label(&event.model_ref, requested_name(&state, &name, &event.model_ref));
+        event.label = label(&event.model_ref, state.requested_name(&name, &event.model_ref));
     }
     Ok(json_at(state.applied_index, &history))
 }
@@ -233,8 +232,10 @@ async fn apply(
         }
     }
     let state = ctx.consensus.state();
+    let mut fit = None;
     if request.body.dry_run {
         crate::placement::assume_placed(&state, &mut pin);
+        fit = Some(request.fit(&ctx, &access, &pin).await?);
     }
     let terms = match request.body.dry_run {
         true => request.terms(&state),
@@ -258,6 +259,7 @@ async fn apply(
         dry_run: request.body.dry_run,
         pin: pin_preview(&state, &access, &request.body.name, &pin, terms),
         warnings,
+        fit,
     };
     let mut response = json_at(state.applied_index, &applied);
     if outcome == PinOutcome::Created && !request.body.dry_run {
@@ -621,15 +623,6 @@ fn latest_request(state: &Replicated, access: &Access, name: &str, pin: &Pin) ->
 }
 
 /// The branch or tag by which the pin asked for a version that it keeps.
-pub(super) fn requested_name<'a>(state: &'a Replicated, pin: &str, model: &ModelRef) -> Option<&'a str> {
-    match state.pin_request(pin, model)?.0 {
-        RefName::Named(name) => Some(name),
-        RefName::Default => hub_commit(model).map(|_| MAIN),
-        // A staged version moves no name, but may have been chosen by one.
-        _ => typed_name(state.pin_source(pin, model)?, model),
-    }
-}
-
 fn with_engines(mut details: PinDetails, access: &Access, engines: Option<PinEngines>) -> PinDetails {
     let engines = engines.unwrap_or_default();
     (details.engines, details.engine_health) = (engines.groups, engines.health);
@@ -674,7 +667,7 @@ pub(super) fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin
     };
     for version in &mut details.versions {
         version.source.take_if(is_hidden);
-        version.name = requested_name(state, name, &version.model_ref).map(Into::into);
+        version.name = state.requested_name(name, &version.model_ref).map(Into::into);
         version.label = label(&version.model_ref, version.name.as_deref());
     }
     (details.team, details.team_name) = (access.pin_team(state, name), state.team_of_pin(name).cloned());

@@ -11,12 +11,15 @@ use super::{
     routes::{Context, Routes},
     source::model_view,
 };
-use crate::{caller::Access, consensus::StateAt, context::MasterContext, leader::Waits, work::at_most};
+use crate::{
+    caller::Access, consensus::StateAt, context::MasterContext, leader::Waits, retention::Retention,
+    work::at_most,
+};
 use axum::{Extension, extract::State, response::Response};
 use mooncake_proto::{
     api::{ModelList, NodeEntry, NodeList, ObjectLookup, ObjectView, ProblemCode, Role},
     digest::Digest,
-    ids::ModelRef,
+    ids::{ModelRef, NodeId},
     manifest::MAX_OBJECT_ID_BYTES,
 };
 use mooncake_state::{Bytes, Live};
@@ -36,14 +39,21 @@ pub(super) fn register(api: &mut Routes) {
 /// List the nodes.
 #[utoipa::path(
     get, path = "/api/v1/nodes", operation_id = "list_nodes",
-    responses((status = 200, description = "All registered nodes", body = NodeList))
+    params(
+        ("status" = Option<String>, Query, description = "Only nodes that are up, suspected, down, draining or cordoned"),
+        ("selector" = Option<String>, Query, description = "Only nodes with all of these labels", example = "pool=a,rack=r1"),
+    ),
+    responses((status = 200, description = "The registered nodes", body = NodeList))
 )]
 async fn nodes(
     State(ctx): Context,
     Extension(consistency): Extension<Consistency>,
+    params: Params,
 ) -> Result<Response, ApiError> {
+    let (status, selector) = (params.node_status()?, params.selector()?);
     Ok(with_live(&ctx, consistency, |state, live| {
         let (mut page, queued) = (state.node_list(live), crate::placement::loads(state));
+        page.nodes.retain(|node| node.matches(status, &selector));
         for entry in &mut page.nodes {
             let load = queued[&entry.node_id];
             entry.queued_bytes = Some(load.bytes).filter(|bytes| *bytes > 0);
@@ -64,7 +74,7 @@ async fn node(
     Extension(consistency): Extension<Consistency>,
     Segment(id): Segment,
 ) -> Result<Response, ApiError> {
-    let id = node_id(&id)?;
+    let id = node_id(&ctx, &id)?;
     with_live(&ctx, consistency, |state, live| {
         match state.node_view(&id, live) {
             Some(view) => Ok(json_at(state.applied_index, &view)),
@@ -107,6 +117,8 @@ pub(super) fn with_waits<T>(
         ("format" = Option<String>, Query, description = "Filter by format"),
         ("provider" = Option<String>, Query, description = "Filter by provider"),
         ("node" = Option<String>, Query, description = "Only versions with a placement on this node"),
+        ("unused_for_s" = Option<u64>, Query, description = "Only versions that are known not to have been used or requested for this long"),
+        ("brief" = Option<bool>, Query, description = "Omit the placements, except the one on `node`"),
         ("limit" = Option<u32>, Query, description = "Page size; default 100", minimum = 1, maximum = 1000),
         ("page_token" = Option<String>, Query, description = "The previous `next_page_token`"),
     ),
@@ -120,9 +132,16 @@ async fn models(
     let limit = params.limit()?;
     let after = params.model_token()?;
     let state = ctx.consensus.state();
-    let node = params.node()?;
+    let (node, is_brief, now_ms) = (params.node()?, params.flag("brief")?, ctx.now_ms());
+    let unused_since_ms = params
+        .number("unused_for_s")?
+        .map(|s| now_ms.saturating_sub(s.saturating_mul(1000)));
+    let reported = |model: &ModelRef, node: &NodeId| ctx.sessions.facts().usage(model, node);
+    let retention = Retention::new(&state, &access, &reported, now_ms);
     let wanted = |model: &&ModelRef| {
         access.sees(model)
+            // The planner is about to forget it.
+            && !(state.is_pruned(model) && state.can_forget(model))
             && node.as_ref().is_none_or(|node| {
                 state
                     .artifact(model)
@@ -134,12 +153,17 @@ async fn models(
                 .all(|(name, is)| params.get(name).is_none_or(|w| w == *is))
     };
     let (mut page, mut last) = (Page::new("models", limit), None);
-    for model in state.models_after(after.as_ref()).filter(wanted) {
-        if page.is_full() {
+    for (judged, model) in state.models_after(after.as_ref()).filter(wanted).enumerate() {
+        // A version costs as much if the filter by use rejects it, so that does not make room for another.
+        if page.is_full() || judged == limit {
             page.next_page_token = last.map(model_token);
             break;
         }
-        page.extend(model_view(&state, &access, model));
+        let standing = retention.standing(model);
+        if unused_since_ms.is_none_or(|ms| standing.is_unused_since(ms)) {
+            let shows = |id: &NodeId| !is_brief || node.as_ref() == Some(id);
+            page.extend(model_view(&state, &access, (&retention, standing), model, shows));
+        }
         last = Some(model);
     }
     Ok(json_at(state.applied_index, &page))

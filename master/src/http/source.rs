@@ -1,12 +1,16 @@
-//! The source that jobs and models show.
+//! What jobs and models show beyond the state: their source, and how a model is used.
 
-use crate::caller::Access;
+use crate::{
+    caller::Access,
+    retention::{Retention, Standing},
+};
 use mooncake_proto::{
     api::{JobOrigin, ModelView, without_secrets},
     digest::Digest,
-    ids::{JobId, ModelRef},
+    ids::{JobId, ModelRef, NodeId},
     manifest::{Manifest, Sources},
     source::decode,
+    time::rfc3339,
 };
 use mooncake_state::State;
 
@@ -19,13 +23,25 @@ pub(super) fn job_origin(state: &State, access: &Access, id: &JobId) -> JobOrigi
     }
 }
 
-/// [`State::model_view`], with the source that the caller may see.
-pub(super) fn model_view(state: &State, access: &Access, model: &ModelRef) -> Option<ModelView> {
+/// [`State::model_view`], with the source that the caller may see and the use that the nodes have reported.
+pub(super) fn model_view(
+    state: &State,
+    access: &Access,
+    (retention, standing): (&Retention<'_>, Standing<'_>),
+    model: &ModelRef,
+    shows: impl Fn(&NodeId) -> bool,
+) -> Option<ModelView> {
     let (manifest, sources) = (state.artifact(model)?.manifest, state.origin_sources(model));
-    Some(ModelView {
+    let mut view = ModelView {
         source: sources.and_then(|sources| shown(state, access, &manifest, &sources)),
-        ..state.model_view(model)?
-    })
+        usage: standing.view(),
+        ..state.model_view(model, shows)?
+    };
+    for copy in &mut view.placements {
+        let (in_use, last_use_ms) = retention.use_of(model, &copy.node_id);
+        (copy.in_use, copy.last_used_at) = (in_use, last_use_ms.map(rfc3339));
+    }
+    Some(view)
 }
 
 /// Decodes only the start of the two blobs, because a list shows many sources.

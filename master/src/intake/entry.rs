@@ -2,7 +2,12 @@
 
 use super::{Authorized, Identity, Origin, Placed, resolve::Blob};
 use crate::{
-    caller::Access, consensus::ProposeError, context::MasterContext, problem::ApiError, proposals::put_blob,
+    caller::Access,
+    consensus::ProposeError,
+    context::MasterContext,
+    placement::{fit, is_available},
+    problem::ApiError,
+    proposals::put_blob,
     work::at_most,
 };
 use mooncake_proto::{
@@ -39,11 +44,13 @@ pub(super) async fn submit(
         }
         let entry = access.sign(entry(ctx, identity, &job, inline_bytes));
         let reply = match identity.dry_run {
-            true => Ok(apply_to_copy(ctx, &job.version, entry.clone()).await?),
+            true => match apply_to_copy(ctx, Some(&job.version), entry.clone()).await? {
+                (Reply::Job { .. }, after) => return preview(ctx, access, &after, job).await,
+                (refusal, _) => Ok(refusal),
+            },
             false => ctx.consensus.commit(&entry).await,
         };
         match reply {
-            Ok(Reply::Job { .. }) if identity.dry_run => return preview(ctx, job).await,
             Ok(Reply::Job { created: false }) => return Ok(Outcome::Existing(id)),
             Ok(Reply::Job { created: true }) => {
                 let (seed, _, targets) = job.nodes();
@@ -127,6 +134,7 @@ fn entry(ctx: &MasterContext, identity: &Identity, job: &Placed, inline_bytes: u
         naming: version.name.as_ref().map(|name| name.naming.clone()),
         is_push,
         push_pin,
+        listing: version.listing.clone().filter(|_| state.has_guards()),
     })
 }
 
@@ -152,20 +160,46 @@ pub(crate) async fn store_blobs(
     Ok(())
 }
 
-/// The state machine itself decides, so a dry run refuses what the real run would.
-async fn apply_to_copy(ctx: &MasterContext, version: &Authorized, create: Entry) -> Result<Reply, ApiError> {
+/// The state machine itself decides, so a dry run refuses what the real run would. Also returns the state afterwards.
+pub(crate) async fn apply_to_copy(
+    ctx: &MasterContext,
+    version: Option<&Authorized>,
+    create: Entry,
+) -> Result<(Reply, State), ApiError> {
     let mut copy = ctx.consensus.state();
-    let (missing, now_ms) = (missing_blobs(&copy, version, 0), create.now_ms);
+    let (missing, now_ms) = (
+        version.map_or_default(|version| missing_blobs(&copy, version, 0)),
+        create.now_ms,
+    );
     let apply = move || {
         let parts = missing.iter().flat_map(|blob| Mutation::put_blob(&blob.bytes));
         let entries = (copy.applied_index + 1..).zip(parts.map(|part| part.at(now_ms)).chain([create]));
         let mut replies = entries.map(|(index, entry)| copy.state.apply_entry(index, entry).reply);
-        replies.find(|reply| *reply != Reply::Done).unwrap_or(Reply::Done)
+        let reply = replies.find(|reply| *reply != Reply::Done);
+        (reply.unwrap_or(Reply::Done), copy.state)
     };
     at_most(ctx.slots.large_parses.clone(), "dry run", apply).await
 }
 
-async fn preview(ctx: &MasterContext, job: Placed) -> Result<Outcome, ApiError> {
+async fn preview(
+    ctx: &MasterContext,
+    access: &Access,
+    after: &State,
+    job: Placed,
+) -> Result<Outcome, ApiError> {
+    let (seed, spares, targets) = job.nodes();
+    let must_download =
+        spares.is_empty() && !targets.contains(&seed) && !is_available(after, &job.version.model);
+    let nodes = Vec::from_iter(targets.iter().chain(must_download.then_some(&seed)));
+    let wanted = fit::Wanted {
+        model: &job.version.model,
+        size_bytes: job.version.size_bytes,
+        copies: nodes.len(),
+        required: nodes.len(),
+        nodes,
+        planned_bytes: &Default::default(),
+    };
+    let fit = Some(fit::check(ctx, access, after, wanted).await);
     let bytes = job.version.manifest.bytes.len();
     let describe = move || {
         let manifest = Manifest::decode(&job.version.manifest.bytes).expect("validated");
@@ -178,6 +212,7 @@ async fn preview(ctx: &MasterContext, job: Placed) -> Result<Outcome, ApiError> 
             total_size_bytes: manifest.total_size_bytes,
             files: files.map(|file| (file.path, file.size_bytes)).collect(),
             warnings: job.warnings(),
+            fit,
         }))
     };
     ctx.slots.parse(bytes, describe).await

@@ -29,10 +29,12 @@ mod staged;
 
 pub(crate) use authorize::{Authorized, Use};
 pub(crate) use content::files_with_ids;
-pub(crate) use entry::{Outcome, store_blobs};
+pub(crate) use entry::{Outcome, apply_to_copy, store_blobs};
 pub(crate) use listing::{Seeding, model_of};
 pub(crate) use lock::{list_locked, lock_of};
-pub(crate) use nodes::{choose_targets, find_seeds, known_node, label_advice, matching_nodes, rank_seeds};
+pub(crate) use nodes::{
+    choose_targets, find_seeds, known_node, label_advice, matching_nodes, rank_seeds, resolve_node,
+};
 pub(crate) use parts::known_defect;
 pub(crate) use place::{unknown_nodes, unreadable_path};
 pub(crate) use read::{Digests, Identity, MAX_SEEDS, Request, SeedChoice, TARGETS_ADVICE, extra_seeds};

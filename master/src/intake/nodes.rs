@@ -6,7 +6,7 @@ use crate::{
     problem::ApiError,
 };
 use mooncake_proto::{
-    api::ProblemCode,
+    api::{ProblemCode, Warning, WarningCode},
     ids::{ModelRef, NodeId},
     labels,
     manifest::Faults,
@@ -26,8 +26,7 @@ pub(crate) fn matching_nodes(ctx: &MasterContext, intent: &JobIntent) -> Result<
     let selector = intent.selector.clone().unwrap_or_default();
     let matching = ranked(ctx, |ranking| {
         let nodes = ranking.usable().filter(|(_, node)| {
-            let labels = &node.about.labels;
-            !labels::is_cordoned(labels) && selector.iter().all(|(key, value)| labels.get(key) == Some(value))
+            !labels::is_cordoned(&node.about.labels) && labels::matches(&selector, &node.about.labels)
         });
         Vec::from_iter(nodes.map(|(id, _)| id.clone()))
     });
@@ -98,8 +97,31 @@ pub(crate) async fn find_seeds(ctx: &MasterContext, source: &str, download: &Dow
     candidates.arrange(ctx.sessions.with_access(&candidates.nodes, source).await.0)
 }
 
+/// Parses a node id, or finds the only node with this host.
+pub(crate) fn resolve_node(state: &State, text: &str) -> Result<NodeId, String> {
+    match NodeId::is_host(text) {
+        true => NodeId::with_host(text, state.nodes().map(|(id, _)| id)),
+        false => NodeId::parse(text),
+    }
+}
+
+/// Warns if a selector without a count matches more nodes than the job has.
+pub(super) fn skipped_nodes(state: &State, intent: &JobIntent, targets: usize) -> Option<Warning> {
+    let selector = intent.selector.as_ref().filter(|_| intent.count.is_none())?;
+    let matching = state
+        .nodes()
+        .filter(|(_, node)| labels::matches(selector, &node.about.labels))
+        .count();
+    let skipped = matching.checked_sub(targets).filter(|count| *count > 0)?;
+    let detail =
+        format!("{skipped} of {matching} nodes are not up or are draining or cordoned; skipping them");
+    Some(Warning::new(WarningCode::MissingNodes, detail))
+}
+
 pub(crate) fn known_node(state: &State, pointer: &str, text: &str) -> Result<NodeId, ApiError> {
-    let node = NodeId::parse(text).ok().filter(|node| state.node(node).is_some());
+    let node = resolve_node(state, text)
+        .ok()
+        .filter(|node| state.node(node).is_some());
     let detail = || {
         format!(
             "no node '{}' is registered. GET /api/v1/nodes lists them",

@@ -2,7 +2,8 @@
 
 use super::{
     Authorized, Identity, Request, SeedChoice, choose_targets, find_seeds, matching_nodes,
-    nodes::check_cordons, rank_seeds,
+    nodes::{check_cordons, skipped_nodes},
+    rank_seeds,
 };
 use crate::{
     context::MasterContext,
@@ -39,12 +40,13 @@ impl Placed {
         let (model, size_bytes, state) = (&version.model, version.size_bytes, ctx.consensus.state());
         let targets = match request.targets.take() {
             Some(named) => named,
-            None => choose_targets(
-                ctx,
-                (model, size_bytes),
-                matching_nodes(ctx, &request.intent)?,
-                request.intent.count,
-            ),
+            None => {
+                let matching = matching_nodes(ctx, &request.intent)?;
+                request
+                    .warnings
+                    .extend(skipped_nodes(&state, &request.intent, matching.len()));
+                choose_targets(ctx, (model, size_bytes), matching, request.intent.count)
+            }
         };
         validate_targets(&targets)?;
         let (is_new, needs_download) = (version.generation().is_none(), !is_available(&state, model));
@@ -63,7 +65,11 @@ impl Placed {
         let mut seeds = choose_seeds(&request, &targets, readers);
         if compares_bases {
             prefer_base(ctx, &version, &targets, &mut seeds);
-        } else if request.seed_choice == SeedChoice::Named && identity.dry_run {
+        } else if matches!(
+            request.seed_choice,
+            SeedChoice::Named | SeedChoice::NamedWithTargets
+        ) && identity.dry_run
+        {
             request
                 .warnings
                 .extend(unreadable_path(ctx, &version, seeds.first()).await);
@@ -135,6 +141,13 @@ fn choose_seeds(request: &Request, targets: &[NodeId], readers: Vec<NodeId>) -> 
     match (&request.seeds[..], &request.seed_choice) {
         _ if !readers.is_empty() => readers,
         ([], _) => targets[..1].to_vec(),
+        ([seed], SeedChoice::NamedWithTargets) => {
+            let extra = targets
+                .iter()
+                .filter(|node| *node != seed)
+                .take(request.options.extra_seeds as usize);
+            [seed].into_iter().chain(extra).cloned().collect()
+        }
         ([seed, spares @ ..], SeedChoice::Named) => {
             let extra = spares.iter().filter(|node| targets.contains(node));
             let extra = extra.take(request.options.extra_seeds as usize);

@@ -106,6 +106,8 @@ pub(crate) enum SeedChoice {
     Fixed,
     /// The caller named the seed, so the only spares are the extra seeds.
     Named,
+    /// Likewise, but no node was asked about the source, so the first targets are the extra seeds.
+    NamedWithTargets,
     /// A spare that has a better base for deltas goes first.
     ByBase,
     /// The nodes that may read the source replace them, starting with these.

@@ -61,6 +61,8 @@ pub(crate) struct Resolved {
     pub warnings: Vec<Warning>,
     /// The caller has found that a file is damaged or a shard is missing.
     pub is_incomplete: bool,
+    /// The listing from which its files were selected.
+    pub listing: Option<String>,
     /// How it differs from the version that is stored under its name.
     pub mismatch: Option<Mismatch>,
     /// See [`content::files_with_ids`].
@@ -83,6 +85,7 @@ impl Resolved {
             name: Some(Name::default()),
             warnings,
             is_incomplete: false,
+            listing: None,
             mismatch: None,
             files_with_ids: files_with_ids.into(),
         }
@@ -91,9 +94,13 @@ impl Resolved {
     pub async fn from_manifest(ctx: &MasterContext, spec: ManifestSpec) -> Result<Self, ApiError> {
         let require_checksums = ctx.options.require_checksums;
         let validate = move || {
-            let with_ids = content::files_with_ids(&spec);
-            validate_manifest(spec, ValidateOptions { require_checksums })
-                .map(|(manifest, sources, warnings)| Self::new(&manifest, &sources, with_ids, warnings))
+            let (with_ids, listing) = (content::files_with_ids(&spec), spec.listing.clone());
+            validate_manifest(spec, ValidateOptions { require_checksums }).map(
+                |(manifest, sources, warnings)| Self {
+                    listing,
+                    ..Self::new(&manifest, &sources, with_ids, warnings)
+                },
+            )
         };
         Ok(at_most(ctx.slots.large_parses.clone(), "manifest validator", validate).await??)
     }
@@ -134,6 +141,7 @@ impl Resolved {
             name: None,
             warnings: Vec::new(),
             is_incomplete: false,
+            listing: None,
             mismatch: None,
             files_with_ids: Arc::default(),
         })

@@ -73,6 +73,7 @@ pub(super) fn holding(holding: pb::Holding) -> Result<(ModelRef, Option<Held>), 
         fence: holding.fence.unwrap_or_default().into(),
         rehashing: holding.rehashing,
         from_inventory: false,
+        usage: holding.usage,
     };
     Ok((model, Some(held)))
 }

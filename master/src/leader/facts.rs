@@ -282,6 +282,11 @@ impl Facts {
         (held.state == HeldState::Staged).then(|| held.local_path.clone())
     }
 
+    /// What the node last reported about the use of its copy.
+    pub(crate) fn usage(&self, model: &ModelRef, node: &NodeId) -> Option<pb::Usage> {
+        self.session(node)?.holdings.get(model)?.usage
+    }
+
     /// Whether the node's inventory has a published copy of the model that needs repair.
     pub(crate) fn lists_as_damaged(&self, model: &ModelRef, node: &NodeId) -> bool {
         self.session(node)

@@ -18,6 +18,7 @@ use crate::scheduler::Peer;
 use facts::Facts;
 use futures_util::future::join_all;
 use mooncake_proto::{
+    api::NodeStatus,
     digest::Digest,
     failure::Code,
     ids::{ModelRef, NodeId},
@@ -27,7 +28,10 @@ use mooncake_proto::{
 use mooncake_state::{PinContent, State};
 use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use prost::Message;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
@@ -115,6 +119,61 @@ impl Sessions {
         }
         seeds.truncate(MAX_SEED_CANDIDATES);
         (seeds, errors)
+    }
+
+    /// Asks a node that is not down. One that is only looking for a new leader gets until `deadline` to arrive.
+    pub(crate) async fn call_until(
+        &self,
+        node: &NodeId,
+        request: request::Body,
+        deadline: tokio::time::Instant,
+    ) -> Option<Vec<u8>> {
+        const RETRY_PAUSE: Duration = Duration::from_millis(100);
+        let call = async {
+            loop {
+                match self.call(node, request.clone()).await {
+                    Err(CallError::Disconnected) => tokio::time::sleep(RETRY_PAUSE).await,
+                    result => return result.ok(),
+                }
+            }
+        };
+        tokio::time::timeout_at(deadline, call).await.ok()?
+    }
+
+    /// Has the nodes with these versions report their use now. Returns those that did so within `max_wait`.
+    pub(crate) async fn sample_usage(
+        &self,
+        state: &State,
+        models: &[ModelRef],
+        max_wait: Duration,
+    ) -> BTreeSet<NodeId> {
+        let ids = BTreeSet::from_iter(models.iter().map(|model| &model.model_id));
+        let only_id = ids
+            .first()
+            .filter(|_| ids.len() == 1)
+            .map_or_default(|id| id.to_string());
+        let artifacts = models.iter().filter_map(|model| state.artifact(model));
+        let mut nodes = BTreeSet::from_iter(artifacts.flat_map(|artifact| artifact.placements.keys()));
+        nodes.retain(|node| {
+            state
+                .node(node)
+                .is_some_and(|node| node.status != NodeStatus::Down)
+        });
+        let (request, deadline) = (
+            request::Body::SampleUsage(only_id),
+            tokio::time::Instant::now() + max_wait,
+        );
+        let responses = join_all(
+            nodes
+                .iter()
+                .map(|node| self.call_until(node, request.clone(), deadline)),
+        )
+        .await;
+        let sampled = nodes
+            .into_iter()
+            .zip(responses)
+            .filter(|(_, response)| response.is_some());
+        sampled.map(|(node, _)| node.clone()).collect()
     }
 
     /// Asks a node to connect to another's data port.

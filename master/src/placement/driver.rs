@@ -176,7 +176,7 @@ impl Driver {
         let mut done = true;
         match action {
             Action::Check(check) => return self.check(state, check).await,
-            Action::Purge(purge) => return self.purge(state.recovery_epoch(), purge).await,
+            Action::Purge(purge) => return self.purge(&state, purge).await,
             Action::Supply(supply) => return self.supply(&state, supply).await,
             Action::Reach { holder, receivers } => return self.reach(&state, &holder, receivers).await,
             Action::Adopt { node, model } => {
@@ -256,7 +256,11 @@ impl Driver {
         self.conclude(check.conclude(result.map(drop)), cause).await
     }
 
-    async fn purge(&self, recovery_epoch: u64, purge: Purge) -> Outcome {
+    async fn purge(&self, state: &State, purge: Purge) -> Outcome {
+        let recovery_epoch = state.recovery_epoch();
+        // An age, because the node's clock may differ.
+        let since_ms = state.pruned_since_ms(&purge.model, purge.tombstone);
+        let unless_used_within_ms = since_ms.map_or(0, |ms| self.ctx.now_ms().saturating_sub(ms).max(1));
         let (node, model) = (purge.node.clone(), purge.model.clone());
         let request = Body::Purge(pb::Purge {
             model: Some(model.clone().into()),
@@ -265,6 +269,7 @@ impl Driver {
                 attempt: purge.tombstone.attempt,
             }),
             unless_in_use: purge.tombstone.eviction,
+            unless_used_within_ms,
         });
         let result = self.ctx.sessions.call(&node, request).await;
         let cause = result.as_ref().err().and_then(CallError::cause).cloned();

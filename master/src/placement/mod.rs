@@ -18,6 +18,7 @@ mod departures;
 pub(crate) mod driver;
 mod eviction;
 pub(crate) mod explain;
+pub(crate) mod fit;
 mod keepers;
 mod networks;
 mod pin_jobs;
@@ -33,7 +34,8 @@ mod upkeep;
 mod wants;
 
 pub(crate) use pin_status::{
-    assume_placed, availability, preview as pin_preview, ready_pins, rollout as pin_rollout, view as pin_view,
+    assume_placed, availability, preview as pin_preview, ready_pins, rollout as pin_rollout,
+    selected as pin_nodes, view as pin_view,
 };
 pub(crate) use pushes::copies as pushed_copies;
 pub(crate) use rank::{Download, Ranking, evictable_bytes, is_path, loads};
@@ -202,6 +204,10 @@ impl Planner {
             let reread = *call == Call::Reread;
             self.checks
                 .record(model, node, &started, reread, &outcome, now_ms);
+        }
+        // A pruned model is forgotten as soon as its last copy is gone.
+        if let (ActionLane::Call(_, Call::Purge, _), Outcome::Done) = (&lane, &outcome) {
+            self.next_sweep_ms = now_ms;
         }
         if let ActionLane::Network(model) = &lane {
             self.networks.finish(model, &outcome, now_ms);

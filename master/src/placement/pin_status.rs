@@ -40,7 +40,7 @@ pub(super) enum Progress<'a> {
 
 /// The selected nodes that are in service, and the others. A cordoned node is in service if it has the latest version,
 /// or lacks one that its engines need.
-pub(super) fn selected<'a>(state: &'a State, name: &str, pin: &Pin) -> (Vec<&'a NodeId>, Vec<&'a NodeId>) {
+pub(crate) fn selected<'a>(state: &'a State, name: &str, pin: &Pin) -> (Vec<&'a NodeId>, Vec<&'a NodeId>) {
     let in_use = &state.rollout(name).in_use;
     let (mut targets, mut unavailable) = (Vec::new(), Vec::new());
     for (id, node) in state

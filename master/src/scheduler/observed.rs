@@ -182,6 +182,8 @@ pub(crate) struct Held {
     pub rehashing: bool,
     /// The entry is from the session's first inventory, and has not changed since. [`Session::hold`] sets it.
     pub from_inventory: bool,
+    /// How a published copy is used, once the node has said so.
+    pub usage: Option<mooncake_proto::pb::session::Usage>,
 }
 
 /// How complete a copy is.
@@ -344,6 +346,7 @@ impl Session {
                 fence,
                 rehashing: false,
                 from_inventory: false,
+                usage: self.holdings.get(model).and_then(|held| held.usage),
             };
             self.holdings.insert(model.clone(), held);
             self.summary.damaged.remove(model);

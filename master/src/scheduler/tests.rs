@@ -306,6 +306,7 @@ impl Sim {
                 fence: order.fence,
                 rehashing: false,
                 from_inventory: false,
+                usage: None,
             });
         };
         match &order.body {

@@ -32,6 +32,15 @@ pub struct Tombstone {
     pub eviction: bool,
 }
 
+/// The latest prune of a model version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Prune {
+    /// The attempt of its tombstones.
+    pub attempt: u64,
+    /// Nodes keep the copies that were used after this time.
+    pub unused_since_ms: u64,
+}
+
 /// The effect of a deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Deletion {

@@ -19,6 +19,8 @@ pub(crate) struct Index {
     pub(crate) models_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
     /// Those of `models_by_node` that are not staged there.
     pub(crate) unstaged_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
+    /// The nodes that have yet to confirm a deletion of the model.
+    pub(crate) deleting_nodes: OrdMap<ModelRef, OrdSet<NodeId>>,
     /// Space reservations by node and model: when the attempt was authorized (ms), and the reserved bytes.
     pub(crate) reservations: OrdMap<NodeId, OrdMap<ModelRef, (u64, u64)>>,
     /// Deadlines of live jobs.
@@ -100,6 +102,9 @@ impl Index {
         }
         for (key, record) in &data.names.records {
             index.add_commit(key, record);
+        }
+        for (node, model) in data.tombstones.keys() {
+            index.add_tombstone(model, node);
         }
         for (id, past) in &data.past_jobs {
             index.past.insert((past.finished_ms, id.clone()));
@@ -214,6 +219,14 @@ impl Index {
             PlacementState::Staged => remove(&mut self.unstaged_by_node, node, model),
             _ => insert(&mut self.unstaged_by_node, node, model),
         }
+    }
+
+    pub(crate) fn add_tombstone(&mut self, model: &ModelRef, node: &NodeId) {
+        insert(&mut self.deleting_nodes, model, node);
+    }
+
+    pub(crate) fn remove_tombstone(&mut self, model: &ModelRef, node: &NodeId) {
+        remove(&mut self.deleting_nodes, model, node);
     }
 
     pub(crate) fn remove_placement(&mut self, model: &ModelRef, node: &NodeId) {

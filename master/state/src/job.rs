@@ -43,6 +43,8 @@ record! {
             11 => most_bytes: Option<BTreeMap<NodeId, u64>>,
             /// The end of a pause that its sources have asked for.
             12 => source_paused_until_ms: u64,
+            /// The traffic that its nodes have reported, by their position in `job.views`.
+            13 => tallies: BTreeMap<u32, crate::cost::Tally>,
         }
     }
 }

@@ -30,6 +30,7 @@ mod apply;
 mod bases;
 mod blob;
 mod bytes;
+mod cost;
 mod deletion;
 mod history;
 mod index;
@@ -71,6 +72,7 @@ pub mod types {
 
 pub use blob::BlobRef;
 pub use bytes::Bytes;
+pub use cost::Traffic;
 pub use deletion::{DeleteScope, Deletion, Tombstone};
 pub use job::{Cause, JobIntent, JobOptions, Purpose};
 pub use log::{CreateJob, MAX_AUTHORISE_NODES, MAX_BLOB_PART_BYTES};

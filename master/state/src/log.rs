@@ -28,6 +28,8 @@ record! {
             3 => author: Option<Author>,
             /// The cause of the failure that the entry reports.
             4 => cause: Option<Cause>,
+            /// What the node has received in the attempt whose end the entry reports, if it knows.
+            5 => traffic: Option<crate::Traffic>,
         }
     }
 }
@@ -290,6 +292,11 @@ variants! {
 
         /// Lets nodes link these versions of a restored pin.
         50 => ConfirmPin("confirm_pin") { 1 => name: String, 2 => generation: u64, 3 => versions: Vec<ModelRef>, }
+        /// Evicts every copy of these generations of models, or changes nothing if one of them is needed or was requested after
+        /// `unused_since_ms`. A node keeps a copy that was used after that time.
+        51 => PruneModels("prune_models") { 1 => models: Vec<(ModelRef, u64)>, 2 => unused_since_ms: u64, }
+        /// Starts to drain these nodes at the same moment, so that none of them is chosen to replace another.
+        52 => DrainNodes("drain_nodes") { 1 => nodes: Vec<NodeId>, }
     }
 }
 
@@ -385,6 +392,8 @@ record! {
             6 => is_push: bool,
             /// The pin that the caller will update after its upload.
             7 => push_pin: Option<String>,
+            /// The listing from which the model's files were selected.
+            8 => listing: Option<String>,
         }
     }
 }
@@ -429,6 +438,8 @@ record! {
             17 => release_good_version: bool,
             /// The whole request for `content`, which replaces an earlier one. `None` before cluster version 22.
             18 => request: Option<Box<crate::StoredRequest>>,
+            /// The listing from which the files of `content` were selected.
+            19 => listing: Option<String>,
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Model versions: their content, their sources, and why the cluster has them.
 
-use crate::{PinContent, Placement, State, log::ExtraDigests};
+use crate::{PinContent, Placement, State, Tombstone, deletion::Prune, log::ExtraDigests};
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::{JobId, ModelRef, NodeId},
@@ -32,6 +32,10 @@ record! {
             10 => has_unknown_digest: bool,
             /// When its first job was created. Set from version 22, and not for a model that was found on a node.
             11 => created_ms: Option<u64>,
+            /// When a caller last asked for it with a job, or a pin switched to it. Set from version 23.
+            12 => requested_ms: Option<u64>,
+            /// Set from version 23.
+            13 => prune: Option<Prune>,
         }
     }
 }
@@ -271,14 +275,47 @@ impl State {
         self.data.models.get(model)?.provenance.as_ref()
     }
 
-    /// Whether even the last copy may be evicted: no pin has the model, and only pull-through asked for it, or pins that
-    /// have dropped it and do not set `keep_last_copy`.
+    /// When a caller last asked for the model. `None` if the cluster has only found it on a node, or stored no time yet.
+    pub fn requested_ms(&self, model: &ModelRef) -> Option<u64> {
+        let record = self.data.models.get(model)?;
+        // Before cluster version 23 only the jobs themselves show a later request.
+        let by_job = || {
+            let mut jobs = self.jobs_of(model).rev();
+            let (_, job) = jobs.find(|(id, _)| self.is_request(id))?;
+            Some(job.created_ms())
+        };
+        record.requested_ms.or_else(by_job).or(record.created_ms)
+    }
+
+    /// Whether a caller created the job in order to stage its model.
+    pub(crate) fn is_request(&self, id: &JobId) -> bool {
+        use mooncake_proto::api::JobKind::{Pin, Verify};
+        let purpose = self.job_intent(id).map_or_default(|intent| intent.purpose);
+        purpose == crate::Purpose::Requested && !matches!(self.job_kind(id), Pin | Verify)
+    }
+
+    /// Whether a prune has taken every copy, no node has kept one, and nobody has asked for the model since.
+    pub fn is_pruned(&self, model: &ModelRef) -> bool {
+        self.data.models.get(model).is_some_and(|record| {
+            let is_latest = |prune: Prune| record.requested_ms <= Some(prune.unused_since_ms);
+            record.prune.is_some_and(is_latest) && record.artifact.placements.is_empty()
+        })
+    }
+
+    /// If this deletion belongs to a prune: the node keeps its copy if that was used after the returned time.
+    pub fn pruned_since_ms(&self, model: &ModelRef, deletion: Tombstone) -> Option<u64> {
+        let prune = self.data.models.get(model)?.prune?;
+        (deletion.eviction && deletion.attempt <= prune.attempt).then_some(prune.unused_since_ms)
+    }
+
+    /// Whether even the last copy may be evicted: no pin has the model, and it was pruned, or only pull-through asked for
+    /// it, or pins that have dropped it and do not set `keep_last_copy`.
     pub fn is_expendable(&self, model: &ModelRef) -> bool {
         let is_unwanted = match self.provenance(model) {
             Some(Provenance::Superseded(pin)) => !self.keeps_last_copy(pin),
             other => other == Some(&Provenance::Pulled),
         };
-        is_unwanted && self.pins_of(model).next().is_none()
+        (is_unwanted || self.is_pruned(model)) && self.pins_of(model).next().is_none()
     }
 
     /// Whether the model's last copy stays, whatever the pins that list it do.
@@ -357,7 +394,7 @@ impl State {
         !placements.any(|placement| placement.whole)
             && self.live_jobs_of(model).next().is_none()
             && self.pins_of(model).next().is_none()
-            && !self.tombstones().any(|(_, other, _)| other == model)
+            && !self.index.deleting_nodes.contains_key(model)
     }
 
     /// Why different content under this name is refused. `None` if it may replace the old content.

@@ -76,6 +76,8 @@ record! {
             9 => base: Option<ModelRef>,
             /// Each has a model record, or belongs to a pin.
             10 => versions: BTreeSet<ModelRef>,
+            /// For a source without commits: the listing from which the version's files were last selected.
+            11 => listing: Option<String>,
         }
     }
 }
@@ -179,6 +181,29 @@ impl State {
             .flatten()
             .map(|claim| &claim.name);
         record.names.keys().chain(promised).map(String::as_str).collect()
+    }
+
+    /// The branch or tag by which the version was last requested, also before it is sealed.
+    pub fn last_requested_name(&self, model: &ModelRef) -> Option<&str> {
+        let record = self.data.names.records.get(&self.data.names.key(model))?;
+        let promised = record.promised.get(model).into_iter().flatten();
+        let promised = promised.map(|claim| (&claim.name, &claim.order));
+        let latest = record
+            .names
+            .iter()
+            .chain(promised)
+            .max_by_key(|(_, order)| **order);
+        latest.map(|(name, _)| name.as_str())
+    }
+
+    /// What the version has in common with the other subsets of its commit, artifact or listing, and with the other formats
+    /// of its revision.
+    pub fn whole_of<'a>(&'a self, model: &'a ModelRef) -> &'a str {
+        let record = self.data.names.records.get(&self.data.names.key(model));
+        let commit = names::hub_commit(model).or(names::artifact_digest(&model.revision));
+        commit
+            .or(record.and_then(|record| record.listing.as_deref()))
+            .unwrap_or(&model.revision)
     }
 
     /// The repository and the commit whose record has the version's [`State::requested_names`].

@@ -239,7 +239,7 @@ impl State {
     pub fn node_labels(&self, node: &NodeId) -> Option<NodeLabels> {
         let layers = self.layers(node)?;
         let mut view = NodeLabels::default();
-        (view.labels, view.version) = (layers.merged(), layers.version);
+        (view.node_id, view.labels, view.version) = (node.to_string(), layers.merged(), layers.version);
         (view.managed, view.configured, view.assigned) = (layers.managed, layers.configured, layers.assigned);
         Some(view)
     }

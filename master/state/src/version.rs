@@ -11,8 +11,8 @@ pub const MIN_CLUSTER_VERSION: u32 = 21;
 /// The cluster version from which an unchecked digest is never called verified, a pin can leave any number of nodes,
 /// labels outlive a disk, a pin stores each version's whole request and a candidate, and a stopped rollout outlasts its limit.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
-/// The cluster version from which every master serves HTTP/2, a restored pin waits for a confirmation, and only listed
-/// placeholders count as no checksum.
+/// The cluster version from which every master serves HTTP/2, a restored pin waits for a confirmation, only listed
+/// placeholders count as no checksum, nodes decide about pruned copies, and jobs record their traffic.
 pub(crate) const GUARDS_CLUSTER_VERSION: u32 = 23;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = GUARDS_CLUSTER_VERSION;
@@ -22,7 +22,9 @@ impl Entry {
     pub fn required_version(&self) -> u32 {
         match self.mutation {
             Mutation::SetClusterVersion { .. } => 1,
-            Mutation::ConfirmPin { .. } => GUARDS_CLUSTER_VERSION,
+            Mutation::ConfirmPin { .. } | Mutation::PruneModels { .. } | Mutation::DrainNodes { .. } => {
+                GUARDS_CLUSTER_VERSION
+            }
             _ => MIN_CLUSTER_VERSION,
         }
     }
@@ -34,7 +36,8 @@ impl State {
         self.cluster_version() >= GUARDS_CLUSTER_VERSION
     }
 
-    pub(crate) fn has_guards(&self) -> bool {
+    /// Whether entries may prune models, drain several nodes, and carry listings and traffic.
+    pub fn has_guards(&self) -> bool {
         self.cluster_version() >= GUARDS_CLUSTER_VERSION
     }
 

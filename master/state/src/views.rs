@@ -1,10 +1,12 @@
 //! Builds API responses from the state and from the reports that the leader keeps in memory.
 
-use crate::{state::State, types::*};
+use crate::{RefName, state::State, types::*};
 use mooncake_proto::{
     MAX_ACQUISITIONS,
     api::*,
+    catalog::MAIN,
     ids::{JobId, ModelRef, NodeId},
+    names::{hub_commit, label, typed_name},
     time::rfc3339,
 };
 use std::collections::BTreeMap;
@@ -99,6 +101,8 @@ impl State {
             last_error: job.last_error.clone(),
             waiting_for: self.waits_for(job, live),
             model_ref: job.model.clone(),
+            model_label: self.label(&job.model),
+            cost: self.job_cost(id),
             priority: job.priority,
             seed_node_id: job.seed.clone(),
             target_nodes: job.targets.clone(),
@@ -162,6 +166,8 @@ impl State {
             job_id: id.clone(),
             status: job.status,
             model_ref: job.model.clone(),
+            model_label: self.label(&job.model),
+            cost: self.job_cost(id),
             priority: job.priority,
             seed_node_id: job.seed.clone(),
             progress: progress(job, live),
@@ -222,11 +228,35 @@ impl State {
         }
     }
 
-    /// A model version, as the API returns it, but without its source, which depends on the caller.
-    pub fn model_view(&self, model: &ModelRef) -> Option<ModelView> {
+    /// The version as people name it: with the branch or tag by which a pin has it, or else by which it was last requested.
+    pub fn label(&self, model: &ModelRef) -> String {
+        let name = match self.pins_of(model).next() {
+            Some((pin, _)) => self.requested_name(pin, model),
+            // Sources without branches get `main` although nobody has typed it.
+            None => self
+                .last_requested_name(model)
+                .filter(|name| *name != MAIN || hub_commit(model).is_some()),
+        };
+        label(model, name)
+    }
+
+    /// The branch or tag by which the pin has the version.
+    pub fn requested_name(&self, pin: &str, model: &ModelRef) -> Option<&str> {
+        match self.pin_request(pin, model)?.0 {
+            RefName::Named(name) => Some(name),
+            RefName::Default => hub_commit(model).map(|_| MAIN),
+            // A staged version moves no name, but may have been chosen by one.
+            RefName::Commit => typed_name(self.pin_source(pin, model)?, model),
+        }
+    }
+
+    /// A model version, as the API returns it, but without its source and usage, which depend on the caller and the nodes.
+    /// It has the placements on the nodes that `shows` accepts.
+    pub fn model_view(&self, model: &ModelRef, shows: impl Fn(&NodeId) -> bool) -> Option<ModelView> {
         let artifact = self.artifact(model)?;
         Some(ModelView {
             model_ref: model.clone(),
+            label: self.label(model),
             generation: artifact.generation,
             manifest_digest: artifact.manifest.to_string(),
             sealed: artifact.seal.is_some(),
@@ -239,10 +269,12 @@ impl State {
             placements: artifact
                 .placements
                 .iter()
+                .filter(|(node, _)| shows(node))
                 .map(|(node, p)| self.copy_view(node, p))
                 .collect(),
             created_at: self.data.models[model].created_ms.map(rfc3339),
             source: None,
+            usage: VersionUsage::default(),
         })
     }
 
@@ -253,6 +285,8 @@ impl State {
             state: placement.state,
             local_path: placement.local_path.clone(),
             last_error: placement.last_error.clone(),
+            in_use: None,
+            last_used_at: None,
         };
         let down = self.node(id).filter(|node| node.status == NodeStatus::Down);
         if let Some(node) = down.filter(|_| placement.state == PlacementState::Staged) {

@@ -84,13 +84,23 @@ pub struct ManifestJob {
     /// What is distributed.
     #[schema(required = true, nullable = false)]
     pub manifest: Option<ManifestSpec>,
-    /// The node that downloads from the source.
-    #[schema(required = true, nullable = false)]
+    /// The node that downloads from the source. Required with `target_nodes`. Otherwise the default is one that can read it.
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub seed_node_id: Option<String>,
-    /// Target node ids, at most 4,096.
-    #[serde(default, deserialize_with = "at_most::<MAX_TARGETS, _, _>")]
-    #[schema(required = true, nullable = false)]
+    /// Target node ids, at most 4,096. Required unless there is a `selector` or a `count`.
+    #[serde(
+        default,
+        deserialize_with = "at_most::<MAX_TARGETS, _, _>",
+        skip_serializing_if = "Option::is_none"
+    )]
     pub target_nodes: Option<Vec<String>>,
+    /// Target the nodes in service that have all of these labels. `{}` matches every node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selector: Option<BTreeMap<String, String>>,
+    /// Target this many of the matching nodes.
+    #[schema(minimum = 1)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<u32>,
     /// Checked against the nodes named.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub replica_policy: Option<ReplicaPolicy>,
@@ -171,6 +181,9 @@ pub struct PinRequest {
     /// Report the outcome, and change nothing.
     #[serde(default)]
     pub dry_run: bool,
+    /// For a dry run: the bytes that other changes will take first, by node.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub planned_bytes: BTreeMap<String, u64>,
     /// Accept a version with missing shards or Git LFS pointers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub allow_incomplete: bool,

@@ -29,6 +29,9 @@ pub struct LabelNode {
 /// A node's labels. An assigned label overrides a configured one, which overrides a managed one.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct NodeLabels {
+    /// The node.
+    #[serde(default)]
+    pub node_id: String,
     /// The result, which selectors match.
     pub labels: BTreeMap<String, String>,
     /// Set with `mooncakectl nodes label`.

@@ -1,6 +1,6 @@
 //! Requests and responses for verifying, deleting and retrying, and for draining nodes.
 
-use super::NodeStatus;
+use super::{Hold, NodeStatus};
 use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -53,6 +53,9 @@ pub struct DeleteModel {
 pub struct ModelDeleted {
     /// The model version.
     pub model_ref: ModelRef,
+    /// The version as commands print it.
+    #[serde(default)]
+    pub label: String,
     /// The generation that was deleted.
     pub generation: u64,
     /// Size of one copy.
@@ -61,6 +64,9 @@ pub struct ModelDeleted {
     pub nodes: Vec<NodeId>,
     /// No copy is left, so the name can be used for other content.
     pub name_freed: bool,
+    /// In a dry run: what would keep a prune from deleting these copies.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub kept_by: Vec<Hold>,
     /// Nothing was changed.
     pub dry_run: bool,
 }

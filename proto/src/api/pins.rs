@@ -61,6 +61,9 @@ pub struct PinApplied {
     pub pin: PinView,
     /// Skipped files, missing checksums and missing nodes.
     pub warnings: Vec<Warning>,
+    /// In a dry run: whether the nodes have space for the pin's latest version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fit: Option<super::Fit>,
 }
 
 /// What a request did to a pin.

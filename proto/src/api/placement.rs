@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 /// The code in a problem's `errors` when a node can be removed as soon as other nodes have checked their copies.
 pub const STILL_CHECKING: &str = "still_checking";
 
-/// How the caller chose the nodes of a job with a manifest. Sent as the request's `chosen_by` field.
+/// How the caller chose the nodes that a job with a manifest names. Sent as the request's `chosen_by` field.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct ChosenBy {
@@ -37,6 +37,23 @@ pub struct DrainProgress {
     /// Those of `only_copies` that cannot be replicated for now. The leader keeps trying.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub blocked: Option<Vec<BlockedModel>>,
+}
+
+/// `POST /api/v1/drains`. Exactly one of `nodes` and `selector` is required.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct DrainNodes {
+    /// Node ids, or host names that only one node has.
+    pub nodes: Vec<String>,
+    /// Drain the nodes that have all of these labels.
+    pub selector: BTreeMap<String, String>,
+}
+
+/// The response to `POST /api/v1/drains`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DrainList {
+    /// Sorted by node.
+    pub nodes: Vec<DrainProgress>,
 }
 
 /// A model that keeps a node from leaving.
@@ -212,7 +229,7 @@ pub struct CopyDetails {
     pub kept_by: Vec<Hold>,
 }
 
-/// Something that keeps a copy from eviction.
+/// Something that keeps a copy from eviction, or a version from being pruned.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Hold {
     /// For programs.
@@ -229,7 +246,7 @@ impl Hold {
     }
 }
 
-/// What keeps a copy from eviction.
+/// The kind of thing that keeps a copy or a version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum HoldKind {
@@ -247,6 +264,10 @@ pub enum HoldKind {
     EvictionDisabled,
     /// The node is down.
     NodeDown,
+    /// A branch or tag refers to the version.
+    Name,
+    /// A node cannot say whether its copy is in use.
+    UnknownUse,
     /// A kind that a later release added.
     #[serde(other)]
     Other,

@@ -63,6 +63,7 @@ impl PushRequest {
             dry_run: false,
             ..self.clone()
         };
+        request.manifest.listing = None;
         let mut files = request.manifest.files.take().unwrap_or_default();
         files.sort_unstable_by(|a, b| a.path.cmp(&b.path));
         let (mut fields, defaults) = (serde_json::json!(request), serde_json::json!(Self::default()));

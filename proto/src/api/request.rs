@@ -86,6 +86,10 @@ pub struct ManifestSpec {
     /// Kept as given.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub file_manifest_version: Option<String>,
+    /// Identifies the listing from which the files were selected, in up to 64 bytes. A prune counts the subsets of one
+    /// listing as one version. It is no part of the version's content.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub listing: Option<String>,
     /// 1 to 262,144 files.
     #[serde(default, deserialize_with = "at_most::<MAX_FILES, _, _>")]
     #[schema(required = true, nullable = false)]

@@ -1,6 +1,6 @@
 //! Jobs that name a source instead of a manifest.
 
-use super::{ModelSpec, Warning};
+use super::{Fit, ModelSpec, Warning};
 use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -24,6 +24,9 @@ pub struct JobPreview {
     pub files: BTreeMap<String, u64>,
     /// The warnings that the job would have.
     pub warnings: Vec<Warning>,
+    /// Whether the nodes have space for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fit: Option<Fit>,
 }
 
 /// What the leader asks a node to list. The fields are those of [`super::SourceJob`].

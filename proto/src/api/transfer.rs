@@ -1,8 +1,25 @@
-//! What a job's copies took on the wire.
+//! What a job cost, and what its copies took on the wire.
 
-use crate::ids::ModelRef;
+use crate::ids::{ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+/// The time and the traffic of a job that has ended. A figure is null if a part of it is unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct JobCost {
+    /// From its creation to its end.
+    pub duration_ms: u64,
+    /// What nodes read from the source or got in a push, including repeats.
+    pub source_bytes: Option<u64>,
+    /// What nodes received from each other, after compression and including repeats.
+    pub peer_bytes: Option<u64>,
+    /// The part of `peer_bytes` that came from another zone. Null also if a receiver has no zone.
+    pub cross_zone_bytes: Option<u64>,
+    /// The node that was staged last. Null if none was.
+    pub slowest_node: Option<NodeId>,
+    /// From the job's creation until that node was staged.
+    pub slowest_node_ms: Option<u64>,
+}
 
 /// Blocks that came from peers, including repeated ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

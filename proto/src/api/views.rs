@@ -1,6 +1,6 @@
 //! Responses about jobs, nodes, models and objects.
 
-use super::{JobOrigin, ManifestSpec, Transfer, Wait};
+use super::{JobCost, JobOrigin, ManifestSpec, Transfer, VersionUsage, Wait};
 use crate::ids::{JobId, ModelRef, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -90,6 +90,9 @@ pub struct JobDetails {
     pub waiting_for: Option<String>,
     /// The model version.
     pub model_ref: ModelRef,
+    /// The version as commands print it.
+    #[serde(default)]
+    pub model_label: String,
     /// When transfers are queued, higher values start first.
     #[serde(default)]
     pub priority: i8,
@@ -112,6 +115,9 @@ pub struct JobDetails {
     /// peers, and in stale reads.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub transfer: Option<Transfer>,
+    /// What it cost, once it has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cost: Option<JobCost>,
     /// Its kind and creator.
     #[serde(flatten)]
     pub origin: JobOrigin,
@@ -239,6 +245,9 @@ pub struct JobEntry {
     pub status: JobStatus,
     /// The model version.
     pub model_ref: ModelRef,
+    /// The version as commands print it.
+    #[serde(default)]
+    pub model_label: String,
     /// When transfers are queued, higher values start first.
     #[serde(default)]
     pub priority: i8,
@@ -252,6 +261,9 @@ pub struct JobEntry {
     pub finished_at: Option<String>,
     /// Why it failed.
     pub last_error: Option<String>,
+    /// What it cost, once it has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cost: Option<JobCost>,
     /// Its kind and creator.
     #[serde(flatten)]
     pub origin: JobOrigin,
@@ -322,6 +334,17 @@ pub struct NodeEntry {
     pub unfinished_transfers: Option<u32>,
 }
 
+impl NodeEntry {
+    /// The words of `summary`, by which nodes can be filtered.
+    pub const STATUSES: [&str; 5] = ["up", "suspected", "down", "draining", "cordoned"];
+
+    /// Whether the node has this status, and all labels of the selector.
+    pub fn matches(&self, status: Option<&str>, selector: &BTreeMap<String, String>) -> bool {
+        status.is_none_or(|status| self.summary.split(',').any(|word| word == status))
+            && crate::labels::matches(selector, &self.labels)
+    }
+}
+
 /// `GET /api/v1/models`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ModelList {
@@ -336,6 +359,9 @@ pub struct ModelList {
 pub struct ModelView {
     /// Its name.
     pub model_ref: ModelRef,
+    /// Its name as commands print it.
+    #[serde(default)]
+    pub label: String,
     /// Counts up when an unsealed version is replaced.
     pub generation: u64,
     /// Hex.
@@ -362,6 +388,9 @@ pub struct ModelView {
     /// Where its files were read, without a query or credentials. Absent if that is unknown, or outside the token's scope.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source: Option<String>,
+    /// How it is used, and what keeps it.
+    #[serde(default)]
+    pub usage: VersionUsage,
 }
 
 /// `GET /api/v1/models/manifest`.
@@ -386,6 +415,12 @@ pub struct ModelPlacementView {
     /// Why the copy is not staged: the damage that was found, or the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
+    /// Whether the copy is open, mapped or leased. Absent if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_use: Option<bool>,
+    /// RFC 3339: its latest use. Absent if that is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_used_at: Option<String>,
 }
 
 /// `GET /api/v1/objects?key=`.

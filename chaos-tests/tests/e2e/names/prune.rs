@@ -32,20 +32,58 @@ async fn prune_keeps_the_newest_commits_and_those_of_tags_and_pins() -> Result<(
     };
 
     fleet
-        .prints("models prune Org/m --keep=2 --dry-run", "would delete 2 of 10")
+        .prints("models prune Org/m --keep=3 --dry-run", "would delete 2 of 10")
         .await?;
     fleet
-        .fails("models prune Org/m --keep=2", 2, "Pass --yes")
+        .fails("models prune Org/m --keep=3", 2, "Pass --yes")
         .await?;
     fleet
-        .fails("models prune Org/m@v1 --keep=2 --yes", 2, "Give only the id")
+        .fails("models prune Org/m@v1 --keep=3 --yes", 2, "Give only the id")
         .await?;
     assert_eq!(staged().await?, [2; 5]);
     fleet
-        .prints("models prune Org/m --keep=2 --yes", "deleted 2 of 10")
+        .prints("models prune Org/m --keep=3 --yes", "deleted 2 of 10")
         .await?;
     assert_eq!(staged().await?, [0, 2, 2, 2, 2]);
-    fleet.ok("models prune Org/m --keep=0 --yes").await?;
+    fleet.ok("models prune --all --yes").await?;
     assert_eq!(staged().await?, [0, 2, 2, 0, 2]);
+    fleet.ok("models prune Org/m --keep=0 --yes").await?;
+    assert_eq!(staged().await?, [0, 0, 2, 0, 0]);
     fleet.prints("models deletions", "no pending deletions").await
+}
+
+#[tokio::test]
+async fn a_version_is_spelled_one_way_and_each_command_accepts_that() -> Result<()> {
+    let hubs = Hubs::start(1, &[""]).await?;
+    let (fleet, commit) = (&hubs.fleet, hubs.push("v3", MODEL));
+    fleet.ok("pin create chat hf://Org/m@v3 --all --watch").await?;
+    let label = format!("Org/m@v3 ({commit:.7})");
+    for command in [
+        "pin",
+        "pin get chat",
+        "jobs",
+        "models",
+        "nodes get n0",
+        "models prune --all --dry-run",
+    ] {
+        let table = fleet.ok(command).await?;
+        assert!(table.contains(&label) && !table.contains(&commit), "{table}");
+        assert!(table.lines().all(|line| line.len() <= 100), "{table}");
+        assert!(
+            fleet.ok(&format!("{command} -o wide")).await?.contains(&commit),
+            "{command}"
+        );
+    }
+    fleet.ok("pin delete chat").await?;
+    assert!(fleet.ok("models").await?.contains(&label));
+    for args in [
+        &["jobs", "--model-id", &label][..],
+        &["models", "get", &label],
+        &["distribute", &label, "--all", "--watch"],
+        &["models", "delete", &label, "--all", "--yes"],
+    ] {
+        let (code, out, error) = fleet.cluster.ctl(&[0], args).await?;
+        assert!(code == 0 && out.contains("Org/m@"), "{args:?}: {out}{error}");
+    }
+    Ok(())
 }

@@ -82,6 +82,12 @@ fn master_cases(
             "",
             json!({"model": one, "all": true, "dry_run": true}),
         ),
+        (
+            "POST /api/v1/models/prune",
+            Target,
+            "",
+            json!({"model_id": format!("{team}/m"), "dry_run": true}),
+        ),
         ("POST /api/v1/models/verify", Target, "", json!({"model": one})),
         (
             "POST /api/v1/model-distribution/jobs/{job_id}/cancel",

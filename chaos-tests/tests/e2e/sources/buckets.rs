@@ -389,3 +389,26 @@ async fn the_metadata_service_is_retried_and_an_unsupported_credentials_file_is_
     refused(&cluster, "gs://near/m", "external_account").await?;
     assert_no_secret(cluster).await
 }
+
+#[tokio::test]
+async fn a_prune_counts_the_subsets_of_one_prefix_as_one_version() -> Result<()> {
+    let (mock, cluster, _server) = start(&[]).await?;
+    let ctl = async |command: &str| {
+        let (code, out, error) = cluster.ctl(&[0], &Vec::from_iter(command.split(' '))).await?;
+        anyhow::ensure!(code == 0, "{command}: {out}{error}");
+        Ok(out)
+    };
+    for night in [b"1", b"2"] {
+        mock.lock()
+            .put("m", directory(&[("q4.bin", night), ("q8.bin", night)])?.path())?;
+        for file in ["q4.bin", "q8.bin"] {
+            ctl(&format!(
+                "distribute s3://near/m/ --include={file} --count=1 --watch"
+            ))
+            .await?;
+        }
+    }
+    let report = ctl("models prune m --keep=1 --yes").await?;
+    assert!(report.contains("deleted 2 of 4"), "{report}");
+    Ok(())
+}

@@ -250,7 +250,12 @@ impl<'a> Node<'a> {
     async fn respond(&mut self, request: pb::Request) -> Result<()> {
         let code = match request.body {
             Some(request::Body::Cancel(_)) => return Ok(()),
-            Some(request::Body::Access(_) | request::Body::Dial(_)) => None,
+            Some(
+                request::Body::Access(_)
+                | request::Body::Dial(_)
+                | request::Body::SampleUsage(_)
+                | request::Body::Fit(_),
+            ) => None,
             Some(request::Body::Check(check)) => {
                 let is_staged = self.staged.iter().any(|copy| copy.model == check.model);
                 (!is_staged).then_some(COPY_LOST)
@@ -399,6 +404,11 @@ impl<'a> Node<'a> {
             seal: staged.then(|| seal(self.work)),
             local_path: if staged { self.path() } else { String::new() },
             fence: task.order.fence,
+            usage: staged.then_some(pb::Usage {
+                in_use: Some(false),
+                last_use_ms: 1,
+                is_linked: false,
+            }),
             ..Default::default()
         }
     }

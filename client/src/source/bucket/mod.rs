@@ -249,12 +249,16 @@ impl Object {
             .map(|_| format!("{}/", self.key))
             .unwrap_or_default();
         let (mut objects, mut token) = (Vec::new(), None);
+        let mut whole = mooncake_proto::digest::Algorithm::Sha256.hasher();
+        whole.update(self.bucket.as_str().as_bytes());
         for _ in 0..limits::MAX_PAGES {
             let page = retrying(lister, || {
                 self.page(&lister.fetcher, &lister.subject, &prefix, token.clone())
             })
             .await?;
             for object in page.objects {
+                let (key, time) = (&object.location, object.last_modified);
+                whole.update(format!("{key}\0{} {time} {:?}\0", object.size, object.e_tag).as_bytes());
                 let path = object.location.as_ref().strip_prefix(&prefix);
                 if let Some(path) = path.filter(|path| !path.is_empty())
                     && filter.accept(path)?
@@ -264,6 +268,7 @@ impl Object {
             }
             token = page.token;
             if token.is_none() {
+                tree.listing = Some(whole.finish().to_string());
                 return self.without_directories(lister, objects).await;
             }
         }

@@ -148,7 +148,7 @@ impl Body {
                 if self.meanwhile_bytes >= context.config.floor_bytes {
                     (self.waited, self.meanwhile_bytes) = (Duration::ZERO, 0);
                 }
-                context.counters.add_fetched(len);
+                context.add_fetched(len);
                 // It is here already; the next piece comes later for it.
                 context.config.download.wait(len).await;
                 context.connections.received(len);

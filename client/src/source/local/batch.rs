@@ -86,7 +86,7 @@ pub(in crate::source) async fn copy(
             0,
             buffer.bytes.grow_to(start + file.size_bytes as usize),
         )?;
-        context.counters.add_fetched(file.size_bytes);
+        context.add_fetched(file.size_bytes);
         context.flow.received(file.size_bytes);
         check_unchanged(&source, &file, version)?;
         hash::check_bytes(context, &file, &buffer.bytes[start..])?;

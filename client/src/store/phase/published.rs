@@ -20,6 +20,8 @@ pub(crate) struct Published {
     pub(crate) commit_dir: Option<PathBuf>,
     /// See `Holding.refused_pins`.
     pub(crate) refused_pins: BTreeSet<String>,
+    /// The latest sample of its use.
+    pub(crate) usage: Option<mooncake_proto::pb::session::Usage>,
     /// Set while the copy needs repair.
     damage: Option<Damage>,
     /// Blocks that a reader has reported, and that the checker has not yet found intact.

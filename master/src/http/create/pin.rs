@@ -6,21 +6,25 @@ use crate::{
     context::MasterContext,
     http::error::ApiError,
     intake::{self, Authorized, Caller, MAX_SEEDS, Origin, Resolved, Seeding, SlowListings, Staged, Use},
+    placement,
     request::{MAX_SOURCE_REQUEST_BYTES, json::read_json, source_request_too_large},
 };
 use bytes::Bytes;
 use mooncake_model_files::lost_in_update;
 use mooncake_proto::{
     api::{
-        ListRequest, MaxReloading, OptionKind, PIN_SCHEME, PUSH_SOURCE, PinRequest, PinSpec, SourceOptions,
-        VersionRequest, Warning, WarningCode, listed_source, parse_pin_name, without_secrets,
+        Fit, ListRequest, MaxReloading, OptionKind, PIN_SCHEME, PUSH_SOURCE, PinRequest, PinSpec,
+        SourceOptions, VersionRequest, Warning, WarningCode, listed_source, parse_pin_name, without_secrets,
     },
     ids::{ModelRef, NodeId},
     manifest::{DEFAULT_MAX_ATTEMPTS, Faults, MAX_ATTEMPTS, MAX_DEADLINE_S, Manifest, PRIORITY_RANGE},
     names::is_subset,
     text::cut,
 };
-use mooncake_state::{Pin, PinContent, PinSettings, PinTerms, Reply, State, log::PinChange};
+use mooncake_state::{
+    Pin, PinContent, PinSettings, PinTerms, Reply, State,
+    log::{Mutation, PinChange},
+};
 use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 const DEFAULT_KEEP: u32 = 2;
@@ -425,7 +429,41 @@ impl ResolvedPin {
             began: self.content.as_ref().map(|_| self.began),
             unless_superseded: self.body.unless_superseded,
             request: request.map(|request| Box::new(request.into())),
+            listing: self
+                .version
+                .as_ref()
+                .and_then(|it| it.listing.clone())
+                .filter(|_| state.has_guards()),
         }
+    }
+
+    /// For a dry run: whether the latest version of `pin`, which the request would leave, fits on its nodes.
+    pub async fn fit(&self, ctx: &MasterContext, access: &Access, pin: &Pin) -> Result<Fit, ApiError> {
+        let state = ctx.consensus.state().state;
+        let entry = Mutation::PutPin {
+            change: Box::new(self.change(&state)),
+        }
+        .at(ctx.now_ms());
+        let (_, after) = intake::apply_to_copy(ctx, self.version.as_ref(), access.sign(entry)).await?;
+        // A pin with a count moves away from a node that has no space.
+        let mut anywhere = pin.clone();
+        anywhere.settings.count = None;
+        let (mut nodes, _) = placement::pin_nodes(&state, &self.body.name, &anywhere);
+        nodes.sort_by_key(|node| !pin.chosen.contains(*node));
+        let copies = pin
+            .settings
+            .count
+            .map_or(nodes.len(), |count| nodes.len().min(count as usize));
+        let content = &pin.latest().content;
+        let wanted = placement::fit::Wanted {
+            model: &content.model,
+            size_bytes: content.total_size_bytes,
+            nodes,
+            copies,
+            required: self.terms(&state).min_ready.of(copies as u64) as usize,
+            planned_bytes: &self.body.planned_bytes,
+        };
+        Ok(placement::fit::check(ctx, access, &after, wanted).await)
     }
 }
 

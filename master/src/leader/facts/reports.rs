@@ -9,12 +9,13 @@ use mooncake_proto::{
     MAX_SOURCE_PAUSE,
     failure::Code,
     ids::{ModelRef, NodeId},
+    labels::Location,
     manifest::{MAX_URL_BYTES, Seal},
     pb::session as pb,
     text::cut,
 };
 use mooncake_state::{
-    Cause, Failure, Fence, ModelVersion, ReportId, State,
+    Cause, Failure, Fence, ModelVersion, ReportId, State, Traffic,
     log::{Entry, ExtraDigests, Mutation},
 };
 use std::time::Instant;
@@ -107,7 +108,11 @@ impl Facts {
             session.set_unreachable(&report.model, report.fence, &report.wire.unreachable_peers);
         let entry = report.decide(node).map(|end| {
             report.record_end(session, &end);
-            report.entry(end, node, session.incarnation, now_ms)
+            let traffic = report.traffic(state, node);
+            Entry {
+                traffic,
+                ..report.entry(end, node, session.incarnation, now_ms)
+            }
         });
         self.has_new_routes |= has_new_routes;
         if entry.is_some() && self.pending.len() >= MAX_PENDING_REPORTS {
@@ -290,6 +295,17 @@ impl<'a> Report<'a> {
         if session.tasks.get(model).is_some_and(|task| task.fence == fence) {
             session.tasks.remove(model);
         }
+    }
+
+    /// What the entry records for the cost of jobs.
+    fn traffic(&self, state: &State, node: &NodeId) -> Option<Traffic> {
+        let traffic = self.wire.traffic.filter(|_| state.has_guards())?;
+        let has_zone = !Location::of(&state.node(node)?.about.labels).zone.is_empty();
+        Some(Traffic {
+            source_bytes: traffic.source_bytes,
+            peer_bytes: traffic.peer_bytes,
+            cross_zone_bytes: (has_zone || traffic.peer_bytes == 0).then_some(traffic.cross_zone_bytes),
+        })
     }
 
     fn entry(self, end: End, node: &NodeId, incarnation: u64, now_ms: u64) -> Entry {

@@ -51,6 +51,8 @@ pub enum Fault {
     SpareSeedsEvict,
     JobsIgnoreIntent,
     NetworksShareOneDownload,
+    NodesReportNoUse,
+    NodesCannotRefuseAPrune,
 }
 
 pub struct Sim {

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod node;
+mod pruning;
 mod scenarios;
 mod troubles;
 mod year;

@@ -65,6 +65,8 @@ pub struct Copy {
     pub rotten: bool,
     pub damage: Option<Damage>,
     pub used_ms: u64,
+    /// An engine has its files open until then.
+    pub open_until_ms: u64,
     pub reread_ms: u64,
 }
 
@@ -276,6 +278,7 @@ impl Sim {
                 fence: task.fence,
                 rehashing: false,
                 from_inventory: false,
+                usage: None,
             };
             let copy = Copy {
                 held,
@@ -283,6 +286,7 @@ impl Sim {
                 rotten: false,
                 damage: None,
                 used_ms: now_ms,
+                open_until_ms: 0,
                 reread_ms: 0,
             };
             node.disk.insert(model.clone(), copy);
@@ -294,7 +298,11 @@ impl Sim {
             return true;
         }
         let is_free = |model: &ModelRef| !node.tasks.contains_key(model) && !node.is_linked(model);
-        let mut candidates: Vec<_> = node.disk.iter().filter(|(model, _)| is_free(model)).collect();
+        let mut candidates: Vec<_> = node
+            .disk
+            .iter()
+            .filter(|(model, copy)| is_free(model) && copy.open_until_ms <= now_ms)
+            .collect();
         candidates.sort_by_key(|(_, copy)| (copy.published, copy.used_ms));
         let candidates = candidates.into_iter();
         let request = SpaceRequest {
@@ -356,10 +364,17 @@ impl Sim {
 
     pub fn purge(&mut self, id: &NodeId, model: &ModelRef, is_eviction: bool) {
         self.update_links(id);
-        if is_eviction && self.nodes[id].is_linked(model) {
+        let copy = self.nodes[id].disk.get(model);
+        let is_open = copy.is_some_and(|copy| copy.open_until_ms > self.now_ms);
+        if is_eviction && (is_open || self.nodes[id].is_linked(model)) {
             return;
         }
-        if is_eviction {
+        self.require(!is_open, || {
+            format!("{id} deleted {model}, which an engine has open")
+        });
+        let is_pruned = (self.state.tombstones())
+            .any(|it| (it.0, it.1) == (id, model) && self.state.pruned_since_ms(model, *it.2).is_some());
+        if is_eviction && !is_pruned {
             self.evictions += 1;
             self.expect_survivor(id, model, "an eviction");
             self.expect_purpose(id);

@@ -2,7 +2,7 @@
 
 use super::{
     cluster::{Fault, HOUR_MS, MINUTE_MS, Sim, model, on_pool},
-    node::Access,
+    node::{Access, Node},
     troubles::{self, Trouble},
 };
 use crate::{placement::pin_view, scheduler::HeldState};
@@ -17,7 +17,7 @@ const GATEWAYS: usize = 2;
 const DAILY_CHURN: f64 = 0.05;
 const BACKUP_DAY: usize = 65;
 const RESTORE_DAY: usize = 68;
-/// How long a caller keeps a model that it distributed with a job.
+/// How many versions the nightly prune keeps. A caller distributes one of the model `archive` each day.
 const ARCHIVE_DAYS: usize = 6;
 const MAX_GROWTH: f64 = 1.2;
 
@@ -37,6 +37,7 @@ struct Year {
     /// The autoscaler's slots. A slot decides its node's pool and access.
     slots: Vec<Option<NodeId>>,
     drains: usize,
+    pruned: usize,
 }
 
 impl Year {
@@ -47,6 +48,7 @@ impl Year {
             day: 0,
             slots: vec![None; size.nodes],
             drains: 0,
+            pruned: 0,
         };
         let (mut backup, mut monthly_bytes) = (Vec::new(), [0; 13]);
         for day in 0..365 {
@@ -82,10 +84,10 @@ impl Year {
             ..
         } = year.sim;
         let downloads = downloads.len();
-        assert!(evictions > downloads && rereads > 100 && year.drains > 100);
+        assert!(evictions > downloads && rereads > 100 && year.drains > 100 && year.pruned > 300);
         Ok(format!(
-            "{size:?}, seed {seed}: {downloads} downloads, {evictions} evictions, {rereads} rereads, {} drains; state in month 2: {} bytes, in month 12: {} bytes",
-            year.drains, monthly_bytes[2], monthly_bytes[12]
+            "{size:?}, seed {seed}: {downloads} downloads, {evictions} evictions, {rereads} rereads, {} drains, {} pruned; state in month 2: {} bytes, in month 12: {} bytes",
+            year.drains, year.pruned, monthly_bytes[2], monthly_bytes[12]
         ))
     }
 
@@ -118,6 +120,7 @@ impl Year {
             let pool = POOLS[(round + trouble) % POOLS.len()];
             Trouble::run(&mut self.sim, pool, troubles::ALL[trouble]);
         }
+        self.prune();
         self.rot();
         self.sim.run(end_ms - self.sim.now_ms);
     }
@@ -194,7 +197,7 @@ impl Year {
         self.drains += done.len();
     }
 
-    /// A caller puts a model on two nodes, and deletes an older one together with any that were found on nodes.
+    /// A caller puts a model on two nodes, and deletes the older ones that were found on nodes, which a prune leaves.
     fn archive(&mut self) {
         let mut targets = vec![self.any_node(), self.any_node()];
         targets.dedup();
@@ -205,8 +208,12 @@ impl Year {
             let day: usize = model.revision[1..].parse().unwrap();
             let is_expired = day + ARCHIVE_DAYS <= self.day;
             // These are protected, and the disks have no room for all of them beside the pins.
-            let is_stale_find = is_adopted && (is_expired || day + 1 < RESTORE_DAY);
-            is_stale_find || (model.model_id == "archive" && is_expired)
+            let is_open = |node: &Node| {
+                node.disk
+                    .get(model)
+                    .is_some_and(|copy| copy.open_until_ms > sim.now_ms)
+            };
+            is_adopted && (is_expired || day + 1 < RESTORE_DAY) && !sim.nodes.values().any(is_open)
         };
         let old = sim.state.artifacts().filter(|(model, _)| is_old(model));
         for (model, generation) in Vec::from_iter(old.map(|(model, a)| (model.clone(), a.generation))) {
@@ -218,6 +225,42 @@ impl Year {
                 scope,
             });
         }
+    }
+
+    /// The nightly prune. In turn, the archive that is due is in use, comes into use just after the decision, or has a copy
+    /// on a node that is down and returns with or without an engine. Every four weeks only one version of each model is kept.
+    fn prune(&mut self) {
+        let (sim, day) = (&mut self.sim, self.day);
+        let due = model("archive", day.saturating_sub(ARCHIVE_DAYS));
+        let holder = sim
+            .nodes_with(&due)
+            .into_iter()
+            .find(|id| sim.observed.sessions.contains_key(id));
+        let if_turn = |sim: &mut Sim, turns: &[usize], act: fn(&mut Sim, &NodeId, &ModelRef)| {
+            holder
+                .iter()
+                .filter(|_| turns.contains(&(day % 5)))
+                .for_each(|id| act(sim, id, &due));
+        };
+        let open: fn(&mut Sim, &NodeId, &ModelRef) = |sim, id, model| sim.open(id, model, 30 * HOUR_MS);
+        if_turn(sim, &[0], open);
+        if_turn(sim, &[2, 3], |sim, id, _| sim.stop_cleanly(id));
+        let pruned = sim.prune(if day % 28 == 20 { 1 } else { ARCHIVE_DAYS });
+        if_turn(sim, &[1, 2], open);
+        sim.run(5_000);
+        if_turn(sim, &[2, 3], |sim, id, _| sim.connect(id));
+        sim.run(MINUTE_MS);
+        for model in &pruned {
+            let is_unused = |id: &&NodeId| {
+                sim.nodes[*id].disk[model].open_until_ms <= sim.now_ms
+                    && sim.observed.sessions.contains_key(*id)
+            };
+            let left = sim.nodes_with(model).iter().find(is_unused).cloned();
+            sim.require(left.is_none(), || {
+                format!("{left:?} still has {model}, which was pruned")
+            });
+        }
+        self.pruned += pruned.len();
     }
 
     /// Scrubs find old rot once a week. New rot prefers models with few copies, where it matters.
@@ -445,6 +488,8 @@ fn the_year_catches_faults() {
         (Fault::SpareSeedsEvict, "which nobody wants there"),
         (Fault::JobsIgnoreIntent, "a job runs for a node"),
         (Fault::NetworksShareOneDownload, "did not advance"),
+        (Fault::NodesReportNoUse, "a prune took"),
+        (Fault::NodesCannotRefuseAPrune, "which an engine has open"),
     ];
     let mut missed = Vec::new();
     for (fault, expected) in faults {

@@ -27,11 +27,49 @@ impl Apply<'_> {
         Ok(())
     }
 
+    /// A model's record stays until its nodes have decided, so that a copy which one of them keeps does not lose its history.
+    pub(super) fn prune_models(
+        &mut self,
+        models: &[(ModelRef, u64)],
+        unused_since_ms: u64,
+    ) -> Result<(), Reply> {
+        let mut deletions = std::collections::BTreeMap::new();
+        for (model, generation) in models {
+            deletions.insert(
+                model,
+                self.state.plan_deletion(model, *generation, &DeleteScope::All)?,
+            );
+            if self.state.requested_ms(model) > Some(unused_since_ms) {
+                let detail = format!("{model} has just been requested");
+                return Err(Reply::ModelInUse { detail });
+            }
+        }
+        for (model, deletion) in deletions {
+            self.delete_copies(
+                model,
+                Deletion {
+                    frees_name: false,
+                    ..deletion
+                },
+                true,
+            );
+            let record = self.model_record(model);
+            record.prune = Some(crate::deletion::Prune {
+                attempt: record.artifact.attempts,
+                unused_since_ms,
+            });
+            if self.state.can_forget(model) {
+                self.forget_model(model);
+            }
+        }
+        Ok(())
+    }
+
     fn delete_copies(&mut self, model: &ModelRef, mut deletion: Deletion, eviction: bool) {
         if deletion.frees_name {
             // A pending eviction could otherwise leave a copy behind.
-            let pending = self.state.tombstones().filter(|(_, other, _)| *other == model);
-            deletion.nodes.extend(pending.map(|(node, ..)| node.clone()));
+            let pending = self.state.index.deleting_nodes.get(model);
+            deletion.nodes.extend(pending.into_iter().flatten().cloned());
         }
         let attempt = self.state.data.models[model].artifact.attempts + 1;
         for node in deletion.nodes {
@@ -48,6 +86,7 @@ impl Apply<'_> {
             artifact.attempts = attempt;
             artifact.placements.remove(&node);
             self.state.index.remove_placement(model, &node);
+            self.state.index.add_tombstone(model, &node);
         }
         if deletion.frees_name {
             self.forget_model(model);
@@ -64,6 +103,7 @@ impl Apply<'_> {
             return stale("no such deletion is pending");
         }
         tombstones.remove(&key);
+        self.state.index.remove_tombstone(model, node);
         Reply::Done
     }
 }

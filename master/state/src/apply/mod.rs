@@ -82,6 +82,9 @@ impl State {
             edited: BTreeSet::new(),
         };
         let reply = apply.within_quota(&entry.mutation);
+        if !reply.is_refusal() {
+            apply.tally_traffic(entry);
+        }
         apply.settle();
         apply.index_edited_records();
         let jobs = Vec::from_iter(apply.touched);
@@ -128,6 +131,7 @@ impl Apply<'_> {
                 Reply::UnknownNodes(vec![node.clone()])
             }
             SetDraining { node, draining } => self.set_draining(node, *draining),
+            DrainNodes { nodes } => self.drain_nodes(nodes),
             RemoveNode { node, force } => self.remove_node(node, *force),
             PutBlobPart {
                 digest,
@@ -221,6 +225,10 @@ impl Apply<'_> {
                 generation,
                 node,
             } => done(self.evict_expendable(model, *generation, node)),
+            PruneModels {
+                models,
+                unused_since_ms,
+            } => done(self.prune_models(models, *unused_since_ms)),
             ConfirmDeletion { node, model, attempt } => self.confirm_deletion(node, model, *attempt),
             ForgetModel { model, generation } => done(self.forget_unused_model(model, *generation)),
             AdoptModel {
@@ -333,6 +341,13 @@ impl Apply<'_> {
                     .manifest(&self.state.data.models[&model].artifact.manifest)
                 {
                     self.note_unknown_digests(&model, &manifest);
+                }
+            }
+            // Until now only jobs showed that a model was requested again, and they expire.
+            for model in Vec::from_iter(self.state.models_after(None).cloned()) {
+                let requested_ms = self.state.requested_ms(&model);
+                if requested_ms != self.state.data.models[&model].created_ms {
+                    self.model_record(&model).requested_ms = requested_ms;
                 }
             }
         }

@@ -63,6 +63,13 @@ impl Apply<'_> {
         self.state.data.models.insert(model.clone(), Shared::new(record));
     }
 
+    /// A caller has asked for the model. One that has no record yet gets the time of its first job.
+    pub(super) fn note_request(&mut self, model: &ModelRef) {
+        if self.state.has_guards() && self.state.artifact(model).is_some() {
+            self.model_record(model).requested_ms = Some(self.now);
+        }
+    }
+
     pub(super) fn adopt_model(
         &mut self,
         model: &ModelRef,
@@ -109,6 +116,7 @@ impl Apply<'_> {
 
     /// Forgets the model, but keeps its attempt and generation numbers as floors, because nodes remember fencing tokens.
     pub(super) fn forget_model(&mut self, model: &ModelRef) {
+        let is_pruned = self.state.is_pruned(model);
         let Some(record) = self.remove_model(model) else {
             return;
         };
@@ -122,7 +130,7 @@ impl Apply<'_> {
             versions.drain(..versions.len().saturating_sub(MAX_FORGOTTEN_VERSIONS - 1));
             versions.push(fingerprint(artifact.manifest));
         }
-        self.release_version(model, false);
+        self.release_version(model, is_pruned);
     }
 
     /// Takes the record out of the state and its indexes.

@@ -160,6 +160,12 @@ impl Apply<'_> {
         self.add_version(model);
     }
 
+    pub(super) fn note_listing(&mut self, model: &ModelRef, listing: Option<&String>) {
+        if listing.is_some() {
+            self.record_mut(&self.state.data.names.key(model)).listing = listing.cloned();
+        }
+    }
+
     /// Stores the model id, delta base and hub description in the commit's record, which it creates if necessary.
     fn set_facts(&mut self, key: &Key, model_id: &str, naming: &Naming) {
         let record = self.record_mut(key);
@@ -232,6 +238,7 @@ impl Apply<'_> {
         if self.state.has_placement() {
             let name = self.state.pin_request(pin, model).map(|(name, _)| name.clone());
             self.claim(model, &name.unwrap_or_default(), false);
+            self.note_request(model);
         }
     }
 

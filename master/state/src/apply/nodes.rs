@@ -273,6 +273,17 @@ impl Apply<'_> {
         Reply::Done
     }
 
+    pub(super) fn drain_nodes(&mut self, ids: &[NodeId]) -> Reply {
+        let unknown = Vec::from_iter(ids.iter().filter(|id| self.state.node(id).is_none()).cloned());
+        if !unknown.is_empty() {
+            return Reply::UnknownNodes(unknown);
+        }
+        for id in ids {
+            self.set_draining(id, true);
+        }
+        Reply::Done
+    }
+
     /// The node enters service. Updates that are already pending do not wait for it.
     fn note_join(&mut self, id: &NodeId) {
         if self.state.has_placement() {
@@ -331,6 +342,7 @@ impl Apply<'_> {
         let tombstones = &mut self.state.data.tombstones;
         for key in Vec::from_iter(tombstones.keys().filter(|(node, _)| node == id).cloned()) {
             tombstones.remove(&key);
+            self.state.index.remove_tombstone(&key.1, id);
         }
         if self.state.has_placement() {
             let record = self.node_record(id);

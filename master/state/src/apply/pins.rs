@@ -94,6 +94,7 @@ impl Apply<'_> {
                 != (Some(&naming.name), change.options.text());
             (version.name, version.options) = (Some(naming.name.clone()), change.options.clone());
             self.describe(model, naming);
+            self.note_listing(model, change.listing.as_ref());
             if is_new {
                 // Otherwise the name moves when the version becomes current.
                 let is_current = old

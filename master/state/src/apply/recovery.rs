@@ -43,6 +43,7 @@ impl Apply<'_> {
         if self.state.has_placement() {
             // The node may have been given the model again since. A copy that is still there gets recorded.
             self.state.data.tombstones.clear();
+            self.state.index.deleting_nodes.clear();
         }
         let models: Vec<ModelRef> = self.state.data.models.keys().cloned().collect();
         for model in models {

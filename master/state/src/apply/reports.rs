@@ -178,6 +178,36 @@ impl Apply<'_> {
         Ok(())
     }
 
+    /// Adds the traffic of an attempt that has ended to the jobs that show this attempt. Those include the latest ended
+    /// ones, because after a failover the node's inventory can complete a job before its report arrives.
+    pub(super) fn tally_traffic(&mut self, entry: &crate::log::Entry) {
+        use crate::{cost::Tally, log::Mutation};
+        const LATEST_JOBS: usize = 8;
+        let (Mutation::ReportStaged { report, .. } | Mutation::ReportFailed { report, .. }) = &entry.mutation
+        else {
+            return;
+        };
+        let (state, attempt) = (&*self.state, report.fence.attempt);
+        if !state.has_guards() {
+            return;
+        }
+        let latest = state.jobs_of(&report.model).rev().take(LATEST_JOBS);
+        let tallies = state
+            .live_jobs_of(&report.model)
+            .chain(latest)
+            .filter_map(|(id, job)| {
+                let at = job
+                    .position(&report.node)
+                    .filter(|at| job.views[*at].attempt == attempt)? as u32;
+                let earlier = state.data.jobs[id].tallies.get(&at).copied();
+                let is_new = earlier.is_none_or(|tally| tally.attempt < attempt);
+                is_new.then(|| (id.clone(), at, Tally::after(earlier, attempt, entry.traffic)))
+            });
+        for (id, at, tally) in Vec::from_iter(tallies) {
+            self.job_record(&id).tallies.insert(at, tally);
+        }
+    }
+
     pub(super) fn record_progress(&mut self, node: &NodeId, progress: &[(JobId, u64)]) -> Reply {
         for (id, bytes) in progress {
             // A job from an earlier cluster version measures progress against the bytes that it shows.

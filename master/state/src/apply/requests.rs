@@ -38,8 +38,12 @@ impl Apply<'_> {
             return reply;
         }
         self.job_record(id).intent = Some(intent.clone()).filter(|intent| *intent != JobIntent::default());
+        if self.state.is_request(id) {
+            self.note_request(model);
+        }
         if let Some(naming) = &request.naming {
             self.describe(model, naming);
+            self.note_listing(model, request.listing.as_ref());
             self.claim(model, &naming.name, true);
         }
         if request.is_push && !was_sealed {

@@ -10,6 +10,7 @@ mod placement;
 mod policy;
 mod rebuild;
 mod restored_pins;
+mod retention;
 mod rollouts;
 mod scheduling;
 mod teams;
@@ -634,7 +635,7 @@ fn new_model_records_its_time_from_cluster_version_22() {
             &bytes,
         );
         let read = State::decode_snapshot(&bytes).unwrap();
-        read.model_view(&model()).unwrap().created_at
+        read.model_view(&model(), |_| true).unwrap().created_at
     };
     assert_eq!(created_at(21), None);
     assert_eq!(created_at(22).as_deref(), Some("2027-01-15T08:00:00.000Z"));

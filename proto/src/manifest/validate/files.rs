@@ -14,6 +14,9 @@ use std::collections::{BTreeMap, HashSet};
 /// Longest object prefix: room for the default one, `<model_id>/<revision>`, and for a number behind it.
 const MAX_PREFIX_BYTES: usize = MAX_OBJECT_ID_BYTES / 4 * 3;
 
+/// Enough for a SHA-256 in hex.
+const MAX_LISTING_BYTES: usize = 64;
+
 impl Validator {
     pub(super) fn manifest(
         &mut self,
@@ -41,6 +44,16 @@ impl Validator {
             spec.file_manifest_version,
             "/manifest/file_manifest_version".into(),
         );
+        if spec
+            .listing
+            .is_some_and(|listing| listing.len() > MAX_LISTING_BYTES)
+        {
+            self.fault(
+                "/manifest/listing",
+                "limit_exceeded",
+                format!("the limit is {MAX_LISTING_BYTES} bytes"),
+            );
+        }
         let total = self.required(spec.total_size_bytes, "/manifest/total_size_bytes");
         let files = self.required(spec.files, "/manifest/files")?;
         if files.is_empty() {

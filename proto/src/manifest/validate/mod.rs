@@ -37,9 +37,9 @@ pub struct ValidJob {
     pub manifest: Manifest,
     /// Parallel to the manifest's files.
     pub sources: Sources,
-    /// As given.
-    pub seed: NodeId,
-    /// Distinct, in the caller's order.
+    /// As given. `None` only without `targets`.
+    pub seed: Option<NodeId>,
+    /// Distinct, in the caller's order. Empty if a selector or a count chooses them.
     pub targets: Vec<NodeId>,
     /// As given, or the number of targets.
     pub target_replica_count: u64,
@@ -65,7 +65,7 @@ impl ValidJob {
             name,
             self.manifest.digest(),
             Digest::sha256(&self.sources.encode()),
-            &self.seed,
+            self.seed.as_ref().map_or("", NodeId::as_str),
             &self.targets,
             self.target_replica_count,
             self.max_attempts,
@@ -220,10 +220,18 @@ impl Validator {
             .map(|m| self.model(m, "/model"));
         let manifest = self.required(request.manifest, "/manifest");
         let manifest = manifest.and_then(|m| self.manifest(m, model.flatten()));
-        let seed = self.required(request.seed_node_id, "/seed_node_id");
+        let is_selected =
+            request.target_nodes.is_none() && (request.selector.is_some() || request.count.is_some());
+        let seed = match is_selected {
+            true => request.seed_node_id,
+            false => self.required(request.seed_node_id, "/seed_node_id"),
+        };
         let seed = seed.and_then(|s| self.node(&s, "/seed_node_id"));
         let given = request.target_nodes.as_ref().map_or(0, Vec::len);
-        let targets = self.targets(request.target_nodes);
+        let targets = match is_selected {
+            true => Some(Vec::new()),
+            false => self.targets(request.target_nodes),
+        };
 
         let mut target_replica_count = targets.as_ref().map_or(0, |t| t.len() as u64);
         if let (Some(want), Some(targets)) = (
@@ -268,7 +276,7 @@ impl Validator {
             job_id,
             manifest,
             sources,
-            seed: seed?,
+            seed,
             targets: targets?,
             target_replica_count,
             max_attempts,

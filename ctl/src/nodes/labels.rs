@@ -1,9 +1,10 @@
 //! `nodes label`, and `nodes cordon`, which sets a label.
 
+use super::{Selection, for_each, print_each};
 use crate::{
     api::Api,
     error::Failure,
-    options::{parse_label, parse_node},
+    options::parse_label,
     output::{
         self, Format, note,
         table::{cell, render, table},
@@ -18,37 +19,27 @@ use mooncake_proto::{
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Keep new models off a node, without moving any
-    Cordon {
-        /// Node id, as HOST:PORT
-        #[arg(value_parser = parse_node)]
-        node: NodeId,
-    },
-    /// Let a cordoned node take new models again
-    Uncordon {
-        /// Node id, as HOST:PORT
-        #[arg(value_parser = parse_node)]
-        node: NodeId,
-    },
-    /// Show, set or remove a node's labels
+    /// Keep new models off nodes, without moving any
+    Cordon(Selection),
+    /// Let cordoned nodes take new models again
+    Uncordon(Selection),
+    /// Show, set or remove the labels of nodes
     Label(LabelArgs),
 }
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "\
+#[command(
+    mut_arg("names", |arg| arg.value_name("NODE|KEY=VALUE|KEY-").help("Nodes, then the labels to set or remove [default: show the labels]")),
+    after_help = "\
 Examples:
-  mooncakectl nodes label gpu1:50052 pool=h100 rack=r12
-  mooncakectl nodes label gpu1:50052 pool-
+  mooncakectl nodes label gpu1 gpu2 pool=h100 rack=r12
+  mooncakectl nodes label --selector rack=r12 pool-
 
 Pins follow the change. These labels override the client's --label, and last until the node is removed or returns \
 with a new disk.")]
 pub(crate) struct LabelArgs {
-    /// Node id, as HOST:PORT
-    #[arg(value_parser = parse_node)]
-    node: NodeId,
-    /// KEY=VALUE sets a label, and KEY- removes it [default: show the labels]
-    #[arg(value_name = "KEY=VALUE|KEY-", value_delimiter = ',', value_parser = parse_change)]
-    changes: Vec<(String, Option<String>)>,
+    #[command(flatten)]
+    words: Selection,
 }
 
 fn parse_change(text: &str) -> Result<(String, Option<String>), String> {
@@ -62,37 +53,59 @@ fn parse_change(text: &str) -> Result<(String, Option<String>), String> {
 
 pub(crate) async fn run(api: &Api, command: &Command, format: Format) -> Result<(), Failure> {
     match command {
-        Command::Cordon { node } => cordon(api, node, true, format).await,
-        Command::Uncordon { node } => cordon(api, node, false, format).await,
+        Command::Cordon(nodes) | Command::Uncordon(nodes) => {
+            let cordoned = matches!(command, Command::Cordon(_));
+            let labels = for_each(api, nodes, async |node| cordon(api, node, cordoned).await).await?;
+            let state = if cordoned { "cordoned" } else { "uncordoned" };
+            print_each(format, nodes, &labels, |one| {
+                format!("{} is {state}", output::names([&one.node_id]))
+            });
+            Ok(())
+        }
         Command::Label(args) => label(api, args, format).await,
     }
 }
 
 async fn label(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failure> {
-    let mut request = LabelNode::default();
-    for (key, value) in &args.changes {
-        if request.assigned.insert(key.clone(), value.clone()).is_some() {
+    let (mut nodes, mut request) = (args.words.clone(), LabelNode::default());
+    // No node's name has these, and nodes come first.
+    let first_change = nodes
+        .names
+        .iter()
+        .position(|word| word.contains('=') || word.ends_with('-'));
+    let changes = nodes.names.split_off(first_change.unwrap_or(nodes.names.len()));
+    for text in changes.iter().flat_map(|word| word.split(',')) {
+        let (key, value) = parse_change(text).map_err(|why| Failure::usage(format!("{text:?}: {why}")))?;
+        if request.assigned.insert(key.clone(), value).is_some() {
             return Err(Failure::usage(format!("the label {key:?} is given twice")));
         }
     }
-    let labels = match request.assigned.is_empty() {
-        true => api.labels(&args.node).await?,
-        false => api.label_node(&args.node, &request).await?,
+    let send = async |node: &NodeId| match request.assigned.is_empty() {
+        true => Ok(api.labels(node).await?),
+        false => Ok(api.label_node(node, &request).await?),
     };
-    for (key, _) in args.changes.iter().filter(|(_, value)| value.is_none()) {
-        if labels.labels.contains_key(key) {
-            let origin = origin(&labels, key);
+    let all = for_each(api, &nodes, send).await?;
+    for (key, _) in request.assigned.iter().filter(|(_, value)| value.is_none()) {
+        if let Some(labels) = all.iter().find(|labels| labels.labels.contains_key(key)) {
             note(format!(
-                "warning: {} stays, because it comes from {origin}",
-                escape(key)
+                "warning: {} stays, because it comes from {}",
+                escape(key),
+                origin(labels, key)
             ));
         }
     }
-    output::print(format, &labels, show);
+    print_each(format, &nodes, &all, |labels| match nodes.is_single() {
+        true => show(labels),
+        false => format!(
+            "{}\n{}\n",
+            output::names([&labels.node_id]),
+            show(labels).trim_end()
+        ),
+    });
     Ok(())
 }
 
-async fn cordon(api: &Api, node: &NodeId, cordoned: bool, format: Format) -> Result<(), Failure> {
+async fn cordon(api: &Api, node: &NodeId, cordoned: bool) -> Result<NodeLabels, Failure> {
     let request = LabelNode {
         assigned: [(CORDONED.into(), cordoned.then(|| "true".into()))].into(),
         managed: None,
@@ -109,11 +122,7 @@ async fn cordon(api: &Api, node: &NodeId, cordoned: bool, format: Format) -> Res
             "warning: {node} is still draining. Run `mooncakectl nodes undrain {node}`"
         ));
     }
-    let state = if cordoned { "cordoned" } else { "uncordoned" };
-    output::print(format, &labels, |_| {
-        format!("{} is {state}", output::names([node]))
-    });
-    Ok(())
+    Ok(labels)
 }
 
 fn origin(labels: &NodeLabels, key: &str) -> &'static str {

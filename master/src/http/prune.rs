@@ -1,0 +1,260 @@
+//! The route that prunes models.
+
+use super::{
+    auth::scoped,
+    error::ApiError,
+    forward::Kind,
+    json::JsonBody,
+    json_at,
+    routes::{Context, Routes},
+};
+use crate::{
+    caller::Access,
+    context::MasterContext,
+    retention::{
+        Retention,
+        prune::{Terms, Verdict, plan},
+    },
+    work::at_most,
+};
+use axum::{Extension, extract::State, response::Response};
+use futures_util::{StreamExt, stream};
+use mooncake_proto::{
+    api::{KeptVersion, ModelDeleted, ModelsPruned, NodeStatus, ProblemCode, PruneModels, Role},
+    ids::{ModelRef, NodeId},
+    text::cut,
+};
+use mooncake_state::{DeleteScope, Reply, State as Replicated, log::Mutation};
+use std::{collections::BTreeSet, time::Duration};
+use utoipa_axum::routes;
+
+/// How long the nodes have to sample the use of their copies.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Versions per log entry, and entries that are proposed concurrently.
+const MAX_VERSIONS_PER_ENTRY: usize = 128;
+const CONCURRENT_ENTRIES: usize = 32;
+
+/// The versions of one commit or listing, and why they stay if they do.
+type Judged = (Vec<ModelRef>, Option<String>);
+
+pub(super) fn register(api: &mut Routes) {
+    api.leader(scoped(Role::Operate), Kind::Prune, routes!(prune));
+}
+
+/// Delete the model versions that nothing keeps.
+#[utoipa::path(
+    post, path = "/api/v1/models/prune", operation_id = "prune_models",
+    request_body = PruneModels,
+    responses((status = 200, description = "What was deleted and what was kept", body = ModelsPruned))
+)]
+async fn prune(
+    State(ctx): Context,
+    Extension(access): Extension<Access>,
+    JsonBody(request, _): JsonBody<PruneModels>,
+) -> Result<Response, ApiError> {
+    access.set_dry_run(request.dry_run);
+    if request.all == request.model_id.is_some() {
+        return Err(ApiError::invalid(
+            "/all",
+            "give either \"all\": true or a \"model_id\"",
+        ));
+    }
+    let (state, began_ms) = (ctx.consensus.state().state, ctx.now_ms());
+    let unused_since_ms = request
+        .unused_for_s
+        .map(|s| began_ms.saturating_sub(s.saturating_mul(1000)));
+    let terms = Terms {
+        keep: request.keep.unwrap_or(1) as usize,
+        unused_since_ms,
+    };
+    let is_asked = |model: &&ModelRef| {
+        access.sees(model) && request.model_id.as_ref().is_none_or(|id| *id == model.model_id)
+    };
+    let asked = |state: &Replicated| Vec::from_iter(state.models_after(None).filter(is_asked).cloned());
+    let versions = asked(&state);
+    if let Some(id) = request.model_id.as_ref().filter(|_| versions.is_empty()) {
+        let detail = format!(
+            "there is no model '{}' in the token's scope. GET /api/v1/models lists them",
+            cut(id)
+        );
+        return Err(ApiError::new(ProblemCode::ModelNotFound, detail));
+    }
+    let sampled = ctx.sessions.sample_usage(&state, &versions, SAMPLE_TIMEOUT).await;
+    // The nodes may have taken seconds.
+    let state = ctx.consensus.state().state;
+    let versions = asked(&state);
+    let decide = {
+        let (ctx, state, access, only) = (ctx.clone(), state.clone(), access.clone(), request.only);
+        move || {
+            judge(
+                &ctx,
+                &state,
+                &access,
+                (&versions, only.map(BTreeSet::from_iter)),
+                &sampled,
+                terms,
+            )
+        }
+    };
+    let (judged, unknown_nodes) = at_most(ctx.slots.large_parses.clone(), "prune", decide).await?;
+
+    let since_ms = unused_since_ms.unwrap_or(began_ms);
+    let carry_out = async |(models, reason): Judged| match reason {
+        None if !request.dry_run => delete(&ctx, &state, &models, since_ms)
+            .await
+            .map(|refusal| (models, refusal)),
+        _ => Ok((models, reason)),
+    };
+    let mut outcomes = stream::iter(judged)
+        .map(carry_out)
+        .buffered(CONCURRENT_ENTRIES)
+        .boxed();
+    let mut report = ModelsPruned {
+        unknown_nodes,
+        dry_run: request.dry_run,
+        ..ModelsPruned::default()
+    };
+    while let Some((models, reason)) = outcomes.next().await.transpose()? {
+        models
+            .into_iter()
+            .for_each(|model| add(&mut report, &state, model, reason.clone()));
+    }
+    Ok(json_at(ctx.consensus.state().applied_index, &report))
+}
+
+/// Returns the groups, and the nodes whose unknown use keeps some of them. Only the reports of `sampled` are recent enough.
+fn judge(
+    ctx: &MasterContext,
+    state: &Replicated,
+    access: &Access,
+    (versions, only): (&[ModelRef], Option<BTreeSet<ModelRef>>),
+    sampled: &BTreeSet<NodeId>,
+    terms: Terms,
+) -> (Vec<Judged>, Vec<NodeId>) {
+    let reported = |model: &ModelRef, node: &NodeId| {
+        ctx.sessions
+            .facts()
+            .usage(model, node)
+            .filter(|_| sampled.contains(node))
+    };
+    let retention = Retention::new(state, access, &reported, ctx.now_ms());
+    let passed_over = BTreeSet::from_iter(ctx.sessions.facts().passed_over().into_keys());
+    // One that an earlier prune is removing has nothing left to decide.
+    let versions = Vec::from_iter(versions.iter().filter(|model| !state.is_pruned(model)));
+    let of_models = versions.chunk_by(|a, b| a.model_id == b.model_id);
+    let (mut judged, mut unknown_nodes) = (Vec::new(), BTreeSet::new());
+    for (models, verdict) in of_models.flat_map(|versions| plan(&retention, versions, &passed_over, terms)) {
+        let is_approved = |model: &&ModelRef| only.as_ref().is_none_or(|only| only.contains(*model));
+        let reason = match verdict {
+            Verdict::Keep(reason) => Some(reason),
+            _ if !models.iter().all(|model| access.may_delete(state, model)) => {
+                Some("this token only shares it".into())
+            }
+            Verdict::Unknown(nodes) => {
+                unknown_nodes.extend(nodes.into_iter().cloned());
+                Some("a node cannot say whether it is in use".into())
+            }
+            Verdict::Delete if !state.has_guards() && models.iter().any(|model| is_offline(state, model)) => {
+                Some("only nodes that are down have it".into())
+            }
+            Verdict::Delete => {
+                (!models.iter().all(is_approved)).then(|| "its deletion was not approved".into())
+            }
+        };
+        judged.push((models.into_iter().cloned().collect(), reason));
+    }
+    (judged, unknown_nodes.into_iter().collect())
+}
+
+/// Returns why the versions stay, if something has come to need one of them.
+async fn delete(
+    ctx: &MasterContext,
+    state: &Replicated,
+    models: &[ModelRef],
+    unused_since_ms: u64,
+) -> Result<Option<String>, ApiError> {
+    let known = models
+        .iter()
+        .filter_map(|model| Some((model.clone(), state.artifact(model)?.generation)));
+    let known = Vec::from_iter(known);
+    let mutations = match state.has_guards() {
+        true => Vec::from_iter(
+            known
+                .chunks(MAX_VERSIONS_PER_ENTRY)
+                .map(|models| Mutation::PruneModels {
+                    models: models.to_vec(),
+                    unused_since_ms,
+                }),
+        ),
+        // Nodes cannot refuse these, so those that are down get none.
+        false => Vec::from_iter(
+            known
+                .into_iter()
+                .map(|(model, generation)| Mutation::DeleteModel {
+                    scope: DeleteScope::Nodes(running_nodes(state, &model).cloned().collect()),
+                    model,
+                    generation,
+                }),
+        ),
+    };
+    for mutation in mutations {
+        match ctx.consensus.commit(&mutation.at(ctx.now_ms())).await? {
+            Reply::ModelInUse { detail } => return Ok(Some(detail)),
+            Reply::ModelNotFound => return Ok(Some("it was deleted or replaced meanwhile".into())),
+            reply if reply.is_refusal() => return Err(ApiError::refused(reply)),
+            _ => {}
+        }
+    }
+    models
+        .iter()
+        .for_each(|model| tracing::info!(%model, "model pruned"));
+    Ok(None)
+}
+
+fn is_offline(state: &Replicated, model: &ModelRef) -> bool {
+    running_nodes(state, model).next().is_none()
+        && state.artifact(model).is_some_and(|it| !it.placements.is_empty())
+}
+
+/// The nodes with a placement that are not down.
+fn running_nodes<'a>(state: &'a Replicated, model: &ModelRef) -> impl Iterator<Item = &'a NodeId> + use<'a> {
+    let nodes = state
+        .artifact(model)
+        .into_iter()
+        .flat_map(|it| it.placements.keys());
+    nodes.filter(|node| {
+        state
+            .node(node)
+            .is_some_and(|node| node.status != NodeStatus::Down)
+    })
+}
+
+fn add(report: &mut ModelsPruned, state: &Replicated, model_ref: ModelRef, reason: Option<String>) {
+    let label = state.label(&model_ref);
+    if let Some(reason) = reason {
+        return report.kept.push(KeptVersion {
+            model_ref,
+            label,
+            reason,
+        });
+    }
+    let artifact = state.artifact(&model_ref).expect("it was judged in this state");
+    let freed_bytes = artifact
+        .total_size_bytes
+        .saturating_mul(state.holders(artifact).count() as u64);
+    report.freed_bytes = report.freed_bytes.saturating_add(freed_bytes);
+    let nodes = match state.has_guards() {
+        true => Vec::from_iter(artifact.placements.keys().cloned()),
+        false => running_nodes(state, &model_ref).cloned().collect(),
+    };
+    report.deleted.push(ModelDeleted {
+        label,
+        generation: artifact.generation,
+        total_size_bytes: artifact.total_size_bytes,
+        name_freed: nodes.len() == artifact.placements.len(),
+        nodes,
+        kept_by: Vec::new(),
+        dry_run: report.dry_run,
+        model_ref,
+    });
+}

@@ -1,0 +1,142 @@
+//! Pruning, drains of several nodes, listings and traffic, which cluster version 23 introduces.
+
+use super::*;
+use crate::Traffic;
+use log::{JobRequest, Mutation};
+
+const TRAFFIC: Traffic = Traffic {
+    source_bytes: 4,
+    peer_bytes: 3,
+    cross_zone_bytes: Some(2),
+};
+
+fn request(state: &State, id: &str) -> log::Entry {
+    let Command::CreateJob(mut create) = create(BlobRef::Stored(state.artifact(&model()).unwrap().manifest))
+    else {
+        unreachable!()
+    };
+    let earlier = state.jobs().next().unwrap().1;
+    (create.job, create.sources) = (JobId(id.into()), BlobRef::Stored(earlier.sources));
+    (create.seed, create.targets, create.deadline_ms) = (node(), vec![node()], None);
+    JobRequest {
+        naming: Some(crate::Naming::default()),
+        listing: Some("whole".into()),
+        ..JobRequest::new(create)
+    }
+    .into()
+}
+
+fn staged(report: ReportId, seal: Seal) -> log::Entry {
+    let mutation = Mutation::ReportStaged {
+        report,
+        seal,
+        local_path: "/m".into(),
+        checksum_verified: true,
+    };
+    log::Entry {
+        traffic: Some(TRAFFIC),
+        ..mutation.at(1_000)
+    }
+}
+
+fn prune(generation: u64, unused_since_ms: u64) -> log::Entry {
+    let models = vec![(model(), generation)];
+    Mutation::PruneModels {
+        models,
+        unused_since_ms,
+    }
+    .at(1_000)
+}
+
+#[test]
+fn entries_are_frozen() {
+    let state = state();
+    for (name, entry) in [
+        ("33_prune_models", prune(2, 900)),
+        (
+            "34_drain_nodes",
+            Mutation::DrainNodes { nodes: vec![node()] }.at(1_000),
+        ),
+        (
+            "35_report_with_traffic",
+            staged(report(), state.artifact(&model()).unwrap().seal.unwrap()),
+        ),
+        ("36_job_with_listing", request(&state, "listed")),
+    ] {
+        let name = format!("{NUMBERED}/{name}.hex");
+        check_file(&name, &entry.encode().unwrap());
+        assert_eq!(log::Entry::decode(&read_file(&name)), Ok(entry));
+    }
+}
+
+#[test]
+fn records_are_frozen_and_a_later_request_refuses_a_prune() {
+    let (mut state, id) = (state(), JobId("listed".into()));
+    let commit = |state: &mut State, entry: log::Entry| {
+        let reply = state.apply_entry(400, entry).reply;
+        assert!(!reply.is_refusal(), "{reply:?}");
+    };
+    commit(&mut state, Mutation::SetClusterVersion { version: 23 }.at(1_000));
+    let entry = request(&state, "listed");
+    commit(&mut state, entry);
+    let artifact = state.artifact(&model()).unwrap().clone();
+    let authorization = Mutation::AuthoriseAcquire {
+        model: model(),
+        generation: artifact.generation,
+        attempt: artifact.attempts + 1,
+        node: node(),
+        incarnation: state.node(&node()).unwrap().incarnation,
+        job: id.clone(),
+        reserve_bytes: 0,
+    };
+    commit(&mut state, authorization.at(state_time(&artifact)));
+    let entry = staged(
+        state.report_id(&model(), &node()).unwrap(),
+        artifact.seal.unwrap(),
+    );
+    // A node repeats its report to each new leader.
+    commit(&mut state, entry.clone());
+    commit(&mut state, entry);
+    let requested_ms = state.requested_ms(&model()).unwrap();
+    let reply = state
+        .apply_entry(400, prune(artifact.generation, requested_ms - 1))
+        .reply;
+    assert!(matches!(reply, Reply::ModelInUse { .. }), "{reply:?}");
+    commit(&mut state, prune(artifact.generation, requested_ms));
+
+    let name = format!("{NUMBERED}/snapshot_with_pruned_model.hex");
+    check_file(&name, &state.encode_snapshot());
+    let state = State::decode_snapshot(&read_file(&name)).unwrap();
+    let (.., deletion) = state.tombstones().find(|it| *it.1 == model()).unwrap();
+    assert_eq!(state.pruned_since_ms(&model(), *deletion), Some(requested_ms));
+    assert_eq!(state.whole_of(&model()), "whole");
+    let cost = state.job_cost(&id).unwrap();
+    assert_eq!(
+        [cost.source_bytes, cost.peer_bytes, cost.cross_zone_bytes],
+        [4, 3, 2].map(Some)
+    );
+}
+
+/// After any retry delay.
+fn state_time(artifact: &crate::ModelVersion) -> u64 {
+    artifact.placements[&node()].not_before_ms
+}
+
+#[test]
+fn a_request_from_before_version_23_is_stored_when_the_version_rises() {
+    let mut state = state();
+    let Mutation::CreateJob { request: mut job } = request(&state, "rollback").mutation else {
+        unreachable!()
+    };
+    job.listing = None;
+    for mutation in [
+        Mutation::SetClusterVersion { version: 22 },
+        Mutation::CreateJob { request: job },
+        Mutation::SetClusterVersion { version: 23 },
+    ] {
+        let reply = state.apply_entry(400, mutation.at(1_000)).reply;
+        assert!(!reply.is_refusal(), "{reply:?}");
+    }
+    let created_ms = state.job(&JobId("rollback".into())).unwrap().created_ms();
+    assert_eq!(state.data.models[&model()].requested_ms, Some(created_ms));
+}
