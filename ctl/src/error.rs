@@ -127,6 +127,12 @@ fn problem_text(problem: &Problem) -> String {
         _ if problem.errors.iter().any(|fault| fault.code == "unknown_member") => {
             ". See `mooncakectl cluster`"
         }
+        ProblemCode::NotFound => {
+            ". Check the endpoint, and upgrade the masters if they are older than this command"
+        }
+        ProblemCode::InvalidParameter if problem.detail.contains("is not known here") => {
+            ". The masters are older than this command. Upgrade them first"
+        }
         ProblemCode::Unauthenticated => {
             ". Pass a valid token with --token-file FILE, or set MOONCAKE_TOKEN_FILE or MOONCAKE_TOKEN"
         }

@@ -79,7 +79,13 @@ async fn list(
         is_brief: format == Format::Table && !output::is_wide(),
         ..ModelFilter::default()
     };
-    output::print(format, &api.filtered_models(filter).await?, output::model_list);
+    let is_filtered = node.is_some() || unused_for.is_some();
+    output::print(format, &api.filtered_models(filter).await?, |list| {
+        match is_filtered && list.models.is_empty() {
+            true => "no models match".into(),
+            false => output::model_list(list),
+        }
+    });
     Ok(())
 }
 
@@ -126,7 +132,7 @@ fn warn_of_holds(plan: &ModelDeleted) {
                 "warning: this version is {detail}. An engine there could not read it again, or restart"
             ),
             HoldKind::Link => format!(
-                "warning: this version has {detail}, which is gone until the pin's current version is there"
+                "warning: this version has {detail}. The link is then missing until the pin's current version is there"
             ),
             _ => format!("warning: a prune would keep this version: {detail}"),
         });

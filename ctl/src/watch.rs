@@ -178,7 +178,7 @@ fn show(meter: &mut Meter, job: &JobDetails) {
 pub(crate) fn check_fit(subject: &str, fit: Option<&mooncake_proto::api::Fit>) -> Result<(), Failure> {
     match fit {
         Some(fit) if !fit.fits => Err(Failure::Job(format!(
-            "{subject} does not fit: not enough space on {} of the nodes. Free some with `mooncakectl models prune`, or choose other nodes",
+            "{subject} does not fit: not enough space on {} of the nodes. Free some with `mooncakectl models prune`, check their --max-store-size and --min-free, or choose other nodes",
             fit.short_nodes.len()
         ))),
         _ => Ok(()),

@@ -62,7 +62,7 @@ async fn a_drain_keeps_the_link_until_the_replacement_has_one_and_stays_in_the_p
 #[tokio::test]
 async fn a_node_leaves_without_waiting_for_another_nodes_transfer() -> Result<()> {
     let mut fleet = Fleet::start(&["", "", SLOW]).await?;
-    let v1 = Version::create(&fleet.sources, "m@v1", &[("weights.bin", 96 << 20)])?;
+    let v1 = Version::create(&fleet.sources, "m@v1", &[("weights.bin", 160 << 20)])?;
     fleet
         .ok(&format!("pin create chat {v1} --all --seed=n0:1"))
         .await?;

@@ -110,7 +110,7 @@ async fn jobs_are_found_by_prefix_and_dry_runs_see_conflicts() -> Result<()> {
         .await?;
     fleet.fails("jobs get none", 2, "`mooncakectl jobs list`").await?;
     fleet.fails("nodes get none:1", 2, "`mooncakectl nodes`").await?;
-    fleet.fails("nodes get n0:1", 0, "test/m@r1").await?;
+    fleet.fails("nodes get n0:1", 0, "m@r1").await?;
     fleet.fails("models list --node n1:1", 0, "no models").await?;
 
     for arguments in [

@@ -55,11 +55,7 @@ async fn min_ready_switches_without_a_full_node_which_keeps_its_link() -> Result
     assert!(v1.is_in(&fleet.link(2)) && fleet.ok(&apply).await?.contains("unchanged"));
     fleet.ok("pin update chat --keep=1 --watch").await?;
     fleet
-        .fails(
-            "models delete m@v1 --all --dry-run",
-            0,
-            "link points to this version on n2:1",
-        )
+        .fails("models delete m@v1 --all --dry-run", 0, "a pin's link on n2:1")
         .await?;
     assert_eq!(fleet.json("pin get chat").await?["min_ready"], "60%");
     Ok(())

@@ -113,6 +113,10 @@ async fn unused_for_spares_recent_use_and_the_latest_version_of_every_model() ->
     fleet
         .prints("models prune --all --unused-for=1h --yes", "deleted 0 of 4")
         .await?;
+    for period in ["14", "3M"] {
+        let command = format!("models prune --all --unused-for={period} --yes");
+        fleet.fails(&command, 2, "give a unit").await?;
+    }
     tokio::time::sleep(Duration::from_secs(21)).await;
     fleet
         .ok(&format!("wait m@r1 --root={}", fleet.cluster.roots[0].display()))

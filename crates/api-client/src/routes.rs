@@ -398,12 +398,19 @@ impl Client {
 
     /// A node's labels, and where they come from.
     pub async fn labels(&self, id: &NodeId) -> Result<NodeLabels> {
-        self.get(&["nodes", id.as_str(), "labels"], &[]).await
+        Ok(of_node(
+            id,
+            self.get(&["nodes", id.as_str(), "labels"], &[]).await?,
+        ))
     }
 
     /// Changes a node's labels.
     pub async fn label_node(&self, id: &NodeId, request: &LabelNode) -> Result<NodeLabels> {
-        self.post(&["nodes", id.as_str(), "labels"], Some(request)).await
+        Ok(of_node(
+            id,
+            self.post(&["nodes", id.as_str(), "labels"], Some(request))
+                .await?,
+        ))
     }
 
     /// All nodes and pins at one instant.
@@ -571,5 +578,13 @@ impl Client {
     /// Tells a node which version an engine has loaded.
     pub async fn report_engine(&self, request: &EngineReport) -> Result<()> {
         self.post(&["engines"], Some(request)).await.map(|IgnoredAny| ())
+    }
+}
+
+/// Masters of 0.7.0 do not name the node.
+fn of_node(id: &NodeId, labels: NodeLabels) -> NodeLabels {
+    NodeLabels {
+        node_id: id.to_string(),
+        ..labels
     }
 }

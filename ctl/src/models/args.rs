@@ -11,7 +11,7 @@ pub(crate) enum ModelsCommand {
     /// List model versions, how they are used and what keeps them (the default)
     List {
         /// Only versions that nothing has used or requested for this long, e.g. 14d
-        #[arg(long, value_name = "DURATION", value_parser = duration)]
+        #[arg(long, value_name = "DURATION", value_parser = period)]
         unused_for: Option<Duration>,
         /// Only versions that this node has or is receiving
         #[arg(long, value_parser = parse_node_or_host)]
@@ -120,10 +120,10 @@ pub(crate) struct PruneArgs {
     #[arg(long, group = "models")]
     pub all: bool,
     /// How many of each model's most recently requested versions to keep. With 0, branches and tags keep nothing either [default: 1]
-    #[arg(long, value_name = "N", required_unless_present_any = ["all", "unused_for"])]
+    #[arg(long, value_name = "N")]
     pub keep: Option<u32>,
     /// Also keep what was used or requested within this time, e.g. 14d
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    #[arg(long, value_name = "DURATION", value_parser = period)]
     pub unused_for: Option<Duration>,
     /// Do not ask for confirmation
     #[arg(long, short)]
@@ -131,4 +131,12 @@ pub(crate) struct PruneArgs {
     /// Show what would be deleted and kept, and change nothing
     #[arg(long)]
     pub dry_run: bool,
+}
+
+/// Refuses what people write for days or months, which as seconds or minutes would prune nearly everything.
+fn period(text: &str) -> Result<Duration, String> {
+    match text.contains('M') || text.trim().parse::<f64>().is_ok_and(|number| number != 0.0) {
+        true => Err("give a unit in lower case, such as 14d, 12h or 30m for minutes".into()),
+        false => duration(text),
+    }
 }

@@ -10,29 +10,31 @@ use crate::{
         version,
     },
 };
-use mooncake_proto::api::{ModelsPruned, ProblemCode, PruneModels};
+use mooncake_proto::api::{ModelDeleted, ModelsPruned, PruneModels};
+use std::collections::BTreeSet;
 
 pub(super) async fn run(api: &Api, args: &PruneArgs, format: Format) -> Result<(), Failure> {
     let mut request = PruneModels {
         all: args.all,
         keep: args.keep,
         unused_for_s: args.unused_for.map(|time| time.as_secs_f64().ceil() as u64),
-        dry_run: args.dry_run || !args.yes,
+        dry_run: true,
         ..PruneModels::default()
     };
     if let Some(text) = &args.model {
         request.model_id = Some(model_id(api, text).await?);
     }
-    let mut report = send(api, &request).await?;
-    if report.deleted.is_empty() {
-        report.dry_run = args.dry_run;
-    } else if request.dry_run && !args.dry_run {
-        confirm(&describe(&report))?;
+    let mut report = api.prune_models(&request).await?;
+    if !args.dry_run && !report.deleted.is_empty() {
+        if !args.yes {
+            confirm(&describe(&report))?;
+            request.only = Some(report.deleted.iter().map(|one| one.model_ref.clone()).collect());
+        }
         // The masters decide again, because the question may have been open for long.
-        request.only = Some(report.deleted.into_iter().map(|one| one.model_ref).collect());
         request.dry_run = false;
-        report = send(api, &request).await?;
+        report = with_earlier_deletions(api.prune_models(&request).await?, report);
     }
+    report.dry_run = args.dry_run;
     if !report.dry_run && !report.deleted.is_empty() {
         await_removal(api, &report.deleted, None).await;
     }
@@ -47,13 +49,22 @@ pub(super) async fn run(api: &Api, args: &PruneArgs, format: Format) -> Result<(
     }
 }
 
-async fn send(api: &Api, request: &PruneModels) -> Result<ModelsPruned, Failure> {
-    match api.prune_models(request).await {
-        Err(error) if error.is(ProblemCode::NotFound) => Err(Failure::usage(
-            "the masters are too old to see which versions are in use. Upgrade the masters first",
-        )),
-        response => Ok(response?),
+/// A request that was resent after a failover no longer sees what its first attempt has deleted.
+fn with_earlier_deletions(mut report: ModelsPruned, plan: ModelsPruned) -> ModelsPruned {
+    let deleted = report.deleted.iter().map(|one| one.model_ref.clone());
+    let seen = BTreeSet::from_iter(deleted.chain(report.kept.iter().map(|one| one.model_ref.clone())));
+    for one in plan
+        .deleted
+        .into_iter()
+        .filter(|one| !seen.contains(&one.model_ref))
+    {
+        report.freed_bytes += one.total_size_bytes * one.nodes.len() as u64;
+        report.deleted.push(ModelDeleted {
+            dry_run: false,
+            ..one
+        });
     }
+    report
 }
 
 /// The stored id of a model in any form of its name.
@@ -83,6 +94,7 @@ fn describe(report: &ModelsPruned) -> String {
     }
     for one in &report.deleted {
         let copies = match &one.nodes[..] {
+            [] => "no node has it".into(),
             [node] => format!("{} on {node}", bytes(one.total_size_bytes)),
             nodes => format!("{} on each of {} nodes", bytes(one.total_size_bytes), nodes.len()),
         };

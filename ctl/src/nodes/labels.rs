@@ -84,7 +84,13 @@ async fn label(api: &Api, args: &LabelArgs, format: Format) -> Result<(), Failur
         true => Ok(api.labels(node).await?),
         false => Ok(api.label_node(node, &request).await?),
     };
-    let all = for_each(api, &nodes, send).await?;
+    let all = for_each(api, &nodes, send).await.map_err(|error| match error {
+        // A label without a value was taken for a host.
+        Failure::Usage(why) if request.assigned.is_empty() && !nodes.is_single() => {
+            Failure::Usage(format!("{why}. For a label, expected KEY=VALUE or KEY-"))
+        }
+        other => other,
+    })?;
     for (key, _) in request.assigned.iter().filter(|(_, value)| value.is_none()) {
         if let Some(labels) = all.iter().find(|labels| labels.labels.contains_key(key)) {
             note(format!(

@@ -44,15 +44,30 @@ pub(super) fn job_table(jobs: &[JobEntry]) -> String {
 
 fn job_rows(jobs: &[JobEntry], cut_from_uuid: usize) -> Table {
     let mut rows = table(&[
-        "JOB", "STATUS", "PRIORITY", "MODEL", "STAGED", "BYTES", "CREATED", "TOOK", "KIND", "BY", "WAITING",
+        "JOB",
+        "STATUS",
+        "PRIORITY",
+        "MODEL",
+        "STAGED",
+        "BYTES",
+        "CREATED",
+        "TOOK",
+        "FROM SOURCE",
+        "FROM PEERS",
+        "ACROSS ZONES",
+        "KIND",
+        "BY",
+        "WAITING",
         "ERROR",
     ])
+    .wide(&["FROM SOURCE", "FROM PEERS", "ACROSS ZONES"])
     .optional(&["PRIORITY", "BYTES", "BY"])
     .spare(&["KIND", "BY", "PRIORITY", "BYTES"]);
     for job in jobs {
         let (p, origin, wait, id) = (&job.progress, &job.origin, &job.wait, job.job_id.as_str());
         let share = (job.status != JobStatus::Completed)
             .then(|| format!("{}%", percent(p.bytes_staged, p.bytes_total)));
+        let [source, peers, zones] = job.cost.as_ref().map_or(["-"; 3].map(String::from), traffic);
         rows.add_row(vec![
             cell(if job.job_id.is_uuid() {
                 &id[..id.len() - cut_from_uuid]
@@ -70,6 +85,9 @@ fn job_rows(jobs: &[JobEntry], cut_from_uuid: usize) -> Table {
             cell(shown(
                 job.cost.as_ref().map(|cost| took(cost.duration_ms)).as_deref(),
             )),
+            cell(source),
+            cell(peers),
+            cell(zones),
             cell(shown(origin.kind.map(name).as_deref())),
             cell(shown(origin.created_by.as_deref())),
             cell(shown(wait.as_ref().map(waiting::describe).as_deref())),
@@ -86,9 +104,14 @@ fn took(ms: u64) -> String {
     }
 }
 
+/// The bytes from the source, from peers and across zones.
+fn traffic(cost: &JobCost) -> [String; 3] {
+    [cost.source_bytes, cost.peer_bytes, cost.cross_zone_bytes]
+        .map(|size| size.map_or("unknown".into(), bytes))
+}
+
 fn describe_cost(cost: &JobCost) -> String {
-    let [source, peers, zones] = [cost.source_bytes, cost.peer_bytes, cost.cross_zone_bytes]
-        .map(|size| size.map_or("unknown".into(), bytes));
+    let [source, peers, zones] = traffic(cost);
     let slowest = cost.slowest_node.as_ref().zip(cost.slowest_node_ms);
     let slowest = slowest.map_or_default(|(node, ms)| format!(", slowest {node} ({})", took(ms)));
     format!(

@@ -5,7 +5,7 @@ use super::{
     table::{cell, render, table},
     time, version,
 };
-use mooncake_proto::api::{Hold, HoldKind, ModelList, ModelView, PlacementState};
+use mooncake_proto::api::{HoldKind, ModelList, ModelView, PlacementState};
 use std::collections::BTreeSet;
 
 pub(crate) fn model_list(list: &ModelList) -> String {
@@ -62,7 +62,7 @@ pub(crate) fn model_list(list: &ModelList) -> String {
                 usage.nodes_in_use > Some(0),
                 usage.last_used_at.as_deref(),
             )),
-            cell(kept_by(&usage.kept_by)),
+            cell(kept_by(model)),
             cell(&model.model_ref.provider),
             cell(if model.sealed { "yes" } else { "no" }),
             cell(shown(usage.requested_at.as_deref())),
@@ -92,7 +92,12 @@ pub(super) fn last_use(is_in_use: bool, at: Option<&str>) -> String {
 }
 
 /// Without `-o wide` it names no nodes or jobs, and leaves out the branch or tag of a version that a pin keeps.
-pub(super) fn kept_by(holds: &[Hold]) -> String {
+pub(super) fn kept_by(model: &ModelView) -> String {
+    // Masters of 0.7.0 send neither a label nor the usage.
+    if model.label.is_empty() {
+        return "unknown".into();
+    }
+    let holds = &model.usage.kept_by;
     let has_pin = holds.iter().any(|hold| hold.kind == HoldKind::Pin);
     let described = holds.iter().filter_map(|hold| match hold.kind {
         _ if super::is_wide() => Some(&*hold.detail),

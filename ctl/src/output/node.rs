@@ -144,7 +144,7 @@ pub(crate) fn node_details(NodeDetails { node, models, jobs }: &NodeDetails) -> 
                         .map_or("unknown", |in_use| if in_use { "yes" } else { "no" }),
                 ),
                 cell(last_use(copy.in_use == Some(true), copy.last_used_at.as_deref())),
-                cell(kept_by(&model.usage.kept_by)),
+                cell(kept_by(model)),
                 cell(shown(copy.local_path.as_deref())),
                 cell(shown(copy.last_error.as_deref())),
             ]);

@@ -189,6 +189,7 @@ async fn apply(
             .is_some_and(|fit| !fit.receiving_nodes.is_empty() || fit.fitting_nodes < fit.nodes)
         {
             for line in crate::output::fit_lines(applied.fit.as_ref()).lines() {
+                let line = Vec::from_iter(line.split_whitespace()).join(" ");
                 note(format!("pin {}: {line}", entry.name));
             }
         }

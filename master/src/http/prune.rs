@@ -20,9 +20,10 @@ use crate::{
 use axum::{Extension, extract::State, response::Response};
 use futures_util::{StreamExt, stream};
 use mooncake_proto::{
-    api::{KeptVersion, ModelDeleted, ModelsPruned, NodeStatus, ProblemCode, PruneModels, Role},
+    api::{
+        KeptVersion, ModelDeleted, ModelsPruned, NodeStatus, PlacementState, ProblemCode, PruneModels, Role,
+    },
     ids::{ModelRef, NodeId},
-    text::cut,
 };
 use mooncake_state::{DeleteScope, Reply, State as Replicated, log::Mutation};
 use std::{collections::BTreeSet, time::Duration};
@@ -72,11 +73,8 @@ async fn prune(
     };
     let asked = |state: &Replicated| Vec::from_iter(state.models_after(None).filter(is_asked).cloned());
     let versions = asked(&state);
-    if let Some(id) = request.model_id.as_ref().filter(|_| versions.is_empty()) {
-        let detail = format!(
-            "there is no model '{}' in the token's scope. GET /api/v1/models lists them",
-            cut(id)
-        );
+    if request.model_id.is_some() && versions.is_empty() {
+        let detail = "there is no such model in the token's scope. GET /api/v1/models lists them";
         return Err(ApiError::new(ProblemCode::ModelNotFound, detail));
     }
     let sampled = ctx.sessions.sample_usage(&state, &versions, SAMPLE_TIMEOUT).await;
@@ -243,15 +241,21 @@ fn add(report: &mut ModelsPruned, state: &Replicated, model_ref: ModelRef, reaso
         .total_size_bytes
         .saturating_mul(state.holders(artifact).count() as u64);
     report.freed_bytes = report.freed_bytes.saturating_add(freed_bytes);
-    let nodes = match state.has_guards() {
-        true => Vec::from_iter(artifact.placements.keys().cloned()),
-        false => running_nodes(state, &model_ref).cloned().collect(),
+    let reached = match state.has_guards() {
+        true => Vec::from_iter(artifact.placements.keys()),
+        false => running_nodes(state, &model_ref).collect(),
     };
+    let has_copy = |node: &&NodeId| {
+        let placement = &artifact.placements[*node];
+        placement.whole || placement.state == PlacementState::Staged
+    };
+    let name_freed = reached.len() == artifact.placements.len();
+    let nodes = reached.into_iter().filter(has_copy).cloned().collect();
     report.deleted.push(ModelDeleted {
         label,
         generation: artifact.generation,
         total_size_bytes: artifact.total_size_bytes,
-        name_freed: nodes.len() == artifact.placements.len(),
+        name_freed,
         nodes,
         kept_by: Vec::new(),
         dry_run: report.dry_run,

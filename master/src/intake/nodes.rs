@@ -48,19 +48,20 @@ pub(crate) fn label_advice(state: &State, selector: &BTreeMap<String, String>) -
     labels::advice(selector, state.nodes().map(|(_, node)| &node.about.labels))
 }
 
-/// Keeps the best `count` of `nodes`, spread over zones and racks.
+/// Keeps the best `count` of `nodes`, spread over zones and racks. `seed` comes first, because it gets a copy anyway.
 pub(crate) fn choose_targets(
     ctx: &MasterContext,
     (model, size_bytes): (&ModelRef, u64),
     mut nodes: Vec<NodeId>,
     count: Option<u32>,
+    seed: Option<&NodeId>,
 ) -> Vec<NodeId> {
     let Some(count) = count else { return nodes };
     let state = ctx.consensus.state();
     ranked(ctx, |ranking| {
-        nodes.sort_by_cached_key(|node| ranking.as_receiver(model, size_bytes, node));
+        nodes.sort_by_cached_key(|node| (Some(node) != seed, ranking.as_receiver(model, size_bytes, node)));
         let tiers = nodes.into_iter().filter_map(|id| {
-            let tier = ranking.as_receiver(model, size_bytes, &id).0;
+            let tier = (Some(&id) != seed, ranking.as_receiver(model, size_bytes, &id).0);
             Some((tier, &state.node(&id)?.about.labels, id))
         });
         labels::spread(tiers.collect(), count as usize)

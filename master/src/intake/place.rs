@@ -45,7 +45,9 @@ impl Placed {
                 request
                     .warnings
                     .extend(skipped_nodes(&state, &request.intent, matching.len()));
-                choose_targets(ctx, (model, size_bytes), matching, request.intent.count)
+                let is_named = request.seed_choice == SeedChoice::NamedWithTargets;
+                let seed = request.seeds.first().filter(|_| is_named);
+                choose_targets(ctx, (model, size_bytes), matching, request.intent.count, seed)
             }
         };
         validate_targets(&targets)?;

@@ -82,7 +82,7 @@ async fn resolve(
     (request.intent.any_seed, request.warnings) = (push.seed_node_id.is_none(), warnings);
     let size_bytes = push.manifest.total_size_bytes.unwrap_or(0);
     let matching = targets(ctx, &state, &push, &mut request)?;
-    let mut targets = intake::choose_targets(ctx, (&model, size_bytes), matching, push.count);
+    let mut targets = intake::choose_targets(ctx, (&model, size_bytes), matching, push.count, None);
     // An interrupted push continues where its bytes are.
     let placements = state
         .artifact(&model)
