@@ -353,6 +353,11 @@ impl JobSeen {
         rest.waiting_for = None; // of what other jobs do: see Answer::waiting_for
         // The HTTP handler adds these, so a replayed state lacks them.
         (rest.transfer, rest.origin, rest.waiting) = Default::default();
+        // The label follows the model's names, and a node can report its traffic after the job has ended.
+        rest.model_label.clear();
+        if let Some(cost) = &mut rest.cost {
+            (cost.source_bytes, cost.peer_bytes, cost.cross_zone_bytes) = Default::default();
+        }
         rest.progress.bytes_staged = 0;
         rest.progress.bytes_per_second = 0;
         for task in &mut rest.tasks {

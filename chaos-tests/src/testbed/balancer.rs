@@ -166,9 +166,15 @@ fn edited(text: &str, masters: &[String]) -> Result<String> {
             out += line;
             out.push('\n');
         } else if line.contains(FIRST_MASTER) {
-            // The HAProxy file needs three lines.
+            // The HAProxy file needs three lines, so the last master fills those that are left.
             let count = masters.len().max(if line.contains("setenv") { 3 } else { 1 });
-            for (i, master) in masters.iter().cycle().take(count).enumerate() {
+            for (i, master) in masters
+                .iter()
+                .chain(masters.last())
+                .chain(masters.last())
+                .take(count)
+                .enumerate()
+            {
                 let name = format!("MASTER_{}", i + 1);
                 out += &line.replace(FIRST_MASTER, master).replace("MASTER_1", &name);
                 out.push('\n');

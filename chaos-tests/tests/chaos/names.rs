@@ -186,10 +186,11 @@ async fn the_balancers_resolve_names_again() -> Result<()> {
         let text = fs::read_to_string(&path)?
             .replace("parse-resolv-conf", &format!("nameserver test {dns}"))
             .replace("libc,none", "none")
-            .replace(&format!("MASTER_1 {address}"), &format!("MASTER_1 {name}"))
             .replace("127.0.0.53", &dns)
             .replace("$masters mooncake_masters", &format!("$masters {name}"));
-        fs::write(path, text)?;
+        let with_name =
+            |text: String, n| text.replace(&format!("MASTER_{n} {address}"), &format!("MASTER_{n} {name}"));
+        fs::write(path, (1..=3).fold(text, with_name))?;
         balancer.process.start()?;
         for (at, is_reached) in [(1, true), (2, false), (1, true)] {
             host.send_replace(at);
