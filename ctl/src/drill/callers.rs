@@ -17,11 +17,15 @@ const LONG_WAIT: Duration = Duration::from_secs(60);
 const LONG_TIMEOUT: Duration = Duration::from_secs(75);
 /// With several endpoints there is no balancer, so a caller must notice a silent master by itself.
 const SHORT_WAIT: Duration = Duration::from_secs(2);
+/// How long a caller's long poll may take to reach a master after its first response.
+const ARRIVAL_TIME: Duration = Duration::from_millis(200);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) struct Callers {
     pub(super) count: usize,
     max_hang: Duration,
+    /// When each caller got its first response, in that order.
+    began: RefCell<Vec<Instant>>,
     /// When each caller has learned of the job's end, in that order, and the term of the master that told it.
     pub(super) informed: RefCell<Vec<(Instant, u64)>>,
 }
@@ -31,8 +35,15 @@ impl Callers {
         Self {
             count: CALLERS_PER_MASTER * masters,
             max_hang,
+            began: RefCell::default(),
             informed: RefCell::default(),
         }
+    }
+
+    /// Whether every caller has a long poll at a master. An earlier fault would find none there to hold up.
+    pub(super) fn are_waiting(&self) -> bool {
+        let began = self.began.borrow();
+        began.len() == self.count && began.last().is_none_or(|last| last.elapsed() >= ARRIVAL_TIME)
     }
 
     pub(super) fn has_any_learned(&self) -> bool {
@@ -73,7 +84,11 @@ impl Callers {
                 let response = request.send().await?.error_for_status()?;
                 reqwest::Result::Ok((position(&response).term, response.json::<JobDetails>().await?))
             };
-            match poll.await {
+            let response = poll.await;
+            if since == 0 && response.is_ok() {
+                self.began.borrow_mut().push(Instant::now());
+            }
+            match response {
                 Ok((term, job)) if job.status.is_terminal() => {
                     return self.informed.borrow_mut().push((Instant::now(), term));
                 }

@@ -144,6 +144,9 @@ impl Play<'_> {
                 .map_err(Failure::usage)?,
             Err(why) => note(format!("round {number} has no job: {why}")),
         }
+        let (began, max_hang) = (Instant::now(), self.drill.args.limits.max_hang);
+        self.until(|_| job.is_err() || self.callers.are_waiting() || began.elapsed() > max_hang)
+            .await;
         note(format!(
             "round {number}: taking away master {} at {}",
             leader.id, leader.rpc_address
