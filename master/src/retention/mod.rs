@@ -152,7 +152,7 @@ fn on_nodes(kind: HoldKind, what: &str, nodes: &[&NodeId]) -> Option<Hold> {
     let named = Vec::from_iter(nodes.iter().take(MAX_NAMED_NODES).map(|node| node.as_str())).join(", ");
     match nodes.len() {
         0 => None,
-        ..=MAX_NAMED_NODES => Some(Hold::new(kind, format!("{what} on {named}"))),
+        1..=MAX_NAMED_NODES => Some(Hold::new(kind, format!("{what} on {named}"))),
         all => Some(Hold::new(
             kind,
             format!("{what} on {named} and {} more", all - MAX_NAMED_NODES),

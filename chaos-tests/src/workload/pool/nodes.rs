@@ -87,7 +87,9 @@ impl Pool {
         self.state.lock().requested.insert(model.id.clone());
         self.record(PoolOperation::Protect, &model.id);
         // The leader relies on a recent reread, so only a copy that it has had no reason to reread is corrupted.
-        if let [_, twin] = *clients
+        // A fault can delay the job's result until the first copy has been evicted, after such a reread.
+        if let [first, twin] = *clients
+            && self.copy(first, &model.id).exists()
             && damage(
                 Disturbance::SilentCorruption,
                 &self.copy(twin, &model.id),
