@@ -291,6 +291,15 @@ impl Fleet {
         Ok(version)
     }
 
+    /// Returns a program that runs the client without these capabilities, such as `-lease`.
+    pub(crate) fn client_without(&self, capabilities: &str) -> Result<std::path::PathBuf> {
+        let program = self.cluster.dir().join("unprivileged");
+        let client = mooncake_testbed::process::binary_path("mooncake_client")?;
+        let script = format!("#!/bin/sh\nexec setpriv --bounding-set={capabilities} {client:?} \"$@\"");
+        mooncake_testbed::testbed::command("install", &["/dev/stdin", &program.to_string_lossy()], &script)?;
+        Ok(program)
+    }
+
     /// Replaces the only master's data directory with the backup's content. The master must be stopped.
     pub(crate) async fn restore(&self, backup: &Path) -> Result<String> {
         let cluster = &self.cluster;

@@ -459,16 +459,8 @@ async fn the_hub_cache_shares_the_file_of_the_version_in_use() -> Result<()> {
 async fn a_deletion_leaves_only_what_another_user_added() -> Result<()> {
     let mut fleet = Fleet::start(&["", ""]).await?;
     let version = fleet.stage("m@1", &[0]).await?;
-    let (copy, unprivileged) = (fleet.copy(0, &version), fleet.cluster.dir().join("unprivileged"));
-    let script = format!(
-        "#!/bin/sh\nexec setpriv --bounding-set=-dac_override,-fowner {:?} \"$@\"",
-        binary_path("mooncake_client")?
-    );
-    command(
-        "install",
-        &["/dev/stdin", &unprivileged.to_string_lossy()],
-        &script,
-    )?;
+    let copy = fleet.copy(0, &version);
+    let unprivileged = fleet.client_without("-dac_override,-fowner")?;
     fleet.stop(0).await?;
     fleet.cluster.clients[0].set_program(unprivileged);
     fleet.join(0, "").await?;

@@ -2,7 +2,6 @@
 
 use crate::fleet::{Fleet, Version};
 use anyhow::{Context, Result};
-use mooncake_testbed::{process::binary_path, testbed::command};
 use mooncake_testing::eventually;
 use serde_json::Value;
 use std::{fs, fs::File, time::Duration};
@@ -169,16 +168,7 @@ async fn a_prune_fails_and_names_a_node_that_cannot_see_open_files() -> Result<(
     let hidden = fleet.stage("m@r0", &[0, 1]).await?;
     fleet.nightly(2, &[0]).await?;
     // Without this capability, the kernel refuses a lease on another user's file, as NFS does on any.
-    let unprivileged = fleet.cluster.dir().join("unprivileged");
-    let script = format!(
-        "#!/bin/sh\nexec setpriv --bounding-set=-lease {:?} \"$@\"",
-        binary_path("mooncake_client")?
-    );
-    command(
-        "install",
-        &["/dev/stdin", &unprivileged.to_string_lossy()],
-        &script,
-    )?;
+    let unprivileged = fleet.client_without("-lease")?;
     fleet.stop(1).await?;
     std::os::unix::fs::chown(fleet.copy(1, &hidden).join("weights.bin"), Some(12345), None)?;
     fleet.cluster.clients[1].set_program(unprivileged);
