@@ -111,8 +111,11 @@ impl Balancer {
             }
             BalancerKind::Nginx => &["-c", &path, "-g", "daemon off;"],
         };
-        let args = args.iter().map(|s| (*s).to_owned()).collect();
-        let mut process = Process::new(dir, "balancer", program.into(), args).in_namespace(namespace);
+        // A balancer that waits for a core fails its own health checks. A real one shares no cores with other tests.
+        let niceness = if namespace.is_some() { "-n-10" } else { "-n0" };
+        let args = [niceness, program].into_iter().chain(args.iter().copied());
+        let args = args.map(String::from).collect();
+        let mut process = Process::new(dir, "balancer", "nice".into(), args).in_namespace(namespace);
         process.start()?;
         Ok(Self {
             url: format!("http://{listen}"),
