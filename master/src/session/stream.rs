@@ -468,6 +468,9 @@ impl Opening {
                     ctx.now_ms(),
                 );
                 drop(facts);
+                ctx.consensus
+                    .health()
+                    .heard_node(&self.peer.node_id, Contact::Goodbye);
                 ctx.wake.notify_one();
                 return Ok(Some(End::Closed(format!("it said goodbye: {}", goodbye.reason))));
             }

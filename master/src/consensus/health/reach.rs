@@ -32,6 +32,8 @@ pub(crate) enum Contact {
     Session,
     /// It has a session elsewhere, and waits for this master to take over.
     Standby,
+    /// It has ended its session, because it is shutting down.
+    Goodbye,
 }
 
 /// Each node's last contact with this master.
@@ -87,8 +89,8 @@ impl NodeContacts {
             .searching
             .iter()
             .filter(move |node| match self.0.get(*node) {
-                // It was refused, and pauses between its attempts.
-                Some((Contact::Search, _)) => false,
+                // It was refused and pauses between its attempts, or it has stopped since its search.
+                Some((Contact::Search | Contact::Goodbye, _)) => false,
                 Some((_, at)) => now.duration_since(*at) >= SILENCE,
                 None => true,
             })
@@ -190,10 +192,12 @@ mod tests {
     }
 
     #[test]
-    fn connected_and_refused_nodes_are_not_cut_off() {
+    fn connected_refused_and_stopped_nodes_are_not_cut_off() {
         let ((mut heard, now), other) = (leader(6), follower(0, 3));
         heard.record("6", Contact::Search, now - SILENCE);
         assert_eq!(Vec::from_iter(heard.cut_off(&other, now)), ["7"]);
+        heard.record("7", Contact::Goodbye, now - SILENCE);
+        assert_eq!(heard.cut_off(&other, now).count(), 0);
     }
 
     #[test]
