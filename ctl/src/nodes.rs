@@ -92,14 +92,7 @@ pub(crate) fn print_each<T: serde::Serialize>(
 async fn list(api: &Api, selection: &Selection, status: Option<&str>, format: Format) -> Result<(), Failure> {
     let mut list = api.nodes().await?;
     let (selector, has_any) = (selector_labels(&selection.selector)?, !list.nodes.is_empty());
-    let names = Vec::from_iter(
-        selection
-            .names
-            .iter()
-            .flat_map(|text| split(text))
-            .map(String::from),
-    );
-    let named = find(&list.nodes, &names, &Default::default())?;
+    let named = find(&list.nodes, &selection.split_names(), &Default::default())?;
     list.nodes.retain(|node| {
         node.matches(status, &selector) && (named.is_empty() || named.contains(&node.node_id))
     });

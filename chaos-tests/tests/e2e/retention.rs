@@ -4,7 +4,7 @@ use crate::fleet::{Fleet, Version};
 use anyhow::{Context, Result};
 use mooncake_testing::eventually;
 use serde_json::Value;
-use std::{fs, fs::File, time::Duration};
+use std::{fs, fs::File};
 
 impl Fleet {
     /// Stages `m@r1`, `m@r2` and so on.
@@ -42,7 +42,10 @@ impl Fleet {
 async fn use_is_listed_across_a_failover_and_a_restart_and_never_logged() -> Result<()> {
     let mut fleet = Fleet::launch(3, "", &["", ""]).await?;
     let versions = fleet.nightly(3, &[0, 1]).await?;
-    tokio::time::sleep(Duration::from_secs(4)).await;
+    eventually("unused versions", async || {
+        Ok(fleet.revisions("models --unused-for=3s").await? == "r1r2r3")
+    })
+    .await?;
     let index =
         async |fleet: &Fleet| anyhow::Ok(fleet.json("cluster status").await?["last_log_index"].clone());
     let (logged, unused) = (index(&fleet).await?, fleet.usage("r2").await?);
@@ -116,7 +119,10 @@ async fn unused_for_spares_recent_use_and_the_latest_version_of_every_model() ->
         let command = format!("models prune --all --unused-for={period} --yes");
         fleet.fails(&command, 2, "give a unit").await?;
     }
-    tokio::time::sleep(Duration::from_secs(21)).await;
+    eventually("unused versions", async || {
+        Ok(fleet.revisions("models --unused-for=20s").await? == "r1r2r3o1")
+    })
+    .await?;
     fleet
         .ok(&format!("wait m@r1 --root={}", fleet.cluster.roots[0].display()))
         .await?;

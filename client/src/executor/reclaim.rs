@@ -134,16 +134,12 @@ impl Shared {
             })
     }
 
-    pub(super) fn is_linked(&self, model: &ModelRef) -> bool {
-        self.linked_versions().contains(model)
-    }
-
     /// A link stays on an old version until the node has the pin's current one.
-    pub(super) fn linked_versions(&self) -> Vec<ModelRef> {
-        self.publisher.as_ref().map_or_default(|publisher| {
+    pub(super) fn is_linked(&self, model: &ModelRef) -> bool {
+        self.publisher.as_ref().is_some_and(|publisher| {
             let catalog = publisher.catalog().borrow().clone();
-            let linked = catalog.versions.iter().filter(|version| !version.pins.is_empty());
-            linked.map(|version| version.model.clone()).collect()
+            let mut versions = catalog.versions.iter();
+            versions.any(|version| version.model == *model && !version.pins.is_empty())
         })
     }
 

@@ -1,6 +1,6 @@
 //! Handles the leader's requests: check, describe or delete a copy, sample usage and space, list a source, connect to a peer.
 
-use super::{Assignment, Executor, Payload, run::undecodable, store_failure};
+use super::{Assignment, Executor, Payload, run::undecodable, store_failure, usage};
 use crate::{
     signatures::Unchecked,
     store::{Depth, Fence, LocalCopy, StoreError},
@@ -16,7 +16,11 @@ use mooncake_proto::{
     pb::session::request::Body,
 };
 use prost::Message;
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 use tokio::sync::watch;
 
 /// Concurrent starts of checks, concurrent inspections and concurrent deletions. Each occupies a thread.
@@ -217,9 +221,9 @@ impl Executor {
     async fn purge(&self, purge: pb::Purge) -> Result<(), TaskFailure> {
         let model = ModelRef::from(purge.model.unwrap_or_default());
         let fence = Fence::from(purge.fence.unwrap_or_default());
-        let unused_since = Some(purge.unless_used_within_ms)
-            .filter(|ms| *ms > 0)
-            .and_then(|ms| std::time::SystemTime::now().checked_sub(Duration::from_millis(ms)));
+        let unused_since = purge
+            .unless_used_since
+            .map(|time| usage::local_time(time, SystemTime::now()));
         let payload = Payload::Revoke("the model is being deleted".into());
         self.assign(Assignment::new(model.clone(), 0, fence, 0, payload));
         // A task that is still running after this fails when the store closes its files.

@@ -2,9 +2,10 @@
 
 use super::{Executor, run::Shared};
 use crate::task::{TaskFailure, blocking};
+use mooncake_proto::pb::session as pb;
 use std::{
     sync::Arc,
-    time::{Duration, Instant},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 /// The least time between two periodic samples.
@@ -32,14 +33,40 @@ impl Shared {
         blocking(move || {
             let _slot = slot;
             this.publisher.as_ref().inspect(|publisher| publisher.catch_up());
-            let (linked, mut copies) = (this.linked_versions(), this.store.artifacts());
+            let mut copies = this.store.artifacts();
             copies.retain(|copy| {
                 copy.is_published() && (model_id.is_empty() || copy.model().model_id == model_id)
             });
             for copy in copies {
-                copy.sample_usage(linked.contains(copy.model()));
+                copy.sample_usage(this.is_linked(copy.model()));
             }
         })
         .await
+    }
+}
+
+/// The time of a prune by this node's clock. Of its two forms the earlier one counts, because a later time would hide a use.
+pub(super) fn local_time(prune: pb::PruneTime, now: SystemTime) -> SystemTime {
+    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let by_age = now.saturating_sub(Duration::from_millis(prune.age_ms));
+    UNIX_EPOCH + by_age.min(Duration::from_millis(prune.wall_clock_ms))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neither_a_delayed_request_nor_a_slow_clock_makes_a_prune_seem_later() {
+        let at = |ms| UNIX_EPOCH + Duration::from_millis(ms);
+        let prune = pb::PruneTime {
+            wall_clock_ms: 50_000,
+            age_ms: 2_000,
+        };
+        assert_eq!(local_time(prune, at(52_000)), at(50_000));
+        // The request has waited for a minute in a frozen node's socket.
+        assert_eq!(local_time(prune, at(112_000)), at(50_000));
+        // The node's clock is 30 s behind.
+        assert_eq!(local_time(prune, at(22_000)), at(20_000));
     }
 }

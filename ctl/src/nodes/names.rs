@@ -26,12 +26,17 @@ pub(crate) struct Selection {
 impl Selection {
     /// Whether it has one name and no selector. The command's JSON is then one object instead of a list.
     pub(crate) fn is_single(&self) -> bool {
-        self.selector.is_empty() && self.names.iter().flat_map(|text| split(text)).count() == 1
+        self.selector.is_empty() && self.split_names().len() == 1
+    }
+
+    /// One argument can hold several names.
+    pub(super) fn split_names(&self) -> Vec<String> {
+        Vec::from_iter(self.names.iter().flat_map(|text| split(text)).map(String::from))
     }
 
     /// Never empty. A typo in any name fails before the command has changed anything.
     pub(crate) async fn resolve(&self, api: &Api) -> Result<Vec<NodeId>, Failure> {
-        let names = Vec::from_iter(self.names.iter().flat_map(|text| split(text)).map(String::from));
+        let names = self.split_names();
         match (&names[..], &self.selector[..]) {
             ([], []) => Err(Failure::usage(
                 "no nodes. Name some, or pass --selector KEY=VALUE",

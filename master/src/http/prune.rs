@@ -20,9 +20,7 @@ use crate::{
 use axum::{Extension, extract::State, response::Response};
 use futures_util::{StreamExt, stream};
 use mooncake_proto::{
-    api::{
-        KeptVersion, ModelDeleted, ModelsPruned, NodeStatus, PlacementState, ProblemCode, PruneModels, Role,
-    },
+    api::{KeptVersion, ModelDeleted, ModelsPruned, PlacementState, ProblemCode, PruneModels, Role},
     ids::{ModelRef, NodeId},
 };
 use mooncake_state::{DeleteScope, Reply, State as Replicated, log::Mutation};
@@ -220,11 +218,7 @@ fn running_nodes<'a>(state: &'a Replicated, model: &ModelRef) -> impl Iterator<I
         .artifact(model)
         .into_iter()
         .flat_map(|it| it.placements.keys());
-    nodes.filter(|node| {
-        state
-            .node(node)
-            .is_some_and(|node| node.status != NodeStatus::Down)
-    })
+    nodes.filter(|node| !state.is_down(node))
 }
 
 fn add(report: &mut ModelsPruned, state: &Replicated, model_ref: ModelRef, reason: Option<String>) {

@@ -18,7 +18,6 @@ use crate::scheduler::Peer;
 use facts::Facts;
 use futures_util::future::join_all;
 use mooncake_proto::{
-    api::NodeStatus,
     digest::Digest,
     failure::Code,
     ids::{ModelRef, NodeId},
@@ -154,11 +153,7 @@ impl Sessions {
             .map_or_default(|id| id.to_string());
         let artifacts = models.iter().filter_map(|model| state.artifact(model));
         let mut nodes = BTreeSet::from_iter(artifacts.flat_map(|artifact| artifact.placements.keys()));
-        nodes.retain(|node| {
-            state
-                .node(node)
-                .is_some_and(|node| node.status != NodeStatus::Down)
-        });
+        nodes.retain(|node| !state.is_down(node));
         let (request, deadline) = (
             request::Body::SampleUsage(only_id),
             tokio::time::Instant::now() + max_wait,

@@ -258,9 +258,11 @@ impl Driver {
 
     async fn purge(&self, state: &State, purge: Purge) -> Outcome {
         let recovery_epoch = state.recovery_epoch();
-        // An age, because the node's clock may differ.
         let since_ms = state.pruned_since_ms(&purge.model, purge.tombstone);
-        let unless_used_within_ms = since_ms.map_or(0, |ms| self.ctx.now_ms().saturating_sub(ms).max(1));
+        let unless_used_since = since_ms.map(|wall_clock_ms| pb::PruneTime {
+            wall_clock_ms,
+            age_ms: self.ctx.now_ms().saturating_sub(wall_clock_ms),
+        });
         let (node, model) = (purge.node.clone(), purge.model.clone());
         let request = Body::Purge(pb::Purge {
             model: Some(model.clone().into()),
@@ -269,7 +271,7 @@ impl Driver {
                 attempt: purge.tombstone.attempt,
             }),
             unless_in_use: purge.tombstone.eviction,
-            unless_used_within_ms,
+            unless_used_since,
         });
         let result = self.ctx.sessions.call(&node, request).await;
         let cause = result.as_ref().err().and_then(CallError::cause).cloned();

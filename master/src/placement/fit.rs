@@ -7,7 +7,7 @@ use super::{job_on, loads};
 use crate::{caller::Access, context::MasterContext};
 use futures_util::future::join_all;
 use mooncake_proto::{
-    api::{Eviction, Fit, NodeStatus, ShortNode},
+    api::{Eviction, Fit, NodeStatus, PUSHED_COPIES, ShortNode},
     ids::{ModelRef, NodeId},
     pb::session::{self as pb, request::Body},
 };
@@ -122,8 +122,7 @@ fn may_evict(state: &State, model: &ModelRef, node: &NodeId, gone: usize) -> boo
         return false;
     };
     let scope = DeleteScope::Nodes(vec![node.clone()]);
-    // A pushed version has no source, so it keeps two copies.
-    let keepers = if state.is_pushed(model) { 2 } else { 1 };
+    let keepers = if state.is_pushed(model) { PUSHED_COPIES } else { 1 };
     state.plan_deletion(model, artifact.generation, &scope).is_ok()
         && (state.is_expendable(model) || state.other_copies(model, node).nth(gone + keepers - 1).is_some())
 }

@@ -9,7 +9,7 @@ pub(crate) mod prune;
 
 use crate::caller::Access;
 use mooncake_proto::{
-    api::{Hold, HoldKind, NodeStatus, PlacementState, VersionUsage},
+    api::{Hold, HoldKind, PlacementState, VersionUsage},
     ids::{ModelRef, NodeId},
     pb::session as pb,
     time::rfc3339,
@@ -82,10 +82,7 @@ impl<'a> Retention<'a> {
             ..Standing::default()
         };
         for (node, placement) in state.artifact(model).into_iter().flat_map(|it| &it.placements) {
-            if state
-                .node(node)
-                .is_none_or(|node| node.status == NodeStatus::Down)
-            {
+            if state.is_down(node) {
                 continue;
             }
             let is_staged = placement.state == PlacementState::Staged;
