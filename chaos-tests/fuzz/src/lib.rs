@@ -1,7 +1,7 @@
 //! Fuzz targets. No input may panic, hang or exhaust memory, and what is accepted must satisfy the assertions.
 
 use mooncake_client::{
-    source::allow::{AllowList, Location},
+    source::{AllowList, Location},
     transport::frame::Header,
 };
 use mooncake_codec::{BaseIndex, Decoder, Encoder, Location as BaseLocation, Tensors};

@@ -18,6 +18,7 @@ pub(super) struct Mover {
     pub(super) allow: AllowList,
     pub(super) source_config: SourceConfig,
     pub(super) sources: Arc<source::Shared>,
+    pub(super) inboxes: source::push::Inboxes,
 }
 
 impl Mover {
@@ -28,6 +29,7 @@ impl Mover {
             allow: self.allow.clone().within(job.live.scope.clone()),
             expected_seal: job.expected_seal,
             counters: job.live.counters.clone(),
+            inboxes: self.inboxes.clone(),
         }
     }
 }

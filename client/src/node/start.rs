@@ -106,6 +106,7 @@ struct Startup {
     resources: Arc<Resources>,
     store: Store,
     sources: Arc<source::Shared>,
+    inboxes: source::push::Inboxes,
     /// The limit on downloads from peers and sources together.
     download: Arc<Rate>,
     /// Sampled by the store's watch, and sent in heartbeats.
@@ -163,6 +164,7 @@ impl Startup {
             advertise,
             access_log,
             sources: source::Shared::new(&resources),
+            inboxes: Default::default(),
             resources,
             store,
             download: Arc::new(Rate::new(config.flags.download_limit)),
@@ -280,6 +282,7 @@ impl Startup {
         }
         let mover = Arc::new(Mover {
             sources: self.sources.clone(),
+            inboxes: self.inboxes.clone(),
             swarm: swarm.clone(),
             allow: self.config.allow.clone(),
             source_config: SourceConfig {
@@ -362,7 +365,7 @@ impl Startup {
             engines: leader.engines,
             awaited: leader.awaited,
             push_secret: leader.push_secret,
-            inboxes: self.sources.inboxes.clone(),
+            inboxes: self.inboxes.clone(),
         };
         let server = http.serve(listener, self.tasks.stop.clone());
         self.tasks.spawn_draining("HTTP port", server);

@@ -1,35 +1,25 @@
-//! The sources that this node may read, and how messages name a source.
+//! The sources that this node may read, with the keys and credentials that apply to them.
 //!
-//! Guaranteed: a path counts as inside a folder only after every symbolic link in it was resolved, and a URL only if a
-//! [`Prefix`] covers it. The default list is empty: nothing may be read. No query string, fragment or user-info is ever part
-//! of a message.
-//!
-//! Not guaranteed: anything about what a web server hands out below an allowed prefix. Redirects have rules
-//! of their own, see [`super::http`].
+//! The default list is empty, so nothing may be read. The list says nothing about what a web server hands out below an allowed
+//! prefix. Redirects have [rules of their own](super::http).
 
-use super::{backend, credentials::Credentials, trust::Trust};
-use crate::task::{SourceFailure, TaskFailure};
+use super::{
+    credentials::Credentials,
+    location::Location,
+    prefixes::{ALLOW_FLAG, Prefixes},
+    trust::Trust,
+};
+use crate::task::TaskFailure;
 use mooncake_proto::{
-    api::PUSH_SOURCE,
-    failure::Code,
-    manifest::SIGNATURE_FILE,
-    scope::Scope,
-    source::{Prefix, Scheme, Source, registry},
+    api::PUSH_SOURCE, failure::Code, manifest::SIGNATURE_FILE, scope::Scope, source::registry,
 };
-use std::{
-    fmt,
-    path::{Component, Path, PathBuf},
-    sync::Arc,
-};
+use std::{ops::Deref, sync::Arc};
 use url::Url;
-
-/// The flag that fills the list; every refusal names it.
-pub(crate) const ALLOW_FLAG: &str = "--allow-source";
 
 /// The prefixes below which sources may be read, with their keys and credentials. Empty by default.
 #[derive(Clone, Debug, Default)]
 pub struct AllowList {
-    entries: Vec<Entry>,
+    prefixes: Prefixes,
     /// Registries that are read without TLS.
     plain_http: Vec<String>,
     trust: Arc<Trust>,
@@ -39,70 +29,10 @@ pub struct AllowList {
     scope: Option<Arc<Scope>>,
 }
 
-#[derive(Clone, Debug)]
-enum Entry {
-    Folder(PathBuf),
-    Prefix(Prefix),
-}
-
-/// Where a file's bytes come from.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Location {
-    /// An absolute path, as given (not yet resolved).
-    Path(PathBuf),
-    /// `http`, `https`, `hf`, `oci`, `s3`, `gs`, `az` or `push`; or `data`, for a detached signature.
-    Url(Url),
-}
-
-impl fmt::Display for Location {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Path(path) if path.to_string_lossy().contains(char::is_control) => write!(f, "{path:?}"),
-            Self::Path(path) => write!(f, "{}", path.display()),
-            Self::Url(url) if url.scheme() == "data" => f.write_str("data:…"),
-            Self::Url(url) => f.write_str(&redact(url)),
-        }
-    }
-}
-
-/// A URL for messages and logs: without user info, and with `?…` for its query and fragment.
-pub(crate) fn redact(url: &Url) -> String {
-    let mut shown = url.clone();
-    // These fail only for URLs that cannot have them.
-    let _ = shown.set_username("");
-    let _ = shown.set_password(None);
-    let hidden = url.query().is_some() || url.fragment().is_some();
-    shown.set_query(None);
-    shown.set_fragment(None);
-    if hidden {
-        format!("{shown}?…")
-    } else {
-        shown.into()
-    }
-}
-
-impl Location {
-    /// Whether a caller uploads the file.
-    pub(super) fn is_push(&self) -> bool {
-        matches!(self, Self::Url(url) if url.as_str() == PUSH_SOURCE)
-    }
-
-    /// For messages. `path` is the file that comes from here, or empty during a listing.
-    pub(super) fn describe(&self, path: &str) -> String {
-        match path {
-            "" => self.to_string(),
-            path => format!("{self} (the source of '{path}')"),
-        }
-    }
-
-    /// Reads `file://…`, an absolute path or a remote URL. The error never repeats the text: it may be signed.
-    pub fn parse(text: &str) -> Result<Self, TaskFailure> {
-        let location = match Source::parse(text).map_err(SourceFailure::from)? {
-            Source::Path(path) => Self::Path(path),
-            _ => Self::Url(text.parse().map_err(|_| backend::invalid(backend::STAGED))?),
-        };
-        backend::open(&location)?;
-        Ok(location)
+impl Deref for AllowList {
+    type Target = Prefixes;
+    fn deref(&self) -> &Prefixes {
+        &self.prefixes
     }
 }
 
@@ -110,12 +40,8 @@ impl AllowList {
     /// Reads the flag's values: a folder (or `file://` URL of one) or a URL prefix. A folder need
     /// not exist yet.
     pub fn parse<S: AsRef<str>>(prefixes: &[S]) -> Result<Self, String> {
-        let entries = prefixes
-            .iter()
-            .map(|p| Entry::parse(p.as_ref()))
-            .collect::<Result<_, _>>()?;
         Ok(Self {
-            entries,
+            prefixes: Prefixes::parse(prefixes)?,
             ..Self::default()
         })
     }
@@ -195,11 +121,6 @@ impl AllowList {
         &self.credentials
     }
 
-    /// Each prefix, normalized.
-    pub(super) fn prefixes(&self) -> impl Iterator<Item = String> {
-        self.entries.iter().map(Entry::to_string)
-    }
-
     /// Fails if the source of the file at `path` is a URL that is not on the list. Paths are compared when they are
     /// opened, once they are resolved.
     pub(super) fn check(&self, path: &str, location: &Location) -> Result<(), TaskFailure> {
@@ -210,60 +131,12 @@ impl AllowList {
         }
     }
 
-    /// The number of prefixes.
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Whether nothing is allowed.
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
-    /// Whether `url` may be read.
-    pub(crate) fn allows_url(&self, url: &Url) -> bool {
-        let source = Source::from_url(url).ok().and_then(|source| Prefix::of(&source));
-        source.is_some_and(|source| {
-            let mut entries = self.entries.iter();
-            entries.any(|entry| matches!(entry, Entry::Prefix(prefix) if prefix.covers(&source)))
-        })
-    }
-
-    /// Whether `resolved`, which is `written` with every symbolic link resolved, may be read. An allowed
-    /// directory may itself be behind a link, so this can touch the disk. It tries the directories in `written` first, so
-    /// that an allowed share that hangs does not block sources elsewhere.
-    pub(crate) fn allows_resolved(&self, written: &Path, resolved: &Path) -> bool {
-        let leads_there =
-            |folder: &PathBuf| folder.canonicalize().is_ok_and(|real| resolved.starts_with(real));
-        // A folder that is part of a resolved path holds no link itself.
-        self.folders().any(|f| resolved.starts_with(f))
-            || self.folders().filter(|f| written.starts_with(f)).any(leads_there)
-            || self
-                .folders()
-                .filter(|f| !written.starts_with(f))
-                .any(leads_there)
-    }
-
-    /// Whether `path` as written is inside an allowed directory as written. Only this can be checked for a path that
-    /// does not exist.
-    pub(crate) fn allows_as_written(&self, path: &Path) -> bool {
-        let plain = !path.components().any(|c| matches!(c, Component::ParentDir));
-        plain && self.folders().any(|folder| path.starts_with(folder))
-    }
-
-    fn folders(&self) -> impl Iterator<Item = &PathBuf> {
-        self.entries.iter().filter_map(|entry| match entry {
-            Entry::Folder(folder) => Some(folder),
-            Entry::Prefix(_) => None,
-        })
-    }
-
     /// The prefixes, as the private detail of [`AllowList::deny`].
     pub(crate) fn summary(&self) -> String {
         if self.is_empty() {
             return String::new();
         }
-        let list: Vec<_> = self.prefixes().take(8).collect();
+        let list: Vec<_> = self.names().take(8).collect();
         let more = if self.len() > 8 { ", …" } else { "" };
         format!(
             "{}{}{more} on this node)",
@@ -287,65 +160,6 @@ impl AllowList {
                 location.describe(file)
             ),
         )
-    }
-}
-
-impl Entry {
-    fn parse(text: &str) -> Result<Self, String> {
-        let wrong = |why: &str| format!("{ALLOW_FLAG} '{text}': {why}");
-        if text.is_empty() {
-            return Err(wrong("is empty; use / to allow every local file"));
-        }
-        if !text.contains("://") {
-            let folder = std::path::absolute(text).map_err(|e| wrong(&e.to_string()))?;
-            if folder.components().any(|c| matches!(c, Component::ParentDir)) {
-                return Err(wrong("holds '..': write the folder itself"));
-            }
-            return Ok(Self::Folder(folder));
-        }
-        let url = Url::parse(text).map_err(|e| wrong(&e.to_string()))?;
-        if url.query().is_some() || url.fragment().is_some() {
-            return Err(wrong("a prefix has no query and no fragment"));
-        }
-        let form = match Scheme::of(url.as_str()) {
-            Some(Scheme::File) => {
-                let folder = url.to_file_path().map(Self::Folder);
-                return folder.map_err(|()| wrong("a file:// URL names no host"));
-            }
-            Some(Scheme::Web) => "use http(s)://HOST/PREFIX/, without a user name or password",
-            Some(_) if text.contains('*') => {
-                return Err(wrong(
-                    "wildcards are not supported; a prefix covers everything below it",
-                ));
-            }
-            Some(Scheme::Hub) => "use hf://, hf://ORG/ or hf://ORG/NAME",
-            Some(Scheme::Registry) => {
-                "use oci://, oci://REGISTRY/ or oci://REGISTRY/REPOSITORY, in lowercase and without a tag"
-            }
-            Some(Scheme::Bucket(_)) => {
-                "use SCHEME://BUCKET/PREFIX/, and set the endpoint and credentials in the environment"
-            }
-            Some(Scheme::Push) => "nothing can follow push://. Tokens decide who may push which models",
-            Some(Scheme::Inline | Scheme::Staged) | None => {
-                return Err(wrong(&format!(
-                    "'{}:' is not supported; use a folder, http(s)://, hf://, oci://, s3://, gs://, az:// or push://",
-                    url.scheme()
-                )));
-            }
-        };
-        let prefix = Prefix::parse(url.as_str())
-            .ok()
-            .filter(|prefix| !prefix.is_below_repository());
-        prefix.map(Self::Prefix).ok_or_else(|| wrong(form))
-    }
-}
-
-impl fmt::Display for Entry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Folder(folder) => write!(f, "{}", folder.display()),
-            Self::Prefix(prefix) => prefix.fmt(f),
-        }
     }
 }
 

@@ -2,15 +2,10 @@
 
 use super::{
     AllowList, Location, Shared, SourceConfig,
-    bucket::Object,
     connections::Connections,
-    context::{Context, SourceFile},
-    http::{Fetcher, Target, Web},
-    inline::Inline,
-    limits::MAX_PAGES,
-    local::Local,
-    oci::Registry,
-    push::Push,
+    context::Context,
+    file::SourceFile,
+    http::{Fetcher, Target},
 };
 use crate::task::{SourceFailure, TaskFailure};
 use async_trait::async_trait;
@@ -18,23 +13,25 @@ use bytes::Bytes;
 use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     api::{CommitTree, ModelSpec, Warning},
-    failure::Code,
     listed::Listed,
-    source::{Invalid, Source},
 };
 use std::{
     collections::HashMap,
-    fmt::Display,
-    io::ErrorKind,
     ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU32, AtomicUsize},
     },
+    time::Duration,
 };
 use url::Url;
 
-/// Reads one [`Source`].
+/// Per request. Fewer than for a download, because a caller is waiting.
+const RETRIES: u32 = 3;
+/// A rate limit that lasts longer is reported immediately.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// Reads one source.
 #[async_trait]
 pub(super) trait Backend: Send + Sync {
     /// Lists the files that `filter` selects, with their versions.
@@ -52,30 +49,14 @@ pub(super) trait Backend: Send + Sync {
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure>;
 }
 
-/// Picks the implementation for a location. Does no I/O.
-pub(super) fn open(location: &Location) -> Result<Box<dyn Backend>, SourceFailure> {
-    let source = match location {
-        Location::Path(path) => Source::Path(path.clone()),
-        Location::Url(url) => Source::from_url(url)?,
-    };
-    Ok(match source {
-        Source::Path(path) => Box::new(Local(path)),
-        Source::Web(url) => Box::new(Web(url)),
-        Source::Hub(path) => Box::new(path),
-        Source::Registry(reference) => Box::new(Registry(reference)),
-        Source::Bucket(key) => Box::new(Object::new(key)),
-        Source::Inline(url) => Box::new(Inline::parse(&url)?),
-        Source::Push => Box::new(Push),
-        Source::Staged(_) => return Err(invalid(STAGED)),
-    })
-}
-
-pub(super) const STAGED: &str = "a node cannot read model:// or pin://, which only name a version";
+/// Picks the implementation for a location.
+pub(super) type Open = fn(&Location) -> Result<Box<dyn Backend>, SourceFailure>;
 
 /// What a listing works with.
 pub(super) struct Lister<'a> {
     /// The source, for error messages.
     pub(super) subject: SourceFile,
+    open: Open,
     /// The parts of the name that the caller chose.
     pub(super) given: ModelSpec,
     pub(super) allow: &'a AllowList,
@@ -91,6 +72,41 @@ pub(super) struct Lister<'a> {
     pub(super) names_only: bool,
     /// The hub's files that are being read, with their download links.
     pub(super) hub_files: parking_lot::Mutex<HashMap<Url, Arc<Target>>>,
+}
+
+impl<'a> Lister<'a> {
+    pub(super) fn new(
+        subject: SourceFile,
+        allow: &'a AllowList,
+        config: &SourceConfig,
+        shared: &'a Shared,
+        open: Open,
+    ) -> Result<Self, TaskFailure> {
+        let config = SourceConfig {
+            retries: config.retries.min(RETRIES),
+            retry_after_max: config.retry_after_max.min(MAX_PAUSE),
+            ..config.clone()
+        };
+        Ok(Self {
+            subject,
+            open,
+            given: ModelSpec::default(),
+            allow,
+            fetcher: Fetcher::new(allow.clone(), &config, shared)?,
+            connections: Connections::new(&shared.connections).at_maximum(),
+            successes: Default::default(),
+            refusals: 0.into(),
+            shared,
+            config,
+            names_only: false,
+            hub_files: Default::default(),
+        })
+    }
+
+    /// Reads a few bytes of a file from its own source.
+    pub(super) async fn read(&self, file: SourceFile, range: Range<u64>) -> Result<Bytes, SourceFailure> {
+        (self.open)(&file.location)?.read(self, &file, range).await
+    }
 }
 
 /// The result of [`Backend::list`].
@@ -112,46 +128,4 @@ pub(super) struct Tree {
     pub(super) warnings: Vec<Warning>,
     /// The commit of a hub source, and the branch or tag that named it.
     pub(super) commit: Option<(CommitTree, Option<String>)>,
-}
-
-pub(super) fn invalid(why: impl Display) -> SourceFailure {
-    TaskFailure::fatal(Code::SourceInvalid, format!("invalid source: {why}")).into()
-}
-
-pub(super) fn too_many_pages() -> SourceFailure {
-    invalid(format!(
-        "the listing has more than {MAX_PAGES} pages. Name a smaller source"
-    ))
-}
-
-/// `variables` are those of the environment that configure this scheme.
-pub(super) fn misconfigured(scheme: &str, variables: &str, cause: impl Display) -> SourceFailure {
-    let message = format!(
-        "this node is not configured for {scheme}:// sources: {cause}. Check its {variables} environment variables"
-    );
-    TaskFailure::fatal(Code::SourceConfig, message).into()
-}
-
-impl From<Invalid> for SourceFailure {
-    fn from(why: Invalid) -> Self {
-        invalid(why)
-    }
-}
-
-impl From<mooncake_model_files::Error> for SourceFailure {
-    fn from(error: mooncake_model_files::Error) -> Self {
-        use mooncake_model_files::Error;
-        let code = match &error {
-            Error::NotAllowed(_) => Code::SourceNotAllowed,
-            Error::Empty => Code::SourceNotFound,
-            Error::Io { cause, .. } => match cause.kind() {
-                ErrorKind::NotFound | ErrorKind::NotADirectory => Code::SourceNotFound,
-                ErrorKind::PermissionDenied => Code::SourceForbidden,
-                ErrorKind::Other => Code::SourceInvalid,
-                _ => return TaskFailure::transient(Code::SourceUnavailable, error.to_string()).into(),
-            },
-            _ => Code::SourceInvalid,
-        };
-        TaskFailure::fatal(code, error.to_string()).into()
-    }
 }

@@ -3,7 +3,7 @@
 //! The marker is an empty file in staging. Its name is a hash of the declared digest and the file's block digests, so it
 //! applies to no other content. A lost marker costs only time, so none is synced.
 
-use super::context::{Context, SourceFile};
+use super::{context::Context, file::SourceFile};
 use crate::{store::LocalCopy, task::TaskFailure};
 use mooncake_proto::{codec, digest::Digest};
 use std::{fs::File, path::PathBuf, sync::Arc};

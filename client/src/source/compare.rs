@@ -1,11 +1,8 @@
 //! Finds out whether a source still has the bytes of a sealed version, without storing them.
 
 use super::{
-    Location,
-    backend::Lister,
-    bucket::Object,
-    context::SourceFile,
-    http::{Endpoint, RequestError, Target, retrying},
+    backend::Lister, bucket::Object, downloader::Endpoint, failure::RequestError, file::SourceFile,
+    http::Target, requests::retrying,
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use bytes::{Bytes, BytesMut};
@@ -64,24 +61,9 @@ async fn block_digests(
     seal: Seal,
     known: Known<'_>,
 ) -> Result<Vec<Digest>, SourceFailure> {
-    let source = match &file.location {
-        Location::Url(url) => Some(Source::from_url(url)?),
-        Location::Path(_) => None,
-    };
-    match source {
-        Some(Source::Web(url)) => {
-            download(
-                lister,
-                &file,
-                Endpoint::Web(&Target::web(&url, lister.allow)),
-                seal,
-                known,
-            )
-            .await
-        }
-        Some(Source::Bucket(key)) => {
-            download(lister, &file, Endpoint::Object(&Object::new(key)), seal, known).await
-        }
+    match file.location.source()? {
+        Source::Web(url) => download(lister, &file, &Target::web(&url, lister.allow), seal, known).await,
+        Source::Bucket(key) => download(lister, &file, &Object::new(key), seal, known).await,
         _ => {
             let (mut digests, block_bytes) = (Vec::new(), u64::from(seal.block_size_bytes));
             for start in (0..file.size_bytes).step_by(block_bytes as usize) {
@@ -100,7 +82,7 @@ async fn block_digests(
 async fn download(
     lister: &Lister<'_>,
     file: &SourceFile,
-    endpoint: Endpoint<'_>,
+    endpoint: &dyn Endpoint,
     seal: Seal,
     known: Known<'_>,
 ) -> Result<Vec<Digest>, SourceFailure> {

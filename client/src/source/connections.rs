@@ -4,7 +4,7 @@
 //! and with it the peers. So the limit is raised on trial, and kept only if throughput rises with it.
 
 use super::{
-    http::RequestError,
+    failure::RequestError,
     limits::{MIN_PART_BYTES, OWN_CONNECTIONS, SHARED_CONNECTIONS},
 };
 use parking_lot::Mutex;

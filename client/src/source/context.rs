@@ -1,12 +1,11 @@
 //! State shared by the tasks of one download from a source, and their access to the disk.
 
 use super::{
-    AllowList, Location, SourceConfig,
+    AllowList, SourceConfig,
     connections::Connections,
-    hash,
+    file::SourceFile,
     http::Fetcher,
-    limits::{self, Shared, Stuck},
-    provenance::Records,
+    shared::{self, Shared, Stuck},
 };
 use crate::{
     checksum::FileCheck,
@@ -14,149 +13,16 @@ use crate::{
     store::{LocalCopy, WriteError},
     task::{TaskFailure, TransferCounters, quiet},
 };
-use mooncake_model_files::Entry;
-use mooncake_proto::{failure::Code, listed::Listed, manifest::Checksum};
+use mooncake_proto::{digest::Digest, failure::Code, manifest::Checksum};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use std::{
-    collections::HashMap,
-    fmt::Display,
+    collections::{BTreeMap, HashMap},
     ops::Range,
     sync::{Arc, OnceLock},
-    time::Duration,
 };
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::task::TaskTracker;
-
-/// One file to read.
-#[derive(Clone)]
-pub(super) struct SourceFile {
-    /// The path in the manifest, for messages. Empty for a source that is being listed.
-    pub(super) path: String,
-    pub(super) size_bytes: u64,
-    pub(super) checksum: Checksum,
-    pub(super) location: Location,
-    pub(super) blocks: Range<u32>,
-    /// Whether some blocks were already held, from an earlier download or from peers.
-    pub(super) carried_over: bool,
-    /// `None` unless a listing has recorded more than the checksum.
-    pub(super) listed: Option<Listed>,
-    /// See [`mooncake_proto::listed::is_listed_object`].
-    pub(super) is_listed_object: bool,
-    /// The file needs another request after its last byte. A gateway has files instead of objects, and keeps sending one
-    /// while it is overwritten.
-    pub(super) needs_last_request: bool,
-    /// This file's writes in progress.
-    pub(super) writes: TaskTracker,
-    pub(super) digest: hash::Running,
-}
-
-impl Display for SourceFile {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.location.describe(&self.path))
-    }
-}
-
-impl SourceFile {
-    /// A placeholder that names a source in error messages when there is no manifest.
-    pub(super) fn named(name: &str, location: Location) -> Self {
-        Self {
-            path: name.into(),
-            size_bytes: 0,
-            checksum: Checksum::Opaque(String::new()),
-            location,
-            blocks: 0..0,
-            carried_over: false,
-            listed: None,
-            is_listed_object: false,
-            needs_last_request: false,
-            writes: TaskTracker::new(),
-            digest: Default::default(),
-        }
-    }
-
-    /// An entry of a listing, whose version is not compared.
-    pub(super) fn listed(entry: &Entry) -> Result<Self, TaskFailure> {
-        Ok(Self {
-            size_bytes: entry.size_bytes,
-            ..Self::named(&entry.path, Location::parse(&entry.url)?)
-        })
-    }
-
-    /// The remedy to suggest for a transient failure.
-    pub(super) fn retry_advice(&self) -> &'static str {
-        match self.blocks.is_empty() {
-            true => "Try again",
-            false => "What was verified is kept. Try again",
-        }
-    }
-
-    /// Fails if the manifest pins another version of the source than `found`. An empty version pins nothing.
-    pub(super) fn check_listed_version(&self, found: &str) -> Result<(), TaskFailure> {
-        match self.checksum.source_version() {
-            Some(listed) if !listed.is_empty() && listed != found => {
-                Err(self.differs_from_listing(format!("its version was {listed:?} and is now {found:?}")))
-            }
-            _ => Ok(()),
-        }
-    }
-
-    pub(super) fn differs_from_listing(&self, how: impl Display) -> TaskFailure {
-        let message = format!(
-            "{} changed after it was listed: {how}. Create a new job to distribute the current content, with a new revision if this one is taken",
-            self.location
-        );
-        TaskFailure::fatal(Code::SourceChanged, message)
-    }
-
-    /// Fails if the source has reported another size than the manifest's.
-    pub(super) fn check_size(&self, found: Option<u64>) -> Result<(), TaskFailure> {
-        match found {
-            Some(size) if size != self.size_bytes => Err(self.size_mismatch(format!("{size} bytes"))),
-            _ => Ok(()),
-        }
-    }
-
-    /// The failure for a source whose size differs from the manifest's.
-    pub(super) fn size_mismatch(&self, found: impl Display) -> TaskFailure {
-        TaskFailure::fatal(
-            Code::SizeMismatch,
-            format!(
-                "{self} has {found}, but the manifest says {} bytes: correct the manifest or the source",
-                self.size_bytes
-            ),
-        )
-    }
-
-    /// The failure for a file that was not read because other reads hold all of a shared resource and have stalled.
-    pub(super) fn starved(&self, what: &str, limit: Duration) -> TaskFailure {
-        TaskFailure::transient(
-            Code::SourceUnavailable,
-            format!(
-                "{self} was not read: none of the {what} that sources on this machine share came back \
-                 for {limit:?}, so that reads of it or of others hang: check the network shares and the disk"
-            ),
-        )
-    }
-
-    fn differs_from_seal(&self) -> TaskFailure {
-        let message = format!(
-            "{self} no longer has the sealed content. Restore the original file, or distribute \
-             the new content under another revision"
-        );
-        TaskFailure::fatal(Code::SourceChanged, message)
-    }
-
-    /// The failure for a source that changed during this download.
-    pub(super) fn changed(&self, how: impl Display) -> TaskFailure {
-        TaskFailure::transient(
-            Code::SourceChanged,
-            format!(
-                "{self} changed while it was read ({how}): what was read of it is discarded; \
-                 make sure that nobody writes it, then try again"
-            ),
-        )
-    }
-}
 
 /// A failure of this node's disk.
 pub(super) fn disk_failure(code: &str, error: &dyn std::error::Error) -> TaskFailure {
@@ -169,6 +35,26 @@ pub(super) fn disk_failure(code: &str, error: &dyn std::error::Error) -> TaskFai
     }
 }
 
+pub(super) fn blocks_lost(artifact: &LocalCopy) -> TaskFailure {
+    let missing = artifact.blocks().len() - artifact.have_count();
+    let message = format!(
+        "{missing} blocks of {} are missing although they were read: they were found damaged meanwhile, and will be \
+         read again; check the disk",
+        artifact.model()
+    );
+    TaskFailure::transient(Code::BlocksLost, message)
+}
+
+/// Which version of which source a file's blocks came from. See [`super::provenance`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub(super) identity: Digest,
+    pub(super) validator: Digest,
+}
+
+/// By the file's first block.
+pub(super) type Records = BTreeMap<u32, Record>;
+
 pub(super) struct Context {
     pub(super) artifact: Arc<LocalCopy>,
     pub(super) allow: AllowList,
@@ -176,7 +62,7 @@ pub(super) struct Context {
     pub(super) flow: Arc<Flow>,
     pub(super) config: SourceConfig,
     pub(super) shared: Arc<Shared>,
-    pub(super) buffers: Arc<limits::Buffers>,
+    pub(super) buffers: Arc<shared::Buffers>,
     pub(super) connections: Arc<Connections>,
     /// Whether the result will be compared with an existing seal.
     pub(super) sealed: bool,
@@ -210,7 +96,7 @@ impl Context {
         config: SourceConfig,
         shared: Arc<Shared>,
     ) -> Self {
-        let buffers = limits::Buffers::new(&artifact, &shared);
+        let buffers = shared::Buffers::new(&artifact, &shared);
         Self {
             flow: Arc::new(artifact.resources().downlink.open(artifact.model())),
             artifact,
@@ -293,7 +179,7 @@ impl Context {
     }
 
     /// A buffer for one block of a local source.
-    pub(super) async fn local_buffer(&self, file: &SourceFile) -> Result<limits::Buffer, TaskFailure> {
+    pub(super) async fn local_buffer(&self, file: &SourceFile) -> Result<shared::Buffer, TaskFailure> {
         let limit = self.config.no_progress_timeout;
         let taken = self.buffers.take_local(limit).await;
         taken.map_err(|Stuck| file.starved("buffers", limit))
@@ -306,7 +192,7 @@ impl Context {
         work: impl FnOnce() -> Result<T, TaskFailure> + Send + 'static,
     ) -> Result<T, TaskFailure> {
         // Wait outside the task, so that a canceled caller leaves the queue.
-        let permit = limits::permit(&self.shared.disk_steps).await;
+        let permit = shared::permit(&self.shared.disk_steps).await;
         let work = self.tracker.spawn_blocking(move || {
             let result = work();
             drop(permit);
@@ -317,7 +203,7 @@ impl Context {
 
     /// Hashes and writes one block in the background. From here on only the local disk determines how long the buffer
     /// is held, so it no longer counts against its source's limits.
-    pub(super) fn write(&self, file: &Arc<SourceFile>, block: u32, mut buffer: limits::Buffer) -> Writing {
+    pub(super) fn write(&self, file: &Arc<SourceFile>, block: u32, mut buffer: shared::Buffer) -> Writing {
         self.buffers.filled(&mut buffer);
         let artifact = self.artifact.clone();
         let token = file.writes.token();

@@ -4,8 +4,9 @@
 //! which is how Kubernetes mounts a Secret. No message or log contains a value.
 
 use super::{
-    AllowList,
-    http::{RequestError, basic, bearer},
+    authorization::{basic, bearer},
+    failure::RequestError,
+    prefixes::Prefixes,
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use mooncake_proto::{
@@ -268,7 +269,7 @@ impl Credentials {
 pub(super) struct CredentialFile {
     /// The prefix in one spelling, without a final slash.
     name: String,
-    prefix: AllowList,
+    prefix: Prefixes,
     kind: &'static Kind,
     path: PathBuf,
     /// A leaf lock.
@@ -300,10 +301,10 @@ impl CredentialFile {
         let (prefix, path) = value.rsplit_once('=').ok_or_else(form)?;
         let kind = Kind::of(prefix.trim()).filter(|_| prefix.contains("://"));
         let (kind, prefix) = kind
-            .zip(AllowList::parse(&[prefix.trim()]).ok())
+            .zip(Prefixes::parse(&[prefix.trim()]).ok())
             .ok_or_else(form)?;
         Ok(Self {
-            name: prefix.prefixes().collect(),
+            name: prefix.names().collect(),
             prefix,
             kind,
             path: input::expand_home(path.trim().into()).map_err(|why| format!("{FLAG}: {why}"))?,

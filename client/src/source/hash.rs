@@ -6,43 +6,20 @@
 
 use super::{
     Location,
-    context::{Context, SourceFile},
-    limits::{self, Buffer},
+    context::{Context, blocks_lost},
+    file::{Locked, Prefix, SourceFile},
+    limits,
+    shared::{self, Buffer},
 };
 use crate::{
-    checksum::FileCheck,
     store::{Reader, ReaderGuard},
     task::TaskFailure,
 };
 use mooncake_proto::failure::Code;
-use std::sync::Arc;
-use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 use tokio_util::sync::CancellationToken;
 
 /// The most held blocks that a transfer waits for the digest to read back. Concurrent writes leave such gaps at a restart.
 pub(super) const MAX_GAP_BLOCKS: u32 = 32;
-
-/// A file's digest so far. Empty unless a [`Check`] computes one.
-#[derive(Clone, Default)]
-pub(super) struct Running(Arc<Mutex<Option<Prefix>>>);
-
-/// The hash of the blocks before `next`.
-struct Prefix {
-    hasher: FileCheck,
-    next: u32,
-}
-
-type Locked = OwnedMappedMutexGuard<Option<Prefix>, Prefix>;
-
-impl Running {
-    pub(super) async fn next_block(&self) -> Option<u32> {
-        Some(self.lock().await?.next)
-    }
-
-    async fn lock(&self) -> Option<Locked> {
-        OwnedMutexGuard::try_map(self.0.clone().lock_owned().await, Option::as_mut).ok()
-    }
-}
 
 /// Hashes a block that is about to be written, after the held blocks before it. Does nothing if one of those is missing.
 pub(super) async fn absorb(
@@ -61,7 +38,7 @@ pub(super) async fn absorb(
         }
     };
     let (permit, counters) = (
-        limits::permit(&context.shared.hashers).await,
+        shared::permit(&context.shared.hashers).await,
         context.counters.clone(),
     );
     context
@@ -138,7 +115,7 @@ impl Check {
             } else if !is_hashed && context.artifact.has(prefix.next) {
                 read_back(context, file, prefix).await?;
             } else if no_more {
-                return Err(super::blocks_lost(&context.artifact));
+                return Err(blocks_lost(&context.artifact));
             } else {
                 drop(prefix);
                 tokio::select! {
@@ -179,7 +156,7 @@ pub(super) fn check_bytes(context: &Context, file: &SourceFile, bytes: &[u8]) ->
 async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> Result<(), TaskFailure> {
     let (artifact, counters) = (context.artifact.clone(), context.counters.clone());
     let (end, path) = (file.blocks.end, file.path.clone());
-    let _permit = limits::permit(&context.shared.hashers).await;
+    let _permit = shared::permit(&context.shared.hashers).await;
     context
         .on_disk(move || {
             let Prefix { hasher, next } = &mut *prefix;

@@ -1,32 +1,24 @@
 //! A file whose bytes are in memory, such as a detached signature, whose source contains them.
 
 use super::{
-    backend::{Backend, Lister, Tree, invalid},
-    context::{Context, SourceFile, disk_failure},
+    backend::{Backend, Lister, Tree},
+    context::{Context, disk_failure},
+    failure::invalid,
+    file::SourceFile,
+    location::INLINE_FORM,
 };
 use crate::task::{SourceFailure, TaskFailure};
 use async_trait::async_trait;
 use bytes::Bytes;
-use mooncake_model_files::{Filter, signature::inline_bytes};
+use mooncake_model_files::Filter;
 use std::{ops::Range, sync::Arc};
-use url::Url;
-
-const FORM: &str = "only model.sig can have a data: URL, in base64";
 
 pub(super) struct Inline(pub(super) Bytes);
-
-impl Inline {
-    pub(super) fn parse(url: &Url) -> Result<Self, SourceFailure> {
-        Ok(Self(
-            inline_bytes(url.as_str()).ok_or_else(|| invalid(FORM))?.into(),
-        ))
-    }
-}
 
 #[async_trait]
 impl Backend for Inline {
     async fn list(&self, _: &Lister<'_>, _: Filter) -> Result<Tree, SourceFailure> {
-        Err(invalid(FORM))
+        Err(invalid(INLINE_FORM))
     }
 
     async fn read(&self, _: &Lister<'_>, _: &SourceFile, range: Range<u64>) -> Result<Bytes, SourceFailure> {

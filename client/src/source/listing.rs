@@ -2,42 +2,25 @@
 
 use super::{
     AllowList, Location, Shared, SourceConfig,
-    backend::{self, Lister},
-    compare,
-    connections::Connections,
-    context::SourceFile,
-    http::Fetcher,
-    hub, provenance, signed,
+    backend::Lister,
+    backends, compare,
+    file::SourceFile,
+    hub_url, provenance, signed,
+    version::{SETTLING_TIME, is_settled},
 };
 use crate::task::{SourceFailure, TaskFailure};
 use bytes::Bytes;
-use futures_util::{StreamExt, stream::FuturesUnordered};
-use mooncake_model_files::{Declarations, Entry, Filter, Read, fingerprint, hub_revision};
+use mooncake_model_files::{Filter, fingerprint, hub_revision};
 use mooncake_proto::{
     LISTING_TIMEOUT,
     api::{ArtifactSpec, ListSource, ModelSpec, SourceListing, Warning, WarningCode},
     failure::Code,
     listed::Listed,
-    manifest::Checksum,
+    manifest::{Checksum, SIGNATURE_FILE},
     source::Source,
     text::cut,
 };
-use std::{
-    collections::BTreeMap,
-    ops::Range,
-    path::Path,
-    time::{Duration, UNIX_EPOCH},
-};
-
-/// Per request. Fewer than for a download, because a caller is waiting.
-const RETRIES: u32 = 3;
-/// A rate limit that lasts longer is reported immediately.
-const MAX_PAUSE: Duration = Duration::from_secs(30);
-/// Reads of documents and headers that may run or wait for a connection.
-pub(super) const CONCURRENT_READS: usize = 256;
-const READ_BUFFER_BYTES: u64 = 32 << 20;
-/// After this, a further write changes the modification time, however that is rounded.
-pub(super) const SETTLING_TIME: Duration = Duration::from_secs(2);
+use std::collections::BTreeMap;
 
 /// Lists a source. The manifest pins the listed version.
 ///
@@ -67,11 +50,17 @@ pub(crate) async fn list_source(
         .with_weights(format)
         .with_details(is_detailed)
         .with_signature(is_signed);
-    let location = hub::recognize(Location::parse(request.source.trim())?, allow, true);
+    let location = hub_url::recognize(Location::parse(request.source.trim())?, allow, true);
     allow.check("", &location)?;
-    let mut lister = Lister::new(SourceFile::named("", location.clone()), allow, config, shared)?;
+    let mut lister = Lister::new(
+        SourceFile::named("", location.clone()),
+        allow,
+        config,
+        shared,
+        backends::open,
+    )?;
     (lister.given, lister.names_only) = (request.model.clone(), names_only);
-    let source = backend::open(&location)?;
+    let source = backends::open(&location)?;
     let list = async {
         let mut tree = source.list(&lister, filter.clone()).await?;
         if is_signed {
@@ -168,6 +157,27 @@ pub(crate) async fn list_source(
     Ok(listing)
 }
 
+/// Reads the `model.sig` at `source` into memory.
+pub(crate) async fn read_signature(
+    source: &str,
+    size_bytes: u64,
+    allow: &AllowList,
+    config: &SourceConfig,
+    shared: &Shared,
+) -> Result<Bytes, TaskFailure> {
+    // An empty file need not have a source.
+    if size_bytes == 0 {
+        return Ok(Bytes::new());
+    }
+    let subject = SourceFile::named(SIGNATURE_FILE, Location::parse(source)?);
+    signed::read(
+        &Lister::new(subject, allow, config, shared, backends::open)?,
+        source,
+        size_bytes,
+    )
+    .await
+}
+
 /// Warns of an id that is neither `NAME` nor `ORG/NAME`, as in Google's Artifact Registry.
 fn too_deep(id: &str) -> Option<Warning> {
     id.matches('/').nth(1)?;
@@ -180,111 +190,6 @@ fn too_deep(id: &str) -> Option<Warning> {
             cut(&parts[parts.len().saturating_sub(2)..].join("/"))
         ),
     ))
-}
-
-impl<'a> Lister<'a> {
-    pub(super) fn new(
-        subject: SourceFile,
-        allow: &'a AllowList,
-        config: &SourceConfig,
-        shared: &'a Shared,
-    ) -> Result<Self, TaskFailure> {
-        let config = SourceConfig {
-            retries: config.retries.min(RETRIES),
-            retry_after_max: config.retry_after_max.min(MAX_PAUSE),
-            ..config.clone()
-        };
-        Ok(Self {
-            subject,
-            given: ModelSpec::default(),
-            allow,
-            fetcher: Fetcher::new(allow.clone(), &config, shared)?,
-            connections: Connections::new(&shared.connections).at_maximum(),
-            successes: Default::default(),
-            refusals: 0.into(),
-            shared,
-            config,
-            names_only: false,
-            hub_files: Default::default(),
-        })
-    }
-
-    /// Reads a few bytes of a file from its own source.
-    pub(super) async fn read(&self, file: SourceFile, range: Range<u64>) -> Result<Bytes, SourceFailure> {
-        backend::open(&file.location)?.read(self, &file, range).await
-    }
-}
-
-/// The manifest checksum that pins a file to an ETag or modification time.
-pub(super) fn pin(version: &str) -> String {
-    format!("{}{}", Checksum::SOURCE_VERSION_PREFIX, version.trim_matches('"'))
-}
-
-/// An ETag without its quotes, if it changes whenever the content does (RFC 9110, 8.8.1).
-pub(super) fn strong_etag(tag: &str) -> Option<&str> {
-    Some(tag.trim_matches('"')).filter(|tag| !tag.is_empty() && !tag.starts_with("W/"))
-}
-
-/// Whether a modification time is known, and old enough that another upload cannot get the same.
-pub(super) fn is_settled(time_s: i64) -> bool {
-    let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    u64::try_from(time_s).is_ok_and(|time_s| (1..now_s.saturating_sub(1)).contains(&time_s))
-}
-
-/// The default model id of a single file.
-pub(super) fn stem(name: &str) -> String {
-    Path::new(name)
-        .file_stem()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .into_owned()
-}
-
-fn sizes(entries: &[Entry]) -> Vec<(&str, u64)> {
-    entries
-        .iter()
-        .map(|entry| (&*entry.path, entry.size_bytes))
-        .collect()
-}
-
-/// Ends a remote listing: removes the weights that the filter does not want, and checks the rest.
-pub(super) async fn select(
-    lister: &Lister<'_>,
-    mut filter: Filter,
-    entries: &mut Vec<Entry>,
-) -> Result<Vec<Warning>, SourceFailure> {
-    let mut declared = Declarations::default();
-    let documents = declared.documents(&sizes(entries));
-    serve(lister, documents, entries, &mut declared).await?;
-    filter.select(entries, |entry| (&entry.path, entry.size_bytes), &declared)?;
-    serve(lister, declared.headers(&sizes(entries)), entries, &mut declared).await?;
-    Ok(filter.check(&sizes(entries), &declared)?)
-}
-
-async fn serve(
-    lister: &Lister<'_>,
-    mut reads: Vec<Read>,
-    entries: &[Entry],
-    declared: &mut Declarations,
-) -> Result<(), SourceFailure> {
-    let (mut running, mut running_bytes) = (FuturesUnordered::new(), 0);
-    let len = |read: &Read| read.range.end - read.range.start;
-    reads.retain(|_| !lister.names_only);
-    loop {
-        while let Some(read) = reads.pop_if(|read| {
-            running.is_empty()
-                || (running.len() < CONCURRENT_READS && running_bytes + len(read) <= READ_BUFFER_BYTES)
-        }) {
-            running_bytes += len(&read);
-            let file = SourceFile::listed(&entries[read.file])?;
-            running.push(async move { (lister.read(file, read.range.clone()).await, read) });
-        }
-        let Some((bytes, read)) = running.next().await else {
-            return Ok(());
-        };
-        running_bytes -= len(&read);
-        reads.extend(declared.record(read, &bytes?));
-    }
 }
 
 #[cfg(test)]

@@ -11,8 +11,9 @@ pub(super) mod batch;
 use super::{
     AllowList, Location,
     backend::{self, Lister, Tree},
-    context::{Context, SourceFile},
-    hash, limits, listing, provenance,
+    context::Context,
+    file::SourceFile,
+    hash, limits, provenance, shared, version,
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
@@ -38,7 +39,7 @@ pub(super) struct Local(pub(super) PathBuf);
 #[async_trait]
 impl backend::Backend for Local {
     async fn list(&self, lister: &Lister<'_>, filter: Filter) -> Result<Tree, SourceFailure> {
-        let slot = limits::permit(&lister.shared.listings).await;
+        let slot = shared::permit(&lister.shared.listings).await;
         let (path, allow, subject) = (self.0.clone(), lister.allow.clone(), lister.subject.clone());
         let cancel = CancellationToken::new();
         let _stop_walking = cancel.clone().drop_guard();
@@ -65,7 +66,7 @@ impl backend::Backend for Local {
         let entries = tree.files.into_iter().map(|file| Entry {
             path: file.path,
             size_bytes: file.size_bytes,
-            checksum: Some(listing::pin(&timestamp(file.modified))),
+            checksum: Some(version::pin(&timestamp(file.modified))),
             url: url::Url::from_file_path(file.real)
                 .expect("an absolute path")
                 .into(),
@@ -87,7 +88,7 @@ impl backend::Backend for Local {
         file: &SourceFile,
         range: Range<u64>,
     ) -> Result<Bytes, SourceFailure> {
-        let slot = limits::permit(&lister.shared.listings).await;
+        let slot = shared::permit(&lister.shared.listings).await;
         let (allow, file) = (lister.allow.clone(), file.clone());
         let work = blocking(move || {
             let (_slot, (source, _)) = (slot, open(&allow, &file)?);
@@ -203,7 +204,7 @@ fn cannot_read(file: &SourceFile, error: &io::Error) -> TaskFailure {
 /// A source that is open, until its file is taken.
 pub(super) struct Source {
     pub(super) file: Option<File>,
-    pub(super) turns: Arc<limits::Buffers>,
+    pub(super) turns: Arc<shared::Buffers>,
 }
 
 impl Source {
@@ -324,7 +325,7 @@ async fn read_block(
     file: &Arc<SourceFile>,
     source: &Arc<Source>,
     block: u32,
-) -> Result<limits::Buffer, TaskFailure> {
+) -> Result<shared::Buffer, TaskFailure> {
     let range = context
         .artifact
         .blocks()

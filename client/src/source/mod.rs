@@ -33,38 +33,51 @@
 //! - A minimum rate beyond [`SourceConfig::floor_bytes`] per connection.
 
 pub(crate) mod access;
-pub mod allow;
+mod allow;
+mod authorization;
 mod backend;
+mod backends;
 mod bucket;
 mod checked;
 mod compare;
 mod connections;
 mod context;
 mod credentials;
+mod downloader;
+mod failure;
+mod file;
 mod hash;
-pub(crate) mod http;
+mod http;
 mod hub;
+mod hub_url;
 mod inline;
 pub(crate) mod limits;
 mod listing;
 mod local;
+mod location;
 mod oci;
+mod prefixes;
 mod provenance;
 pub(crate) mod push;
+mod requests;
+mod selection;
 pub(crate) mod share;
+mod shared;
 mod signed;
 #[cfg(test)]
 mod tests;
 mod trust;
+mod version;
+mod web;
 
-pub(crate) use allow::{AllowList, Location, redact};
-pub(crate) use limits::SourceConfig;
+pub use {allow::AllowList, location::Location};
 pub(crate) use {
     bucket::bucket_location,
-    limits::Shared,
-    listing::list_source,
+    limits::SourceConfig,
+    listing::{list_source, read_signature},
+    location::redact,
     oci::fuzz_manifest,
-    signed::read_signature,
+    shared::Shared,
     trust::{Trust, refusal},
 };
 
@@ -72,7 +85,8 @@ use crate::{
     store::{CopyState, LocalCopy},
     task::{TaskFailure, TransferCounters, quiet},
 };
-use context::{Context, SourceFile, disk_failure};
+use context::{Context, blocks_lost, disk_failure};
+use file::SourceFile;
 use futures_util::FutureExt;
 use mooncake_proto::{
     failure::Code,
@@ -99,6 +113,8 @@ pub(crate) struct AcquireTask {
     pub expected_seal: Option<Seal>,
     /// Progress counters.
     pub counters: Arc<TransferCounters>,
+    /// Where the uploads of pushed files arrive.
+    pub inboxes: push::Inboxes,
 }
 
 /// Reads everything that is missing. See the module docs.
@@ -117,7 +133,7 @@ pub(crate) async fn download(
         if let Some(proven) = proven(&context, expected_seal).await? {
             return compare(proven, expected_seal);
         }
-        let carried_over = run(&context, &sources, &mut files).await?;
+        let carried_over = run(&context, &sources, task.inboxes, &mut files).await?;
         if !context.sealed && context.artifact.manifest().has_extra_digests() {
             context
                 .artifact
@@ -180,12 +196,13 @@ async fn proven(context: &Context, expected: Option<Seal>) -> Result<Option<Seal
 async fn run(
     context: &Arc<Context>,
     sources: &Sources,
+    inboxes: push::Inboxes,
     running: &mut JoinSet<Result<(), TaskFailure>>,
 ) -> Result<bool, TaskFailure> {
     let mut files = plan(context, sources).await?;
     let last_listing = bucket::Relisting::instead_of_last_requests(&mut files);
     let carried_over = files.iter().any(|f| f.carried_over);
-    let mut uploads = std::pin::pin!(push::receive(context, &files));
+    let mut uploads = std::pin::pin!(push::receive(context, &files, inboxes));
     let mut files = files.into_iter().peekable();
     loop {
         while running.len() < limits::FILES_AT_ONCE.max(context.connections.limit() * 4 / 3) {
@@ -234,7 +251,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             failure.message = format!("'{}': {}", file.path, failure.message);
             failure
         })?;
-        let location = hub::recognize(location, &context.allow, false);
+        let location = hub_url::recognize(location, &context.allow, false);
         let blocks = context.artifact.blocks().of_file(index);
         let (listed, is_listed_object) = (Listed::of(file), listed::is_listed_object(file, source));
         // An object is reused whole. Otherwise only the blocks that were downloaded count.
@@ -334,7 +351,7 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
         if context.needs_source(file) {
             context.allow.check(&file.path, &file.location)?;
         }
-        backend::open(&file.location)?.fetch(context, file).await?;
+        backends::open(&file.location)?.fetch(context, file).await?;
         fetched.cancel();
         Ok(())
     };
@@ -388,16 +405,6 @@ async fn seal(
         context.forget_corrupt(&all).await?;
     }
     result
-}
-
-fn blocks_lost(artifact: &LocalCopy) -> TaskFailure {
-    let missing = artifact.blocks().len() - artifact.have_count();
-    let message = format!(
-        "{missing} blocks of {} are missing although they were read: they were found damaged meanwhile, and will be \
-         read again; check the disk",
-        artifact.model()
-    );
-    TaskFailure::transient(Code::BlocksLost, message)
 }
 
 fn compare(seal: Seal, expected: Option<Seal>) -> Result<Seal, TaskFailure> {

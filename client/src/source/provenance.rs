@@ -8,15 +8,15 @@
 
 use super::{
     Location,
-    context::{Context, SourceFile, disk_failure},
+    context::{Context, Record, Records, disk_failure},
+    file::SourceFile,
 };
 use crate::{
     store::{LocalCopy, durable},
     task::TaskFailure,
 };
 use mooncake_proto::digest::Digest;
-use serde::{Deserialize, Serialize};
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 use url::{Position, Url};
 
 pub(super) const FILE_NAME: &str = "provenance";
@@ -32,15 +32,6 @@ const MAX_RECORDS: u64 = 4096;
 /// Query parameters of signed URLs (S3, GCS, CloudFront, Azure) that do not select the object.
 const SIGNING_PARAMETERS: &str = "signature expires awsaccesskeyid googleaccessid policy key-pair-id \
     sig se st sp sv sr ss srt si sip spr skoid sktid skt ske sks skv";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
-    identity: Digest,
-    validator: Digest,
-}
-
-/// By the file's first block.
-pub(super) type Records = BTreeMap<u32, Record>;
 
 /// Loads the records of earlier attempts. An unreadable side file counts as empty.
 pub(super) async fn load(context: &Arc<Context>) -> Result<(), TaskFailure> {

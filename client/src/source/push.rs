@@ -4,8 +4,10 @@
 //! else is as for any source: each file waits for its blocks, and is checked against its SHA-256.
 
 use super::{
-    backend::{Backend, Lister, Tree, invalid},
-    context::{Context, SourceFile, disk_failure},
+    backend::{Backend, Lister, Tree},
+    context::{Context, disk_failure},
+    failure::invalid,
+    file::SourceFile,
 };
 use crate::{
     activity,
@@ -106,6 +108,7 @@ impl Drop for Open {
 pub(super) fn receive(
     context: &Arc<Context>,
     files: &[SourceFile],
+    inboxes: Inboxes,
 ) -> impl Future<Output = TaskFailure> + use<> {
     let files = files.iter().filter(|file| file.location.is_push());
     let inbox = Arc::new(Inbox {
@@ -119,7 +122,7 @@ pub(super) fn receive(
         arrival: Notify::new(),
         failure: watch::Sender::default(),
     });
-    let (patience, inboxes) = (context.config.no_progress_timeout, context.shared.inboxes.clone());
+    let patience = context.config.no_progress_timeout;
     async move {
         if inbox.files.is_empty() {
             return std::future::pending().await;

@@ -21,7 +21,7 @@ pub(crate) async fn download(
     context.share = Some(blocks);
     let (context, mut files) = (Arc::new(context), JoinSet::new());
     let result = cancel
-        .run_until_cancelled(run(&context, &task.sources, &mut files))
+        .run_until_cancelled(run(&context, &task.sources, task.inboxes, &mut files))
         .await;
     finish(&context, &mut files).await?;
     result.transpose().map(drop)

@@ -1,10 +1,10 @@
 //! Reads a source's signature before its weights.
 
 use super::{
-    AllowList, Location, Shared, SourceConfig,
+    Location,
     backend::{Lister, Tree},
-    context::SourceFile,
-    hub,
+    file::SourceFile,
+    hub_url,
     trust::refusal,
 };
 use crate::task::TaskFailure;
@@ -21,29 +21,13 @@ use mooncake_proto::{
 };
 
 /// Reads the `model.sig` at `source` into memory.
-pub(crate) async fn read_signature(
-    source: &str,
-    size_bytes: u64,
-    allow: &AllowList,
-    config: &SourceConfig,
-    shared: &Shared,
-) -> Result<Bytes, TaskFailure> {
-    // An empty file need not have a source.
-    if size_bytes == 0 {
-        return Ok(Bytes::new());
-    }
-    let subject = SourceFile::named(SIGNATURE_FILE, Location::parse(source)?);
-    read(&Lister::new(subject, allow, config, shared)?, source, size_bytes).await
-}
-
-/// [`read_signature`] as part of a listing.
 pub(super) async fn read(lister: &Lister<'_>, source: &str, size_bytes: u64) -> Result<Bytes, TaskFailure> {
     match size_bytes {
         0 => return Ok(Bytes::new()),
         1..=signature::MAX_BYTES => {}
         _ => return Err(refusal(Error::TooLarge)),
     }
-    let location = hub::recognize(Location::parse(source)?, lister.allow, false);
+    let location = hub_url::recognize(Location::parse(source)?, lister.allow, false);
     lister.allow.check(SIGNATURE_FILE, &location)?;
     let mut file = SourceFile::named(SIGNATURE_FILE, location);
     file.size_bytes = size_bytes;

@@ -1,6 +1,9 @@
 //! The keys of `--trusted-key`, and which of them apply to a model.
 
-use super::{AllowList, Location, allow::ALLOW_FLAG, hub};
+use super::{
+    Location, hub_url,
+    prefixes::{ALLOW_FLAG, Prefixes},
+};
 use crate::task::TaskFailure;
 use mooncake_model_files::signature::{Key, MAX_KEY_FILE_BYTES, REFUSAL, Signature};
 use mooncake_proto::failure::Code;
@@ -9,7 +12,7 @@ use std::{fmt::Display, path::Path};
 
 /// Each key, and the sources that it is limited to.
 #[derive(Debug, Default)]
-pub(crate) struct Trust(Vec<(Key, Option<AllowList>)>);
+pub(crate) struct Trust(Vec<(Key, Option<Prefixes>)>);
 
 /// Why this node does not stage a model.
 pub(crate) fn refusal(why: impl Display) -> TaskFailure {
@@ -48,11 +51,12 @@ impl Trust {
     /// or empty if that is not known.
     pub(crate) fn signer(&self, signature: &Signature, origin: &str) -> Result<&Key, TaskFailure> {
         let location = Location::parse(origin).ok();
-        let covers = |prefix: &AllowList| match location.clone().map(|at| hub::recognize(at, prefix, false)) {
-            Some(Location::Url(url)) => prefix.allows_url(&url),
-            Some(Location::Path(path)) => prefix.allows_as_written(&path),
-            None => false,
-        };
+        let covers =
+            |prefix: &Prefixes| match location.clone().map(|at| hub_url::recognize(at, prefix, false)) {
+                Some(Location::Url(url)) => prefix.allows_url(&url),
+                Some(Location::Path(path)) => prefix.allows_as_written(&path),
+                None => false,
+            };
         let keys = self
             .0
             .iter()
@@ -72,7 +76,7 @@ impl Trust {
     }
 }
 
-fn parse_prefix(prefix: &str) -> Result<AllowList, String> {
+fn parse_prefix(prefix: &str) -> Result<Prefixes, String> {
     if !prefix.starts_with('/') && !prefix.contains("://") {
         return Err("write FILE, or PREFIX=FILE with a URL prefix or an absolute path".into());
     }
@@ -83,5 +87,5 @@ fn parse_prefix(prefix: &str) -> Result<AllowList, String> {
             .into_iter()
             .chain(resolved.as_deref().and_then(Path::to_str)),
     );
-    AllowList::parse(&prefixes).map_err(|why| why.replacen(ALLOW_FLAG, "the prefix", 1))
+    Prefixes::parse(&prefixes).map_err(|why| why.replacen(ALLOW_FLAG, "the prefix", 1))
 }

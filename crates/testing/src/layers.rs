@@ -40,6 +40,28 @@ const CLIENT: &[&str] = &[
     "fuzzing program lib main",
 ];
 
+/// The modules of `client/src/source`.
+const SOURCE: &[&str] = &[
+    "authorization limits prefixes",
+    "failure",
+    "connections location",
+    "credentials file shared",
+    "hub_url version",
+    "trust",
+    "allow",
+    "http",
+    "context",
+    "checked hash",
+    "provenance",
+    "downloader",
+    "backend",
+    "inline requests selection signed",
+    "bucket hub local oci push web",
+    "access backends compare",
+    "listing",
+    "mod share",
+];
+
 const CTL: &[&str] = &[
     "output safetensors",
     "error",
@@ -81,7 +103,8 @@ fn imports<'a>(code: &'a str, root: &str) -> Vec<&'a str> {
     names
 }
 
-fn upward_imports(sources: &str, layers: &[&str]) -> Vec<String> {
+/// `prefix` is how a path names the directory `sources`.
+fn upward_imports(sources: &str, prefix: &str, layers: &[&str]) -> Vec<String> {
     let layer = |module: &str| {
         layers
             .iter()
@@ -102,7 +125,7 @@ fn upward_imports(sources: &str, layers: &[&str]) -> Vec<String> {
         let code = String::from_iter(
             lines.filter(|line| !line.trim_start().starts_with("//") && !line.starts_with("pub use ")),
         );
-        for root in ["crate::", &"super::".repeat(modules.len())] {
+        for root in [prefix, &"super::".repeat(modules.len())] {
             let upward = imports(&code, root)
                 .into_iter()
                 .filter(|name| layer(name) > Some(own));
@@ -114,9 +137,13 @@ fn upward_imports(sources: &str, layers: &[&str]) -> Vec<String> {
 
 #[test]
 fn imports_run_one_way() {
-    assert_eq!(upward_imports("../../master/src", MASTER), [""; 0]);
-    assert_eq!(upward_imports("../../client/src", CLIENT), [""; 0]);
-    assert_eq!(upward_imports("../../ctl/src", CTL), [""; 0]);
+    assert_eq!(upward_imports("../../master/src", "crate::", MASTER), [""; 0]);
+    assert_eq!(upward_imports("../../client/src", "crate::", CLIENT), [""; 0]);
+    assert_eq!(
+        upward_imports("../../client/src/source", "source::", SOURCE),
+        [""; 0]
+    );
+    assert_eq!(upward_imports("../../ctl/src", "crate::", CTL), [""; 0]);
 }
 
 #[test]
@@ -126,7 +153,11 @@ fn every_form_of_an_upward_import_is_found() {
         "use crate::{low::{x, high}, a::{y, z}, b};\nuse super::c;\n// crate::high\nfn f() { crate::d::g() }";
     fs::write(sources.path().join("low.rs"), code).unwrap();
     assert_eq!(
-        upward_imports(sources.path().to_str().unwrap(), &["low", "a b c d high"]),
+        upward_imports(
+            sources.path().to_str().unwrap(),
+            "crate::",
+            &["low", "a b c d high"]
+        ),
         ["a", "b", "d", "c"].map(|name| format!("low imports {name}"))
     );
 }

@@ -3,8 +3,9 @@
 use super::Object;
 use crate::{
     source::{
-        context::SourceFile,
-        http::{self, Refused, RequestError},
+        failure::RequestError,
+        file::SourceFile,
+        http::{self, Refused},
     },
     task::TaskFailure,
 };

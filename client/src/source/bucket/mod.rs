@@ -5,19 +5,25 @@ mod relisting;
 mod store;
 mod transport;
 
-pub(super) use {relisting::Relisting, store::Stores};
+pub(super) use relisting::Relisting;
 
 use super::{
     AllowList,
-    backend::{Backend, Lister, Tree, too_many_pages},
-    context::{Context, SourceFile},
-    http::{self, Endpoint, Fetcher, RequestError, Stamp, retrying},
-    limits, listing,
+    backend::{Backend, Lister, Tree},
+    context::Context,
+    downloader::{self, Endpoint},
+    failure::{RequestError, too_many_pages},
+    file::SourceFile,
+    http::{self, Fetcher},
+    limits,
+    requests::{self, retrying},
+    selection,
+    version::{self, Stamp},
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures_util::{StreamExt, TryStreamExt, stream};
+use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use mooncake_model_files::{Entry, Filter};
 use mooncake_proto::{
     digest::Digest,
@@ -29,7 +35,7 @@ use mooncake_proto::{
 use object_store::{GetOptions, ObjectMeta, list::PaginatedListOptions, path::Path};
 use reqwest::{
     Response, StatusCode,
-    header::{CONTENT_RANGE, ETAG},
+    header::{CONTENT_RANGE, ETAG, HeaderMap},
 };
 use std::{collections::HashSet, ops::Range, sync::Arc};
 use url::Url;
@@ -53,7 +59,7 @@ struct Page {
 
 /// What a manifest records about an object: the text of its `source-version:` checksum, and the rest.
 fn describe(object: &ObjectMeta, is_cloud: bool) -> (String, Listed) {
-    let etag = object.e_tag.as_deref().and_then(listing::strong_etag);
+    let etag = object.e_tag.as_deref().and_then(version::strong_etag);
     let listed = Listed {
         time_ms: object.last_modified.timestamp_millis().max(0),
         time_counts: !is_cloud || etag.is_none(),
@@ -133,49 +139,6 @@ impl Object {
         self.bucket.host_str().expect("checked by parse")
     }
 
-    /// Reads a range, or the whole object. The result is an HTTP response, so that all remote sources share one
-    /// downloader.
-    pub(super) async fn get(
-        &self,
-        fetcher: &Fetcher,
-        file: &SourceFile,
-        range: Option<Range<u64>>,
-    ) -> Result<Response, RequestError> {
-        let status = if range.is_some() {
-            StatusCode::PARTIAL_CONTENT
-        } else {
-            StatusCode::OK
-        };
-        let options = GetOptions {
-            range: Some(range.map_or((0u64..).into(), Into::into)),
-            version: self.version.clone(),
-            extensions: transport::to_bucket(),
-            ..GetOptions::default()
-        };
-        let get = |store: store::Client| {
-            let options = options.clone();
-            async move { store.get_opts(&self.key, options).await }
-        };
-        let result = self.call(fetcher, file, get).await?;
-        let (etag, range, size) = (result.meta.e_tag.clone(), result.range.clone(), result.meta.size);
-        let stamp = Stamp {
-            time_s: result.meta.last_modified.timestamp(),
-            is_cloud: transport::is_from_cloud(&result.extensions),
-        };
-        let body = result.into_stream().map_err(|e| failure::cause(&e));
-        axum::http::Response::builder()
-            .status(status)
-            .extension(stamp)
-            .header(ETAG, etag.unwrap_or_default())
-            .header(
-                CONTENT_RANGE,
-                format!("bytes {}-{}/{size}", range.start, range.end.saturating_sub(1)),
-            )
-            .body(reqwest::Body::wrap_stream(body))
-            .map(Response::from)
-            .map_err(|_| http::protocol(file, "sends an invalid ETag").into())
-    }
-
     async fn head(&self, lister: &Lister<'_>, key: &Path) -> Result<Described, SourceFailure> {
         let head = |store: store::Client| async move {
             let options = GetOptions {
@@ -231,7 +194,7 @@ impl Object {
         Entry {
             path: path.into(),
             size_bytes: object.size,
-            checksum: Some(listing::pin(&version)),
+            checksum: Some(version::pin(&version)),
             url: url.into(),
         }
     }
@@ -335,6 +298,61 @@ fn is_absent(failure: &TaskFailure) -> bool {
 }
 
 #[async_trait]
+impl Endpoint for Object {
+    /// Reads a range, or the whole object. The result is an HTTP response, so that all remote sources share one
+    /// downloader.
+    async fn send(
+        &self,
+        fetcher: &Fetcher,
+        file: &SourceFile,
+        range: Option<Range<u64>>,
+        _: HeaderMap,
+    ) -> Result<Response, RequestError> {
+        let status = if range.is_some() {
+            StatusCode::PARTIAL_CONTENT
+        } else {
+            StatusCode::OK
+        };
+        let options = GetOptions {
+            range: Some(range.map_or((0u64..).into(), Into::into)),
+            version: self.version.clone(),
+            extensions: transport::to_bucket(),
+            ..GetOptions::default()
+        };
+        let get = |store: store::Client| {
+            let options = options.clone();
+            async move { store.get_opts(&self.key, options).await }
+        };
+        let result = self.call(fetcher, file, get).await?;
+        let (etag, range, size) = (result.meta.e_tag.clone(), result.range.clone(), result.meta.size);
+        let stamp = Stamp {
+            time_s: result.meta.last_modified.timestamp(),
+            is_cloud: transport::is_from_cloud(&result.extensions),
+        };
+        let body = result.into_stream().map_err(|e| failure::cause(&e));
+        axum::http::Response::builder()
+            .status(status)
+            .extension(stamp)
+            .header(ETAG, etag.unwrap_or_default())
+            .header(
+                CONTENT_RANGE,
+                format!("bytes {}-{}/{size}", range.start, range.end.saturating_sub(1)),
+            )
+            .body(reqwest::Body::wrap_stream(body))
+            .map(Response::from)
+            .map_err(|_| http::protocol(file, "sends an invalid ETag").into())
+    }
+
+    fn list_again<'a>(
+        &self,
+        context: &'a Context,
+        file: &SourceFile,
+    ) -> Option<BoxFuture<'a, Result<(), TaskFailure>>> {
+        Some(Box::pin(Relisting::of([file])?.confirm(context)))
+    }
+}
+
+#[async_trait]
 impl Backend for Object {
     async fn list(&self, lister: &Lister<'_>, mut filter: Filter) -> Result<Tree, SourceFailure> {
         let name = self.key.filename().unwrap_or(self.name());
@@ -365,11 +383,11 @@ impl Backend for Object {
             }
             if entries.is_empty() {
                 filter.accept(name)?;
-                tree.model_id = listing::stem(name);
+                tree.model_id = selection::stem(name);
                 entries.push(self.entry(name, (&object, is_cloud), &mut tree));
             }
         }
-        tree.warnings = listing::select(lister, filter, &mut entries).await?;
+        tree.warnings = selection::select(lister, filter, &mut entries).await?;
         let is_unversioned = |entry: &Entry| entry.size_bytes > 0 && !tree.listed.contains_key(&entry.path);
         let has_unversioned = entries.iter().any(is_unversioned);
         tree.unversioned =
@@ -385,10 +403,10 @@ impl Backend for Object {
         file: &SourceFile,
         range: Range<u64>,
     ) -> Result<Bytes, SourceFailure> {
-        http::read_range(lister, file, range, Endpoint::Object(self)).await
+        requests::read_range(lister, file, range, self).await
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
-        http::fetch(context, file, Endpoint::Object(self)).await
+        downloader::fetch(context, file, self).await
     }
 }

@@ -5,13 +5,7 @@
 
 use super::{Object, describe};
 use crate::{
-    source::{
-        Location,
-        backend::too_many_pages,
-        context::{Context, SourceFile},
-        http::Retry,
-        limits,
-    },
+    source::{Location, context::Context, failure::too_many_pages, file::SourceFile, http::Retry, limits},
     task::TaskFailure,
 };
 use mooncake_proto::{failure::Code, source::Source};

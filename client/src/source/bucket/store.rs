@@ -3,10 +3,10 @@
 use super::{Object, failure, transport::Transport};
 use crate::{
     source::{
-        backend::misconfigured,
-        context::SourceFile,
         credentials::{CA_BUNDLE, Variables, check_value, environment, is_on},
-        http::{Fetcher, RequestError},
+        failure::{RequestError, misconfigured},
+        file::SourceFile,
+        http::Fetcher,
     },
     task::TaskFailure,
 };
@@ -33,7 +33,7 @@ const MAX_CLIENTS: usize = 256;
 /// The clients of one download or listing, by bucket and by the content of its credential file. Each caches its temporary
 /// credentials.
 #[derive(Default)]
-pub(in crate::source) struct Stores(Mutex<HashMap<Key, Bucket>>);
+struct Stores(Mutex<HashMap<Key, Bucket>>);
 
 type Key = (Url, Option<Arc<Variables>>);
 
@@ -87,7 +87,8 @@ impl Object {
     }
 
     fn client(&self, fetcher: &Fetcher, key: &Key, region: Option<String>) -> Result<Client, TaskFailure> {
-        let mut stores = fetcher.stores.0.lock();
+        let stores = fetcher.state::<Stores>();
+        let mut stores = stores.0.lock();
         let credentials = match stores.get(key) {
             Some(known) if region.is_none() || region == known.region => return Ok(known.client.clone()),
             known => known.and_then(|known| known.credentials.clone()),

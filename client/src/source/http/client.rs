@@ -1,14 +1,16 @@
 //! The HTTP client under every remote source, and what a failed connection means.
 
 use super::{
-    RequestError,
     head::correct_range_status,
     proxies::Proxies,
     refusal::{Exchange, secrets},
     scope::{Resolver, ScopeRefused},
     verifier::{UnknownAuthority, tls_config},
 };
-use crate::{source::context::SourceFile, task::TaskFailure};
+use crate::{
+    source::{failure::RequestError, file::SourceFile},
+    task::TaskFailure,
+};
 use mooncake_proto::{
     failure::Code,
     text::{chain, cut},

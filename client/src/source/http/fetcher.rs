@@ -10,14 +10,15 @@ use super::{
 use crate::{
     source::{
         AllowList, Shared, SourceConfig,
-        bucket::Stores,
         connections::{ConnectionSlot, Connections},
-        context::SourceFile,
-        hub, limits, oci, redact,
+        failure::RequestError,
+        file::SourceFile,
+        limits, redact,
     },
-    task::{SourceFailure, TaskFailure},
+    task::TaskFailure,
 };
-use mooncake_proto::{LISTING_TIMEOUT, api::Refusal, failure::Code};
+use axum::http::Extensions;
+use mooncake_proto::{LISTING_TIMEOUT, failure::Code};
 use parking_lot::Mutex;
 use reqwest::{
     Method, Response, StatusCode,
@@ -34,47 +35,14 @@ use url::Url;
 /// The least pause before a request that a hub has asked to repeat.
 const MIN_REPEAT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why a request failed.
-#[derive(Debug)]
-pub(in crate::source) enum RequestError {
-    /// A retry cannot help.
-    Final(SourceFailure),
-    /// A retry may help, after any pause that the server has asked for.
-    Transient {
-        why: String,
-        /// Set if the server responded.
-        refusal: Option<Box<Refusal>>,
-    },
-}
-
-impl RequestError {
-    /// Whether the server asks for fewer requests.
-    pub(in crate::source) fn is_throttling(&self) -> bool {
-        matches!(self, Self::Transient { refusal: Some(refusal), .. } if matches!(refusal.status, 429 | 503))
-    }
-
-    pub(in crate::source) fn transient(why: impl Into<String>) -> Self {
-        Self::Transient {
-            why: why.into(),
-            refusal: None,
-        }
-    }
-}
-
-impl From<TaskFailure> for RequestError {
-    fn from(failure: TaskFailure) -> Self {
-        Self::Final(failure.into())
-    }
-}
-
 /// Makes the requests of one download or listing.
 ///
 /// It sends credentials only to the origin that they are for, and refuses a redirect to a URL that holds credentials.
 /// A proxy resolves names itself, so its rules decide where they may lead.
 pub(in crate::source) struct Fetcher {
     pub(in crate::source) client: Client,
-    pub(in crate::source) stores: Stores,
-    pub(in crate::source) registries: oci::Sessions,
+    /// See [`Self::state`]. A leaf lock.
+    states: Mutex<Extensions>,
     resolver: Resolver,
     /// Of the origins that have redirected, so that hundreds of files cost one name lookup. A leaf lock.
     scopes: Mutex<HashMap<String, Arc<OnceCell<Scope>>>>,
@@ -102,8 +70,7 @@ impl Fetcher {
                 shared.connections.max,
                 allow.is_scoped(),
             )?,
-            stores: Stores::default(),
-            registries: oci::Sessions::default(),
+            states: Mutex::default(),
             resolver,
             scopes: Mutex::default(),
             allow,
@@ -114,6 +81,11 @@ impl Fetcher {
             retry_after_max: config.retry_after_max,
             not_before: Mutex::new(Instant::now()),
         })
+    }
+
+    /// What a kind of source keeps between its requests, such as a login. It ends with this download or listing.
+    pub(in crate::source) fn state<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        self.states.lock().get_or_insert_default::<Arc<T>>().clone()
     }
 
     /// Waits for a connection, without occupying one while a server has asked for a pause.
@@ -127,7 +99,7 @@ impl Fetcher {
         }
     }
 
-    pub(super) fn is_paused(&self) -> bool {
+    pub(in crate::source) fn is_paused(&self) -> bool {
         *self.not_before.lock() > Instant::now()
     }
 
@@ -264,7 +236,8 @@ impl Fetcher {
                 .await?
                 .build()
                 .map_err(|e| broken(file, target, &e.into()))?;
-            let is_token_empty = is_hub && request.headers().get(AUTHORIZATION) == super::bearer("").as_ref();
+            let is_token_empty = is_hub
+                && request.headers().get(AUTHORIZATION) == crate::source::authorization::bearer("").as_ref();
             let response = self.client.send(request, self.head_timeout).await;
             let response = response.map_err(|error| broken(file, target, &error))?;
             // The file may be in the middle of a rewrite.
@@ -352,7 +325,7 @@ impl Fetcher {
             let message = format!(
                 "{file} {how} {}, which is refused: {why}. Allow that place with {} if it is right",
                 redact(to),
-                crate::source::allow::ALLOW_FLAG
+                crate::source::prefixes::ALLOW_FLAG
             );
             TaskFailure::fatal(Code::RedirectRefused, message)
         })
@@ -424,7 +397,8 @@ async fn judge(file: &SourceFile, target: &Target, response: Response) -> Result
         Some(Service::Web) | None => "the server",
     };
     let refused = Refused::read(response, role).await;
-    let of_hub = hub::explain(&refused, target.login()).filter(|_| service == Some(Service::Hub));
+    let of_hub =
+        super::refusal::explain_hub(&refused, target.login()).filter(|_| service == Some(Service::Hub));
     let (code, advice) = of_hub.unwrap_or(match status.as_u16() {
         401 | 403 => (
             Code::SourceForbidden,

@@ -1,20 +1,22 @@
 //! Parsers for a response's headers.
 
-use reqwest::header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap};
-use reqwest::{Response, ResponseBuilderExt, StatusCode};
+use reqwest::{
+    Response, ResponseBuilderExt, StatusCode,
+    header::{CONTENT_LENGTH, CONTENT_RANGE, HeaderMap},
+};
 use std::time::{Duration, SystemTime};
 
 /// A `Content-Range: bytes …` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ContentRange {
+pub(in crate::source) struct ContentRange {
     /// First and last byte; none in `bytes */total`.
-    pub(super) range: Option<(u64, u64)>,
+    pub(in crate::source) range: Option<(u64, u64)>,
     /// None for `*`.
-    pub(super) total: Option<u64>,
+    pub(in crate::source) total: Option<u64>,
 }
 
 impl ContentRange {
-    pub(super) fn of(headers: &HeaderMap) -> Option<Self> {
+    pub(in crate::source) fn of(headers: &HeaderMap) -> Option<Self> {
         Self::parse(headers.get(CONTENT_RANGE)?.to_str().ok()?)
     }
 
@@ -46,7 +48,7 @@ fn number(text: &str) -> Option<u64> {
         .then(|| text.parse().ok())?
 }
 
-pub(super) fn content_length(headers: &HeaderMap) -> Option<u64> {
+pub(in crate::source) fn content_length(headers: &HeaderMap) -> Option<u64> {
     number(headers.get(CONTENT_LENGTH)?.to_str().ok()?)
 }
 
@@ -122,6 +124,14 @@ pub(in crate::source) fn compression(path: &str, headers: &HeaderMap) -> Option<
         .into_iter()
         .find(is_in_the_way)
         .map(|(coding, _)| coding)
+}
+
+/// The size of the file, from the response to a request for a range.
+pub(in crate::source) fn size_of(response: &Response) -> Option<u64> {
+    match response.status() {
+        StatusCode::OK => content_length(response.headers()),
+        _ => ContentRange::of(response.headers()).and_then(|range| range.total),
+    }
 }
 
 #[cfg(test)]

@@ -4,12 +4,12 @@
 //! none that the request sent as a credential.
 
 use super::{
-    RequestError,
+    Login,
     head::{rate_limit_reset, retry_after},
     read_all,
 };
 use crate::{
-    source::context::SourceFile,
+    source::{failure::RequestError, file::SourceFile},
     task::{SourceFailure, TaskFailure},
 };
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -185,6 +185,35 @@ fn is_prose(word: &str) -> bool {
         }
     };
     word.len() <= MAX_WORD_BYTES && word.split(|c| "'.,:;!?()_-".contains(c)).all(is_plain)
+}
+
+/// The error code and advice for a refusal by the hub.
+pub(super) fn explain_hub(refused: &Refused, login: Login) -> Option<(Code, &'static str)> {
+    let status = refused.refusal.status;
+    let forbidden = |advice| Some((Code::SourceForbidden, advice));
+    let missing = |advice| Some((Code::SourceNotFound, advice));
+    match (status, &*refused.code, login) {
+        (401 | 403, _, Login::Refused) => forbidden(
+            "the hub refuses the login that is saved on this node, and has no public repository of that name. Run \
+             `hf auth login` there again, or set HF_TOKEN",
+        ),
+        (401 | 403, "GatedRepo", Login::Anonymous) => {
+            forbidden("the repository is gated. Accept its terms on the hub, then set HF_TOKEN on this node")
+        }
+        (401 | 403, "GatedRepo", _) => forbidden(
+            "the repository is gated and this node's HF_TOKEN has no access. Accept its terms on the hub with that account",
+        ),
+        (404, "RevisionNotFound", _) => {
+            missing("no such branch, tag or commit. Check the revision, and write a slash in it as %2F")
+        }
+        (404, "EntryNotFound", _) => missing("this revision has no such file. Check the path"),
+        // The hub does not tell anonymous callers whether a repository exists.
+        (401, _, Login::Anonymous) | (404, ..) => {
+            missing("the repository does not exist or is private. Check its name, and HF_TOKEN on this node")
+        }
+        (401 | 403, ..) => forbidden("check the repository's name, and HF_TOKEN on this node"),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

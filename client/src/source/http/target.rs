@@ -1,10 +1,9 @@
 //! The URL of one file, its credentials, and where it last led.
 
 use crate::{
-    source::{AllowList, credentials::CredentialFile},
+    source::{AllowList, authorization::bearer, credentials::CredentialFile},
     task::TaskFailure,
 };
-use base64::{Engine, prelude::BASE64_STANDARD};
 use parking_lot::Mutex;
 use reqwest::{
     Client, Method, RequestBuilder,
@@ -167,23 +166,4 @@ impl Target {
     pub(super) fn forget(&self, link: &Url) {
         self.link.lock().take_if(|known| known == link);
     }
-}
-
-/// The `Authorization` header for a token. `None` if that contains a control character.
-pub(in crate::source) fn bearer(token: &str) -> Option<HeaderValue> {
-    sensitive(format!("Bearer {}", token.trim()))
-}
-
-/// The `Authorization` header for a password.
-pub(in crate::source) fn basic(user: &str, password: &str) -> Option<HeaderValue> {
-    sensitive(format!(
-        "Basic {}",
-        BASE64_STANDARD.encode(format!("{user}:{password}"))
-    ))
-}
-
-fn sensitive(text: String) -> Option<HeaderValue> {
-    let mut header = HeaderValue::try_from(text).ok()?;
-    header.set_sensitive(true);
-    Some(header)
 }

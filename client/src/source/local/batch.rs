@@ -5,7 +5,8 @@ use crate::{
     memory::BATCHED_BLOCK_BYTES,
     source::{
         Location,
-        context::{Context, SourceFile, disk_failure},
+        context::{Context, disk_failure},
+        file::SourceFile,
         hash,
     },
     task::TaskFailure,

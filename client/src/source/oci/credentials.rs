@@ -1,9 +1,11 @@
 //! A registry's credentials, from Docker's `config.json`. They are read each time, so that they can be rotated.
 
-use crate::source::{backend, http::RequestError};
+use crate::source::failure::{self, RequestError};
 use docker_credential::{CredentialRetrievalError as Error, DockerCredential};
-use mooncake_proto::source::registry::{self, DOCKER_HUB};
-use mooncake_proto::text::cut;
+use mooncake_proto::{
+    source::registry::{self, DOCKER_HUB},
+    text::cut,
+};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, io::ErrorKind, path::PathBuf, process::Stdio, time::Duration};
@@ -31,7 +33,7 @@ struct HelperOutput {
 }
 
 fn misconfigured(cause: String) -> RequestError {
-    RequestError::Final(backend::misconfigured("oci", "DOCKER_CONFIG and PATH", cause))
+    RequestError::Final(failure::misconfigured("oci", "DOCKER_CONFIG and PATH", cause))
 }
 
 fn config_path() -> Option<PathBuf> {

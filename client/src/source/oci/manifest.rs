@@ -2,8 +2,7 @@
 
 use super::unusable;
 use crate::task::SourceFailure;
-use mooncake_proto::source::registry::parse_digest;
-use mooncake_proto::{digest::Digest, text::cut};
+use mooncake_proto::{digest::Digest, source::registry::parse_digest, text::cut};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 

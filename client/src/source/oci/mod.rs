@@ -6,14 +6,15 @@ mod credentials;
 mod manifest;
 mod session;
 
-pub(super) use session::Sessions;
-
 use super::{
-    backend::{Backend, Lister, Tree, invalid},
-    context::{Context, SourceFile},
-    http::{self, Endpoint, Fetcher, RequestError, Target, protocol},
+    backend::{Backend, Lister, Tree},
+    context::Context,
+    downloader::{self, Endpoint},
+    failure::{RequestError, invalid},
+    file::SourceFile,
+    http::{self, Fetcher, Target, protocol},
     inline::Inline,
-    listing,
+    requests, selection,
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
@@ -44,7 +45,7 @@ const MAX_MANIFEST_BYTES: u64 = 8 << 20;
 const MAX_INDEXES: usize = 3;
 
 /// Requests for one blob or manifest.
-pub(super) struct Blob {
+struct Blob {
     reference: Reference,
     target: OnceLock<Target>,
 }
@@ -57,7 +58,7 @@ impl Blob {
         }
     }
 
-    pub(super) async fn get(
+    async fn get(
         &self,
         fetcher: &Fetcher,
         file: &SourceFile,
@@ -68,6 +69,24 @@ impl Blob {
         url.set_path(&self.reference.api_path());
         let target = self.target.get_or_init(|| Target::registry(url, None));
         session.get(fetcher, file, target, headers).await
+    }
+}
+
+#[async_trait]
+impl Endpoint for Blob {
+    async fn send(
+        &self,
+        fetcher: &Fetcher,
+        file: &SourceFile,
+        _: Option<Range<u64>>,
+        headers: HeaderMap,
+    ) -> Result<Response, RequestError> {
+        self.get(fetcher, file, headers).await
+    }
+
+    /// A registry authorizes each request and reads megabytes ahead for it.
+    fn wants_long_requests(&self) -> bool {
+        true
     }
 }
 
@@ -83,7 +102,7 @@ impl Registry {
             ));
         }
         if let Object::Blob(digest) = self.0.object {
-            let response = http::first_byte(lister, Endpoint::Blob(&Blob::new(self.0.clone()))).await?;
+            let response = requests::first_byte(lister, &Blob::new(self.0.clone())).await?;
             let layer = Layer {
                 path: Some(digest.to_string()),
                 digest,
@@ -100,7 +119,7 @@ impl Registry {
         for _ in 0..=MAX_INDEXES {
             let blob = Blob::new(self.0.with(object.clone()));
             let get = || blob.get(fetcher, file, accept.clone());
-            let bytes = http::read_body(lister, MAX_MANIFEST_BYTES, get).await?;
+            let bytes = requests::read_body(lister, MAX_MANIFEST_BYTES, get).await?;
             let digest = Digest::sha256(&bytes);
             if matches!(object, Object::Manifest(wanted) if wanted != digest) {
                 let message = format!(
@@ -129,7 +148,7 @@ impl Registry {
     ) -> Result<archive::Files, SourceFailure> {
         let blob = Blob::new(self.0.with(Object::Blob(layer)));
         let get = || blob.get(&lister.fetcher, &lister.subject, HeaderMap::new());
-        let bytes = http::read_body(lister, max_bytes, get).await?;
+        let bytes = requests::read_body(lister, max_bytes, get).await?;
         let unpack = blocking(move || {
             if Digest::sha256(&bytes) != layer {
                 let message = format!(
@@ -250,7 +269,7 @@ impl Backend for Registry {
         if let Some(why) = skipped.clone().filter(|_| unnamed.len() == layers.len()) {
             return Err(unusable(why));
         }
-        let mut warnings = listing::select(lister, filter, &mut entries).await?;
+        let mut warnings = selection::select(lister, filter, &mut entries).await?;
         warnings.extend(skipped.map(|why| {
             Warning::new(
                 WarningCode::LayerSkipped,
@@ -279,12 +298,12 @@ impl Backend for Registry {
             let member = member(&mut *session.archive.lock().await, layer, wanted, unpack).await?;
             return member.read(lister, file, range).await;
         }
-        http::read_range(lister, file, range, Endpoint::Blob(&Blob::new(self.0.clone()))).await
+        requests::read_range(lister, file, range, &Blob::new(self.0.clone())).await
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
         let Object::Member(layer, wanted) = self.0.object else {
-            return http::fetch(context, file, Endpoint::Blob(&Blob::new(self.0.clone()))).await;
+            return downloader::fetch(context, file, &Blob::new(self.0.clone())).await;
         };
         if !context.needs_source(file) {
             return Ok(());
@@ -293,7 +312,9 @@ impl Backend for Registry {
         let mut last = session.archive.lock().await;
         let unpack = async {
             let subject = SourceFile::clone(file);
-            let lister = Lister::new(subject, &context.allow, &context.config, &context.shared)?;
+            let lister = Lister::new(subject, &context.allow, &context.config, &context.shared, |_| {
+                Err(invalid("an archive layer names no other source"))
+            })?;
             self.unpack(&lister, layer, archive::MAX_BYTES).await
         };
         let member = member(&mut last, layer, wanted, unpack).await?;

@@ -2,8 +2,10 @@
 
 use super::{archive, credentials};
 use crate::source::{
-    context::SourceFile,
-    http::{Fetcher, Refused, RequestError, Target, basic, bearer, is_content, protocol, read_all},
+    authorization::{basic, bearer},
+    failure::RequestError,
+    file::SourceFile,
+    http::{Fetcher, Refused, Target, is_content, protocol, read_all},
 };
 use docker_credential::DockerCredential;
 use mooncake_proto::{
@@ -29,7 +31,7 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 const MAX_SENDS: usize = 4;
 
 /// The sessions of one download or listing, by registry and repository.
-pub(in crate::source) type Sessions = parking_lot::Mutex<HashMap<(String, String), Arc<Session>>>;
+type Sessions = parking_lot::Mutex<HashMap<(String, String), Arc<Session>>>;
 
 #[derive(Default)]
 pub(in crate::source) struct Session {
@@ -114,7 +116,7 @@ impl Session {
         };
         let key = (reference.registry.clone(), reference.repository.clone());
         fetcher
-            .registries
+            .state::<Sessions>()
             .lock()
             .entry(key)
             .or_insert_with_key(new)

@@ -1,11 +1,7 @@
 //! The requests of a listing.
 
 use super::*;
-use crate::source::{
-    backend::Lister,
-    context::SourceFile,
-    http::{RequestError, retrying},
-};
+use crate::source::{backend::Lister, failure::RequestError, file::SourceFile, requests::retrying};
 use futures_util::future::try_join_all;
 use mooncake_proto::api::Refusal;
 use std::cell::Cell;
@@ -15,7 +11,7 @@ use std::cell::Cell;
 async fn most_concurrent_requests(capacity: usize) -> Result<usize, TaskFailure> {
     let (allow, shared) = (AllowList::default(), source_limits());
     let subject = SourceFile::named("", Location::parse("s3://bucket/").unwrap());
-    let lister = Lister::new(subject, &allow, &quick(), &shared).unwrap();
+    let lister = Lister::new(subject, &allow, &quick(), &shared, backends::open).unwrap();
     let (running, most) = (Cell::new(0), Cell::new(0));
     let request = || async {
         running.set(running.get() + 1);

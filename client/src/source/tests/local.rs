@@ -724,7 +724,7 @@ async fn what_lands_after_the_end_does_not_count() {
 async fn a_source_that_is_left_is_closed_in_its_turn() {
     let data = noise(BLOCK, 1);
     let node = Node::with_file(&data);
-    let turns = limits::Buffers::new(&node.artifact, &source_limits());
+    let turns = shared::Buffers::new(&node.artifact, &source_limits());
     let mut calls = Vec::new();
     for _ in 0..limits::SOURCE_CALLS_PER_TASK {
         calls.push(turns.call(Duration::from_secs(60)).await.unwrap());

@@ -9,10 +9,10 @@ mod web_environment;
 mod web_faults;
 
 use super::*;
-use crate::store::{NewCopy, Store, StoreConfig, StoreError};
 use crate::{
     budget::{Limits, MemoryBudget},
     resources::Resources,
+    store::{NewCopy, Store, StoreConfig, StoreError},
 };
 use mooncake_proto::{
     digest::{Algorithm, Digest},
@@ -127,6 +127,7 @@ impl Node {
 
     fn task(&self, sources: &[&str], allow: &[&str]) -> AcquireTask {
         AcquireTask {
+            inboxes: Default::default(),
             artifact: self.artifact.clone(),
             sources: Sources(sources.iter().map(|s| (*s).to_owned()).collect()),
             allow: AllowList::parse(allow).unwrap(),

@@ -4,7 +4,10 @@ use super::{
     server::{Piece, Reply, Server, good},
     *,
 };
-use std::{collections::BTreeMap, sync::atomic::AtomicBool, sync::atomic::Ordering};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+};
 use tokio::sync::Notify;
 
 #[tokio::test]

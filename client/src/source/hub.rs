@@ -1,13 +1,18 @@
 //! Model repositories on a Hugging Face hub.
 
 use super::{
-    AllowList, Location,
-    backend::{self, Backend, Lister, Tree, too_many_pages},
-    context::{Context, SourceFile},
+    AllowList, authorization,
+    backend::{Backend, Lister, Tree},
+    context::Context,
     credentials::{environment, is_on},
-    http::{self, Endpoint, Login, Refused, RequestError, Target, protocol, retrying},
+    downloader::{self},
+    failure::{RequestError, too_many_pages},
+    file::SourceFile,
+    http::{self, Login, Target, protocol},
+    hub_url::{endpoint, misconfigured},
     limits::{MAX_PAGE_BYTES, MAX_PAGES},
-    listing, signed,
+    requests::{self, retrying},
+    selection, signed,
 };
 use crate::task::{SourceFailure, TaskFailure};
 use async_trait::async_trait;
@@ -16,10 +21,9 @@ use futures_util::{FutureExt, future::join_all};
 use mooncake_model_files::{Declarations, Entry, Filter, signature::Signature};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, NO_ORGANIZATION, TreeFile},
-    failure::Code,
     manifest::{Checksum, SIGNATURE_FILE},
     names::{abbreviates, short_ref},
-    source::{HubPath, Scheme, append, is_name},
+    source::{HubPath, append, is_name},
 };
 use reqwest::{
     Response,
@@ -30,20 +34,8 @@ use serde_json::Value;
 use std::{ops::Range, path::PathBuf, sync::Arc};
 use url::Url;
 
-const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
 /// Of a commit with more files, the cluster learns only the selected ones.
 const MAX_TREE_FILES: usize = 50_000;
-
-fn misconfigured(cause: &str) -> SourceFailure {
-    backend::misconfigured("hf", "HF_*", cause)
-}
-
-fn endpoint() -> Result<Url, SourceFailure> {
-    Url::parse(environment("HF_ENDPOINT").as_deref().unwrap_or(DEFAULT_ENDPOINT))
-        .ok()
-        .filter(|url| matches!(url.scheme(), "http" | "https"))
-        .ok_or_else(|| misconfigured("HF_ENDPOINT is not an http:// or https:// URL"))
-}
 
 /// What `hf auth login` has stored, and where.
 async fn saved_token() -> Option<(String, PathBuf)> {
@@ -76,61 +68,11 @@ async fn target(url: Url, repository: &HubPath, allow: &AllowList) -> Result<Tar
             None => return Ok(Target::hub(url, Login::Anonymous)),
         },
     };
-    let header =
-        http::bearer(&token).ok_or_else(|| misconfigured("the token contains a control character"))?;
+    let header = authorization::bearer(&token)
+        .ok_or_else(|| misconfigured("the token contains a control character"))?;
     let mut target = Target::hub(url, login);
     (target.token, target.token_file) = (Some(header), file);
     Ok(target)
-}
-
-/// Rewrites a hub's web URL as `hf://` if the allow list covers that. When `listing`, also rewrites those that
-/// could not be downloaded as plain files, so that the refusal names the form to allow.
-pub(super) fn recognize(location: Location, allow: &AllowList, listing: bool) -> Location {
-    let Location::Url(url) = &location else {
-        return location;
-    };
-    let hub = match endpoint() {
-        Ok(endpoint) if endpoint.origin() == url.origin() => url
-            .path()
-            .strip_prefix(endpoint.path().trim_end_matches('/'))
-            .filter(|rest| rest.starts_with('/'))
-            .and_then(HubPath::from_web),
-        _ => HubPath::from_website(url).filter(|_| Scheme::of(url.as_str()) == Some(Scheme::Web)),
-    };
-    let plain_file = allow.allows_url(url) && url.path().contains("/resolve/");
-    match hub.map(|hub| hub.url()) {
-        Some(hub) if allow.allows_url(&hub) || (listing && !plain_file) => Location::Url(hub),
-        _ => location,
-    }
-}
-
-/// The error code and advice for a refusal by the hub.
-pub(super) fn explain(refused: &Refused, login: Login) -> Option<(Code, &'static str)> {
-    let status = refused.refusal.status;
-    let forbidden = |advice| Some((Code::SourceForbidden, advice));
-    let missing = |advice| Some((Code::SourceNotFound, advice));
-    match (status, &*refused.code, login) {
-        (401 | 403, _, Login::Refused) => forbidden(
-            "the hub refuses the login that is saved on this node, and has no public repository of that name. Run \
-             `hf auth login` there again, or set HF_TOKEN",
-        ),
-        (401 | 403, "GatedRepo", Login::Anonymous) => {
-            forbidden("the repository is gated. Accept its terms on the hub, then set HF_TOKEN on this node")
-        }
-        (401 | 403, "GatedRepo", _) => forbidden(
-            "the repository is gated and this node's HF_TOKEN has no access. Accept its terms on the hub with that account",
-        ),
-        (404, "RevisionNotFound", _) => {
-            missing("no such branch, tag or commit. Check the revision, and write a slash in it as %2F")
-        }
-        (404, "EntryNotFound", _) => missing("this revision has no such file. Check the path"),
-        // The hub does not tell anonymous callers whether a repository exists.
-        (401, _, Login::Anonymous) | (404, ..) => {
-            missing("the repository does not exist or is private. Check its name, and HF_TOKEN on this node")
-        }
-        (401 | 403, ..) => forbidden("check the repository's name, and HF_TOKEN on this node"),
-        _ => None,
-    }
 }
 
 #[derive(Deserialize)]
@@ -273,7 +215,7 @@ impl Backend for HubPath {
         let shards = entries
             .iter()
             .filter(|entry| !lister.names_only && filter.expects_shard(&entry.path));
-        let links = shards.take(listing::CONCURRENT_READS).map(|entry| {
+        let links = shards.take(selection::CONCURRENT_READS).map(|entry| {
             let shard = self.file(&sha, &entry.path);
             async move {
                 let target = shared_download(&shard, lister).await.ok()?;
@@ -284,7 +226,7 @@ impl Backend for HubPath {
         let links = join_all(links).then(|_| std::future::pending());
         let warnings = tokio::select! {
             biased;
-            warnings = listing::select(lister, filter, &mut entries) => warnings?,
+            warnings = selection::select(lister, filter, &mut entries) => warnings?,
             never = links => never,
         };
         // Anyone can list a gated repository. Fail now if this node cannot download from it, unless a header has shown that it can.
@@ -297,7 +239,7 @@ impl Backend for HubPath {
         };
         if let Some(largest) = largest.filter(|entry| !was_read(entry)) {
             let target = download(&self.file(&sha, &largest.path), lister.allow).await?;
-            http::first_byte(lister, Endpoint::Web(&target)).await?;
+            requests::first_byte(lister, &target).await?;
         }
         let name = Some(short_ref(&self.revision)).filter(|name| !abbreviates(name, &sha));
         Ok(Tree {
@@ -318,12 +260,12 @@ impl Backend for HubPath {
         range: Range<u64>,
     ) -> Result<Bytes, SourceFailure> {
         let target = shared_download(self, lister).await?;
-        http::read_range(lister, file, range, Endpoint::Web(&target)).await
+        requests::read_range(lister, file, range, &*target).await
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
         let target = download(self, &context.allow).await?;
-        http::fetch(context, file, Endpoint::Web(&target)).await
+        downloader::fetch(context, file, &target).await
     }
 }
 

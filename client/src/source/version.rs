@@ -1,19 +1,38 @@
-//! The version of a file that a response shows.
+//! The version of a file, as a response or a listing shows it.
 
-use crate::source::{
-    context::SourceFile,
-    listing::{is_settled, strong_etag},
+use super::file::SourceFile;
+use mooncake_proto::{
+    listed::{Listed, MODIFIED, is_cloud_endpoint},
+    manifest::Checksum,
 };
-use mooncake_proto::listed::{Listed, MODIFIED, is_cloud_endpoint};
 use reqwest::{
     Response,
     header::{DATE, ETAG, HeaderName, HeaderValue, IF_MATCH, IF_UNMODIFIED_SINCE, LAST_MODIFIED},
 };
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+/// After this, a further write changes the modification time, however that is rounded.
+pub(super) const SETTLING_TIME: Duration = Duration::from_secs(2);
+
+/// The manifest checksum that pins a file to an ETag or modification time.
+pub(super) fn pin(version: &str) -> String {
+    format!("{}{}", Checksum::SOURCE_VERSION_PREFIX, version.trim_matches('"'))
+}
+
+/// An ETag without its quotes, if it changes whenever the content does (RFC 9110, 8.8.1).
+pub(super) fn strong_etag(tag: &str) -> Option<&str> {
+    Some(tag.trim_matches('"')).filter(|tag| !tag.is_empty() && !tag.starts_with("W/"))
+}
+
+/// Whether a modification time is known, and old enough that another upload cannot get the same.
+pub(super) fn is_settled(time_s: i64) -> bool {
+    let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    u64::try_from(time_s).is_ok_and(|time_s| (1..now_s.saturating_sub(1)).contains(&time_s))
+}
+
 /// The extension that a bucket's response has in place of `Last-Modified` and its URL.
 #[derive(Clone, Copy)]
-pub(in crate::source) struct Stamp {
+pub(super) struct Stamp {
     /// 0 if the store sent none.
     pub time_s: i64,
     pub is_cloud: bool,

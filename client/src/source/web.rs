@@ -1,14 +1,17 @@
 //! A single file at an HTTP URL.
 
-use super::{Endpoint, Target, first_byte, protocol, read_range, version::Version};
-use crate::{
-    source::{
-        backend::{Backend, Lister, Tree, invalid},
-        context::{Context, SourceFile},
-        listing,
-    },
-    task::{SourceFailure, TaskFailure},
+use super::{
+    backend::{Backend, Lister, Tree},
+    context::Context,
+    downloader,
+    failure::invalid,
+    file::SourceFile,
+    http::{Target, protocol, size_of},
+    requests::{first_byte, read_range},
+    selection,
+    version::{self, Version},
 };
+use crate::task::{SourceFailure, TaskFailure};
 use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_model_files::{Entry, Filter};
@@ -22,7 +25,7 @@ use url::Url;
 
 const DIRECTORY: &str = "an HTTP directory cannot be listed. Name one file, or send a manifest";
 
-pub(in crate::source) struct Web(pub(in crate::source) Url);
+pub(super) struct Web(pub(super) Url);
 
 #[async_trait]
 impl Backend for Web {
@@ -31,11 +34,11 @@ impl Backend for Web {
         let name = path.rsplit('/').next().filter(|name| !name.is_empty());
         let name = name.ok_or_else(|| invalid(DIRECTORY))?;
         let target = Target::web(&self.0, lister.allow);
-        let mut response = first_byte(lister, Endpoint::Web(&target)).await?;
+        let mut response = first_byte(lister, &target).await?;
         // The file has just been written, or the server reports the time of each response.
         if Version::of(&response).is_recent() && !lister.names_only {
-            tokio::time::sleep(listing::SETTLING_TIME).await;
-            response = first_byte(lister, Endpoint::Web(&target)).await?;
+            tokio::time::sleep(version::SETTLING_TIME).await;
+            response = first_byte(lister, &target).await?;
         }
         let headers = response.headers();
         let is_html = headers
@@ -45,7 +48,7 @@ impl Backend for Web {
         if is_html && response.url().path().ends_with('/') {
             return Err(invalid(DIRECTORY));
         }
-        let size = super::size_of(&response);
+        let size = size_of(&response);
         let version = Version::of(&response);
         filter.accept(name)?;
         let mut entries = vec![Entry {
@@ -55,10 +58,10 @@ impl Backend for Web {
                 .label()
                 .or(version.listed().map(|_| String::new()))
                 .as_deref()
-                .map(listing::pin),
+                .map(version::pin),
             url: self.0.to_string(),
         }];
-        let mut warnings = listing::select(lister, filter, &mut entries).await?;
+        let mut warnings = selection::select(lister, filter, &mut entries).await?;
         if is_html {
             warnings.push(Warning::new(
                 WarningCode::SourceIsHtml,
@@ -67,7 +70,7 @@ impl Backend for Web {
         }
         Ok(Tree {
             provider: "http",
-            model_id: listing::stem(name),
+            model_id: selection::stem(name),
             entries,
             listed: version
                 .listed()
@@ -90,15 +93,10 @@ impl Backend for Web {
         range: Range<u64>,
     ) -> Result<Bytes, SourceFailure> {
         let target = Target::web(&self.0, lister.allow);
-        read_range(lister, file, range, Endpoint::Web(&target)).await
+        read_range(lister, file, range, &target).await
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
-        super::fetch(
-            context,
-            file,
-            Endpoint::Web(&Target::web(&self.0, &context.allow)),
-        )
-        .await
+        downloader::fetch(context, file, &Target::web(&self.0, &context.allow)).await
     }
 }
