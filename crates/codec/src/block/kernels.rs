@@ -43,11 +43,14 @@ macro_rules! kernels {
         }
 
         #[inline(always)]
-        fn write<I: Iterator<Item = $word>>(planes: &mut [u8], words: impl Fn() -> I) {
+        fn write(planes: &mut [u8], words: impl Iterator<Item = $word>) {
             let count = planes.len() / W;
-            for at in 0..W {
-                for (byte, word) in planes[at * count..][..count].iter_mut().zip(words()) {
-                    *byte = (word >> (8 * at)) as u8;
+            let mut planes = planes.chunks_exact_mut(count);
+            let mut planes: [&mut [u8]; W] =
+                std::array::from_fn(|_| &mut planes.next().expect("W planes")[..count]);
+            for (index, word) in (0..count).zip(words) {
+                for (at, plane) in planes.iter_mut().enumerate() {
+                    plane[index] = (word >> (8 * at)) as u8;
                 }
             }
         }
@@ -65,17 +68,18 @@ macro_rules! kernels {
 
         Kernels {
             split: |bytes, is_rotated, planes| match is_rotated {
-                true => write(planes, || words(bytes).map(|word| word.rotate_left(1))),
-                false => write(planes, || words(bytes)),
+                true => write(planes, words(bytes).map(|word| word.rotate_left(1))),
+                false => write(planes, words(bytes)),
             },
             join: |planes, is_rotated, out| match is_rotated {
                 true => read(planes, out, |_, word| word.rotate_right(1)),
                 false => read(planes, out, |_, word| word),
             },
             subtract: |new, old, planes| {
-                write(planes, || {
-                    words(new).zip(words(old)).map(|(new, old)| difference(new, old))
-                });
+                write(
+                    planes,
+                    words(new).zip(words(old)).map(|(new, old)| difference(new, old)),
+                );
             },
             add: |planes, base| read(planes, base, apply),
             gather: |new, old, gaps, differences, limit| {
