@@ -85,7 +85,7 @@ def test_bad_values(setting: str, message: str) -> None:
 @pytest.mark.parametrize(
     ("setting", "lines"),
     [
-        ("evict=true", {"min_free: 20%", f"memory_budget: {512 << 20}"}),
+        ("evict=true", {"min_free: 20%"}),
         (
             "min_free=200GB,client.config.memory-budget=2GiB",
             {"min_free: 200GB", "memory-budget: 2GiB"},
@@ -117,6 +117,11 @@ def test_bad_values(setting: str, message: str) -> None:
 def test_space_and_memory(setting: str, lines: set[str]) -> None:
     text = run("helm", "template", CHART, "--set", f"client.config.{setting}")
     assert set(re.findall(r"(?:min.free|memory.budget): .*", text)) == lines
+
+
+def test_a_default_client_fits_a_small_machine() -> None:
+    text = run("helm", "template", CHART, "--show-only", "templates/client.yaml")
+    assert '"requests":{"cpu":"250m","memory":"512Mi"}' in text
 
 
 def test_trusted_keys() -> None:

@@ -40,10 +40,19 @@
 {{- $_ := set $settings "source_credentials" (append ($settings.source_credentials | default list) $value) }}
 {{- end }}
 {{- $defaults := dict }}
-{{- with (($client.resources).requests).memory | default "none" | include "mooncake.bytes" }}
+{{- $resources := deepCopy ($client.resources | default dict) }}
+{{- $request := ($resources.requests).memory }}
+{{- $limit := ($resources.limits).memory | default "none" | include "mooncake.bytes" }}
+{{- /* Without a request or a limit of the operator's, the client derives its budget from the machine. */}}
+{{- $hasBudget := or $request $limit }}
+{{- if and $resources (not $request) }}
+{{- $request = min 536870912 ($limit | default 536870912) | toString }}
+{{- $resources = merge $resources (dict "requests" (dict "memory" (ternary "512Mi" $request (eq $request "536870912")))) }}
+{{- end }}
+{{- with and $hasBudget (include "mooncake.bytes" $request) }}
 {{- $budget := int64 . }}
 {{- /* The limit also covers socket buffers and dirty pages. */}}
-{{- with (($client.resources).limits).memory | default "none" | include "mooncake.bytes" }}
+{{- with $limit }}
 {{- $budget = min $budget (div (mul . 3) 4) }}
 {{- end }}
 {{- /* The client needs 128 MiB. */}}
@@ -106,7 +115,7 @@ spec:
           {{- include "mooncake.image" . | nindent 10 }}
           command: [chown, "10001:10001", {{ quote $client.hostPath }}]
           {{- include "mooncake.securityContext" (list "CHOWN") | nindent 10 }}
-          resources: {{ toJson $client.resources }}
+          resources: {{ toJson $resources }}
           volumeMounts:
             - {name: models, mountPath: {{ quote $client.hostPath }}}
       {{- end }}
@@ -117,11 +126,11 @@ spec:
           # Starts as root only to pass IPC_LOCK on to user 10001.
           command: [setpriv, --reuid=10001, --inh-caps=+ipc_lock, --ambient-caps=+ipc_lock, mooncake_client]
           {{- include "mooncake.securityContext" (list "IPC_LOCK" "SETUID") | nindent 10 }}
-          resources: {{ merge (deepCopy ($client.resources | default dict)) (dict "limits" (dict .Values.rdma.resource 1)) | toJson }}
+          resources: {{ merge (deepCopy $resources) (dict "limits" (dict .Values.rdma.resource 1)) | toJson }}
           {{- else }}
           command: [mooncake_client]
           {{- include "mooncake.securityContext" list | nindent 10 }}
-          resources: {{ toJson $client.resources }}
+          resources: {{ toJson $resources }}
           {{- end }}
           args:
             - --config=/etc/mooncake/config/client.yaml
