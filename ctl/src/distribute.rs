@@ -22,6 +22,12 @@ use mooncake_proto::{
     manifest::SIGNATURE_FILE,
 };
 use std::{path::Path, time::Duration};
+use tokio::time::timeout;
+
+/// From this size, hashing takes long enough to suggest a faster way.
+const LONG_HASH_BYTES: u64 = 2 << 30;
+/// How long that suggestion may delay the hashing.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A SOURCE argument, and the options that select its files and name it.
 pub(crate) struct Input<'a> {
@@ -73,7 +79,7 @@ impl Input<'_> {
     /// The manifest of a local path and the warnings about its files, or the manifest in a JSON document.
     pub(crate) async fn manifest(&self, api: &Api) -> Result<(Option<ManifestSpec>, Vec<Warning>), Failure> {
         if !document::is_document(self.what)? {
-            let (manifest, warnings) = hash_local(api, self).await?;
+            let (manifest, warnings) = hash_local(api, self, None).await?;
             return Ok((Some(manifest), warnings));
         }
         reject_local_options(self)?;
@@ -108,24 +114,9 @@ async fn from_source(
     (input, base): (&Input<'_>, Option<ModelRef>),
     format: Format,
 ) -> Result<(), Failure> {
-    let selector = targets::selector(args)?;
-    if selector.is_none() && args.to.is_empty() {
-        return Err(targets::missing());
-    }
     let id = args.job_id.clone().unwrap_or_else(JobId::generate);
-    let mut request = SourceJob::default();
-    (request.job_id, request.source) = (Some(id.to_string()), source.into());
-    (request.include, request.exclude) = (args.filter.include.clone(), args.filter.exclude.clone());
-    (request.keep_metadata, request.model) = (args.filter.keep_metadata, args.model.name());
-    request.weights = input.weights.map(Weights::to_string);
-    request.signature = input.signature.map(|signature| signature.text.clone());
-    request.seed_node_id = args.seed.as_ref().map(NodeId::to_string);
-    request.target_nodes = selector
-        .is_none()
-        .then(|| args.to.iter().map(NodeId::to_string).collect());
-    (request.selector, request.count, request.seeds) = (selector, args.count, args.seeds);
-    request.policy = policy(args.max_attempts, args.deadline, None);
-    (request.priority, request.dry_run, request.base) = (args.priority, args.dry_run, base);
+    let mut request = source_job(args, source, input)?;
+    (request.job_id, request.base) = (Some(id.to_string()), base);
     if output::is_live() {
         output::note("listing the source");
     }
@@ -136,6 +127,50 @@ async fn from_source(
     }
     let response = api.create_source_job(&request).await;
     watch::created(api, &id, response, args.watch, format).await
+}
+
+fn source_job(args: &DistributeArgs, source: &str, input: &Input<'_>) -> Result<SourceJob, Failure> {
+    let selector = targets::selector(args)?;
+    if selector.is_none() && args.to.is_empty() {
+        return Err(targets::missing());
+    }
+    let mut request = SourceJob::default();
+    request.source = source.into();
+    (request.include, request.exclude) = (args.filter.include.clone(), args.filter.exclude.clone());
+    (request.keep_metadata, request.model) = (args.filter.keep_metadata, args.model.name());
+    request.weights = input.weights.map(Weights::to_string);
+    request.signature = input.signature.map(|signature| signature.text.clone());
+    request.seed_node_id = args.seed.as_ref().map(NodeId::to_string);
+    request.target_nodes = selector
+        .is_none()
+        .then(|| args.to.iter().map(NodeId::to_string).collect());
+    (request.selector, request.count, request.seeds) = (selector, args.count, args.seeds);
+    request.policy = policy(args.max_attempts, args.deadline, None);
+    (request.priority, request.dry_run) = (args.priority, args.dry_run);
+    Ok(request)
+}
+
+/// Names `file://` if hashing will take long, and a node can list the path.
+async fn suggest_file_url(api: &Api, args: &DistributeArgs, input: &Input<'_>, tree: &Tree) -> Option<()> {
+    let bytes = manifest::unhashed_bytes(tree);
+    if bytes < LONG_HASH_BYTES || args.model.url_prefix.is_some() {
+        return None;
+    }
+    let url = url::Url::from_file_path(std::path::absolute(input.what).ok()?).ok()?;
+    let mut probe = source_job(args, url.as_str(), input).ok()?;
+    // Under the name of a stored version, the node would read every byte to compare them.
+    (probe.job_id, probe.model, probe.dry_run) =
+        (Some(JobId::generate().to_string()), Default::default(), true);
+    let _: JobPreview = timeout(PROBE_TIMEOUT, api.create_source_job(&probe))
+        .await
+        .ok()?
+        .ok()?;
+    output::note(format!(
+        "hashing {}. A node can read this path, so the source {url} would be two to three times as fast. That gives the version \
+         another revision, and no SHA-256 checksums",
+        output::bytes(bytes)
+    ));
+    Some(())
 }
 
 async fn from_path(
@@ -159,7 +194,7 @@ async fn from_path(
     }
     let mut warnings = Vec::new();
     if !is_document {
-        let (manifest, found) = hash_local(api, input).await?;
+        let (manifest, found) = hash_local(api, input, Some(args)).await?;
         (request.manifest, warnings) = (Some(manifest), found);
     }
     // If a request's own `model` differs from its manifest, the master reports it.
@@ -208,7 +243,12 @@ pub(crate) fn policy(
     base
 }
 
-pub(crate) async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
+/// `job` is set for `distribute`, which can suggest a faster source.
+pub(crate) async fn hash_local(
+    api: &Api,
+    args: &Input<'_>,
+    job: Option<&DistributeArgs>,
+) -> Result<(ManifestSpec, Vec<Warning>), Failure> {
     let is_signed = args.signature.is_none()
         && args.what.join(SIGNATURE_FILE).is_file()
         && api.fleet().await?.requires_signatures;
@@ -229,6 +269,9 @@ pub(crate) async fn hash_local(api: &Api, args: &Input<'_>) -> Result<(ManifestS
         }
     }
     output::warn(&tree.warnings);
+    if let Some(job) = job {
+        suggest_file_url(api, job, args, &tree).await;
+    }
     let mut manifest = existing.map_or_else(|| manifest::hash_tree(&tree, args.model), Ok)?;
     if let Some(detached) = args.signature {
         detached.attach(&mut manifest)?;

@@ -117,6 +117,14 @@ pub(crate) fn hash_files<'a>(
     Ok(hashed)
 }
 
+/// The size of the files whose digests are not in the cache.
+pub(crate) fn unhashed_bytes(tree: &Tree) -> u64 {
+    let cache = DigestCache::of_user();
+    let cached = |file: &LocalFile| cache.as_ref()?.get(&file.real, &fs::metadata(&file.real).ok()?);
+    let unhashed = tree.files.iter().filter(|file| cached(file).is_none());
+    unhashed.map(|file| file.size_bytes).sum()
+}
+
 pub(crate) fn hash_tree(tree: &Tree, args: &ModelArgs) -> Result<ManifestSpec, Failure> {
     let hashed = hash_files(tree, DigestCache::of_user().as_ref())?;
     let derived = ModelSpec {

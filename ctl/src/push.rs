@@ -153,7 +153,7 @@ async fn push(cli: &Globals, args: &PushArgs) -> Result<Option<Pushed>, Failure>
         listed => listed.transpose()?,
     };
     let base = base_files.as_ref().filter(|_| !args.dry_run).map(Base::hash);
-    let (mut manifest, warnings) = distribute::hash_local(api, &input).await?;
+    let (mut manifest, warnings) = distribute::hash_local(api, &input, None).await?;
     let incomplete = warnings
         .iter()
         .find(|warning| mooncake_model_files::is_incomplete(warning));

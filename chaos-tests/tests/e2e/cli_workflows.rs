@@ -212,3 +212,22 @@ async fn a_held_up_seed_is_named_on_other_nodes_and_after_the_deadline() -> Resu
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn a_long_hash_suggests_the_file_url_if_a_node_can_read_it() -> Result<()> {
+    let fleet = Fleet::start(&[""]).await?;
+    let (readable, elsewhere) = (fleet.sources.join("m"), tempfile::tempdir()?);
+    fs::create_dir(&readable)?;
+    for (directory, size_bytes, is_suggested) in [
+        (readable.as_path(), 1 << 20, false),
+        (readable.as_path(), 2 << 30, true),
+        (elsewhere.path(), 2 << 30, false),
+    ] {
+        fs::File::create(directory.join("w.bin"))?.set_len(size_bytes)?;
+        let path = directory.display();
+        let (_, _, said) = fleet.ctl(&format!("distribute {path} --all --dry-run")).await?;
+        let suggestion = format!("the source file://{path} would be");
+        assert_eq!(said.contains(&suggestion), is_suggested, "{said}");
+    }
+    Ok(())
+}
