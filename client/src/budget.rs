@@ -16,14 +16,28 @@ const RESERVED_BYTES: u64 = 38 << 20;
 const CONNECTION_BYTES: u64 = BLOCK_BYTES + (1 << 20);
 /// Source connections that use the shared buffers and need none of their own.
 const POOLED_CONNECTIONS: usize = 6;
-/// Shared source buffers per unit of [`Limits::source_scale`].
+/// Shared source buffers per unit of [`Limits::scale`].
 pub(crate) const SOURCE_BUFFERS: usize = 16;
+/// The least [`Limits::source_files`]. Many small files cost one round trip each.
+pub(crate) const SOURCE_FILES: usize = 8;
 /// The least memory that compression works with: a block to encode, one to decode, and a small cache.
 pub(crate) const MIN_CODING_BYTES: u64 = 2 * BLOCK_BYTES + (2 << 20);
 /// Two of the largest blocks, or a transfer could not overlap receiving and writing.
 pub(crate) const MIN_WINDOW_BYTES: u64 = 2 * BLOCK_BYTES;
 /// Each upload may take a thread.
 pub(crate) const MAX_UPLOADS: usize = 256;
+
+/// Up to this [`Limits::scale`], a node takes no more uploads, comparisons and reads of objects than the smallest one.
+const SMALL_SCALE: usize = 8;
+/// What each further unit takes from the budget: the blocks of two uploads with their decoders, of a comparison and of an
+/// object's read, and the buffers of the disk's workers and the hub endpoint.
+const SCALE_BYTES: u64 = 40 << 20;
+/// The memory for coding that keeps one core busy: the blocks and coders of both directions, as many blocks that wait to
+/// be sent, and the cache.
+const CODEC_CORE_BYTES: u64 = 44 << 20;
+/// Each unit of [`Limits::scale`] needs this many cores, and this much of the budget.
+const CORES_PER_SCALE: usize = 4;
+const BUDGET_PER_SCALE: u64 = 512 << 20;
 
 /// The cores that this process may use.
 pub(crate) fn cores() -> usize {
@@ -67,9 +81,11 @@ impl MemoryBudget {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub(crate) cores: usize,
-    /// Multiplies the shared source buffers, and the threads that read and hash them.
-    pub(crate) source_scale: usize,
+    /// How many streams a transfer aims for. It multiplies the shared source buffers and the threads that read and hash them.
+    pub(crate) scale: usize,
     pub(crate) source_connections: usize,
+    /// Files of one model that are read concurrently, unless its connections need more.
+    pub(crate) source_files: usize,
     /// For encoding, decoding and the cache of compressed blocks.
     pub(crate) coding_bytes: u64,
     /// Requested from peers and not yet written.
@@ -96,16 +112,20 @@ impl Limits {
     }
 
     fn derive(MemoryBudget(budget): MemoryBudget, cores: usize, descriptors: u64) -> Self {
-        let source_scale = (cores / 4).min((budget >> 29) as usize).max(1);
-        let source_buffers = (source_scale * SOURCE_BUFFERS) as u64 * BLOCK_BYTES;
-        let transfer_bytes = budget - budget / 16 - RESERVED_BYTES - source_buffers;
+        let scale = (cores / CORES_PER_SCALE)
+            .min((budget / BUDGET_PER_SCALE) as usize)
+            .max(1);
+        let source_buffers = (scale * SOURCE_BUFFERS) as u64 * BLOCK_BYTES;
+        let scale_bytes = scale.saturating_sub(SMALL_SCALE) as u64 * SCALE_BYTES;
+        let transfer_bytes = budget - budget / 16 - RESERVED_BYTES - source_buffers - scale_bytes;
         let coding_bytes = (transfer_bytes / 8).max(MIN_CODING_BYTES);
         let window_bytes = ((transfer_bytes - coding_bytes) / 2).max(MIN_WINDOW_BYTES);
         let connection_bytes = transfer_bytes - coding_bytes - window_bytes;
         Self {
             cores,
-            source_scale,
+            scale,
             source_connections: POOLED_CONNECTIONS + (connection_bytes / CONNECTION_BYTES) as usize,
+            source_files: (2 * scale).min((descriptors / 16) as usize).max(SOURCE_FILES),
             coding_bytes,
             window_bytes,
             // A crash loses this much, so it grows only with the rate that the cores can reach.
@@ -117,10 +137,77 @@ impl Limits {
             open_files: (descriptors / 4).clamp(8, 256) as usize,
         }
     }
+
+    /// The budget at which the cores would limit the streams, if the node has less.
+    pub(crate) fn budget_for_cores(&self) -> Option<u64> {
+        let scale = self.cores / CORES_PER_SCALE;
+        (scale > self.scale).then_some(scale as u64 * BUDGET_PER_SCALE)
+    }
+
+    /// Threads that verify or copy blocks of local copies: two per core, so that one hashes while the other waits for the disk.
+    pub(crate) fn disk_workers(&self) -> usize {
+        (2 * self.cores).clamp(4, 16).max(2 * self.scale)
+    }
+
+    /// Concurrent steps of copying from other local models, over all transfers.
+    pub(crate) fn local_copies(&self) -> usize {
+        self.disk_workers().max(16)
+    }
+
+    /// Concurrent steps of rehashing blocks from before a restart. Transfers queue for each step, so that all show progress.
+    pub(crate) fn rehashes(&self) -> usize {
+        self.scale.max(4)
+    }
+
+    /// Files whose SHA-256 is computed concurrently during downloads.
+    pub(crate) fn hashers(&self) -> usize {
+        4 * self.scale
+    }
+
+    /// Files that are hashed concurrently to check a signature.
+    pub(crate) fn signature_readers(&self) -> usize {
+        self.cores.clamp(2, 16).max(self.scale)
+    }
+
+    /// Concurrent calls to local sources by listings. Each occupies a thread.
+    pub(crate) fn local_listings(&self) -> usize {
+        self.scale.max(4)
+    }
+
+    /// Files that a comparison of bytes reads concurrently. Each holds one block.
+    pub(crate) fn compared_files(&self) -> usize {
+        self.scale.max(8)
+    }
+
+    /// The concurrent requests that one push should make. The node reads twice as many, each of which holds one block.
+    pub(crate) fn push_requests(&self) -> usize {
+        self.scale.max(8)
+    }
+
+    /// Objects that the HTTP port serves concurrently. Each may hold one block.
+    pub(crate) fn object_reads(&self) -> usize {
+        self.scale.max(16)
+    }
+
+    /// Threads that serve the hub endpoint's requests.
+    pub(crate) fn hub_threads(&self) -> usize {
+        (2 * self.scale).max(16)
+    }
+
+    /// The cores that compression may use: a quarter if the budget can feed them, and up to eight in any case.
+    pub(crate) fn codec_cores(&self) -> usize {
+        let fed = (self.coding_bytes / CODEC_CORE_BYTES) as usize;
+        (self.cores / 4).min(fed).max(self.cores.min(8))
+    }
+
+    /// Threads that encode blocks which have no upload slot yet.
+    pub(crate) fn early_encodings(&self) -> usize {
+        self.codec_cores().max(8)
+    }
 }
 
 /// A writer mostly waits for the disk, so even a small node needs a deep queue.
-pub(crate) fn writers(cores: usize) -> usize {
+fn writers(cores: usize) -> usize {
     (4 * cores).max(32)
 }
 
@@ -204,12 +291,7 @@ mod tests {
         fs::write(root.path().join("proc/meminfo"), "MemTotal: 2147483648 kB\n").unwrap();
         let [medium, large] = [64, 192].map(|cores| {
             let limits = Limits::derive(MemoryBudget::detect_below(root.path(), cores), cores, 1 << 20);
-            let counts = [
-                limits.source_scale,
-                limits.writers,
-                limits.upload_slots,
-                limits.lanes,
-            ];
+            let counts = [limits.scale, limits.writers, limits.upload_slots, limits.lanes];
             [
                 &counts.map(|count| count as u64)[..],
                 &[limits.window_bytes, limits.unjournaled_bytes],
@@ -226,16 +308,35 @@ mod tests {
     }
 
     #[test]
+    fn streams_follow_the_cores_as_far_as_the_budget_allows() {
+        let counts = |cores, budget: &str| {
+            let limits = Limits::derive(budget.parse().unwrap(), cores, 1 << 20);
+            let streams = [
+                limits.source_files,
+                limits.disk_workers(),
+                limits.compared_files(),
+                limits.push_requests(),
+                limits.hub_threads(),
+                limits.codec_cores(),
+            ];
+            (streams, limits.budget_for_cores())
+        };
+        assert_eq!(counts(2, "4GiB"), ([8, 4, 8, 8, 16, 2], None));
+        assert_eq!(counts(128, "512MiB"), ([8, 16, 8, 8, 16, 8], Some(16 << 30)));
+        assert_eq!(counts(128, "16GiB"), ([64, 64, 32, 32, 64, 32], None));
+    }
+
+    #[test]
     fn the_shares_fit_every_accepted_budget() {
         for text in ["128MiB", "200MB", "1GiB", "4GiB", "1TiB"] {
             let budget: MemoryBudget = text.parse().unwrap();
             for cores in [1, 8, 256] {
                 let limits = Limits::derive(budget, cores, 1024);
-                let buffers =
-                    limits.source_scale * SOURCE_BUFFERS + limits.source_connections - POOLED_CONNECTIONS;
+                let buffers = limits.scale * SOURCE_BUFFERS + limits.source_connections - POOLED_CONNECTIONS;
                 let shares = limits.window_bytes + limits.coding_bytes + buffers as u64 * BLOCK_BYTES;
                 assert!(limits.window_bytes >= MIN_WINDOW_BYTES, "{text}");
-                assert!(RESERVED_BYTES + shares <= budget.0, "{text}");
+                let scale_bytes = limits.scale.saturating_sub(SMALL_SCALE) as u64 * SCALE_BYTES;
+                assert!(RESERVED_BYTES + shares + scale_bytes <= budget.0, "{text}");
                 assert!(limits.lanes + limits.accepted_lanes < 1024 / 2, "{text}");
             }
         }

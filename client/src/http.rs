@@ -27,6 +27,7 @@ use axum::{
 };
 use bytes::Bytes;
 use mooncake_proto::{
+    MAX_ACQUISITIONS,
     api::{EngineReport, Problem, ProblemCode, UPLOAD_PATH},
     http::{Connection, Limits as PortLimits},
     ids::ModelRef,
@@ -50,20 +51,14 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Objects served at once; each may hold one block (up to 4 MiB) in memory.
-const MAX_OBJECT_READS: usize = 16;
 /// Requests for which a disk is asked (holdings, metrics) at once.
 const MAX_LOOKS: usize = 4;
-/// Pushes whose body is being read. Each holds one block.
-const MAX_UPLOADS: usize = 16;
-/// Most blocking calls under way at once.
-pub(crate) const BLOCKING_CALLS: usize = MAX_OBJECT_READS + MAX_LOOKS;
 /// Of an engine's report, and of the reason in it. All reports of a node must fit into one session frame.
 const MAX_REPORT_BYTES: usize = 16 << 10;
 const MAX_DETAIL_CHARS: usize = 600;
 /// How long a request waits for the catalog to change.
 const CATALOG_WAIT: Duration = Duration::from_secs(1);
-/// Probes, scrapers and a few that read objects.
+/// For probes, scrapers and a few that read objects. The connections of pushes are added.
 const LIMITS: PortLimits = PortLimits {
     connections: 256,
     head: Duration::from_secs(60),
@@ -101,12 +96,17 @@ pub(crate) struct Limits {
     uploads: Semaphore,
 }
 
-impl Default for Limits {
-    fn default() -> Self {
+/// The most blocking calls that the port makes concurrently.
+pub(crate) fn blocking_calls(node: &crate::budget::Limits) -> usize {
+    node.object_reads() + MAX_LOOKS
+}
+
+impl Limits {
+    pub(crate) fn new(node: &crate::budget::Limits) -> Self {
         Self {
-            objects: Arc::new(Semaphore::new(MAX_OBJECT_READS)),
+            objects: Arc::new(Semaphore::new(node.object_reads())),
             looks: Arc::new(Semaphore::new(MAX_LOOKS)),
-            uploads: Semaphore::new(MAX_UPLOADS),
+            uploads: Semaphore::new(2 * node.push_requests()),
         }
     }
 }
@@ -114,11 +114,13 @@ impl Default for Limits {
 impl Http {
     /// Serves until `stop`. Responses in progress then get [`DRAIN_TIMEOUT`] to finish.
     pub(crate) async fn serve(self, listener: TcpListener, stop: CancellationToken) {
+        let mut limits = LIMITS;
+        limits.connections += MAX_ACQUISITIONS * self.store.resources().limits.push_requests();
         let server = mooncake_proto::http::serve_with(
             listener,
             self.tls.clone(),
             self.router(),
-            LIMITS,
+            limits,
             stop.clone().cancelled_owned(),
         );
         let late = async {
@@ -546,7 +548,10 @@ async fn object(
     let Ok(permit) = http.limits.objects.clone().try_acquire_owned() else {
         let mut busy = problem(
             ProblemCode::Overloaded,
-            format!("{MAX_OBJECT_READS} objects are being served; try again"),
+            format!(
+                "{} objects are being served; try again",
+                http.store.resources().limits.object_reads()
+            ),
         );
         busy.headers_mut()
             .insert(header::RETRY_AFTER, HeaderValue::from_static("1"));

@@ -55,10 +55,10 @@ impl Node {
     /// that no part can starve another. The threads start when needed, and end when idle.
     pub(crate) fn blocking_threads(config: &NodeConfig) -> usize {
         let limits = &config.limits;
-        SwarmConfig::within(limits, config.flags.max_uploads.fixed()).blocking_calls()
-            + source::BLOCKING_CALLS * limits.source_scale
-            + executor::BLOCKING_CALLS
-            + http::BLOCKING_CALLS
+        SwarmConfig::within(limits, config.flags.max_uploads.fixed()).blocking_calls(limits)
+            + source::blocking_calls(limits)
+            + executor::blocking_calls(limits)
+            + http::blocking_calls(limits)
             + hub::blocking_calls(limits)
             + catalog::BLOCKING_CALLS
             + scrub::BLOCKING_CALLS

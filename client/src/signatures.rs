@@ -33,8 +33,6 @@ use std::{
 };
 use tokio::sync::Semaphore;
 
-/// Most files that are read concurrently, in the whole process.
-pub(crate) const MAX_READERS: usize = 16;
 /// Most bytes that are hashed only to name the signer of a copy.
 const MAX_INSPECTED_BYTES: u64 = 64 << 20;
 
@@ -79,8 +77,8 @@ fn unchecked_files(artifact: &LocalCopy, unchecked: Unchecked) -> Vec<usize> {
 
 impl Verifier {
     /// `None` if there are no keys.
-    pub(crate) fn new(trust: Arc<Trust>) -> Option<Arc<Self>> {
-        let readers = Arc::new(Semaphore::new(crate::budget::cores().clamp(2, MAX_READERS)));
+    pub(crate) fn new(trust: Arc<Trust>, limits: &crate::budget::Limits) -> Option<Arc<Self>> {
+        let readers = Arc::new(Semaphore::new(limits.signature_readers()));
         trust.is_required().then(|| Arc::new(Self { trust, readers }))
     }
 
@@ -185,7 +183,10 @@ impl Verifier {
             })
         };
         let checks = stream::iter(unchecked_files(artifact, unchecked)).map(check);
-        checks.buffer_unordered(MAX_READERS).try_collect::<()>().await?;
+        checks
+            .buffer_unordered(artifact.resources().limits.signature_readers())
+            .try_collect::<()>()
+            .await?;
         artifact.matches_signature.store(true, Ordering::Relaxed);
         if origin.is_some() {
             artifact.change_refused_pins(|pins| !std::mem::take(pins).is_empty());

@@ -30,29 +30,24 @@ mod worker;
 pub(crate) use decide::TaskKind;
 pub(crate) use order::{Assignment, OrderError, Payload, Redacted};
 pub(crate) use reports::{Cursor, Outcome, Reports, Totals, wire_failure};
-pub(crate) use run::{MAX_BEGINS, MAX_PUBLISHES, MAX_REHASHES, store_failure};
+pub(crate) use run::{MAX_BEGINS, MAX_PUBLISHES, store_failure};
 pub(crate) use transfer::{AcquireJob, Boxed, FetchJob, Transfer};
 
-use crate::{catalog::Publisher, rate::Rate, signatures, store::Store};
+use crate::{catalog::Publisher, rate::Rate, store::Store};
 use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
 use requests::{MAX_CHECKS, MAX_SUMMARIES};
-use run::{MAX_FENCE_SYNCS, MAX_LOCAL_COPIES, MAX_REMOVALS, Shared};
+use run::{MAX_FENCE_SYNCS, MAX_REMOVALS, Shared};
 use std::{collections::HashMap, sync::Arc};
 use tokio::sync::Semaphore;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use worker::{Inbox, Worker};
 
 /// The executor's maximum number of concurrent blocking calls.
-pub(crate) const BLOCKING_CALLS: usize = MAX_BEGINS
-    + MAX_REHASHES
-    + MAX_PUBLISHES
-    + MAX_FENCE_SYNCS
-    + MAX_REMOVALS
-    + MAX_LOCAL_COPIES
-    + 3 * MAX_CHECKS
-    + signatures::MAX_READERS
-    + 1;
+pub(crate) fn blocking_calls(limits: &crate::budget::Limits) -> usize {
+    let fixed = MAX_BEGINS + MAX_PUBLISHES + MAX_FENCE_SYNCS + MAX_REMOVALS + 3 * MAX_CHECKS + 1;
+    fixed + limits.rehashes() + limits.local_copies() + limits.signature_readers()
+}
 
 /// Beyond this many workers, the oldest idle one is dropped, since each takes some kilobytes. The store still has its
 /// fencing token and blocks, and the reports have its outcome.
@@ -95,17 +90,18 @@ impl Executor {
         publisher: Option<Arc<Publisher>>,
         download_limit: Arc<Rate>,
     ) -> Self {
+        let limits = store.resources().limits;
         let shared = Shared {
             store,
             transfer,
             reports,
             downloads: Semaphore::new(mooncake_proto::MAX_ACQUISITIONS),
             begins: Semaphore::new(MAX_BEGINS),
-            rehashes: Semaphore::new(MAX_REHASHES),
+            rehashes: Semaphore::new(limits.rehashes()),
             publishes: Semaphore::new(MAX_PUBLISHES),
             fence_syncs: Semaphore::new(MAX_FENCE_SYNCS),
             removals: Semaphore::new(MAX_REMOVALS),
-            local_copies: Semaphore::new(MAX_LOCAL_COPIES),
+            local_copies: Semaphore::new(limits.local_copies()),
             checks: Arc::new(Semaphore::new(MAX_CHECKS)),
             deletions: Arc::new(Semaphore::new(MAX_CHECKS)),
             inspections: Arc::new(Semaphore::new(MAX_CHECKS)),

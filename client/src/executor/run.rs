@@ -43,9 +43,6 @@ use tokio_util::sync::CancellationToken;
 
 /// Tasks that prepare their staging concurrently. Each blocks a thread, and more would not make the disk faster.
 pub(crate) const MAX_BEGINS: usize = 4;
-/// Concurrent steps of rehashing blocks from before a restart, limited for the same reason as [`MAX_BEGINS`]. Tasks
-/// queue for each step, so that all show progress and a short rehash does not wait for a long one.
-pub(crate) const MAX_REHASHES: usize = 4;
 /// Concurrent commits. Those of repairs can take hours, and must leave slots for the others.
 pub(crate) const MAX_PUBLISHES: usize = 16;
 /// Fencing tokens that are persisted concurrently. Each waits for a sync of the same file.
@@ -55,8 +52,6 @@ pub(super) const MAX_REMOVALS: usize = 2;
 /// Repairs of a complete copy that does not reproduce the seal, before the attempt fails. A peer sending corrupt
 /// blocks costs one. A second may be bad luck, but a third points to a defect.
 const MAX_REPAIRS: u32 = 3;
-/// Concurrent steps of copying from other local models.
-pub(super) const MAX_LOCAL_COPIES: usize = crate::store::MAX_WORKERS;
 /// Rounds of freeing space for one task, and those among them that report no progress.
 pub(super) const MAX_RECLAIMS: u32 = 64;
 const MAX_IDLE_RECLAIMS: u32 = 3;
@@ -615,10 +610,11 @@ impl Task {
     /// Hashes everything that was recorded before a restart, and copies what other local models have.
     async fn read_local_blocks(&self, artifact: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
         let reuse = self.reuse.lock().take().map(Arc::new);
-        let rehashes = join_all((0..MAX_REHASHES).map(|_| self.rehash(artifact)));
+        let limits = artifact.resources().limits;
+        let rehashes = join_all((0..limits.rehashes()).map(|_| self.rehash(artifact)));
         let copies = reuse
             .iter()
-            .flat_map(|reuse| std::iter::repeat_n(reuse, crate::store::workers() / 2));
+            .flat_map(|reuse| std::iter::repeat_n(reuse, limits.disk_workers() / 2));
         let copies = Vec::from_iter(copies.map(|reuse| self.copy(reuse.clone())));
         drop(reuse);
         // Await all of them even if one fails, so that nothing touches the artifact after the task ends.

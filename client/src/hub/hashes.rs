@@ -76,7 +76,7 @@ fn content_keys(artifact: &LocalCopy) -> impl Iterator<Item = (usize, Digest)> {
 }
 
 fn thread_count(store: &Store) -> usize {
-    BLOCKING_CALLS * store.resources().limits.source_scale
+    BLOCKING_CALLS * store.resources().limits.scale
 }
 
 /// Uses a new thread, because an unprivileged one cannot raise its priority again. `None` if none can be started.

@@ -49,9 +49,9 @@ use tokio::{
 };
 
 pub(crate) fn blocking_calls(limits: &crate::budget::Limits) -> usize {
-    REQUEST_THREADS + hashes::BLOCKING_CALLS * limits.source_scale
+    limits.hub_threads() + hashes::BLOCKING_CALLS * limits.scale
 }
-const REQUEST_THREADS: usize = 16;
+
 /// How long after the hashing of a version began a listing still waits for it, if its client can do without.
 const HASH_WAIT: Duration = Duration::from_secs(2);
 /// How long a request waits for the repair of a damaged copy.
@@ -87,6 +87,7 @@ impl Hub {
     ) -> Arc<Self> {
         Arc::new(Self {
             hashes: Hashes::open(store.clone()),
+            threads: Arc::new(Semaphore::new(store.resources().limits.hub_threads())),
             store,
             publisher,
             leader,
@@ -94,7 +95,6 @@ impl Hub {
             pull_through,
             access_log,
             pulls: Mutex::default(),
-            threads: Arc::new(Semaphore::new(REQUEST_THREADS)),
         })
     }
 

@@ -224,7 +224,7 @@ impl Startup {
             own_addresses: config.own_addresses.clone(),
         };
         let (store, hub_cache) = (self.store.clone(), serving.hub_cache);
-        let verifier = Verifier::new(config.allow.trust().clone());
+        let verifier = Verifier::new(config.allow.trust().clone(), &config.limits);
         let (policy, publisher) = tokio::task::spawn_blocking(move || {
             let policy = Policy::load(store.root(), admission);
             (
@@ -356,7 +356,7 @@ impl Startup {
             store: self.store.clone(),
             metrics,
             draining: draining.clone(),
-            limits: Arc::default(),
+            limits: Arc::new(crate::http::Limits::new(&self.resources.limits)),
             tls: self.config.tls().cloned(),
             policy: leader.policy,
             catalog: publisher.catalog(),
@@ -404,6 +404,9 @@ fn log_limits(config: &NodeConfig) {
         compression_bytes = limits.coding_bytes,
         source_connections = limits.source_connections,
         cores = limits.cores,
+        streams = limits.scale,
+        hashers = limits.hashers(),
+        codec_cores = limits.codec_cores(),
         writers = limits.writers,
         unjournaled_bytes = limits.unjournaled_bytes,
         upload_slots = limits.upload_slots,
@@ -413,6 +416,12 @@ fn log_limits(config: &NodeConfig) {
         direct_io = ?config.flags.direct_io,
         "memory budget"
     );
+    if let Some(bytes) = limits.budget_for_cores() {
+        let (cores, mib) = (limits.cores, bytes >> 20);
+        tracing::info!(
+            "the memory budget limits transfers. To use all {cores} cores, raise --memory-budget to {mib}MiB"
+        );
+    }
 }
 
 /// Starts the RDMA device monitor, even if there are no devices: one may be added later. Returns it if blocks may go by

@@ -18,9 +18,6 @@ use mooncake_proto::{
 use reqwest::header::HeaderMap;
 use std::collections::BTreeSet;
 
-/// Each needs memory for one block.
-const FILES_AT_ONCE: usize = 8;
-
 /// The digests of the version's blocks, if the node knows them.
 type Known<'a> = Option<&'a BTreeSet<Digest>>;
 
@@ -45,7 +42,7 @@ pub(super) async fn has_sealed_bytes(
         .collect::<Result<Vec<_>, _>>()?;
     files.sort_by(|a, b| a.path.cmp(&b.path));
     let files = stream::iter(files).map(|file| block_digests(lister, file, seal, known));
-    let (mut files, mut digests) = (files.buffered(FILES_AT_ONCE), Vec::new());
+    let (mut files, mut digests) = (files.buffered(lister.shared.limits.compared_files()), Vec::new());
     while let Some(of_file) = files.try_next().await? {
         if ends_with_other_block(&of_file, known) {
             return Ok(false);

@@ -10,7 +10,10 @@ use super::{
 use parking_lot::Mutex;
 use std::{
     collections::VecDeque,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::{Duration, Instant},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -36,6 +39,8 @@ const REQUEST_LATENCIES: u32 = 20;
 #[derive(Clone, Debug)]
 pub(super) struct ConnectionSlots {
     pub(super) max: usize,
+    /// The files that one download writes concurrently. See [`Connections::line`].
+    streams: usize,
     /// For requests that use the shared buffers.
     shared: Arc<Semaphore>,
     /// For requests with a buffer of their own.
@@ -43,9 +48,10 @@ pub(super) struct ConnectionSlots {
 }
 
 impl ConnectionSlots {
-    pub(super) fn new(max: usize) -> Self {
+    pub(super) fn new(max: usize, streams: usize) -> Self {
         Self {
             max,
+            streams,
             shared: Arc::new(Semaphore::new(max.min(INITIAL) - OWN_CONNECTIONS)),
             extra: Arc::new(Semaphore::new(max.saturating_sub(INITIAL))),
         }
@@ -176,6 +182,9 @@ pub(super) struct Connections {
     own: Arc<Semaphore>,
     /// Admits waiters in order, so that files arrive front to back.
     queue: tokio::sync::Mutex<()>,
+    /// See [`Self::line`].
+    lines: Vec<Line>,
+    next_line: AtomicUsize,
     /// A leaf lock.
     controller: Mutex<Controller>,
     /// Slots in use. Also signals a change of the limit.
@@ -183,6 +192,9 @@ pub(super) struct Connections {
     /// In bytes per second, oldest first. A leaf lock.
     rates: Mutex<VecDeque<f64>>,
 }
+
+/// A file's requests hold this while they wait for a slot.
+pub(super) type Line = tokio::sync::Mutex<()>;
 
 /// The right to have one request in progress.
 pub(super) struct ConnectionSlot {
@@ -215,11 +227,15 @@ impl Drop for ConnectionSlot {
 
 impl Connections {
     pub(super) fn new(node: &ConnectionSlots) -> Self {
+        let mut controller = Controller::new(node.max, Instant::now());
+        controller.limit = node.streams.clamp(controller.limit, node.max);
         Self {
+            lines: Vec::from_iter((0..node.streams).map(|_| Line::default())),
+            next_line: AtomicUsize::new(0),
             node: node.clone(),
             own: Arc::new(Semaphore::new(OWN_CONNECTIONS)),
             queue: tokio::sync::Mutex::default(),
-            controller: Mutex::new(Controller::new(node.max, Instant::now())),
+            controller: Mutex::new(controller),
             active: watch::Sender::new(0),
             rates: Mutex::default(),
         }
@@ -241,6 +257,13 @@ impl Connections {
         }
         rates.push_back(bytes_per_second);
         sorted.get(sorted.len() / 2).copied().unwrap_or_default()
+    }
+
+    /// Assigns the next file to a line. Only the first request of each line waits for a slot, so the lines get slots in turn.
+    ///
+    /// Buffered writes to one file use one core. With a single line, one shard would get all connections until it is done.
+    pub(super) fn line(&self) -> &Line {
+        &self.lines[self.next_line.fetch_add(1, Ordering::Relaxed) % self.lines.len()]
     }
 
     pub(super) async fn take(&self) -> ConnectionSlot {
@@ -336,6 +359,25 @@ mod tests {
         (1..=seconds * 100).map(step).collect()
     }
 
+    #[tokio::test]
+    async fn a_large_node_spreads_its_connections_over_its_files() {
+        for (streams, expected) in [(1, [0; 6]), (3, [0, 1, 2, 0, 1, 2])] {
+            let connections = Connections::new(&ConnectionSlots::new(INITIAL, streams));
+            let busy = futures_util::future::join_all((0..INITIAL).map(|_| connections.take())).await;
+            let (connections, order) = (&connections, &Mutex::new(Vec::new()));
+            let requests = (0..3).flat_map(|file| {
+                let line = connections.line();
+                (0..INITIAL).map(move |_| async move {
+                    let _first = line.lock().await;
+                    let _slot = connections.take().await;
+                    order.lock().push(file);
+                })
+            });
+            tokio::join!(biased; futures_util::future::join_all(requests), async { drop(busy) });
+            assert_eq!(order.lock()[..INITIAL], expected);
+        }
+    }
+
     #[test]
     fn a_download_that_yields_adds_no_connections() {
         let start = Instant::now();
@@ -352,7 +394,7 @@ mod tests {
 
     #[tokio::test]
     async fn only_throttling_makes_requests_give_up_their_slots() {
-        let connections = Connections::new(&ConnectionSlots::new(INITIAL));
+        let connections = Connections::new(&ConnectionSlots::new(INITIAL, 1));
         let (_first, second) = (connections.take().await, connections.take().await);
         connections.controller.lock().retreat(1);
         assert!(!connections.is_overloaded());

@@ -23,7 +23,7 @@ pub(crate) const SOURCE_CALLS_PER_TASK: usize = 4;
 /// Maximum concurrent operations on staging (hashing, syncing, forgetting). Separate from [`SOURCE_CALLS`], so that a
 /// hung source does not block work on data that has already arrived.
 pub(crate) const DISK_STEPS: usize = 8;
-/// Concurrent writes of the blocks of one local file.
+/// Concurrent writes of a local source's blocks for each stream. Every file may have at least this many.
 pub(crate) const WRITES: usize = 8;
 /// Concurrent HTTP requests reserved for each download, so that a slow source cannot starve the others.
 pub(super) const OWN_CONNECTIONS: usize = 1;
@@ -41,16 +41,10 @@ pub(crate) const DEFAULT_MAX_CONNECTIONS: usize = 128;
 pub(super) const MAX_PAGES: usize = 10_000;
 /// Largest page of a listing.
 pub(super) const MAX_PAGE_BYTES: usize = 32 << 20;
-/// Maximum concurrent listings of local directories. Each occupies a thread.
-pub(super) const LOCAL_LISTINGS: usize = 4;
 /// Smallest request into which a file is split.
 pub(super) const MIN_PART_BYTES: u64 = 2 << 20;
-/// Files of one model that are read concurrently at first: many small files cost one round trip each.
-pub(crate) const FILES_AT_ONCE: usize = 8;
 /// The default of [`SourceConfig::floor_bytes`].
 pub(super) const FLOOR_BYTES: u64 = 64 << 10;
-/// Maximum files whose SHA-256 is computed concurrently. Each keeps one core busy.
-pub(crate) const HASHERS: usize = 4;
 /// Maximum bytes hashed between two checks for cancellation.
 pub(crate) const HASH_STEP_BYTES: u64 = 16 << 20;
 /// Size of one read for hashing. It fits a core's cache, and the system call is cheap compared with the hash.

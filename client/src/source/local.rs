@@ -11,7 +11,7 @@ pub(super) mod batch;
 use super::{
     AllowList, Location,
     backend::{self, Lister, Tree},
-    context::Context,
+    context::{Context, finished},
     file::SourceFile,
     hash, limits, provenance, shared, version,
 };
@@ -19,7 +19,7 @@ use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_model_files::{Entry, Filter};
-use mooncake_proto::failure::Code;
+use mooncake_proto::{failure::Code, manifest::BlockRange};
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags};
 use std::{
     collections::VecDeque,
@@ -31,7 +31,8 @@ use std::{
     sync::Arc,
     time::SystemTime,
 };
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 /// A file or directory on this node.
 pub(super) struct Local(pub(super) PathBuf);
@@ -275,41 +276,8 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     }
     let validator = format!("{} {modified} {:?}", version.inode, version.changed);
     provenance::bind(context, file, Some(validator), false).await?;
-    let mut missing = file.blocks.clone().filter(|&b| context.wants(b));
     let source = Arc::new(source);
-    // One block is read while the one before it is hashed, and several before that are written.
-    let (mut arrived, mut writing) = (None, VecDeque::new());
-    // After a long gap the hash reads back. The transfer does not wait for that, because it holds shared buffers.
-    let mut in_order = file.digest.next_block().await.unwrap_or(file.blocks.start);
-    loop {
-        let previous = arrived.take();
-        let store = async {
-            let Some((block, mut buffer)) = previous else {
-                return Ok(());
-            };
-            if block <= in_order + hash::MAX_GAP_BLOCKS {
-                (buffer, in_order) = (hash::absorb(context, file, block, buffer).await?, block + 1);
-            }
-            writing.push_back(context.write(file, block, buffer));
-            match writing.len() > limits::WRITES * context.shared.scale {
-                true => writing.pop_front().expect("not empty").done().await,
-                false => Ok(()),
-            }
-        };
-        let read = async {
-            match missing.next() {
-                Some(block) => Ok(Some((block, read_block(context, file, &source, block).await?))),
-                None => Ok(None),
-            }
-        };
-        ((), arrived) = tokio::try_join!(store, read)?;
-        if arrived.is_none() {
-            break;
-        }
-    }
-    for write in writing {
-        write.done().await?;
-    }
+    copy_blocks(context, file, &source).await?;
     let what = file.clone();
     let after = context.call_source(file, move || {
         let after = check_unchanged(source.file(), &what, version);
@@ -320,23 +288,84 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
     after.await
 }
 
-async fn read_block(
-    context: &Context,
+/// The part of `count` that a file gets. It is that of its missing blocks among the model's, so that all files end together.
+fn share(context: &Context, file: &SourceFile, count: usize) -> usize {
+    let own = file.blocks.clone().filter(|&block| context.wants(block)).count();
+    let missing = context.artifact.blocks().len() - context.artifact.have_count();
+    let all = context
+        .share
+        .as_ref()
+        .map_or(missing as usize, |share| share.len());
+    (count * own).div_ceil(all.max(1)).clamp(1, count)
+}
+
+/// Reads the next missing blocks while one is hashed, and several before that are written.
+async fn copy_blocks(
+    context: &Arc<Context>,
     file: &Arc<SourceFile>,
     source: &Arc<Source>,
-    block: u32,
+) -> Result<(), TaskFailure> {
+    let streams = context.shared.limits.scale;
+    let max_writes = share(context, file, limits::WRITES * streams).max(limits::WRITES);
+    // A read keeps its slot until it leaves the queue.
+    let slots = Arc::new(Semaphore::new(share(context, file, streams)));
+    let (queue, mut reads) = mpsc::unbounded_channel();
+    let read = async move {
+        for block in file.blocks.clone().filter(|&block| context.wants(block)) {
+            let slot = shared::permit(&slots).await;
+            let range = context
+                .artifact
+                .blocks()
+                .locate(block)
+                .expect("a block of this model");
+            context.flow.admit(range.len.into()).await;
+            context.config.download.wait(range.len.into()).await;
+            // Buffers are taken in order, so that a block never waits for one that a later block holds.
+            let buffer = context.local_buffer(file).await?;
+            let task = tokio::spawn(read_block(
+                context.clone(),
+                file.clone(),
+                source.clone(),
+                range,
+                buffer,
+            ));
+            // The receiver ends early only with an error, which ends this loop too.
+            let _ = queue.send((block, AbortOnDropHandle::new(task), slot));
+        }
+        Ok(())
+    };
+    let store = async {
+        // After a long gap the hash reads back. The transfer does not wait for that, because it holds shared buffers.
+        let mut in_order = file.digest.next_block().await.unwrap_or(file.blocks.start);
+        let mut writing = VecDeque::new();
+        while let Some((block, task, slot)) = reads.recv().await {
+            let mut buffer = finished(task.await)?;
+            drop(slot);
+            if block <= in_order + hash::MAX_GAP_BLOCKS {
+                (buffer, in_order) = (hash::absorb(context, file, block, buffer).await?, block + 1);
+            }
+            writing.push_back(context.write(file, block, buffer));
+            if writing.len() > max_writes {
+                writing.pop_front().expect("not empty").done().await?;
+            }
+        }
+        for write in writing {
+            write.done().await?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(read, store).map(drop)
+}
+
+async fn read_block(
+    context: Arc<Context>,
+    file: Arc<SourceFile>,
+    source: Arc<Source>,
+    range: BlockRange,
+    mut buffer: shared::Buffer,
 ) -> Result<shared::Buffer, TaskFailure> {
-    let range = context
-        .artifact
-        .blocks()
-        .locate(block)
-        .expect("a block of this artifact");
-    context.flow.admit(range.len.into()).await;
-    context.config.download.wait(range.len.into()).await;
-    // Reads that hang, of this source or of others, keep their buffers.
-    let mut buffer = context.local_buffer(file).await?;
-    let (source, what) = (source.clone(), file.clone());
-    let read = context.call_source(file, move || {
+    let what = file.clone();
+    let read = context.call_source(&file, move || {
         read(
             source.file(),
             &what,

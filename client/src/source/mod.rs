@@ -98,8 +98,10 @@ use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// An upper bound on concurrent blocking calls. It includes one spare call per HTTP connection.
-pub(crate) const BLOCKING_CALLS: usize =
-    limits::SOURCE_CALLS + limits::DISK_STEPS + limits::WRITES + limits::CONNECTIONS + limits::LOCAL_LISTINGS;
+pub(crate) fn blocking_calls(node: &crate::budget::Limits) -> usize {
+    (limits::SOURCE_CALLS + limits::DISK_STEPS + limits::WRITES + limits::CONNECTIONS) * node.scale
+        + node.local_listings()
+}
 
 /// The inputs of one download.
 pub(crate) struct AcquireTask {
@@ -205,7 +207,13 @@ async fn run(
     let mut uploads = std::pin::pin!(push::receive(context, &files, inboxes));
     let mut files = files.into_iter().peekable();
     loop {
-        while running.len() < limits::FILES_AT_ONCE.max(context.connections.limit() * 4 / 3) {
+        while running.len()
+            < context
+                .shared
+                .limits
+                .source_files
+                .max(context.connections.limit() * 4 / 3)
+        {
             let batch = local::batch::take(context, &mut files);
             if batch.is_empty() {
                 let Some(file) = files.next() else { break };

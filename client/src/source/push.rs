@@ -210,6 +210,7 @@ impl Inbox {
         let base: Arc<[_]> = base_files.iter().map(|digest| found[digest].clone()).collect();
         let mut plan = UploadPlan {
             has_base: base.iter().map(Option::is_some).collect(),
+            requests: context.shared.limits.push_requests(),
             ..Default::default()
         };
         (plan.block_size_bytes, plan.files) = (self.artifact.blocks().block_size(), self.missing());

@@ -3,11 +3,12 @@
 use super::{
     connections::ConnectionSlots,
     limits::{
-        DISK_STEPS, HASHERS, LOCAL_LISTINGS, MAX_BUFFERS, MAX_LOCAL_BUFFERS, MAX_LOCAL_BUFFERS_PER_TASK,
-        SOURCE_CALLS, SOURCE_CALLS_PER_TASK,
+        DISK_STEPS, MAX_BUFFERS, MAX_LOCAL_BUFFERS, MAX_LOCAL_BUFFERS_PER_TASK, SOURCE_CALLS,
+        SOURCE_CALLS_PER_TASK,
     },
 };
 use crate::{
+    budget::Limits,
     memory::{self, Payload, Pool},
     resources::Resources,
     store::LocalCopy,
@@ -27,7 +28,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// What the downloads and listings of one node share.
 pub(crate) struct Shared {
-    pub(super) scale: usize,
+    pub(super) limits: Limits,
     pub(crate) pool: Pool,
     buffers: Queue,
     local_buffers: Queue,
@@ -46,11 +47,9 @@ pub(crate) struct Shared {
 
 impl Shared {
     pub(crate) fn new(resources: &Resources) -> Arc<Self> {
-        let (scale, slots) = (resources.limits.source_scale, |count| {
-            Arc::new(Semaphore::new(count))
-        });
+        let (scale, slots) = (resources.limits.scale, |count| Arc::new(Semaphore::new(count)));
         Arc::new(Self {
-            scale,
+            limits: resources.limits,
             pool: resources.buffers.clone(),
             buffers: Queue::new(MAX_BUFFERS * scale),
             local_buffers: Queue::new(MAX_LOCAL_BUFFERS * scale),
@@ -58,10 +57,10 @@ impl Shared {
             local_calls: Queue::new(SOURCE_CALLS * scale),
             quotas: Mutex::default(),
             disk_steps: slots(DISK_STEPS * scale),
-            hashers: slots(HASHERS * scale),
-            listings: slots(LOCAL_LISTINGS),
+            hashers: slots(resources.limits.hashers()),
+            listings: slots(resources.limits.local_listings()),
             path_probe: slots(1),
-            connections: ConnectionSlots::new(resources.limits.source_connections),
+            connections: ConnectionSlots::new(resources.limits.source_connections, scale),
         })
     }
 
@@ -72,8 +71,8 @@ impl Shared {
             return quota;
         }
         let quota = Arc::new(Quota {
-            calls: Queue::new(SOURCE_CALLS_PER_TASK * self.scale),
-            buffers: Queue::new(MAX_LOCAL_BUFFERS_PER_TASK * self.scale),
+            calls: Queue::new(SOURCE_CALLS_PER_TASK * self.limits.scale),
+            buffers: Queue::new(MAX_LOCAL_BUFFERS_PER_TASK * self.limits.scale),
         });
         quotas.insert(artifact.staging_folder().to_owned(), Arc::downgrade(&quota));
         quota

@@ -19,13 +19,6 @@ use std::{
 const PIECE_BYTES: usize = 1 << 20;
 /// Direct I/O needs addresses, offsets and lengths that are multiples of the sector size.
 const ALIGN_BYTES: usize = 4096;
-/// Upper bound of [`workers`].
-pub(crate) const MAX_WORKERS: usize = 16;
-
-/// Threads for bulk work: two per core, so that one hashes while the other waits for the disk.
-pub(crate) fn workers() -> usize {
-    (2 * thread::available_parallelism().map_or(2, usize::from)).clamp(4, MAX_WORKERS)
-}
 
 /// Allocated on first use.
 #[derive(Default)]
@@ -153,8 +146,9 @@ fn sync_range(file: &File, range: BlockRange, flags: libc::c_uint) -> io::Result
     }
 }
 
-/// Calls `work` for each item, on up to [`workers`] threads, until one call fails.
+/// Calls `work` for each item, on up to `workers` threads, until one call fails.
 pub(super) fn in_parallel<T: Sync, E: Send>(
+    workers: usize,
     items: &[T],
     work: impl Fn(&T, &mut Buffer) -> Result<(), E> + Sync,
 ) -> Result<(), E> {
@@ -172,7 +166,7 @@ pub(super) fn in_parallel<T: Sync, E: Send>(
     thread::scope(|scope| {
         // A thread that cannot be started leaves its share to the others.
         let spawn = |_| thread::Builder::new().spawn_scoped(scope, run).ok();
-        let helpers = Vec::from_iter((1..workers().min(items.len())).filter_map(spawn));
+        let helpers = Vec::from_iter((1..workers.min(items.len())).filter_map(spawn));
         let join = |helper: thread::ScopedJoinHandle<'_, _>| {
             helper
                 .join()

@@ -87,7 +87,6 @@ mod version;
 mod write;
 mod writers;
 
-pub(crate) use bulk::{MAX_WORKERS, workers};
 pub(crate) use check::Depth;
 #[cfg(feature = "failpoints")]
 pub use crash_points::{
@@ -181,7 +180,11 @@ impl Store {
         };
         let flusher = plumbing.clone();
         spawn("store-flusher", Box::new(move || flusher.run_flusher()))?;
-        for _ in 0..plumbing.config.checkers {
+        for _ in 0..plumbing
+            .config
+            .checkers
+            .unwrap_or(plumbing.resources.limits.disk_workers())
+        {
             let plumbing = plumbing.clone();
             spawn("store-checker", Box::new(move || plumbing.checkers.run()))?;
         }

@@ -211,7 +211,10 @@ impl StoreContext {
 /// others, unless this is the last flush. A failure closes its artifact, whose next writer gets the error.
 fn flush_all(artifacts: Vec<Arc<LocalCopy>>, is_last: bool) -> Vec<Arc<LocalCopy>> {
     let skipped = Mutex::new(Vec::new());
-    let Ok(()) = bulk::in_parallel(&artifacts, |artifact, _| {
+    let workers = artifacts
+        .first()
+        .map_or(1, |copy| copy.resources().limits.disk_workers());
+    let Ok(()) = bulk::in_parallel(workers, &artifacts, |artifact, _| {
         if is_last {
             let _ = artifact.flush();
         } else if artifact.try_flush().is_none() {

@@ -6,7 +6,7 @@
 
 use super::{
     adopt,
-    bulk::{self, Buffer},
+    bulk::Buffer,
     error::StoreError,
     journal::{Entry, Recorded},
     local_copy::LocalCopy,
@@ -130,7 +130,7 @@ impl LocalCopy {
             }
         };
         std::thread::scope(|scope| {
-            for _ in 0..bulk::workers() / 2 {
+            for _ in 0..self.resources().limits.disk_workers() / 2 {
                 scope.spawn(work);
             }
         });

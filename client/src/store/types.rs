@@ -31,8 +31,8 @@ pub struct StoreConfig {
     pub min_free: MinFree,
     /// When writes bypass the page cache.
     pub direct_io: DirectIo,
-    /// The number of threads that reread published blocks.
-    pub checkers: usize,
+    /// The number of threads that reread published blocks, if not that of the node's limits.
+    pub checkers: Option<usize>,
 }
 
 impl StoreConfig {
@@ -48,7 +48,7 @@ impl StoreConfig {
                 true => DirectIo::On,
                 false => DirectIo::Auto,
             },
-            checkers: super::workers(),
+            checkers: None,
         }
     }
 }

@@ -147,12 +147,12 @@ impl SwarmConfig {
     }
 
     /// Maximum concurrent blocking calls.
-    pub(crate) fn blocking_calls(&self) -> usize {
+    pub(crate) fn blocking_calls(&self, limits: &Limits) -> usize {
         self.max_uploads.max(1)
-            + crate::budget::writers(crate::budget::cores())
+            + limits.writers
             + MAX_PROOFS
             + serve::MAX_SEALS
-            + serve::MAX_EARLY_ENCODINGS
+            + limits.early_encodings()
             + rdma::MAX_KERNEL_CALLS
     }
 

@@ -15,7 +15,6 @@ mod slot_queue;
 mod waits;
 
 pub use answers::ANNOUNCE_INTERVAL;
-pub(super) use encoded::MAX_EARLY_ENCODINGS;
 
 use super::{
     SwarmConfig,
@@ -205,7 +204,7 @@ impl Server {
             next_ticket: AtomicU64::new(1),
             lanes: Semaphore::new(limits.accepted_lanes),
             max_connections_per_node: MAX_LINKS_PER_NODE + limits.accepted_lanes / 2,
-            early_encodings: Arc::new(Semaphore::new(MAX_EARLY_ENCODINGS)),
+            early_encodings: Arc::new(Semaphore::new(limits.early_encodings())),
             rate: Rate::new(config.upload),
             coding,
             seals: Arc::new(Semaphore::new(MAX_SEALS)),

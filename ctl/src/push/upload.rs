@@ -19,6 +19,7 @@ use reqwest::{Client, RequestBuilder, Response};
 use std::{
     collections::VecDeque,
     fs::File,
+    ops::RangeInclusive,
     os::unix::fs::FileExt,
     sync::{
         Arc, OnceLock,
@@ -27,15 +28,18 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{
-    sync::{Notify, watch},
+    sync::{Notify, Semaphore, watch},
     task::spawn_blocking,
     time::sleep,
 };
 use url::Url;
 
 /// Concurrent requests, and the bytes of blocks in each. Together they bound the memory and fill a long link.
-const REQUESTS: usize = 8;
+const REQUESTS: RangeInclusive<usize> = 8..=64;
 const BATCH_BYTES: u64 = 4 << 20;
+/// Each request that ends within this time adds a concurrent one, up to what the seed can use. On a slow link, more would only
+/// delay every block.
+const FAST_REQUEST_TIME: Duration = Duration::from_secs(2);
 /// Enough for one batch over a megabit per second that all requests share.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
 const PLAN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -290,7 +294,8 @@ impl Uploader {
             never = keep_alive => never,
         };
         let plan = ask(&offer).await?;
-        let batches = self.batches(&plan)?;
+        let requests = plan.requests.clamp(*REQUESTS.start(), *REQUESTS.end());
+        let batches = self.batches(&plan, requests)?;
         if self.bar.is_finished() && !batches.is_empty() {
             self.bar.reset();
         }
@@ -318,7 +323,9 @@ impl Uploader {
             Ok(Arc::new(BaseIndex::new(tensors)))
         });
         let index = index.await?;
+        let slots = Semaphore::new(*REQUESTS.start());
         let upload = async |batch: Vec<Piece>| {
+            let (_slot, began) = (slots.acquire().await, Instant::now());
             let (index, len) = (index.clone(), batch.iter().map(|piece| piece.len as u64).sum());
             let body = self.blocking(move |this| this.encode(&batch, &index)).await?;
             let wire_bytes = body.len() as u64;
@@ -331,18 +338,19 @@ impl Uploader {
             };
             self.sent_bytes.fetch_add(wire_bytes, Relaxed);
             self.bar.inc(len);
+            slots.add_permits(usize::from(began.elapsed() < FAST_REQUEST_TIME));
             Ok(())
         };
         stream::iter(batches)
             .map(Ok)
-            .try_for_each_concurrent(REQUESTS, &upload)
+            .try_for_each_concurrent(requests, &upload)
             .await?;
         self.finished.notify_one();
         Ok(())
     }
 
     /// The missing blocks. A node writes to each file serially, so consecutive batches belong to different files.
-    fn batches(&self, plan: &UploadPlan) -> Result<Vec<Vec<Piece>>, Interruption> {
+    fn batches(&self, plan: &UploadPlan, requests: usize) -> Result<Vec<Vec<Piece>>, Interruption> {
         let wrong = || {
             Interruption::Fatal(Failure::Job(
                 "the node asks for blocks that the model does not have".into(),
@@ -387,7 +395,7 @@ impl Uploader {
                 _ => files.push(vec![batch]),
             }
         }
-        Ok(interleave(files, REQUESTS))
+        Ok(interleave(files, requests))
     }
 
     /// The body of one request. Blocking.

@@ -136,6 +136,9 @@ pub struct UploadPlan {
     pub files: Vec<MissingBlocks>,
     /// Whether it has each of the offered files.
     pub has_base: Vec<bool>,
+    /// How many concurrent requests it can use. 0 if it does not say.
+    #[serde(default)]
+    pub requests: usize,
 }
 
 /// The blocks that a seed lacks of one file.

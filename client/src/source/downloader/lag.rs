@@ -44,7 +44,7 @@ mod tests {
     #[test]
     fn response_lags_only_while_it_is_far_slower_than_the_others() {
         let lags = |others: &[f64], windows: &[u64]| {
-            let (connections, mut lag) = (Connections::new(&ConnectionSlots::new(8)), Lag::default());
+            let (connections, mut lag) = (Connections::new(&ConnectionSlots::new(8, 1)), Lag::default());
             others.iter().for_each(|rate| _ = connections.compare_rate(*rate));
             for rate in windows {
                 lag.record(rate * progress::WINDOW.as_secs(), progress::WINDOW, &connections);

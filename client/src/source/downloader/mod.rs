@@ -17,7 +17,7 @@ mod lag;
 pub(super) use endpoint::Endpoint;
 
 use super::{
-    connections::ConnectionSlot,
+    connections::{ConnectionSlot, Line},
     context::{Context, Writing},
     failure::RequestError,
     file::SourceFile,
@@ -66,6 +66,7 @@ pub(super) async fn fetch(
         file,
         fetcher: context.fetcher()?,
         endpoint,
+        line: context.connections.line(),
         version: Mutex::default(),
         refuses_conditions: AtomicBool::default(),
         is_unstable: AtomicBool::default(),
@@ -127,6 +128,7 @@ struct Transfer<'a> {
     file: &'a Arc<SourceFile>,
     fetcher: &'a Fetcher,
     endpoint: &'a dyn Endpoint,
+    line: &'a Line,
     /// Version and strong validator of the first response. A leaf lock.
     version: Mutex<Option<(Version, Option<String>)>>,
     /// Some servers refuse their own ETag. Each response's validator still shows a change.
@@ -163,6 +165,7 @@ async fn finish_write(writing: &mut Option<Writing>, next: &mut u32, end: u32) -
 
 impl Transfer<'_> {
     async fn slot(&self) -> ConnectionSlot {
+        let _first = self.line.lock().await;
         self.fetcher.slot(&self.context.connections).await
     }
 

@@ -29,7 +29,7 @@ const BLOCK: usize = 256 << 10;
 pub(super) fn source_limits() -> Arc<Shared> {
     static SHARED: LazyLock<Arc<Shared>> = LazyLock::new(|| {
         Shared::new(&Resources::new(Limits {
-            source_scale: 1,
+            scale: 1,
             source_connections: limits::DEFAULT_MAX_CONNECTIONS,
             ..Limits::detect(MemoryBudget::detect())
         }))

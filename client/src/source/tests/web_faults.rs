@@ -341,7 +341,7 @@ async fn a_slow_source_takes_no_connection_from_others() {
     })
     .await;
     let sha = Checksum::Sha256(Digest::sha256(&data));
-    let names: Vec<String> = (0..limits::FILES_AT_ONCE).map(|n| n.to_string()).collect();
+    let names: Vec<String> = (0..crate::budget::SOURCE_FILES).map(|n| n.to_string()).collect();
     let greedy = Node::new(
         names
             .iter()

@@ -638,7 +638,7 @@ fn check_folder_bytes(artifact: &LocalCopy) {
 fn open_without_checkers(root: &Path, direct_io: DirectIo) -> Store {
     let config = StoreConfig {
         direct_io,
-        checkers: 0,
+        checkers: Some(0),
         ..StoreConfig::new(root)
     };
     Store::new(config, testing::default_resources()).unwrap()

@@ -8,8 +8,6 @@ use super::are_small_deltas;
 
 /// What a core can spare for the codec, in bytes per microsecond on the wire: a part of its speed.
 const RATE_PER_CORE: f64 = 200.0;
-/// A transfer has too few connections to use more cores.
-const MAX_CORES: usize = 8;
 /// The share of the bytes that must arrive faster than the codec works.
 const FAST_SHARE: f64 = 0.5;
 /// Below this rate the link may be slow, so it takes a larger share: on busy cores, up to half of a slow link's blocks
@@ -37,9 +35,9 @@ pub(in crate::swarm) struct LinkSpeed {
 }
 
 impl LinkSpeed {
-    pub(in crate::swarm) fn new(cores: usize, model_bytes: u64) -> Self {
+    pub(in crate::swarm) fn new(codec_cores: usize, model_bytes: u64) -> Self {
         Self {
-            codec_rate: RATE_PER_CORE * cores.min(MAX_CORES) as f64,
+            codec_rate: RATE_PER_CORE * codec_cores as f64,
             since_us: None,
             bytes: 0,
             fast_bytes: 0,
@@ -110,6 +108,17 @@ mod tests {
                 speed.arrived(bytes, bytes, bytes / block_rate, now_us);
             }
             assert_eq!(speed.prefers_raw(None, BLOCK), is_fast, "{case}");
+        }
+    }
+
+    #[test]
+    fn a_large_node_compresses_at_50_gbit_but_not_at_100() {
+        for (bytes_per_us, is_raw) in [(6_250, false), (12_500, true)] {
+            let (mut speed, block) = (LinkSpeed::new(32, 0), 4 << 20);
+            for number in 1..10_000 {
+                speed.arrived(block, block, block / 1_000, 5_000 + number * block / bytes_per_us);
+            }
+            assert_eq!(speed.prefers_raw(None, block), is_raw);
         }
     }
 

@@ -88,7 +88,10 @@ impl Decoding {
             bases,
             savings,
             encoder: swarm.coding.encoder(artifact),
-            link_speed: LinkSpeed::new(swarm.resources.limits.cores, artifact.manifest().total_size_bytes),
+            link_speed: LinkSpeed::new(
+                swarm.resources.limits.codec_cores(),
+                artifact.manifest().total_size_bytes,
+            ),
             delta_share: None,
             retries: HashMap::new(),
         }

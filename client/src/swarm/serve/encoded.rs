@@ -21,9 +21,6 @@ use tokio::{
     task::{JoinHandle, spawn_blocking},
 };
 
-/// Threads that encode blocks which have no upload slot yet.
-pub(in crate::swarm) const MAX_EARLY_ENCODINGS: usize = 8;
-
 /// How to encode one requested block.
 pub(super) struct Encoding {
     encoder: Arc<ModelEncoder>,
