@@ -12,7 +12,7 @@ cd "$(dirname "$0")"
 
 default=(fmt core)
 ci=(clippy shellcheck lint deny reuse testbed crash sabotage simulation tiers simulator e2e chaos quickstart readme rdma)
-long=(workflows load rdma-all engines ui monitoring openapi deploy docker kubernetes portable upgrade replay fuzz year)
+long=(workflows load wide rdma-all engines ui monitoring openapi deploy docker kubernetes portable upgrade replay fuzz year)
 is_step() { [[ " ${default[*]} ${ci[*]} ${long[*]} " == *" $1 "* ]]; }
 only=()
 for name in "${@:-default}"; do
@@ -112,6 +112,7 @@ built() {
 }
 tools=(--bin=mooncake_kubernetes --example=rdma_probe)
 ! is_selected simulator || tools+=(--bin=simulate)
+! is_selected wide || tools+=(--bin=wide)
 ! is_selected ui || tools+=(--example=simulated_nodes)
 
 # These take too long for the default tier.
@@ -194,6 +195,7 @@ collect rdma
 collect simulation
 step workflows actionlint
 step load built nextest load 1
+step wide built "$bin/wide" --shard 256MiB
 step rdma-all built env RDMA_TEST_BIN_DIR="$bin" RDMA_TEST_KERNELS="${RDMA_TEST_KERNELS:-stock}" crates/rdma/vm/test.sh --all
 ! is_selected year || year --no-run || true
 start year when_idle years

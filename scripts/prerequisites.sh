@@ -18,7 +18,7 @@ need() {
 }
 
 need "[ $EUID = 0 ] && unshare --net --mount true" "root, with the right to create namespaces and mounts" \
-    crash sabotage e2e chaos load engines deploy kubernetes upgrade
+    crash sabotage e2e chaos load wide engines deploy kubernetes upgrade
 need "command -v micromamba" "micromamba, which installs servers and clients from conda-forge" workflows e2e load engines deploy kubernetes portable
 need "command -v npm && node -e 'process.exit(+(parseInt(process.versions.node) < 26))'" "Node.js 26 or newer, and npm" \
     lint engines ui monitoring openapi
@@ -32,7 +32,7 @@ add shellcheck shellcheck workflows
 add rsync reuse
 add "jq openssl" readme
 add python3-venv lint e2e load quickstart readme engines openapi deploy kubernetes portable
-add "e2fsprogs mount iproute2 nftables openssl" crash sabotage e2e chaos load deploy kubernetes upgrade
+add "e2fsprogs mount iproute2 nftables openssl" crash sabotage e2e chaos load wide deploy kubernetes upgrade
 add "haproxy nginx-light libfaketime" e2e chaos load deploy upgrade
 add "btrfs-progs docker-registry util-linux-extra xfsprogs" e2e
 scripts/setup.sh "${packages[@]}"

@@ -6,7 +6,7 @@ use indicatif::{ProgressBar, ProgressStyle};
 use mooncake_chaos::{
     arguments::parse_size,
     broadcast::{
-        Benchmark, Machine, Peer, PoolArgs, Report, Setup, Slow, Subject, WeightsArgs, Work,
+        Benchmark, ColdStart, Machine, Peer, PoolArgs, Report, Setup, Slow, Subject, WeightsArgs, Work,
         available_memory, disk_rate, tools_are_there,
     },
     process,
@@ -46,6 +46,10 @@ struct Arguments {
     weights: WeightsArgs,
     #[command(flatten)]
     pool: PoolArgs,
+    /// Time this safetensors file's way to empty nodes from a source whose uplink is --source-limit, beside `hf download`,
+    /// `s5cmd` and aria2, which must be on the PATH.
+    #[arg(long, value_name = "FILE", requires = "source_limit", conflicts_with_all = ["size", "files", "real", "json"])]
+    cold_start: Option<PathBuf>,
     /// The nodes' --compression.
     #[arg(long, default_value = "auto", value_parser = ["auto", "on", "off"])]
     compression: String,
@@ -188,6 +192,22 @@ async fn main() -> ExitCode {
 }
 
 async fn measure(arguments: &Arguments) -> Result<bool> {
+    if let Some((file, uplink_bits_per_s)) = arguments.cold_start.as_ref().zip(arguments.source_limit) {
+        process::build_product()?;
+        let file = std::path::absolute(file)?;
+        let cold_start = ColdStart {
+            file: &file,
+            link_bits_per_s: arguments.link,
+            uplink_bits_per_s,
+        };
+        let mut holds = true;
+        for &nodes in &arguments.followers {
+            for _ in 0..arguments.runs {
+                holds &= cold_start.measure(nodes).await?;
+            }
+        }
+        return Ok(holds);
+    }
     if arguments.pool.is_selected() {
         process::build_product()?;
         let mut holds = true;

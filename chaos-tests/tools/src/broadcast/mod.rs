@@ -13,6 +13,7 @@
 //! network. The kernel's counters of the links have frames' headers in them and what was sent again; those of the
 //! payload are the nodes' own.
 
+mod cold_start;
 pub(crate) mod mooncake;
 mod peers;
 mod plan;
@@ -22,6 +23,7 @@ pub(crate) mod stream;
 mod usage;
 mod weights;
 
+pub use cold_start::ColdStart;
 pub use plan::{Peer, Round, Setup, Slow, Subject, tools_are_there};
 pub use pool::PoolArgs;
 pub use report::{Machine, Report};
