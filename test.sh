@@ -195,7 +195,7 @@ collect rdma
 collect simulation
 step workflows actionlint
 step load built nextest load 1
-step wide built "$bin/wide" --shard 256MiB
+step wide built "$bin/wide" --shard 512MiB
 step rdma-all built env RDMA_TEST_BIN_DIR="$bin" RDMA_TEST_KERNELS="${RDMA_TEST_KERNELS:-stock}" crates/rdma/vm/test.sh --all
 ! is_selected year || year --no-run || true
 start year when_idle years

@@ -54,8 +54,8 @@ async fn main() -> ExitCode {
 
 async fn measure(Arguments { shard, only }: Arguments) -> Result<bool> {
     anyhow::ensure!(
-        shard >= 256 << 20,
-        "--shard must be at least 256MiB, or a transfer ends while it is watched"
+        shard >= 512 << 20,
+        "--shard must be at least 512MiB, or a transfer ends while it is watched"
     );
     process::build_product()?;
     let mut wide = Wide::start(shard, report).await?;

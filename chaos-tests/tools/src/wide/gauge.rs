@@ -24,6 +24,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(900);
 pub(super) enum Slow {
     Reads = 1,
     Writes = 2,
+    /// Of TLS records to a socket.
+    Sends = 3,
 }
 
 /// The file that `large_host.c` maps: which calls are slow, and how many are running.

@@ -1,4 +1,4 @@
-/* Makes a process count $WIDE_CORES cores, and gives each of its large reads or writes a fixed rate, however many run.
+/* Makes a process count $WIDE_CORES cores, and gives each of its large reads, writes or sends a fixed rate, however many run.
  * The file $WIDE_GAUGE says which calls are slow, and counts those that are running.
  * A large write of zeros is skipped, so that a sparse model takes no memory. The files' holes read as zeros anyway. */
 #define _GNU_SOURCE
@@ -10,9 +10,10 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <unistd.h>
 
-enum { READS = 1, WRITES = 2, LARGE_BYTES = 65537, BYTES_PER_US = 5 };
+enum { READS = 1, WRITES = 2, SENDS = 3, LARGE_BYTES = 65537, TLS_RECORD_BYTES = 16384, BYTES_PER_US = 5 };
 static struct {
     _Atomic uint32_t slow, running;
 } *gauge;
@@ -33,8 +34,8 @@ int sched_getaffinity(pid_t pid, size_t size, cpu_set_t *set) {
     return 0;
 }
 
-static ssize_t paced(uint32_t kind, size_t asked, ssize_t done) {
-    if (gauge->slow == kind && asked >= LARGE_BYTES && done > 0) {
+static ssize_t paced(uint32_t kind, ssize_t done) {
+    if (gauge->slow == kind && done >= (kind == SENDS ? TLS_RECORD_BYTES : LARGE_BYTES)) {
         gauge->running++;
         usleep(done / BYTES_PER_US);
         gauge->running--;
@@ -43,11 +44,15 @@ static ssize_t paced(uint32_t kind, size_t asked, ssize_t done) {
 }
 
 ssize_t pread64(int fd, void *to, size_t size, off64_t at) {
-    return paced(READS, size, syscall(SYS_pread64, fd, to, size, at));
+    return paced(READS, syscall(SYS_pread64, fd, to, size, at));
 }
 
 ssize_t pwrite64(int fd, const void *from, size_t size, off64_t at) {
     const char *bytes = from;
     int is_hole = size >= LARGE_BYTES && !bytes[0] && !memcmp(bytes, bytes + 1, size - 1);
-    return paced(WRITES, size, is_hole ? (ssize_t)size : syscall(SYS_pwrite64, fd, from, size, at));
+    return paced(WRITES, is_hole ? (ssize_t)size : syscall(SYS_pwrite64, fd, from, size, at));
+}
+
+ssize_t writev(int fd, const struct iovec *parts, int count) {
+    return paced(SENDS, syscall(SYS_writev, fd, parts, count));
 }

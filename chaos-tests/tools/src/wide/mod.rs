@@ -178,9 +178,9 @@ impl Wide {
             .await?;
         self.renew(&["--compression=off".into()]).await?;
         self.transfer(
-            "One peer: reads without compression",
+            "One peer: sends without compression",
             HOLDER,
-            Slow::Reads,
+            Slow::Sends,
             &replicate,
         )
         .await?;
@@ -249,10 +249,15 @@ impl Wide {
 
     /// Measures the calls of `node` while `command` sends the model to the fresh node, which is then emptied.
     async fn transfer(&mut self, name: &str, node: usize, slow: Slow, command: &str) -> Result<()> {
-        let id = name.replace([':', ' '], "-");
-        let command = format!("{command} --job-id={id} --to={}", self.bed.cluster.nodes[FRESH]);
+        let command = format!("{command} --to={}", self.bed.cluster.nodes[FRESH]);
         self.measure(name, node, slow, self.run(&command)).await?;
-        self.bed.cluster.cancel_at(0, &id).await?;
+        let newest = self
+            .bed
+            .cluster
+            .get("/api/v1/model-distribution/jobs?limit=1")
+            .await?;
+        let id = newest["jobs"][0]["job_id"].as_str().context("no job")?;
+        self.bed.cluster.cancel_at(0, id).await?;
         self.renew(&[]).await
     }
 
