@@ -107,9 +107,10 @@ def test_bad_values(setting: str, message: str) -> None:
             {"min_free: 0", f"memory_budget: {384 << 20}"},
         ),
         (
-            "min_free=0,client.resources.limits.memory=2Gi",
+            "min_free=0,client.resources.limits.memory=1Gi",
             {"min_free: 0", f"memory_budget: {512 << 20}"},
         ),
+        ("min_free=0,client.resources.limits.memory=64Gi", {"min_free: 0"}),
         ("min-free=9%,client.resources=null", {"min-free: 9%"}),
         ("min_free=0,client.resources=null", {"min_free: 0"}),
     ],

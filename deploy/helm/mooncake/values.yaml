@@ -161,8 +161,8 @@ client:
   # Default: RELEASE-client if the chart creates the account, otherwise the namespace's default one.
   serviceAccountName: ""
   maxUnavailable: 10%
-  # The memory request is 512Mi unless you set it. The client derives its memory budget from the machine.
-  # If you set a memory request or limit, the request is the budget, up to three quarters of the limit. config.memory_budget overrides both.
+  # The memory request is 512Mi unless you set it. The client derives its memory budget from the machine or the limit.
+  # A request that you set is the budget, up to three quarters of the limit. config.memory_budget overrides both.
   resources:
     requests: {cpu: 250m}
   nodeSelector: {}

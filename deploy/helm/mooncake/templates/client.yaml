@@ -43,8 +43,8 @@
 {{- $resources := deepCopy ($client.resources | default dict) }}
 {{- $request := ($resources.requests).memory }}
 {{- $limit := ($resources.limits).memory | default "none" | include "mooncake.bytes" }}
-{{- /* Without a request or a limit of the operator's, the client derives its budget from the machine. */}}
-{{- $hasBudget := or $request $limit }}
+{{- /* Otherwise the client takes a quarter of the machine's memory or of the limit, which is at least the default request. */}}
+{{- $hasBudget := or $request (and $limit (lt (int64 $limit) 2147483648)) }}
 {{- if and $resources (not $request) }}
 {{- $request = min 536870912 ($limit | default 536870912) | toString }}
 {{- $resources = merge $resources (dict "requests" (dict "memory" (ternary "512Mi" $request (eq $request "536870912")))) }}
