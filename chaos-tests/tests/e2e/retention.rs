@@ -240,3 +240,16 @@ async fn under_a_hold_a_prune_spares_use_and_leaves_a_stopped_node_alone() -> Re
     );
     fleet.prints("models deletions", "no pending").await
 }
+
+#[tokio::test]
+async fn a_prune_sees_the_use_of_the_smallest_of_many_files() -> Result<()> {
+    let fleet = Fleet::start(&[""]).await?;
+    let names = Vec::from_iter((1..=300).map(|size| (format!("{size}.bin"), size)));
+    let files = Vec::from_iter(names.iter().map(|(name, size)| (name.as_str(), *size)));
+    let version = Version::create(&fleet.sources, "m@r1", &files)?;
+    fleet.ok(&format!("distribute {version} --all --watch")).await?;
+    let _engine = File::open(fleet.copy(0, &version).join("1.bin"))?;
+    let report = fleet.ok("models prune m --keep=0 --yes").await?;
+    assert!(report.contains("in use on n0:1"), "{report}");
+    Ok(())
+}

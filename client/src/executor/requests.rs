@@ -3,7 +3,7 @@
 use super::{Assignment, Executor, Payload, run::undecodable, store_failure, usage};
 use crate::{
     signatures::Unchecked,
-    store::{Depth, Fence, LocalCopy, StoreError},
+    store::{Depth, Fence, LocalCopy, Sampled, StoreError},
     task::{SourceFailure, TaskFailure, blocking},
 };
 use mooncake_proto::{
@@ -48,7 +48,9 @@ impl Executor {
             Some(Body::Check(check)) => self.check(check, progress).await?,
             Some(Body::Purge(purge)) => self.purge(purge).await?,
             Some(Body::Inspect(inspect)) => return Ok(self.inspect(inspect).await?.encode_to_vec()),
-            Some(Body::SampleUsage(model_id)) => self.shared.sample_usage(model_id).await?,
+            Some(Body::SampleUsage(model_id)) => {
+                self.shared.sample_usage(model_id, Sampled::AllFiles).await?
+            }
             Some(Body::Fit(wanted)) => return Ok(self.shared.preview_reclaim(wanted).await?.encode_to_vec()),
             Some(Body::Access(source)) => transfer.check_access(source).await?,
             Some(Body::Dial(peer)) => transfer.dial(peer.into()).await?,
@@ -202,7 +204,7 @@ impl Executor {
         let slot = shared.inspections.clone().acquire_owned().await;
         blocking(move || {
             let _slot = slot;
-            artifact.sample_usage(shared.is_linked(artifact.model()));
+            artifact.sample_usage(Sampled::AllFiles, shared.is_linked(artifact.model()));
             let manifest = inspect.with_manifest.then(|| artifact.encode_manifest());
             let manifest = manifest
                 .transpose()

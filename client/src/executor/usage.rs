@@ -1,7 +1,10 @@
 //! Samples which copies are in use. The inventory carries the results to the leader.
 
 use super::{Executor, run::Shared};
-use crate::task::{TaskFailure, blocking};
+use crate::{
+    store::Sampled,
+    task::{TaskFailure, blocking},
+};
 use mooncake_proto::pb::session as pb;
 use std::{
     sync::Arc,
@@ -10,7 +13,7 @@ use std::{
 
 /// The least time between two periodic samples.
 const MIN_PAUSE: Duration = Duration::from_secs(3);
-/// A store with many files is sampled less often, so that this takes at most about 1% of a core.
+/// A store with many models is sampled less often, so that this takes at most about 1% of a core.
 const PAUSE_FACTOR: u32 = 100;
 /// A sample that a stalled disk has delayed must not postpone the next one for hours.
 const MAX_PAUSE: Duration = Duration::from_secs(300);
@@ -20,7 +23,10 @@ impl Executor {
     pub(crate) async fn keep_sampling_usage(self) {
         loop {
             let began = Instant::now();
-            let _ = self.shared.sample_usage(String::new()).await;
+            let _ = self
+                .shared
+                .sample_usage(String::new(), Sampled::LargestFiles)
+                .await;
             tokio::time::sleep((began.elapsed() * PAUSE_FACTOR).clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }
     }
@@ -28,7 +34,11 @@ impl Executor {
 
 impl Shared {
     /// Samples the versions of `model_id`, or every version if that is empty.
-    pub(super) async fn sample_usage(self: &Arc<Self>, model_id: String) -> Result<(), TaskFailure> {
+    pub(super) async fn sample_usage(
+        self: &Arc<Self>,
+        model_id: String,
+        sampled: Sampled,
+    ) -> Result<(), TaskFailure> {
         let (this, slot) = (self.clone(), self.inspections.clone().acquire_owned().await);
         blocking(move || {
             let _slot = slot;
@@ -38,7 +48,7 @@ impl Shared {
                 copy.is_published() && (model_id.is_empty() || copy.model().model_id == model_id)
             });
             for copy in copies {
-                copy.sample_usage(this.is_linked(copy.model()));
+                copy.sample_usage(sampled, this.is_linked(copy.model()));
             }
         })
         .await

@@ -150,10 +150,13 @@ impl DataDir {
             .set_times(FileTimes::new().set_accessed(SystemTime::now()));
     }
 
-    /// The latest access time of the directory and the model's files.
-    pub(super) fn last_use(&self) -> Option<SystemTime> {
-        let files = self.layout.files().iter();
+    /// The latest access time of the directory and these files.
+    pub(super) fn last_use<'a>(
+        &self,
+        files: impl IntoIterator<Item = &'a mooncake_proto::manifest::ManifestFile>,
+    ) -> Option<SystemTime> {
         files
+            .into_iter()
             .map(|file| tree::metadata(&self.handle, &file.path))
             .chain([self.handle.metadata()])
             .filter_map(|meta| meta.ok()?.accessed().ok())

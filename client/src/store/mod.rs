@@ -103,6 +103,7 @@ pub(crate) use resume::Rehash;
 pub(crate) use reuse::{Reusable, Reuse};
 pub(crate) use sample::Sampler;
 pub use types::{CopyState, Fence, Holding, NewCopy, SpacePolicy, StoreConfig};
+pub(crate) use usage::Sampled;
 
 use crate::resources::Resources;
 use checker::Reason;

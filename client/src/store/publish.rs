@@ -91,7 +91,7 @@ impl LocalCopy {
             (state.phase, state.donors) = (Phase::Published(Published::default()), Donors::default());
             drop(state);
             self.note_use();
-            self.set_usage(Some(false), false);
+            self.set_usage(Some(false), self.last_use(), false);
             tracing::info!(model = %self.model(), path = %self.final_path().display(), root = %seal.root, "model staged");
         }
         // The cached descriptors were opened for writing.

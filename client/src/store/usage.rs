@@ -8,6 +8,7 @@ use mooncake_model_files::lease::{Exclusion, Leases};
 use mooncake_proto::{ids::ModelRef, manifest::ManifestFile, pb::session as pb};
 use rustix::fs::OFlags;
 use std::{
+    cmp::Reverse,
     fs::File,
     io,
     os::fd::AsRawFd,
@@ -22,6 +23,14 @@ const OWN_LOCK_POLL: Duration = Duration::from_millis(5);
 const F_SETSIG: libc::c_int = 10;
 /// A sample holds up the node's own reads of a copy only while it probes this many files.
 const FILES_PER_PROBE: usize = 256;
+
+/// Which files a sample of a copy's use looks at.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sampled {
+    AllFiles,
+    /// At most [`FILES_PER_PROBE`], so that an idle node's work does not grow with its files.
+    LargestFiles,
+}
 
 /// Why a probe did not find a copy unused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -83,7 +92,7 @@ impl LocalCopy {
 
     /// The latest access time of the directory and the model's files.
     pub(crate) fn last_use(&self) -> Option<SystemTime> {
-        self.dir.last_use()
+        self.dir.last_use(self.layout.files())
     }
 
     /// Locks the directory unless it is leased, by a lock or a link, or a process has one of its files open or mapped.
@@ -97,13 +106,18 @@ impl LocalCopy {
     }
 
     /// Finds out whether the copy is in use and when it last was, for [`Self::usage`]. Blocking.
-    pub(crate) fn sample_usage(&self, is_linked: bool) {
+    pub(crate) fn sample_usage(&self, sampled: Sampled, is_linked: bool) {
+        let mut files = Vec::from_iter(self.layout.files());
+        if matches!(sampled, Sampled::LargestFiles) && files.len() > FILES_PER_PROBE {
+            files.select_nth_unstable_by_key(FILES_PER_PROBE, |file| Reverse(file.size_bytes));
+            files.truncate(FILES_PER_PROBE);
+        }
         let probe_all = || {
             self.lock_unless_leased(&mut self.locks.probe())
                 .ok_or(Busy::InUse)?;
-            for files in self.layout.files().chunks(FILES_PER_PROBE) {
+            for files in files.chunks(FILES_PER_PROBE) {
                 let _probe = self.locks.probe();
-                self.probe_files(files)?;
+                self.probe_files(files.iter().copied())?;
             }
             match self.dir.is_mapped_through_overlay() {
                 true => Err(Busy::InUse),
@@ -118,7 +132,7 @@ impl LocalCopy {
         if in_use == Some(true) {
             self.note_use();
         }
-        self.set_usage(in_use, is_linked);
+        self.set_usage(in_use, self.dir.last_use(files), is_linked);
     }
 
     /// The latest sample, which the inventory reports.
@@ -126,13 +140,15 @@ impl LocalCopy {
         self.if_published(|copy| copy.usage).flatten()
     }
 
-    pub(super) fn set_usage(&self, in_use: Option<bool>, is_linked: bool) {
-        // A copy that stays in use causes no further reports.
-        let last_use = (in_use != Some(true)).then(|| self.last_use()).flatten();
+    pub(super) fn set_usage(&self, in_use: Option<bool>, last_use: Option<SystemTime>, is_linked: bool) {
         let since_epoch = last_use.and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok());
+        // An earlier sample may have looked at more files.
+        let known_ms = self.usage().map_or(0, |usage| usage.last_use_ms);
+        let last_use_ms = known_ms.max(since_epoch.unwrap_or_default().as_millis() as u64);
         let usage = Some(pb::Usage {
             in_use,
-            last_use_ms: since_epoch.unwrap_or_default().as_millis() as u64,
+            // A copy that stays in use causes no further reports.
+            last_use_ms: if in_use == Some(true) { 0 } else { last_use_ms },
             is_linked,
         });
         if self.if_published(|copy| std::mem::replace(&mut copy.usage, usage) != usage) == Some(true) {
@@ -161,10 +177,10 @@ impl LocalCopy {
     }
 
     /// The caller holds the probe lock.
-    fn probe_files(&self, files: &[ManifestFile]) -> Result<(), Busy> {
+    fn probe_files<'a>(&self, files: impl IntoIterator<Item = &'a ManifestFile>) -> Result<(), Busy> {
         self.plumbing.descriptors.close_artifact(self.id);
         files
-            .iter()
+            .into_iter()
             .try_for_each(|file| match tree::open(self.dir.handle(), &file.path, false) {
                 Ok(file) => check_closed(&file),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
