@@ -112,6 +112,11 @@ async fn a_returning_copy_with_other_content_is_listed_and_kept_until_deleted() 
         .until("models", "/models/0/placements/1/state", "failed")
         .await?;
     assert!(fleet.ok("models get m@r1").await?.contains("other content"));
+    let pruned = fleet.ok("models prune m --keep=0 --yes").await?;
+    assert!(
+        pruned.contains("other content") && pruned.contains("deleted 0 of 1"),
+        "{pruned}"
+    );
     assert!(fleet.has(1, &old));
     fleet.ok("models delete m@r1 --from=n1:1 --yes").await?;
     fleet.ok(&format!("distribute {new} --all --watch")).await?;

@@ -15,6 +15,7 @@ use crate::{
         Retention,
         prune::{Terms, Verdict, plan},
     },
+    scheduler::OTHER_CONTENT,
     work::at_most,
 };
 use axum::{Extension, extract::State, response::Response};
@@ -146,6 +147,9 @@ fn judge(
             _ if !models.iter().all(|model| access.may_delete(state, model)) => {
                 Some("this token only shares it".into())
             }
+            _ if models.iter().any(|model| has_other_content(state, model)) => {
+                Some("a node has other content under this name".into())
+            }
             Verdict::Unknown(nodes) => {
                 unknown_nodes.extend(nodes.into_iter().cloned());
                 Some("a node cannot say whether it is in use".into())
@@ -205,6 +209,15 @@ async fn delete(
         .iter()
         .for_each(|model| tracing::info!(%model, "model pruned"));
     Ok(None)
+}
+
+/// The age of such a copy is unknown, and it may be the only one of its content.
+fn has_other_content(state: &Replicated, model: &ModelRef) -> bool {
+    let mut placements = state
+        .artifact(model)
+        .into_iter()
+        .flat_map(|it| it.placements.values());
+    placements.any(|placement| placement.last_error.as_deref() == Some(OTHER_CONTENT))
 }
 
 fn is_offline(state: &Replicated, model: &ModelRef) -> bool {
