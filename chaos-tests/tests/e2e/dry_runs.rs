@@ -91,3 +91,12 @@ async fn a_dry_run_of_a_file_checks_each_pool_of_one_version() -> Result<()> {
     let command = format!("apply -f {} --dry-run", file.display());
     fleet.fails(&command, 1, "pin y does not fit").await
 }
+
+#[tokio::test]
+async fn a_count_passes_over_a_full_node_that_does_not_evict_even_for_a_better_spread() -> Result<()> {
+    let full = format!("{FITS_ONE} --label=rack=z");
+    let fleet = Fleet::start(&["--label=rack=a", "--label=rack=a", &full]).await?;
+    fleet.stage("old@r1", &[0, 2]).await?;
+    let command = format!("distribute {} --count=2 --dry-run", fleet.version("m@r1")?);
+    fleet.prints(&command, "enough on 2 of 2 nodes").await
+}

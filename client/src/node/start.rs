@@ -320,6 +320,7 @@ impl Startup {
             compresses: flags.compression != Compression::Off,
             version: mooncake_runtime::version().to_owned(),
             upload_limit: flags.upload_limit.map_or(0, |limit| limit.0),
+            never_evicts: !flags.evict,
             // A 0.6.0 master takes a node without these for an older one.
             serves_requests: true,
             obeys_scopes: true,

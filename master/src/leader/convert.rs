@@ -140,6 +140,7 @@ pub(crate) fn capabilities(register: &pb::Register) -> Capabilities {
         requires_signatures: register.requires_signatures,
         max_transfers: NonZeroU32::new(register.max_transfers),
         upload_limit: register.upload_limit,
+        never_evicts: register.never_evicts,
     }
 }
 

@@ -111,10 +111,14 @@ impl<'a> Ranking<'a> {
 
     /// Whether the node could make space for a new copy of this size.
     pub(super) fn fits(&self, node: &NodeId, size_bytes: u64) -> bool {
-        self.can_free(node, self.free_bytes(node), size_bytes)
+        let report = self.reports.nodes.get(node);
+        match report.is_some_and(|report| report.capabilities.never_evicts) {
+            true => self.free_bytes(node) >= size_bytes,
+            false => self.can_free(node, self.free_bytes(node), size_bytes),
+        }
     }
 
-    /// Whether the node could have `needed_bytes` free. The leader knows neither whether it evicts nor what is in use.
+    /// Whether eviction could give the node `needed_bytes` of free space. The leader does not consider what is in use.
     pub(super) fn can_free(&self, node: &NodeId, free_bytes: u64, needed_bytes: u64) -> bool {
         free_bytes >= needed_bytes || {
             let evictable = self.evictable.get_or_init(|| evictable_bytes(self.state));

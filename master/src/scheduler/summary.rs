@@ -50,6 +50,8 @@ pub(crate) struct Capabilities {
     pub max_transfers: Option<NonZeroU32>,
     /// Its `--upload-limit` in bytes per second, or 0.
     pub upload_limit: u64,
+    /// It runs without `--evict`.
+    pub never_evicts: bool,
 }
 
 /// A node's request to free space.
