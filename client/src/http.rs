@@ -558,7 +558,11 @@ async fn object(
         return busy;
     };
     let (copy, id) = (artifact.clone(), key.clone());
-    let (object, permit) = match tokio::task::spawn_blocking(move || (copy.object(&id), permit)).await {
+    let find = move || {
+        copy.note_use();
+        (copy.object(&id), permit)
+    };
+    let (object, permit) = match tokio::task::spawn_blocking(find).await {
         Ok((Ok(Some(object)), permit)) => (object, permit),
         Ok((Ok(None), _)) => {
             return problem(

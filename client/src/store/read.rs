@@ -37,6 +37,9 @@ impl LocalCopy {
     }
 
     pub(super) fn share_descriptor(&self, version: &Version, file: File, access: Access) -> Arc<File> {
+        // Under `relatime`, an access time from an upload would also hide the day's real reads. This fails on another user's file.
+        let _ = rustix::fs::fcntl_getfl(&file)
+            .and_then(|flags| rustix::fs::fcntl_setfl(&file, flags | OFlags::NOATIME));
         if self.is_direct() && !self.is_adopted(version.index) {
             // The kernel's read-ahead would cache blocks that will later be written with direct I/O.
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);

@@ -27,6 +27,9 @@ fn own_reads_are_not_a_use() {
     let copy = store.begin(new(&with_checksums("copy", &plain))).unwrap();
     reuse(&store, &copy);
     assert_eq!(copy.state(), CopyState::Whole);
+    // As for an upload, or a delta.
+    let file = artifact.blocks().locate(0).unwrap().file;
+    assert!(artifact.read_at(file, 0, &mut [0]));
     assert_eq!(artifact.last_use(), Some(long_ago));
 
     let _engine = File::open(artifact.final_path().join("a.bin")).unwrap();
