@@ -51,6 +51,8 @@ impl ColdStart<'_> {
     /// Prints a table for this many nodes, and returns whether Mooncake meets its target.
     pub async fn measure(&self, nodes: usize) -> Result<bool> {
         let (size_bytes, source) = (self.file.metadata()?.len(), client_host(0));
+        // The page cache takes one folio per block, and only half of the warm memory is that contiguous.
+        crate::warm_memory(2 * size_bytes * (nodes as u64 + 1))?;
         let mut bed = Testbed::prepare(TestbedOptions {
             clients: 1 + nodes,
             link: Some(self.link_bits_per_s),
