@@ -38,6 +38,8 @@ fn open_below(dir: &File, path: &str, flags: OFlags, mode: Mode) -> Result<File,
     match rustix::fs::openat2(dir, path, flags, mode, resolve) {
         // Old kernels, and containers whose filter does not know the call.
         Err(Errno::NOSYS | Errno::PERM) => Ok(rustix::fs::openat(dir, path, flags, mode)?.into()),
+        // The file was moved out of `dir` during the lookup.
+        Err(Errno::XDEV) => Err(Errno::NOENT),
         other => Ok(other?.into()),
     }
 }
