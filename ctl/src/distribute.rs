@@ -134,8 +134,10 @@ fn source_job(args: &DistributeArgs, source: &str, input: &Input<'_>) -> Result<
     if selector.is_none() && args.to.is_empty() {
         return Err(targets::missing());
     }
-    let mut request = SourceJob::default();
-    request.source = source.into();
+    let mut request = SourceJob {
+        source: source.into(),
+        ..SourceJob::default()
+    };
     (request.include, request.exclude) = (args.filter.include.clone(), args.filter.exclude.clone());
     (request.keep_metadata, request.model) = (args.filter.keep_metadata, args.model.name());
     request.weights = input.weights.map(Weights::to_string);
