@@ -34,6 +34,7 @@ add "jq openssl" readme
 add python3-venv lint e2e load quickstart readme engines openapi deploy kubernetes portable
 add "e2fsprogs mount iproute2 nftables openssl" crash sabotage e2e chaos load wide deploy kubernetes upgrade
 add "haproxy nginx-light libfaketime" e2e chaos load deploy upgrade
+add "libfuse3-dev xfsprogs" wide
 add "btrfs-progs docker-registry util-linux-extra xfsprogs" e2e
 scripts/setup.sh "${packages[@]}"
 

@@ -16,7 +16,7 @@ use std::{
 /// Counts the reads or writes that run at once on a node with 128 cores, for a model of 30 shards.
 ///
 /// Exits with code 0 if every path keeps 16 busy, 2 if one does not, and 1 if it could not measure. Needs root, iproute2,
-/// nftables and a C compiler.
+/// nftables, xfsprogs, libfuse3-dev and a C compiler.
 #[derive(Parser)]
 #[command(version)]
 struct Arguments {

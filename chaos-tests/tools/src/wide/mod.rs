@@ -1,13 +1,13 @@
 //! Measures how many streams each path that moves a model keeps busy on a large machine.
 //!
 //! The nodes count 128 cores and have the budget that such a machine gets by default. Each large read or write runs at 5 MB/s,
-//! however many run, and only the start of each transfer is watched. The shards are sparse, and the stores are in memory.
+//! however many run, and only the start of each transfer is watched. The shards are sparse, and the stores keep no zeros.
 
 mod gauge;
 
 use crate::{
     origin::{BUCKET_URL, Origin, REPOSITORY, Served},
-    testbed::{Testbed, TestbedOptions, client_host},
+    testbed::{Testbed, TestbedOptions, client_host, thin_disk},
 };
 use anyhow::{Context, Result, ensure};
 use futures_util::future::try_join_all;
@@ -99,6 +99,11 @@ impl Wide {
             node.args_mut().push(format!("--allow-source={}", dir.display()));
             gauges.push(Gauge::attach(node, &dir.join(format!("gauge-{number}")))?);
         }
+        // A repair allocates its files, which takes their whole size in tmpfs. A large machine would have the memory to cache them.
+        thin_disk::mount(&bed.cluster.roots[SECOND_HOLDER], 10 * SHARDS * shard_bytes)?;
+        bed.cluster.clients[SECOND_HOLDER]
+            .args_mut()
+            .push("--direct-io=off".into());
         // Without TLS, a node sends blocks with a system call that no library can slow down.
         bed.cluster.secure()?;
         bed.cluster.start_all().await?;
