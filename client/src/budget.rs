@@ -130,7 +130,8 @@ impl Limits {
             window_bytes,
             // A crash loses this much, so it grows only with the rate that the cores can reach.
             unjournaled_bytes: window_bytes.clamp(64 << 20, (cores as u64 * (64 << 20)).max(512 << 20)),
-            writers: writers(cores),
+            // A writer mostly waits for the disk, so even a small node needs a deep queue.
+            writers: (4 * cores).max(32),
             upload_slots: (cores / 2).clamp(16, MAX_UPLOADS),
             lanes: (window_bytes / BLOCK_BYTES).min(descriptors / 8).max(28) as usize,
             accepted_lanes: (descriptors / 4).clamp(64, 1 << 16) as usize,
@@ -204,11 +205,6 @@ impl Limits {
     pub(crate) fn early_encodings(&self) -> usize {
         self.codec_cores().max(8)
     }
-}
-
-/// A writer mostly waits for the disk, so even a small node needs a deep queue.
-fn writers(cores: usize) -> usize {
-    (4 * cores).max(32)
 }
 
 /// Memory that the page cache can grow into. `None` if the system does not say.

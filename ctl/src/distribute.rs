@@ -154,10 +154,12 @@ fn source_job(args: &DistributeArgs, source: &str, input: &Input<'_>) -> Result<
 
 /// Names `file://` if hashing will take long, and a node can list the path.
 async fn suggest_file_url(api: &Api, args: &DistributeArgs, input: &Input<'_>, tree: &Tree) -> Option<()> {
-    let bytes = manifest::unhashed_bytes(tree);
-    if bytes < LONG_HASH_BYTES || args.model.url_prefix.is_some() {
+    // The digest cache is consulted only for a model that is large enough.
+    let size_bytes: u64 = tree.files.iter().map(|file| file.size_bytes).sum();
+    if size_bytes < LONG_HASH_BYTES || args.model.url_prefix.is_some() {
         return None;
     }
+    let bytes = Some(manifest::unhashed_bytes(tree)).filter(|bytes| *bytes >= LONG_HASH_BYTES)?;
     let url = url::Url::from_file_path(std::path::absolute(input.what).ok()?).ok()?;
     let mut probe = source_job(args, url.as_str(), input).ok()?;
     // Under the name of a stored version, the node would read every byte to compare them.

@@ -608,7 +608,7 @@ async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
     first.close("for the test");
     drop(first);
     // Stall all rehashing.
-    let all = fixture.executor.shared.rehashes.available_permits() as u32;
+    let all = fixture.executor.shared.store.resources().limits.rehashes() as u32;
     let slots = fixture.executor.shared.rehashes.acquire_many(all).await.unwrap();
     for attempt in 1..=MAX_BEGINS as u64 + 1 {
         fixture.submit(&m, attempt, replicate(&m, Some(seal_of(&m))));

@@ -5,7 +5,7 @@ use super::{
     backend::{Backend, Lister, Tree},
     context::Context,
     credentials::{environment, is_on},
-    downloader::{self},
+    downloader,
     failure::{RequestError, too_many_pages},
     file::SourceFile,
     http::{self, Login, Target, protocol},

@@ -206,14 +206,9 @@ async fn run(
     let carried_over = files.iter().any(|f| f.carried_over);
     let mut uploads = std::pin::pin!(push::receive(context, &files, inboxes));
     let mut files = files.into_iter().peekable();
+    let least_open = context.shared.limits.source_files;
     loop {
-        while running.len()
-            < context
-                .shared
-                .limits
-                .source_files
-                .max(context.connections.limit() * 4 / 3)
-        {
+        while running.len() < least_open.max(context.connections.limit() * 4 / 3) {
             let batch = local::batch::take(context, &mut files);
             if batch.is_empty() {
                 let Some(file) = files.next() else { break };

@@ -159,32 +159,29 @@ impl LocalCopy {
             let missing = to.blocks.clone().filter(|block| !to.has(*block));
             copies.extend(missing.filter_map(|block| Some((from.clone()?, to, block))));
         }
-        bulk::in_parallel(
-            self.resources().limits.disk_workers(),
-            &copies,
-            |(from, to, block), buffer| {
-                self.proceed(*block, progress)?;
-                let file = self
-                    .descriptor(to, Access::Write)
-                    .map_err(|error| self.lost(to.index, error))?;
-                let (range, mut written) = (self.layout.block_range(*block), Ok(()));
-                self.with_own_file(from, |from| {
-                    if to.change(&file, || Ok(bulk::clone_range(from, &file, bytes_of(range))))? {
-                        return Ok(());
+        let workers = self.resources().limits.disk_workers();
+        bulk::in_parallel(workers, &copies, |(from, to, block), buffer| {
+            self.proceed(*block, progress)?;
+            let file = self
+                .descriptor(to, Access::Write)
+                .map_err(|error| self.lost(to.index, error))?;
+            let (range, mut written) = (self.layout.block_range(*block), Ok(()));
+            self.with_own_file(from, |from| {
+                if to.change(&file, || Ok(bulk::clone_range(from, &file, bytes_of(range))))? {
+                    return Ok(());
+                }
+                buffer.read_cached(from, range, |offset, piece| {
+                    if written.is_ok() {
+                        written = to.write(&file, piece, offset);
                     }
-                    buffer.read_cached(from, range, |offset, piece| {
-                        if written.is_ok() {
-                            written = to.write(&file, piece, offset);
-                        }
-                    })
-                })?;
-                step("repair::after_copy");
-                // Write back each block now: one sync of the whole file would report no progress while it runs.
-                written
-                    .and_then(|()| bulk::write_back(&file, range))
-                    .map_err(io_error("repair", self.file_path(to.index)))
-            },
-        )
+                })
+            })?;
+            step("repair::after_copy");
+            // Write back each block now: one sync of the whole file would report no progress while it runs.
+            written
+                .and_then(|()| bulk::write_back(&file, range))
+                .map_err(io_error("repair", self.file_path(to.index)))
+        })
     }
 
     fn make_durable(&self, versions: &[Arc<Version>]) -> Result<(), StoreError> {
@@ -227,23 +224,20 @@ impl LocalCopy {
         }
         let is_skipped = broken("commit::skip_reread") || broken("publish::skip_checks");
         let bad = Mutex::new(Vec::new());
-        bulk::in_parallel(
-            self.resources().limits.disk_workers(),
-            &reads,
-            |&(version, block), buffer| {
-                self.proceed(block, progress)?;
-                let is_intact = match version.is_doubted() || self.is_inherited(block) {
-                    true => Self::is_intact_on_disk,
-                    false => Self::is_intact_in_cache,
-                };
-                match is_skipped || is_intact(self, version, block, buffer)? {
-                    true if version.has(block) => _ = self.if_staging(|staging| staging.confirm(block)),
-                    true => self.verify_copied(version, block),
-                    false => bad.lock().push(block),
-                }
-                Ok::<_, StoreError>(())
-            },
-        )?;
+        let workers = self.resources().limits.disk_workers();
+        bulk::in_parallel(workers, &reads, |&(version, block), buffer| {
+            self.proceed(block, progress)?;
+            let is_intact = match version.is_doubted() || self.is_inherited(block) {
+                true => Self::is_intact_on_disk,
+                false => Self::is_intact_in_cache,
+            };
+            match is_skipped || is_intact(self, version, block, buffer)? {
+                true if version.has(block) => _ = self.if_staging(|staging| staging.confirm(block)),
+                true => self.verify_copied(version, block),
+                false => bad.lock().push(block),
+            }
+            Ok::<_, StoreError>(())
+        })?;
         let bad = bad.into_inner();
         if bad.is_empty() {
             doubted.iter().for_each(|version| version.set_doubted(false));

@@ -5,23 +5,19 @@
 
 use super::{
     Peer,
-    peers::{Delivery, Torrent, deliver},
+    peers::{Delivery, Torrent, deliver, on_client},
     same, stream,
 };
 use crate::{
     model::sha256_file,
     origin::{BUCKET_URL, Origin, REPOSITORY, Served},
     report::{right, table},
-    testbed::{
-        Testbed, TestbedOptions, client_host,
-        tool::{Start, Tool},
-    },
+    testbed::{Testbed, TestbedOptions, client_host, tool::Tool},
 };
 use anyhow::{Context, Result, ensure};
 use std::{
     fs::{self, File},
     path::{Path, PathBuf},
-    process::Stdio,
     time::{Duration, Instant},
 };
 
@@ -166,15 +162,7 @@ async fn run_everywhere(
         args.push(format!("HF_HOME={}", root.join("home").display()));
         args.extend(command.iter().map(|word| word.to_string()));
         args.push(format!("{}/", directory.display()));
-        tools.push(Tool::start(Start {
-            namespace: &bed.network.host(&client_host(node))?.namespace,
-            dir: bed.dir(),
-            name: format!("{}-{node}", command[0]),
-            program: "env",
-            args,
-            stdin: Stdio::null(),
-            piped: false,
-        })?);
+        tools.push(Tool::start(on_client(bed, node, command[0], "env", args)?)?);
         copies.push(directory.join(NAME));
     }
     for tool in &mut tools {

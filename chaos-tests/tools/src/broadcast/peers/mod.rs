@@ -55,7 +55,7 @@ pub async fn deliver(peer: Peer, bed: &mut Testbed, delivery: &Delivery<'_>) -> 
 }
 
 /// A tool on the host of a client, without input.
-fn on_client<'a>(
+pub(super) fn on_client<'a>(
     bed: &'a Testbed,
     client: usize,
     what: &str,
