@@ -16,6 +16,7 @@ pub mod cluster;
 pub mod history;
 pub mod model;
 pub mod nemesis;
+pub mod origin;
 pub mod process;
 pub mod session;
 pub mod soak;

@@ -175,11 +175,6 @@ impl Limits {
         self.scale.max(4)
     }
 
-    /// Files that a comparison of bytes reads concurrently. Each holds one block.
-    pub(crate) fn compared_files(&self) -> usize {
-        self.scale.max(8)
-    }
-
     /// The concurrent requests that one push should make. The node reads twice as many, each of which holds one block.
     pub(crate) fn push_requests(&self) -> usize {
         self.scale.max(8)
@@ -310,16 +305,15 @@ mod tests {
             let streams = [
                 limits.source_files,
                 limits.disk_workers(),
-                limits.compared_files(),
                 limits.push_requests(),
                 limits.hub_threads(),
                 limits.codec_cores(),
             ];
             (streams, limits.budget_for_cores())
         };
-        assert_eq!(counts(2, "4GiB"), ([8, 4, 8, 8, 16, 2], None));
-        assert_eq!(counts(128, "512MiB"), ([8, 16, 8, 8, 16, 8], Some(16 << 30)));
-        assert_eq!(counts(128, "16GiB"), ([64, 64, 32, 32, 64, 32], None));
+        assert_eq!(counts(2, "4GiB"), ([8, 4, 8, 16, 2], None));
+        assert_eq!(counts(128, "512MiB"), ([8, 16, 8, 16, 8], Some(16 << 30)));
+        assert_eq!(counts(128, "16GiB"), ([64, 64, 32, 64, 32], None));
     }
 
     #[test]

@@ -3,12 +3,16 @@
 //! One core hashes a whole file, which limits a download. Without the processor's SHA instructions, AWS-LC is faster
 //! than `sha2`.
 
-use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512};
+mod xet;
+
+use aws_lc_rs::digest::{Algorithm, SHA1_FOR_LEGACY_USE_ONLY, SHA256, SHA512};
 use md5::{Digest as _, Md5};
 use mooncake_proto::{
+    catalog::SHA256_ID_DIGITS,
     digest::Digest,
-    manifest::{Checksum, ExtraDigest, FileHash},
+    manifest::{Checksum, ExtraDigest, FileHash, HubHash},
 };
+use xet::XetHasher;
 
 pub(crate) type Hasher = aws_lc_rs::digest::Context;
 
@@ -25,6 +29,7 @@ pub(crate) struct FileCheck {
 enum HashState {
     Sha(Hasher),
     Md5(Md5),
+    Xet(Box<XetHasher>),
 }
 
 impl std::fmt::Debug for FileCheck {
@@ -36,18 +41,22 @@ impl std::fmt::Debug for FileCheck {
 impl FileCheck {
     /// `None` unless [`Checksum::is_digest`].
     pub(crate) fn declared(checksum: &Checksum, size_bytes: u64) -> Option<Self> {
-        let (hasher, prefix, expected_hex) = match checksum.sha256() {
-            Some(digest) => (Hasher::new(&SHA256), "sha256:", digest.to_string()),
-            None => (
-                git_blob(size_bytes),
-                Checksum::GIT_BLOB_PREFIX,
-                checksum.git_blob_id()?.to_ascii_lowercase(),
-            ),
+        let Some((kind, hex)) = checksum.hub_hash() else {
+            return Some(Self {
+                expected_hex: checksum.sha256()?.to_string(),
+                state: HashState::Sha(Hasher::new(&SHA256)),
+                prefix: "sha256:",
+            });
+        };
+        let state = match kind {
+            HubHash::GitSha1 => HashState::Sha(git_blob(&SHA1_FOR_LEGACY_USE_ONLY, size_bytes)),
+            HubHash::GitSha256 => HashState::Sha(git_blob(&SHA256, size_bytes)),
+            HubHash::Xet => HashState::Xet(Box::default()),
         };
         Some(Self {
-            state: HashState::Sha(hasher),
-            prefix,
-            expected_hex,
+            state,
+            prefix: kind.prefix(),
+            expected_hex: hex.to_ascii_lowercase(),
         })
     }
 
@@ -72,6 +81,7 @@ impl FileCheck {
         match &mut self.state {
             HashState::Sha(hasher) => hasher.update(bytes),
             HashState::Md5(hasher) => hasher.update(bytes),
+            HashState::Xet(hasher) => hasher.update(bytes),
         }
     }
 
@@ -80,6 +90,7 @@ impl FileCheck {
         let actual = match self.state {
             HashState::Sha(hasher) => hex(hasher),
             HashState::Md5(hasher) => format!("{:032x}", u128::from_be_bytes(hasher.finalize().into())),
+            HashState::Xet(hasher) => hasher.finish(),
         };
         match actual == self.expected_hex {
             true => Ok(()),
@@ -92,10 +103,21 @@ impl FileCheck {
 }
 
 /// The hasher for the git id of a file of this size.
-pub(crate) fn git_blob(size_bytes: u64) -> Hasher {
-    let mut hasher = Hasher::new(&SHA1_FOR_LEGACY_USE_ONLY);
+fn git_blob(algorithm: &'static Algorithm, size_bytes: u64) -> Hasher {
+    let mut hasher = Hasher::new(algorithm);
     hasher.update(format!("blob {size_bytes}\0").as_bytes());
     hasher
+}
+
+/// The id of a file with this content, in the repository that has `commit`.
+pub(crate) fn git_blob_id(commit: &str, content: &str) -> String {
+    let algorithm = match commit.len() {
+        SHA256_ID_DIGITS => &SHA256,
+        _ => &SHA1_FOR_LEGACY_USE_ONLY,
+    };
+    let mut hasher = git_blob(algorithm, content.len() as u64);
+    hasher.update(content.as_bytes());
+    hex(hasher)
 }
 
 pub(crate) fn hex(hasher: Hasher) -> String {
@@ -107,7 +129,7 @@ pub(crate) fn hex(hasher: Hasher) -> String {
 pub(crate) fn etag(checksum: &Checksum, path: &str, root: &str) -> String {
     let digest = checksum.sha256().map(|digest| digest.to_string());
     digest
-        .or(checksum.git_blob_id().map(str::to_owned))
+        .or(checksum.hub_hash().map(|(_, hex)| hex.to_owned()))
         .unwrap_or_else(|| derived_id(root, path))
 }
 

@@ -7,6 +7,7 @@ mod controller;
 mod health;
 mod master_key;
 mod pin;
+mod reference;
 mod secrets;
 mod volume;
 

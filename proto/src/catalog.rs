@@ -20,7 +20,7 @@ pub struct Version {
     pub path: PathBuf,
     /// False while the copy waits for repair.
     pub intact: bool,
-    /// 40 hex digits: the revision if that is a commit id, otherwise the start of the sealed root.
+    /// The revision if that is a commit id, otherwise the first 40 hex digits of the sealed root.
     pub commit: String,
     /// The pins whose `current` link points here.
     pub pins: Vec<String>,
@@ -28,9 +28,15 @@ pub struct Version {
     pub pulled_as: Vec<String>,
 }
 
+/// The digits of an id in git's SHA-1 object format.
+pub const SHA1_ID_DIGITS: usize = 40;
+/// The digits of an id in git's SHA-256 object format.
+pub const SHA256_ID_DIGITS: usize = 64;
+
 /// Whether `text` has the form of a git commit id.
 pub fn is_commit(text: &str) -> bool {
-    text.len() == 40 && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
+    matches!(text.len(), SHA1_ID_DIGITS | SHA256_ID_DIGITS)
+        && text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 impl Version {

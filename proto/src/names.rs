@@ -11,7 +11,7 @@ pub use crate::pb::session::{Repository, Revision};
 
 use crate::{
     api::HUB_PROVIDER,
-    catalog::{MAIN, Version, is_commit},
+    catalog::{MAIN, SHA1_ID_DIGITS, Version, is_commit},
     digest::Digest,
     ids::ModelRef,
 };
@@ -35,7 +35,13 @@ pub fn hub_commit(model: &ModelRef) -> Option<&str> {
         Some((commit, rest)) if model.provider == HUB_PROVIDER && is_fingerprint(rest) => commit,
         _ => &model.revision,
     };
-    is_commit(commit).then_some(commit)
+    is_commit_of(model, commit).then_some(commit)
+}
+
+/// Whether `text`, which is the version's revision or its start, is a commit id. Outside the hub, 64 digits are a
+/// registry's digest.
+fn is_commit_of(model: &ModelRef, text: &str) -> bool {
+    is_commit(text) && (text.len() == SHA1_ID_DIGITS || model.provider == HUB_PROVIDER)
 }
 
 /// Whether the version has only some files of a hub commit.
@@ -50,9 +56,9 @@ pub fn target(model: &ModelRef) -> String {
 
 /// The id under which a sealed version is served alone: its revision if that is a commit id, otherwise derived.
 pub fn version_id(model: &ModelRef, root: &Digest) -> String {
-    match is_commit(&model.revision) {
+    match is_commit_of(model, &model.revision) {
         true => model.revision.clone(),
-        false => root.to_string()[..40].to_owned(),
+        false => root.to_string()[..SHA1_ID_DIGITS].to_owned(),
     }
 }
 
@@ -307,7 +313,7 @@ impl Entry {
 /// What a name resolves to on one node.
 #[derive(Clone, Debug)]
 pub struct Commit<'a> {
-    /// 40 hex digits.
+    /// 40 or 64 hex digits.
     pub id: &'a str,
     /// The versions that hold its files, the most useful first. Never empty.
     pub versions: Vec<&'a Entry>,
@@ -543,7 +549,7 @@ impl<'a> Names<'a> {
             .iter()
             .filter(|(entry, _)| entry.model.revision == text);
         let latest = exact.min_by_key(|(_, target)| Reverse(self.record(target).map(|record| record.order)));
-        if let Some(version) = latest.filter(|_| !is_commit(text)) {
+        if let Some(version) = latest.filter(|(entry, _)| !is_commit_of(&entry.model, text)) {
             return Some(alone(version));
         }
         let mut matches = self.versions.iter().filter_map(|version @ (entry, target)| {
@@ -561,8 +567,9 @@ impl<'a> Names<'a> {
         }
         // A revision of the caller's own, such as `COMMIT-text`, stands for the commit if nothing else does.
         let mut variants = self.versions.iter().filter_map(|version| {
-            let (id, _) = version.0.version.model.revision.split_once('-')?;
-            (is_commit(id) && abbreviates(text, id)).then(|| Commit { id, ..alone(version) })
+            let model = &version.0.version.model;
+            let (id, _) = model.revision.split_once('-')?;
+            (is_commit_of(model, id) && abbreviates(text, id)).then(|| Commit { id, ..alone(version) })
         });
         variants.next().filter(|_| variants.next().is_none())
     }
@@ -605,9 +612,7 @@ impl<'a> Names<'a> {
 pub fn abbreviates_subset(text: &str, revision: &str) -> bool {
     let parts = text.split_once('-').zip(revision.split_once('-'));
     parts.is_some_and(|((start, rest), (commit, fingerprint))| {
-        (is_commit(commit) || artifact_digest(revision).is_some())
-            && abbreviates(start, commit)
-            && fingerprint.starts_with(rest)
+        is_commit(commit) && abbreviates(start, commit) && fingerprint.starts_with(rest)
     })
 }
 

@@ -9,6 +9,7 @@ mod names;
 mod nemeses;
 mod networks;
 mod soak;
+mod source_outage;
 
 use std::time::Duration;
 

@@ -1,8 +1,10 @@
 //! A name means one commit on every node, and a commit is the union of its staged files.
 
 mod cache;
+mod formats;
 mod locks;
 mod manifests;
+mod outages;
 mod parts;
 mod prune;
 mod pulls;
@@ -32,6 +34,10 @@ struct Hubs {
 
 impl Hubs {
     async fn start(masters: usize, nodes: &[&str]) -> Result<Self> {
+        Self::start_with(masters, &[], nodes).await
+    }
+
+    async fn start_with(masters: usize, master_args: &[&str], nodes: &[&str]) -> Result<Self> {
         let upstream = Arc::<Mutex<Upstream>>::default();
         let (url, server) = serve(
             axum::Router::new()
@@ -41,6 +47,7 @@ impl Hubs {
         .await?;
         let mut fleet = Fleet::prepare(ClusterOptions {
             masters,
+            master_args: master_args.iter().map(|arg| arg.to_string()).collect(),
             clients: nodes.len(),
             node_ids: (0..nodes.len()).map(|node| format!("n{node}:1")).collect(),
             allow_sources: vec!["hf://".into(), url.clone()],

@@ -1,6 +1,7 @@
 //! Jobs that name a source, and sources that change.
 
 mod buckets;
+mod edits;
 mod etags;
 mod gateways;
 mod hub;

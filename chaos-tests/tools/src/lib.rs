@@ -14,7 +14,6 @@ pub mod control_plane;
 pub mod distribution;
 pub mod failover;
 pub mod loopback;
-mod origin;
 pub mod report;
 mod warm_memory;
 pub mod wide;

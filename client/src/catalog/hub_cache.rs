@@ -20,7 +20,7 @@ use crate::{
 };
 use anyhow::Context;
 use mooncake_proto::{
-    catalog::{MAIN, is_commit},
+    catalog::MAIN,
     names::{Entry, Names, NodeCatalog},
 };
 use std::{
@@ -118,7 +118,7 @@ impl<'a> Repository<'a> {
         for name in revisions.chain(names.refs()) {
             let commit = names.resolve(name).map(|commit| commit.id);
             if let Some(commit) = commit.filter(|commit| repository.snapshots.contains_key(commit))
-                && !is_commit(name)
+                && name != commit
                 && name.split('/').all(is_plain)
             {
                 repository.refs.insert(name, commit);

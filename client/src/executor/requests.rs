@@ -3,21 +3,19 @@
 use super::{Assignment, Executor, Payload, run::undecodable, store_failure, usage};
 use crate::{
     signatures::Unchecked,
+    source::Comparison,
     store::{Depth, Fence, LocalCopy, Sampled, StoreError},
     task::{SourceFailure, TaskFailure, blocking},
 };
 use mooncake_proto::{
-    api::{ListSource, SealedVersion},
-    digest::Digest,
+    api::{ListSource, SourceListing},
     failure::Code,
     ids::ModelRef,
-    manifest::root,
     pb::session as pb,
     pb::session::request::Body,
 };
 use prost::Message;
 use std::{
-    collections::BTreeSet,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -55,32 +53,28 @@ impl Executor {
             Some(Body::Access(source)) => transfer.check_access(source).await?,
             Some(Body::Dial(peer)) => transfer.dial(peer.into()).await?,
             Some(Body::List(json)) => {
-                let mut request: ListSource =
-                    serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
-                if let Some(version) = request.compare_with {
-                    request.sealed_blocks = self.sealed_blocks(version).await?;
-                }
-                return Ok(serde_json::to_vec(&transfer.list(request).await?).expect("plain data"));
+                let request = serde_json::from_slice(&json).map_err(|_| undecodable("list request"))?;
+                return Ok(serde_json::to_vec(&self.list(request).await?).expect("plain data"));
             }
             Some(Body::Cancel(_)) | None => return Err(undecodable("request").into()),
         }
         Ok(Vec::new())
     }
 
-    /// The digests of the version's blocks, if this node has published it.
-    async fn sealed_blocks(&self, version: SealedVersion) -> Result<Option<BTreeSet<Digest>>, TaskFailure> {
-        let copies = self.shared.store.artifacts();
-        blocking(move || {
-            let copy = copies
-                .iter()
-                .find(|copy| copy.manifest_digest() == version.manifest)?;
-            let digests = Vec::from_iter((0..).map_while(|block| copy.sealed_digest(block)));
-            let seal = version.seal;
-            let is_sealed =
-                root(seal.algorithm, seal.block_size_bytes, &version.manifest, &digests) == seal.root;
-            is_sealed.then(|| BTreeSet::from_iter(digests))
-        })
-        .await
+    /// Lists a source, and compares its bytes with a sealed version if the request has one.
+    async fn list(&self, request: ListSource) -> Result<SourceListing, SourceFailure> {
+        let (transfer, version, scope) = (&self.shared.transfer, request.compare_with, request.scope.clone());
+        let mut listing = transfer.list(request).await?;
+        if let Some(version) = version {
+            let mut copies = self.shared.store.artifacts().into_iter();
+            let comparison = Comparison {
+                listed: listing.manifest.clone(),
+                version,
+                copy: copies.find(|copy| copy.manifest_digest() == version.manifest),
+            };
+            listing.has_sealed_bytes = Some(transfer.compare(comparison, scope).await?);
+        }
+        Ok(listing)
     }
 
     /// Text to append to the failure's message for callers without a scope.

@@ -20,8 +20,8 @@ use crate::{
     rate::Rate,
     signatures::{self, Unchecked, Verifier},
     store::{
-        CopyState, Fence, LocalCopy, NewCopy, PublishError, Rehash, Reusable, Reuse, Store, StoreError,
-        crash::broken,
+        CopyState, Fence, LocalCopy, NewCopy, PublishError, Rehash, Reusable, Reuse, Salvageable, Store,
+        StoreError, crash::broken,
     },
     task::{TaskFailure, blocking},
     transport::PeerAddress,
@@ -467,7 +467,8 @@ impl Task {
             })
         })
         .await??;
-        let reusable = self.reusable(new.manifest.clone(), to_read).await?;
+        let mut reusable = self.reusable(new.manifest.clone(), to_read).await?;
+        reusable.salvageable = self.salvageable(new.manifest.clone(), sources).await?;
         drop(slot);
         self.observed(self.check_source_signature(&new.manifest, sources))
             .await?;
@@ -520,13 +521,49 @@ impl Task {
             bucket_copies: copies
                 .filter_map(|copy| copy.model.clone().map(Into::into))
                 .collect(),
+            ..Reusable::default()
         })
+    }
+
+    /// What a download from these `sources` may take from the downloads that have ended without a seal.
+    async fn salvageable(
+        &self,
+        manifest: Arc<Manifest>,
+        sources: &[String],
+    ) -> Result<Salvageable, TaskFailure> {
+        let (shared, scope) = (self.shared.clone(), self.live.scope.clone());
+        let sources = Sources(sources.to_vec());
+        blocking(move || {
+            let is_running = |model| {
+                matches!(
+                    shared.reports.outcome(model),
+                    Some(Outcome::Running | Outcome::Acquired(_))
+                )
+            };
+            let copies = (!sources.0.is_empty())
+                .then(|| shared.store.artifacts())
+                .unwrap_or_default();
+            let idle = copies.iter().filter(|copy| {
+                let model = copy.model();
+                !copy.is_published()
+                    && (*model == manifest.model || !is_running(model))
+                    && scope
+                        .as_ref()
+                        .is_none_or(|scope| scope.has_model(&model.model_id))
+            });
+            Salvageable {
+                copies: idle.cloned().collect(),
+                identities: shared.transfer.file_identities(&manifest, &sources).into(),
+            }
+        })
+        .await
     }
 
     /// Fails if the source certainly refuses this node or lacks the file. Other problems are left to the download.
     async fn probe(&self, source: &str) -> Result<(), TaskFailure> {
         let request = ListSource {
             names_only: true,
+            allows_new_formats: true,
             request: ListRequest {
                 source: source.to_owned(),
                 keep_metadata: true,

@@ -2,14 +2,17 @@
 
 use super::reports::Live;
 use crate::{
+    source::Comparison,
     store::LocalCopy,
     task::{SourceFailure, TaskFailure},
     transport::PeerAddress,
 };
 use mooncake_proto::{
     api::{ListSource, SourceListing},
+    digest::Digest,
     failure::Code,
     manifest::{Manifest, Seal, Sources},
+    scope::Scope,
 };
 use std::{future::Future, ops::Range, pin::Pin, sync::Arc};
 use tokio::sync::watch;
@@ -65,6 +68,10 @@ pub(crate) trait Transfer: Send + Sync + 'static {
     fn bucket_location(&self, _manifest: &Manifest, _sources: &Sources) -> Option<String> {
         None
     }
+    /// The identity of each of the manifest's files, by which a download finds those that an earlier one finished. Blocking.
+    fn file_identities(&self, _manifest: &Manifest, _sources: &Sources) -> Vec<Option<Digest>> {
+        Vec::new()
+    }
     /// Succeeds if this node can connect to the peer.
     fn dial(&self, _peer: PeerAddress) -> Boxed<Result<(), TaskFailure>> {
         Box::pin(async { Err(super::run::undecodable("request")) })
@@ -80,6 +87,10 @@ pub(crate) trait Transfer: Send + Sync + 'static {
     /// Lists a source's files.
     fn list(&self, _source: ListSource) -> Boxed<Result<SourceListing, SourceFailure>> {
         Box::pin(async { Ok(no_sources().await?) })
+    }
+    /// Whether a listed source has the bytes of a sealed version.
+    fn compare(&self, _comparison: Comparison, _scope: Option<Scope>) -> Boxed<Result<bool, TaskFailure>> {
+        no_sources()
     }
 }
 

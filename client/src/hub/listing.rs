@@ -2,13 +2,12 @@
 
 use super::{hashes::Hashes, offer::Offer, reply::Reply};
 use crate::{
-    checksum::{self, derived_id},
+    checksum::{derived_id, git_blob_id},
     store::LocalCopy,
 };
 use mooncake_proto::{
     catalog::MAIN,
-    digest::Digest,
-    manifest::Checksum,
+    manifest::{Checksum, HubHash},
     names::{Names, Revision},
 };
 use serde::Serialize;
@@ -52,15 +51,38 @@ struct Entry<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     last_commit: Option<Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    xet_hash: Option<&'static str>,
+    xet_hash: Option<String>,
 }
 
-/// The git blob id and the size of the pointer that stands for a large file.
-fn lfs_pointer(digest: Digest, size: u64) -> (String, usize) {
-    let pointer = format!("version https://git-lfs.github.com/spec/v1\noid sha256:{digest}\nsize {size}\n");
-    let mut hasher = checksum::git_blob(pointer.len() as u64);
-    hasher.update(pointer.as_bytes());
-    (checksum::hex(hasher), pointer.len())
+/// How the hub identifies a file.
+#[derive(Default)]
+struct FileIds {
+    /// The git blob id. For a large file it is that of its pointer.
+    blob: Option<String>,
+    /// The SHA-256 of a file in Git LFS, and the size of its pointer.
+    lfs: Option<(String, usize)>,
+    /// The hash of a file that is only in Xet.
+    xet: Option<String>,
+}
+
+impl FileIds {
+    fn new(commit: &str, size: u64, checksum: &Checksum) -> Self {
+        let pointer = |spec: &str, oid: String| format!("version https://{spec}\noid {oid}\nsize {size}\n");
+        let mut ids = Self::default();
+        match (checksum.sha256(), checksum.hub_hash()) {
+            (Some(digest), _) => {
+                let pointer = pointer("git-lfs.github.com/spec/v1", format!("sha256:{digest}"));
+                ids.blob = Some(git_blob_id(commit, &pointer));
+                ids.lfs = Some((digest.to_string(), pointer.len()));
+            }
+            (_, Some((HubHash::Xet, hash))) => {
+                let pointer = pointer("hf.co/spec/xet/v2", format!("xet:{hash}"));
+                (ids.blob, ids.xet) = (Some(git_blob_id(commit, &pointer)), Some(hash.into()));
+            }
+            (_, blob) => ids.blob = blob.map(|(_, id)| id.into()),
+        }
+        ids
+    }
 }
 
 /// A field in the front matter of a model card, if it is one plain word.
@@ -147,18 +169,14 @@ impl<'a> Listing<'a> {
 
     /// Blocking.
     pub(super) fn info(&self, offer: &Offer, parts: &[Part]) -> Reply {
-        let siblings = self
-            .files
-            .iter()
-            .map(|(path, (size, checksum))| match checksum.sha256() {
-                Some(digest) => {
-                    let (id, pointer_size) = lfs_pointer(digest, *size);
-                    let lfs =
-                        json!({"sha256": digest.to_string(), "size": size, "pointerSize": pointer_size});
-                    json!({"rfilename": path, "size": size, "blobId": id, "lfs": lfs})
-                }
-                None => json!({"rfilename": path, "size": size, "blobId": checksum.git_blob_id()}),
-            });
+        let siblings = self.files.iter().map(|(path, (size, checksum))| {
+            let ids = FileIds::new(self.commit, *size, checksum);
+            let mut sibling = json!({"rfilename": path, "size": size, "blobId": ids.blob});
+            if let Some((sha256, pointer_size)) = ids.lfs {
+                sibling["lfs"] = json!({"sha256": sha256, "size": size, "pointerSize": pointer_size});
+            }
+            sibling
+        });
         let id = &offer.repo;
         let mut info = json!({
             "_id": derived_id("", id)[..24], "id": id, "modelId": id, "author": id.split_once('/').map(|(org, _)| org),
@@ -198,7 +216,9 @@ impl<'a> Listing<'a> {
             return Reply::no_entry(dir);
         };
         // `huggingface_hub` stores no listing that has an invalid Xet hash, and it ignores an empty one otherwise.
-        last.xet_hash = self.is_provisional.then_some("");
+        if self.is_provisional {
+            last.xet_hash = Some(String::new());
+        }
         Reply::json(&entries)
     }
 
@@ -225,19 +245,19 @@ impl<'a> Listing<'a> {
         let dirs = BTreeSet::from_iter(dirs.filter(|dir| selected(dir))).into_iter();
         let dirs = dirs.map(|path| entry("directory", path, 0, derived_id(self.commit, path), None));
         let files = self.files.iter().filter(|(path, _)| selected(path));
-        let files = files.map(|(path, (size, checksum))| match checksum.sha256() {
-            Some(digest) => {
-                let (id, pointer_size) = lfs_pointer(digest, *size);
-                let lfs = json!({"oid": digest.to_string(), "size": size, "pointerSize": pointer_size});
-                entry("file", path, *size, id, Some(lfs))
+        let files = files.map(|(path, (size, checksum))| {
+            let ids = FileIds::new(self.commit, *size, checksum);
+            let lfs = |(oid, pointer_size)| json!({"oid": oid, "size": size, "pointerSize": pointer_size});
+            Entry {
+                xet_hash: ids.xet,
+                ..entry(
+                    "file",
+                    path,
+                    *size,
+                    ids.blob.unwrap_or_default(),
+                    ids.lfs.map(lfs),
+                )
             }
-            None => entry(
-                "file",
-                path,
-                *size,
-                checksum.git_blob_id().unwrap_or_default().into(),
-                None,
-            ),
         });
         dirs.chain(files).collect()
     }

@@ -217,7 +217,7 @@ impl Hub {
         }
         let catalog = self.publisher.catalog();
         let resolves = || catalog.borrow().names(repo).resolve(revision).is_some();
-        if offer.commit.is_empty() && self.await_pin(caller, repo, revision, resolves).await? {
+        if offer.commit.is_empty() && self.await_pin(caller, repo, revision, None, resolves).await? {
             self.refresh(&mut offer, revision).await?;
         }
         if !offer.commit.is_empty() {
@@ -500,7 +500,9 @@ impl Hub {
                 None => {
                     self.add_tree(&mut offer).await?;
                     let has_waited = matches!(offer.missing(path), Missing::NotStaged | Missing::Refused)
-                        && self.await_pin(&offer.caller, &repo, &commit, is_staged).await?;
+                        && self
+                            .await_pin(&offer.caller, &repo, &commit, Some(path), is_staged)
+                            .await?;
                     if !has_waited && let Some(reply) = self.fetch(&offer, path, request, is_staged).await? {
                         return Ok(reply);
                     }

@@ -1,13 +1,17 @@
 //! Holds a request for a version that one of the node's pins has yet to stage.
 
-use super::{Hub, OPTIONAL_WAIT, pull::MAX_PULL_TIME, reply::Reply};
+use super::{
+    Hub, OPTIONAL_WAIT,
+    pull::{MAX_PULL_TIME, Pull},
+    reply::Reply,
+};
 use crate::{executor::Outcome, policy::Caller};
 use mooncake_proto::{
     catalog::{MAIN, is_commit},
     ids::ModelRef,
     names::{NodeCatalog, abbreviates, hub_commit, short_ref, target},
 };
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
 /// How long a request waits while no transfer runs for it, as when the pin's jobs keep failing.
@@ -26,12 +30,14 @@ struct Candidate {
 }
 
 impl Hub {
-    /// Waits until `is_done`, or no pin can bring the revision any more. Returns whether there was anything to wait for.
+    /// Waits until `is_done`, or no pin can bring the revision any more, or its `file` if there is one. Returns whether there
+    /// was anything to wait for.
     pub(super) async fn await_pin(
-        &self,
+        self: &Arc<Self>,
         caller: &Caller,
         repo: &str,
         revision: &str,
+        file: Option<&str>,
         is_done: impl Fn() -> bool,
     ) -> Result<bool, Reply> {
         // A new node does not know its pins yet.
@@ -42,12 +48,26 @@ impl Hub {
         let mut catalog = self.publisher.catalog();
         let is_coming =
             |version: &Candidate| !version.is_staged && (version.is_running || !version.is_pending);
-        if !self.candidates(caller, repo, revision).iter().any(is_coming) {
+        let mut without_file = Vec::new();
+        if let Some(path) = file {
+            for Candidate { model, .. } in self.candidates(caller, repo, revision) {
+                let question = Pull::for_pinned_file(caller, repo, revision, &model, path);
+                if !self.can_bring(&model, path, question).await {
+                    without_file.push(model);
+                }
+            }
+        }
+        let candidates = || {
+            let mut all = self.candidates(caller, repo, revision);
+            all.retain(|version| !without_file.contains(&version.model));
+            all
+        };
+        if !candidates().iter().any(is_coming) {
             return Ok(is_done());
         }
         let (start, mut last_active) = (Instant::now(), Instant::now());
         while !is_done() {
-            let mut awaited = self.candidates(caller, repo, revision);
+            let mut awaited = candidates();
             awaited.retain(|version| !version.is_staged || version.is_pending);
             let Some(Candidate { pin, model, .. }) = awaited.first() else {
                 break;
@@ -64,6 +84,18 @@ impl Hub {
             let _ = timeout(RENEW_INTERVAL, catalog.changed()).await;
         }
         Ok(true)
+    }
+
+    /// Whether staging the version would bring the file. Until its transfer begins, only the leader has its manifest, and
+    /// without a leader no transfer begins.
+    async fn can_bring(self: &Arc<Self>, model: &ModelRef, path: &str, question: Pull) -> bool {
+        if let Some(copy) = self.store.find(model) {
+            return copy.manifest().files.iter().any(|file| file.path == path);
+        }
+        match timeout(OPTIONAL_WAIT, self.pull(question, || false)).await {
+            Ok(Ok(Some(tree))) => tree.is_partial || tree.file(path).is_some(),
+            _ => self.leader.pulls.is_connected(),
+        }
     }
 
     fn candidates(&self, caller: &Caller, repo: &str, revision: &str) -> Vec<Candidate> {

@@ -9,7 +9,7 @@ use mooncake_proto::{
     catalog::MAIN,
     digest::Digest,
     failure::Code,
-    ids::MAX_MODEL_COMPONENT_BYTES,
+    ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef},
     pb::session::{self as pb, PullKind},
 };
 use std::{
@@ -61,6 +61,7 @@ impl Pull {
             revision: revision.into(),
             kind: kind.into(),
             path: file.map_or_default(|file| file.path.clone()),
+            pinned: None,
         };
         Self(
             request,
@@ -72,6 +73,20 @@ impl Pull {
                 token.filter(|_| caller.scope.is_some()),
             ),
         )
+    }
+
+    /// Asks whether this version of a pin has the file.
+    pub(super) fn for_pinned_file(
+        caller: &Caller,
+        repo: &str,
+        commit: &str,
+        model: &ModelRef,
+        path: &str,
+    ) -> Self {
+        let Self(mut request, mut key) = Self::new(caller, repo, commit, PullKind::StoredTree, None);
+        (request.pinned, request.path, key.3) =
+            (Some(model.clone().into()), path.into(), format!("{model} {path}"));
+        Self(request, key)
     }
 }
 
@@ -123,7 +138,7 @@ impl Hub {
             let pb::Pull {
                 repo, revision, path, ..
             } = &request;
-            if request.kind() != PullKind::OutageTree {
+            if request.kind() != PullKind::OutageTree && request.pinned.is_none() {
                 tracing::info!(?repo, ?revision, ?path, "pulling for the hub endpoint");
             }
             let late = |_| {

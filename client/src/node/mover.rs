@@ -8,7 +8,9 @@ use crate::{
 };
 use mooncake_proto::{
     api::{ListSource, SourceListing},
+    digest::Digest,
     manifest::{Manifest, Seal, Sources},
+    scope::Scope,
 };
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
@@ -71,6 +73,10 @@ impl Transfer for Mover {
         source::bucket_location(manifest, sources, &self.allow)
     }
 
+    fn file_identities(&self, manifest: &Manifest, sources: &Sources) -> Vec<Option<Digest>> {
+        source::identities(manifest, sources, &self.allow)
+    }
+
     fn dial(&self, peer: PeerAddress) -> Boxed<Result<(), TaskFailure>> {
         let swarm = self.swarm.clone();
         Box::pin(async move { swarm.dial(&peer).await })
@@ -97,6 +103,20 @@ impl Transfer for Mover {
         );
         let allow = allow.within(request.scope.clone().map(Arc::new));
         Box::pin(async move { source::list_source(request, &allow, &config, &shared).await })
+    }
+
+    fn compare(
+        &self,
+        comparison: source::Comparison,
+        scope: Option<Scope>,
+    ) -> Boxed<Result<bool, TaskFailure>> {
+        let allow = self.allow.clone().within(scope.map(Arc::new));
+        Box::pin(source::has_sealed_bytes(
+            comparison,
+            allow,
+            self.source_config.clone(),
+            self.sources.clone(),
+        ))
     }
 
     fn fetch(&self, job: FetchJob, cancel: CancellationToken) -> Boxed<Result<(), TaskFailure>> {

@@ -324,6 +324,7 @@ impl Startup {
             // A 0.6.0 master takes a node without these for an older one.
             serves_requests: true,
             obeys_scopes: true,
+            verifies_new_formats: true,
             reports_progress: true,
             dials_peers: true,
             ..Default::default()

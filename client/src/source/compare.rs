@@ -1,114 +1,91 @@
-//! Finds out whether a source still has the bytes of a sealed version, without storing them.
+//! Finds out whether a source still has the bytes of a sealed version. It is a download that keeps only the blocks' digests.
 
 use super::{
-    backend::Lister, bucket::Object, downloader::Endpoint, failure::RequestError, file::SourceFile,
-    http::Target, requests::retrying,
+    AllowList, Location, Shared, SourceConfig, backends,
+    context::{Context, finished},
+    file::SourceFile,
+    sink::{BlockDigests, Sink},
 };
-use crate::task::{SourceFailure, TaskFailure, blocking};
-use bytes::{Bytes, BytesMut};
-use futures_util::{StreamExt, TryStreamExt, stream};
-use mooncake_model_files::Entry;
+use crate::{
+    store::LocalCopy,
+    task::{TaskFailure, blocking},
+};
 use mooncake_proto::{
-    api::SealedVersion,
+    api::{ManifestSpec, SealedVersion},
     digest::Digest,
-    manifest::{Seal, root},
-    source::Source,
-    text::chain,
+    failure::Code,
+    manifest::{BlockMap, Manifest, Sources, ValidateOptions, root, validate_manifest},
 };
-use reqwest::header::HeaderMap;
-use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::task::JoinSet;
 
-/// The digests of the version's blocks, if the node knows them.
-type Known<'a> = Option<&'a BTreeSet<Digest>>;
-
-/// Whether the latest block shows that the file differs.
-fn ends_with_other_block(digests: &[Digest], known: Known<'_>) -> bool {
-    known
-        .zip(digests.last())
-        .is_some_and(|(known, last)| !known.contains(last))
+/// The inputs of one comparison.
+pub(crate) struct Comparison {
+    /// The source's files, as they were just listed.
+    pub listed: ManifestSpec,
+    pub version: SealedVersion,
+    /// This node's copy of that version. Its digests let the comparison end at the first block that differs.
+    pub copy: Option<Arc<LocalCopy>>,
 }
 
-/// Reads every file once, or until a block is not among the known ones.
-pub(super) async fn has_sealed_bytes(
-    lister: &Lister<'_>,
-    entries: &[Entry],
-    SealedVersion { manifest, seal }: SealedVersion,
-    known: Known<'_>,
-) -> Result<bool, SourceFailure> {
-    let mut files = entries
-        .iter()
-        .filter(|entry| entry.size_bytes > 0)
-        .map(SourceFile::listed)
-        .collect::<Result<Vec<_>, _>>()?;
-    files.sort_by(|a, b| a.path.cmp(&b.path));
-    let files = stream::iter(files).map(|file| block_digests(lister, file, seal, known));
-    let (mut files, mut digests) = (files.buffered(lister.shared.limits.compared_files()), Vec::new());
-    while let Some(of_file) = files.try_next().await? {
-        if ends_with_other_block(&of_file, known) {
-            return Ok(false);
-        }
-        digests.extend(of_file);
-    }
-    Ok(root(seal.algorithm, seal.block_size_bytes, &manifest, &digests) == seal.root)
-}
-
-async fn block_digests(
-    lister: &Lister<'_>,
-    file: SourceFile,
-    seal: Seal,
-    known: Known<'_>,
-) -> Result<Vec<Digest>, SourceFailure> {
-    match file.location.source()? {
-        Source::Web(url) => download(lister, &file, &Target::web(&url, lister.allow), seal, known).await,
-        Source::Bucket(key) => download(lister, &file, &Object::new(key), seal, known).await,
-        _ => {
-            let (mut digests, block_bytes) = (Vec::new(), u64::from(seal.block_size_bytes));
-            for start in (0..file.size_bytes).step_by(block_bytes as usize) {
-                let block = lister.read(file.clone(), start..file.size_bytes.min(start + block_bytes));
-                digests.push(digest(block.await?, seal).await?);
-                if ends_with_other_block(&digests, known) {
-                    break;
-                }
-            }
-            Ok(digests)
-        }
+/// Reads each listed file once, and returns whether together they reproduce the version's seal.
+pub(crate) async fn has_sealed_bytes(
+    Comparison {
+        listed,
+        version,
+        copy,
+    }: Comparison,
+    allow: AllowList,
+    config: SourceConfig,
+    shared: Arc<Shared>,
+) -> Result<bool, TaskFailure> {
+    let prepare = move || {
+        let valid = validate_manifest(listed, ValidateOptions::default()).ok()?;
+        let known = copy.map(|copy| Vec::from_iter((0..).map_while(|block| copy.sealed_digest(block))));
+        Some((valid, known.filter(|digests| reproduces(version, digests))))
+    };
+    let Some(((manifest, sources, _), known)) = blocking(prepare).await? else {
+        return Ok(false);
+    };
+    let blocks = BlockMap::new(&manifest, version.seal.block_size_bytes);
+    let digests = Arc::new(BlockDigests::new(blocks, version.seal, known.unwrap_or_default()));
+    let mut context = Context::new(
+        &manifest,
+        Sink::Digests(digests.clone()),
+        allow,
+        Arc::default(),
+        config,
+        shared,
+    );
+    context.sealed = true;
+    match read_all(Arc::new(context), &manifest, &sources).await {
+        Ok(()) => blocking(move || digests.all().is_some_and(|all| reproduces(version, &all))).await,
+        Err(failure) if failure.is(Code::SourceChanged) => Ok(false),
+        Err(failure) => Err(failure),
     }
 }
 
-/// Takes the file from one response, because a server may have no ranges.
-async fn download(
-    lister: &Lister<'_>,
-    file: &SourceFile,
-    endpoint: &dyn Endpoint,
-    seal: Seal,
-    known: Known<'_>,
-) -> Result<Vec<Digest>, SourceFailure> {
-    let block_bytes = u64::from(seal.block_size_bytes);
-    retrying(lister, || async {
-        let mut response = endpoint
-            .get(&lister.fetcher, file, None, HeaderMap::new())
-            .await?;
-        let (mut digests, mut buffer) = (Vec::new(), BytesMut::new());
-        for start in (0..file.size_bytes).step_by(block_bytes as usize) {
-            let len = block_bytes.min(file.size_bytes - start) as usize;
-            while buffer.len() < len {
-                match tokio::time::timeout(lister.config.no_progress_timeout, response.chunk()).await {
-                    Ok(Ok(Some(chunk))) => buffer.extend_from_slice(&chunk),
-                    Ok(Ok(None)) => return Err(RequestError::transient("the response ended early")),
-                    Ok(Err(error)) => return Err(RequestError::transient(chain(&error.without_url()))),
-                    Err(_) => return Err(RequestError::transient("the response has stalled")),
-                }
-            }
-            digests.push(digest(buffer.split_to(len).freeze(), seal).await?);
-            if ends_with_other_block(&digests, known) {
-                break;
-            }
-        }
-        Ok(digests)
-    })
-    .await
+fn reproduces(SealedVersion { manifest, seal }: SealedVersion, digests: &[Digest]) -> bool {
+    root(seal.algorithm, seal.block_size_bytes, &manifest, digests) == seal.root
 }
 
-async fn digest(block: Bytes, seal: Seal) -> Result<Digest, TaskFailure> {
-    blocking(move || seal.algorithm.digest(&block)).await
+async fn read_all(context: Arc<Context>, manifest: &Manifest, sources: &Sources) -> Result<(), TaskFailure> {
+    let files = manifest.files.iter().zip(&sources.0).enumerate();
+    let mut running = JoinSet::new();
+    for (index, (file, source)) in files.filter(|(_, (file, _))| file.size_bytes > 0) {
+        let file = Arc::new(SourceFile {
+            size_bytes: file.size_bytes,
+            blocks: context.sink.blocks().of_file(index),
+            ..SourceFile::named(&file.path, Location::parse(source)?)
+        });
+        while running.len() >= context.open_files() {
+            finished(running.join_next().await.expect("not empty"))?;
+        }
+        let context = context.clone();
+        running.spawn(async move { backends::open(&file.location)?.fetch(&context, &file).await });
+    }
+    while let Some(result) = running.join_next().await {
+        finished(result)?;
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! State shared by the tasks of one download from a source, and their access to the disk.
+//! State shared by the tasks of one download or comparison of a source, and their access to the disk.
 
 use super::{
     AllowList, SourceConfig,
@@ -6,14 +6,19 @@ use super::{
     file::SourceFile,
     http::Fetcher,
     shared::{self, Shared, Stuck},
+    sink::Sink,
 };
 use crate::{
     checksum::FileCheck,
     downlink::Flow,
     store::{LocalCopy, WriteError},
-    task::{TaskFailure, TransferCounters, quiet},
+    task::{TaskFailure, TransferCounters},
 };
-use mooncake_proto::{digest::Digest, failure::Code, manifest::Checksum};
+use mooncake_proto::{
+    digest::Digest,
+    failure::Code,
+    manifest::{Checksum, Manifest},
+};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::{
@@ -22,7 +27,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 use tokio::task::{JoinError, JoinHandle};
-use tokio_util::task::TaskTracker;
+use tokio_util::{either::Either, task::TaskTracker};
 
 /// A failure of this node's disk.
 pub(super) fn disk_failure(code: &str, error: &dyn std::error::Error) -> TaskFailure {
@@ -56,7 +61,9 @@ pub(super) struct Record {
 pub(super) type Records = BTreeMap<u32, Record>;
 
 pub(super) struct Context {
-    pub(super) artifact: Arc<LocalCopy>,
+    pub(super) sink: Sink,
+    /// The size of all files together.
+    pub(super) total_bytes: u64,
     pub(super) allow: AllowList,
     pub(super) counters: Arc<TransferCounters>,
     pub(super) flow: Arc<Flow>,
@@ -86,20 +93,24 @@ impl Context {
     /// Counts bytes that have arrived from the source.
     pub(super) fn add_fetched(&self, bytes: u64) {
         self.counters.add_fetched(bytes);
-        self.artifact.traffic.add(|traffic| traffic.source_bytes += bytes);
+        if let Some(copy) = self.sink.copy() {
+            copy.traffic.add(|traffic| traffic.source_bytes += bytes);
+        }
     }
 
     pub(super) fn new(
-        artifact: Arc<LocalCopy>,
+        manifest: &Manifest,
+        sink: Sink,
         allow: AllowList,
         counters: Arc<TransferCounters>,
         config: SourceConfig,
         shared: Arc<Shared>,
     ) -> Self {
-        let buffers = shared::Buffers::new(&artifact, &shared);
+        let buffers = shared::Buffers::new(&manifest.model, sink.blocks().block_size(), &shared);
         Self {
-            flow: Arc::new(artifact.resources().downlink.open(artifact.model())),
-            artifact,
+            flow: Arc::new(shared.downlink.open(&manifest.model)),
+            total_bytes: manifest.total_size_bytes,
+            sink,
             allow,
             counters,
             config,
@@ -133,9 +144,17 @@ impl Context {
         !self.can_verify(file) && !file.is_listed_object
     }
 
+    /// How many files to read concurrently, so that every connection is in use.
+    pub(super) fn open_files(&self) -> usize {
+        self.shared
+            .limits
+            .source_files
+            .max(self.connections.limit() * 4 / 3)
+    }
+
     /// Whether the block still has to be read.
     pub(super) fn wants(&self, block: u32) -> bool {
-        self.share.as_ref().is_none_or(|share| share.contains(&block)) && !self.artifact.has(block)
+        self.share.as_ref().is_none_or(|share| share.contains(&block)) && !self.sink.has(block)
     }
 
     /// Whether blocks are missing, or only the source can confirm that the held ones are current.
@@ -147,7 +166,7 @@ impl Context {
         self.fetcher
             .get_or_init(|| {
                 let mut fetcher = Fetcher::new(self.allow.clone(), &self.config, &self.shared)?;
-                fetcher.activity = self.artifact.activity.clone();
+                fetcher.activity = self.sink.activity();
                 Ok(fetcher)
             })
             .as_ref()
@@ -205,14 +224,13 @@ impl Context {
     /// is held, so it no longer counts against its source's limits.
     pub(super) fn write(&self, file: &Arc<SourceFile>, block: u32, mut buffer: shared::Buffer) -> Writing {
         self.buffers.filled(&mut buffer);
-        let artifact = self.artifact.clone();
+        let sink = self.sink.clone();
         let token = file.writes.token();
         let file = file.clone();
         self.spawn_write(move || {
             let _token = token;
             buffer
-                .consume(|bytes| artifact.write(block, bytes, None))
-                .map(drop)
+                .consume(|bytes| sink.write(block, bytes))
                 .map_err(|e| match e {
                     WriteError::DigestMismatch { .. } => file.differs_from_seal(),
                     e => disk_failure(e.code(), &e),
@@ -225,9 +243,12 @@ impl Context {
         &self,
         write: impl FnOnce() -> Result<(), TaskFailure> + Send + 'static,
     ) -> Writing {
-        let artifact = self.artifact.clone();
+        let (sink, hashers) = (self.sink.clone(), self.shared.hashers.clone());
         let handle = self.tracker.spawn(async move {
-            let slot = artifact.write_slot(true).await;
+            let slot = match &sink {
+                Sink::Copy(copy) => Either::Left(copy.write_slot(true).await),
+                Sink::Digests(_) => Either::Right(shared::permit(&hashers).await),
+            };
             let work = tokio::task::spawn_blocking(move || {
                 let _slot = slot;
                 write()
@@ -263,18 +284,17 @@ impl Context {
 
     /// Durably discards blocks, except those that were verified against their sealed digest.
     pub(super) async fn forget(&self, blocks: Range<u32>) -> Result<(), TaskFailure> {
-        let held = blocks
-            .filter(|&b| self.artifact.has(b) && self.artifact.sealed_digest(b).is_none())
-            .collect();
-        self.forget_held(held).await
+        let copy = self.sink.copy();
+        let is_unsealed =
+            |&block: &u32| copy.is_some_and(|copy| copy.has(block) && copy.sealed_digest(block).is_none());
+        self.forget_held(blocks.filter(is_unsealed).collect()).await
     }
 
     /// Durably discards the given held blocks.
     pub(super) async fn forget_held(&self, held: Vec<u32>) -> Result<(), TaskFailure> {
-        if held.is_empty() {
+        let Some(artifact) = self.sink.copy().filter(|_| !held.is_empty()).cloned() else {
             return Ok(());
-        }
-        let artifact = self.artifact.clone();
+        };
         self.on_disk(move || {
             artifact.forget(&held).map_err(|e| {
                 let message = format!(
@@ -289,7 +309,7 @@ impl Context {
 
     /// Waits until no work of this download touches the artifact, or until the drain timeout.
     pub(super) async fn drain(&self) {
-        quiet(&self.tracker, &self.artifact, self.config.drain_timeout).await;
+        self.sink.drain(&self.tracker, self.config.drain_timeout).await;
     }
 }
 

@@ -1,9 +1,9 @@
 //! One file of a source, and the failures that name it.
 
 use super::location::Location;
-use crate::{checksum::FileCheck, task::TaskFailure};
+use crate::{checksum::FileCheck, store::LocalCopy, task::TaskFailure};
 use mooncake_model_files::Entry;
-use mooncake_proto::{failure::Code, listed::Listed, manifest::Checksum};
+use mooncake_proto::{digest::Digest, failure::Code, listed::Listed, manifest::Checksum, source::Source};
 use std::{fmt::Display, ops::Range, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, OwnedMappedMutexGuard, OwnedMutexGuard};
 use tokio_util::task::TaskTracker;
@@ -26,6 +26,10 @@ pub(super) struct SourceFile {
     /// The file needs another request after its last byte. A gateway has files instead of objects, and keeps sending one
     /// while it is overwritten.
     pub(super) needs_last_request: bool,
+    /// Identifies its content across model versions: see [`super::finished`].
+    pub(super) identity: Option<Digest>,
+    /// An earlier download has read and checked all of it.
+    pub(super) is_finished: bool,
     /// This file's writes in progress.
     pub(super) writes: TaskTracker,
     pub(super) digest: RunningDigest,
@@ -50,6 +54,8 @@ impl SourceFile {
             listed: None,
             is_listed_object: false,
             needs_last_request: false,
+            identity: None,
+            is_finished: false,
             writes: TaskTracker::new(),
             digest: Default::default(),
         }
@@ -82,8 +88,17 @@ impl SourceFile {
     }
 
     pub(super) fn differs_from_listing(&self, how: impl Display) -> TaskFailure {
+        // Only the responses of a URL can come from several servers. A bucket or directory has been listed again.
+        let mirrors = match self.location.source() {
+            Ok(Source::Web(_)) => {
+                "If mirrors behind this URL disagree on its ETag or time, name one of them, or send a manifest with \
+                 checksums. Otherwise request"
+            }
+            _ => "Request",
+        };
         let message = format!(
-            "{} changed after it was listed: {how}. Create a new job to distribute the current content, with a new revision if this one is taken",
+            "{} changed after it was listed: {how}. {mirrors} the source again to get its current content (a pin needs \
+             an update), and change the revision if you have named one",
             self.location
         );
         TaskFailure::fatal(Code::SourceChanged, message)
@@ -147,6 +162,8 @@ pub(super) struct RunningDigest(pub(super) Arc<Mutex<Option<Prefix>>>);
 pub(super) struct Prefix {
     pub(super) hasher: FileCheck,
     pub(super) next: u32,
+    /// Where the later blocks are read back from.
+    pub(super) copy: Arc<LocalCopy>,
 }
 
 pub(super) type Locked = OwnedMappedMutexGuard<Option<Prefix>, Prefix>;

@@ -12,10 +12,11 @@ use super::{
     shared::{self, Buffer},
 };
 use crate::{
-    store::{Reader, ReaderGuard},
+    store::{LocalCopy, Reader, ReaderGuard},
     task::TaskFailure,
 };
 use mooncake_proto::failure::Code;
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 /// The most held blocks that a transfer waits for the digest to read back. Concurrent writes leave such gaps at a restart.
@@ -31,7 +32,7 @@ pub(super) async fn absorb(
     let mut prefix = loop {
         match file.digest.lock().await {
             Some(prefix) if prefix.next == block => break prefix,
-            Some(prefix) if prefix.next < block && context.artifact.has(prefix.next) => {
+            Some(prefix) if prefix.next < block && prefix.copy.has(prefix.next) => {
                 read_back(context, file, prefix).await?
             }
             _ => return Ok(buffer),
@@ -59,23 +60,25 @@ pub(super) async fn restart(context: &Context, file: &SourceFile) -> Result<(), 
         .as_deref_mut()
         .zip(context.file_check(&file.checksum, file.size_bytes))
     {
-        *prefix = Prefix {
-            hasher,
-            next: file.blocks.start,
-        };
+        (prefix.hasher, prefix.next) = (hasher, file.blocks.start);
     }
     context.forget(file.blocks.clone()).await
 }
 
 /// The verification of one file's declared digest.
 pub(super) struct Check {
+    copy: Arc<LocalCopy>,
     _recent: Option<ReaderGuard>,
 }
 
 impl Check {
     /// Returns `None` if there is nothing to verify. Must precede the file's transfer, or its first blocks are read back.
-    pub(super) async fn start(context: &Context, file: &SourceFile) -> Option<Self> {
-        let (artifact, next) = (&context.artifact, file.blocks.start);
+    pub(super) async fn start(
+        context: &Context,
+        artifact: &Arc<LocalCopy>,
+        file: &SourceFile,
+    ) -> Option<Self> {
+        let next = file.blocks.start;
         // A repair checks every block against its sealed digest.
         let is_repair = artifact.sealed_digest(next).is_some();
         let first = artifact.blocks().locate(next);
@@ -84,10 +87,15 @@ impl Check {
             .file_check(&file.checksum, file.size_bytes)
             .filter(|_| !is_proven && context.share.is_none())?;
         let (hasher, next) = artifact.take_checksum(next).unwrap_or((hasher, next));
-        *file.digest.0.lock().await = Some(Prefix { hasher, next });
+        *file.digest.0.lock().await = Some(Prefix {
+            hasher,
+            next,
+            copy: artifact.clone(),
+        });
         // A local source's blocks are hashed before they are written.
         let is_local = matches!(file.location, Location::Path(_));
         Some(Self {
+            copy: artifact.clone(),
             _recent: (!is_local).then(|| artifact.keep_recent(Reader::Checksum)),
         })
     }
@@ -103,7 +111,7 @@ impl Check {
             // Nothing to overlap, and progress would wake this task for the blocks of every other file.
             fetched.cancelled().await;
         }
-        let mut progress = context.artifact.progress();
+        let mut progress = self.copy.progress();
         let hasher = loop {
             let no_more = fetched.is_cancelled();
             progress.borrow_and_update();
@@ -112,15 +120,15 @@ impl Check {
             let is_hashed = prefix.next == file.blocks.end;
             if is_hashed && no_more {
                 break prefix.hasher.clone();
-            } else if !is_hashed && context.artifact.has(prefix.next) {
+            } else if !is_hashed && self.copy.has(prefix.next) {
                 read_back(context, file, prefix).await?;
             } else if no_more {
-                return Err(blocks_lost(&context.artifact));
+                return Err(blocks_lost(&self.copy));
             } else {
                 drop(prefix);
                 tokio::select! {
                     changed = progress.changed() => if changed.is_err() {
-                        let message = format!("the staging of {} was closed", context.artifact.model());
+                        let message = format!("the staging of {} was closed", self.copy.model());
                         return Err(TaskFailure::transient(Code::StagingClosed, message));
                     },
                     () = fetched.cancelled() => {}
@@ -154,12 +162,16 @@ pub(super) fn check_bytes(context: &Context, file: &SourceFile, bytes: &[u8]) ->
 
 /// Hashes the run of held blocks after `prefix`, at most [`limits::HASH_STEP_BYTES`].
 async fn read_back(context: &Context, file: &SourceFile, mut prefix: Locked) -> Result<(), TaskFailure> {
-    let (artifact, counters) = (context.artifact.clone(), context.counters.clone());
+    let counters = context.counters.clone();
     let (end, path) = (file.blocks.end, file.path.clone());
     let _permit = shared::permit(&context.shared.hashers).await;
     context
         .on_disk(move || {
-            let Prefix { hasher, next } = &mut *prefix;
+            let Prefix {
+                hasher,
+                next,
+                copy: artifact,
+            } = &mut *prefix;
             let mut hashed = 0u64;
             let mut scratch = [0; limits::HASH_PIECE_BYTES];
             while *next < end && hashed < limits::HASH_STEP_BYTES && artifact.has(*next) {

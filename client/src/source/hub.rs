@@ -1,5 +1,7 @@
 //! Model repositories on a Hugging Face hub.
 
+mod format;
+
 use super::{
     AllowList, authorization,
     backend::{Backend, Lister, Tree},
@@ -17,11 +19,12 @@ use super::{
 use crate::task::{SourceFailure, TaskFailure};
 use async_trait::async_trait;
 use bytes::Bytes;
+use format::{Format, TreeEntry};
 use futures_util::{FutureExt, future::join_all};
 use mooncake_model_files::{Declarations, Entry, Filter, signature::Signature};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, NO_ORGANIZATION, TreeFile},
-    manifest::{Checksum, SIGNATURE_FILE},
+    manifest::SIGNATURE_FILE,
     names::{abbreviates, short_ref},
     source::{HubPath, append, is_name},
 };
@@ -84,21 +87,8 @@ struct Revision {
     pipeline_tag: Value,
     #[serde(default)]
     library_name: Value,
-}
-
-#[derive(Deserialize)]
-struct TreeEntry {
-    r#type: String,
-    path: String,
-    #[serde(default)]
-    size: u64,
-    oid: String,
-    lfs: Option<Lfs>,
-}
-
-#[derive(Deserialize)]
-struct Lfs {
-    oid: String,
+    #[serde(flatten)]
+    format: Format,
 }
 
 /// The hub's URL for these path segments, with the repository's id between them.
@@ -139,11 +129,8 @@ async fn entries(
     for _ in 0..MAX_PAGES {
         let (page, next) = get_json::<Vec<TreeEntry>>(lister, hub, url.clone()).await?;
         for file in page.into_iter().filter(|entry| entry.r#type == "file") {
-            // The blob id of an LFS file is that of its pointer.
-            let checksum = match file.lfs {
-                Some(lfs) => format!("sha256:{}", lfs.oid),
-                None => format!("{}{}", Checksum::GIT_BLOB_PREFIX, file.oid),
-            };
+            let checksum = file.checksum(lister.allows_new_formats);
+            let checksum = checksum.map_err(|why| why.failure(&lister.subject))?;
             let is_selected = match std::path::Path::new(&file.path).starts_with(&hub.path) {
                 true => filter.accept(&file.path)?,
                 false => filter.is_signature(&file.path),
@@ -182,9 +169,8 @@ impl Backend for HubPath {
         let (described, _) =
             get_json::<Revision>(lister, self, api(self, "revision", &self.revision)?).await?;
         let sha = described.sha;
-        if sha.len() != 40 || !sha.bytes().all(|b| b.is_ascii_hexdigit()) {
-            return Err(protocol(&lister.subject, "reports a commit id that is not 40 hex digits").into());
-        }
+        let checked = described.format.check(&sha, lister.allows_new_formats);
+        checked.map_err(|why| why.failure(&lister.subject))?;
         let given_id = match &*self.org {
             NO_ORGANIZATION => self.name.clone(),
             org => format!("{org}/{}", self.name),

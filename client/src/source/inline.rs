@@ -7,7 +7,10 @@ use super::{
     file::SourceFile,
     location::INLINE_FORM,
 };
-use crate::task::{SourceFailure, TaskFailure};
+use crate::{
+    memory::Payload,
+    task::{SourceFailure, TaskFailure},
+};
 use async_trait::async_trait;
 use bytes::Bytes;
 use mooncake_model_files::Filter;
@@ -28,17 +31,17 @@ impl Backend for Inline {
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
         file.check_size(Some(self.0.len() as u64))?;
-        let pieces = self.0.chunks(context.artifact.blocks().block_size() as usize);
+        let pieces = self.0.chunks(context.sink.blocks().block_size() as usize);
         for (block, piece) in file
             .blocks
             .clone()
             .zip(pieces)
             .filter(|(block, _)| context.wants(*block))
         {
-            let (artifact, piece) = (context.artifact.clone(), self.0.slice_ref(piece));
+            let (sink, piece) = (context.sink.clone(), self.0.slice_ref(piece));
             let write = move || {
-                let written = artifact.write_own_block(block, &piece);
-                written.map(drop).map_err(|e| disk_failure(e.code(), &e))
+                let written = sink.write(block, Payload::Borrowed(&piece));
+                written.map_err(|e| disk_failure(e.code(), &e))
             };
             context.spawn_write(write).done().await?;
         }

@@ -3,7 +3,7 @@
 use super::{
     AllowList, Location, Shared, SourceConfig,
     backend::Lister,
-    backends, compare,
+    backends,
     file::SourceFile,
     hub_url, provenance, signed,
     version::{SETTLING_TIME, is_settled},
@@ -34,8 +34,7 @@ pub(crate) async fn list_source(
         wants_signature,
         names_only,
         is_detailed,
-        compare_with,
-        sealed_blocks,
+        allows_new_formats,
         ..
     }: ListSource,
     allow: &AllowList,
@@ -60,6 +59,7 @@ pub(crate) async fn list_source(
         backends::open,
     )?;
     (lister.given, lister.names_only) = (request.model.clone(), names_only);
+    lister.allows_new_formats = allows_new_formats;
     let source = backends::open(&location)?;
     let list = async {
         let mut tree = source.list(&lister, filter.clone()).await?;
@@ -72,27 +72,18 @@ pub(crate) async fn list_source(
         if !names_only && tree.listed.values().any(is_recent) {
             tokio::time::sleep(SETTLING_TIME).await;
         }
-        let has_sealed_bytes = match compare_with {
-            Some(version) => Some(
-                compare::has_sealed_bytes(&lister, &tree.entries, version, sealed_blocks.as_ref()).await?,
-            ),
-            None => None,
-        };
-        Ok::<_, SourceFailure>((tree, has_sealed_bytes))
+        Ok::<_, SourceFailure>(tree)
     };
-    let (mut tree, has_sealed_bytes) =
-        tokio::time::timeout(LISTING_TIMEOUT, list).await.map_err(|_| {
-            let message = format!(
-                "cannot list {location}: timed out after {LISTING_TIMEOUT:?}. Check the server or mount"
-            );
-            TaskFailure::transient(Code::SourceUnavailable, message)
-        })??;
+    let mut tree = tokio::time::timeout(LISTING_TIMEOUT, list).await.map_err(|_| {
+        let message =
+            format!("cannot list {location}: timed out after {LISTING_TIMEOUT:?}. Check the server or mount");
+        TaskFailure::transient(Code::SourceUnavailable, message)
+    })??;
     // A signature gives a file a digest.
     let has_digest =
         |checksum: &Option<String>| Checksum::parse(checksum.as_deref().unwrap_or_default()).is_digest();
     let lacks_digests = tree.whole.is_none() && tree.entries.iter().any(|entry| !has_digest(&entry.checksum));
     let mut listing = SourceListing {
-        has_sealed_bytes,
         commit: tree.whole.as_ref().map(|(id, _)| id.clone()),
         ..SourceListing::default()
     };

@@ -13,7 +13,7 @@ use super::{
     backend::{self, Lister, Tree},
     context::{Context, finished},
     file::SourceFile,
-    hash, limits, provenance, shared, version,
+    finished, hash, limits, provenance, shared, version,
 };
 use crate::task::{SourceFailure, TaskFailure, blocking};
 use async_trait::async_trait;
@@ -29,7 +29,7 @@ use std::{
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     sync::Arc,
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
@@ -53,13 +53,8 @@ impl backend::Backend for Local {
                     && allow.check_scope("", &real.to_string_lossy()).is_ok()
             };
             let tree = mooncake_model_files::walk(&path, filter, allowed)?;
-            // Reproducible builds of container images set every modification time to 0 or 1.
-            let is_fixed = |file: &mooncake_model_files::LocalFile| {
-                file.modified <= Some(SystemTime::UNIX_EPOCH + std::time::Duration::from_secs(1))
-            };
             let largest = tree.files.iter().max_by_key(|file| file.size_bytes);
-            let has_no_times = largest
-                .is_some_and(|file| is_fixed(file) || !mooncake_model_files::times_show_changes(&file.real));
+            let has_no_times = largest.is_some_and(|file| !time_shows_changes(&file.real, file.modified));
             Ok::<_, SourceFailure>((tree.listing(), tree, has_no_times))
         });
         let (listing, mut tree, has_no_times) = walk.await??;
@@ -102,6 +97,13 @@ impl backend::Backend for Local {
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
         fetch(context, file).await
     }
+}
+
+/// Whether a change of the file would give it another modification time. Blocking.
+fn time_shows_changes(path: &Path, modified: Option<SystemTime>) -> bool {
+    // Reproducible builds of container images set every modification time to 0 or 1.
+    modified > Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1))
+        && mooncake_model_files::times_show_changes(path)
 }
 
 /// Nanoseconds since 1970.
@@ -283,19 +285,24 @@ async fn fetch(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), Tas
         let after = check_unchanged(source.file(), &what, version);
         // In this call's turn.
         drop(Arc::into_inner(source).and_then(|mut source| source.file.take()));
-        after
+        let is_versioned = what.identity.is_some()
+            && what.checksum.source_version() == Some(&modified)
+            && matches!(&what.location, Location::Path(path) if time_shows_changes(path, version.modified));
+        after.map(|()| is_versioned)
     });
-    after.await
+    if after.await? {
+        finished::mark(context, file).await?;
+    }
+    Ok(())
 }
 
 /// The part of `count` that a file gets. It is that of its missing blocks among the model's, so that all files end together.
 fn share(context: &Context, file: &SourceFile, count: usize) -> usize {
     let own = file.blocks.clone().filter(|&block| context.wants(block)).count();
-    let missing = context.artifact.blocks().len() - context.artifact.have_count();
     let all = context
         .share
         .as_ref()
-        .map_or(missing as usize, |share| share.len());
+        .map_or(context.sink.missing(), |share| share.len());
     (count * own).div_ceil(all.max(1)).clamp(1, count)
 }
 
@@ -314,7 +321,7 @@ async fn copy_blocks(
         for block in file.blocks.clone().filter(|&block| context.wants(block)) {
             let slot = shared::permit(&slots).await;
             let range = context
-                .artifact
+                .sink
                 .blocks()
                 .locate(block)
                 .expect("a block of this model");

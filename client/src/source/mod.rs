@@ -14,7 +14,7 @@
 //!   accepted only if a new listing of the bucket still shows the old ones. Where times count, the source is asked once more
 //!   after the last byte.
 //! - Without a checksum or seal, only blocks of the same version of the same source are resumed (`provenance`).
-//!   With an expected seal, all blocks are kept and the seal decides.
+//!   With an expected seal, all blocks are kept and the seal decides. A `finished` file is not read again.
 //! - A file with a wrong checksum, size or version is discarded as a whole, even if another file fails first or the task is
 //!   canceled. None of its blocks is offered again.
 //! - Bytes beyond a file's declared size, and the bodies of error responses, are never written.
@@ -38,7 +38,6 @@ mod authorization;
 mod backend;
 mod backends;
 mod bucket;
-mod checked;
 mod compare;
 mod connections;
 mod context;
@@ -46,6 +45,7 @@ mod credentials;
 mod downloader;
 mod failure;
 mod file;
+mod finished;
 mod hash;
 mod http;
 mod hub;
@@ -64,6 +64,7 @@ mod selection;
 pub(crate) mod share;
 mod shared;
 mod signed;
+mod sink;
 #[cfg(test)]
 mod tests;
 mod trust;
@@ -73,6 +74,8 @@ mod web;
 pub use {allow::AllowList, location::Location};
 pub(crate) use {
     bucket::bucket_location,
+    compare::{Comparison, has_sealed_bytes},
+    finished::identities,
     limits::SourceConfig,
     listing::{list_source, read_signature},
     location::redact,
@@ -93,6 +96,7 @@ use mooncake_proto::{
     listed::{self, Listed},
     manifest::{Checksum, SIGNATURE_FILE, Seal, Sources},
 };
+use sink::Sink;
 use std::{collections::HashSet, panic::AssertUnwindSafe, sync::Arc};
 use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -127,22 +131,21 @@ pub(crate) async fn download(
     cancel: CancellationToken,
 ) -> Result<Seal, TaskFailure> {
     let (model, sources, expected_seal) = (task.artifact.model().clone(), task.sources, task.expected_seal);
-    let mut context = Context::new(task.artifact, task.allow, task.counters, config, shared);
+    let (copy, sink) = (&task.artifact, Sink::Copy(task.artifact.clone()));
+    let mut context = Context::new(copy.manifest(), sink, task.allow, task.counters, config, shared);
     context.sealed = expected_seal.is_some();
     let context = Arc::new(context);
     let mut files = JoinSet::new();
     let whole = async {
-        if let Some(proven) = proven(&context, expected_seal).await? {
+        if let Some(proven) = proven(&context, copy, expected_seal).await? {
             return compare(proven, expected_seal);
         }
-        let carried_over = run(&context, &sources, task.inboxes, &mut files).await?;
-        if !context.sealed && context.artifact.manifest().has_extra_digests() {
-            context
-                .artifact
-                .matches_extra_digests
+        let carried_over = run(&context, copy, &sources, task.inboxes, &mut files).await?;
+        if !context.sealed && copy.manifest().has_extra_digests() {
+            copy.matches_extra_digests
                 .store(true, std::sync::atomic::Ordering::Relaxed);
         }
-        seal(&context, expected_seal, carried_over).await
+        seal(&context, copy, expected_seal, carried_over).await
     };
     // Even a panic must not leave the blocks of a discarded file behind.
     let whole = AssertUnwindSafe(whole).catch_unwind();
@@ -175,8 +178,12 @@ async fn finish(context: &Context, files: &mut JoinSet<Result<(), TaskFailure>>)
 }
 
 /// The seal of a copy that needs no source: one that was published, or that reproduces the expected seal.
-async fn proven(context: &Context, expected: Option<Seal>) -> Result<Option<Seal>, TaskFailure> {
-    let artifact = context.artifact.clone();
+async fn proven(
+    context: &Context,
+    copy: &Arc<LocalCopy>,
+    expected: Option<Seal>,
+) -> Result<Option<Seal>, TaskFailure> {
+    let artifact = copy.clone();
     let work = move || {
         let Some(own) = artifact.seal_if_whole() else {
             return Ok(None);
@@ -197,22 +204,23 @@ async fn proven(context: &Context, expected: Option<Seal>) -> Result<Option<Seal
 /// are from an earlier download.
 async fn run(
     context: &Arc<Context>,
+    copy: &Arc<LocalCopy>,
     sources: &Sources,
     inboxes: push::Inboxes,
     running: &mut JoinSet<Result<(), TaskFailure>>,
 ) -> Result<bool, TaskFailure> {
-    let mut files = plan(context, sources).await?;
+    let mut files = plan(context, copy, sources).await?;
     let last_listing = bucket::Relisting::instead_of_last_requests(&mut files);
     let carried_over = files.iter().any(|f| f.carried_over);
-    let mut uploads = std::pin::pin!(push::receive(context, &files, inboxes));
+    let mut uploads = std::pin::pin!(push::receive(context, copy, &files, inboxes));
+    files.retain(|file| !file.is_finished || file.needs_last_request);
     let mut files = files.into_iter().peekable();
-    let least_open = context.shared.limits.source_files;
     loop {
-        while running.len() < least_open.max(context.connections.limit() * 4 / 3) {
-            let batch = local::batch::take(context, &mut files);
+        while running.len() < context.open_files() {
+            let batch = local::batch::take(context, copy, &mut files);
             if batch.is_empty() {
                 let Some(file) = files.next() else { break };
-                running.spawn(one_file(context.clone(), Arc::new(file)));
+                running.spawn(one_file(context.clone(), copy.clone(), Arc::new(file)));
             } else {
                 running.spawn(local::batch::copy(context.clone(), batch));
             }
@@ -233,8 +241,12 @@ async fn run(
 }
 
 /// The non-empty files. Checks the source of each incomplete one first, so that a bad source fails the job before any is read.
-async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFile>, TaskFailure> {
-    let manifest = context.artifact.manifest();
+async fn plan(
+    context: &Arc<Context>,
+    copy: &Arc<LocalCopy>,
+    sources: &Sources,
+) -> Result<Vec<SourceFile>, TaskFailure> {
+    let manifest = copy.manifest();
     if sources.0.len() != manifest.files.len() {
         let message = format!(
             "the order names {} sources for {} files of {}: master and client disagree, please report this",
@@ -244,7 +256,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
         );
         return Err(TaskFailure::fatal(Code::SourceInvalid, message));
     }
-    let mut files = Vec::new();
+    let (mut files, earlier) = (Vec::new(), finished::load(context, copy, sources).await?);
     for (index, (file, source)) in manifest.files.iter().zip(&sources.0).enumerate() {
         if file.size_bytes == 0 {
             no_bytes(context, &file.path, &file.checksum)?;
@@ -255,12 +267,13 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             failure
         })?;
         let location = hub_url::recognize(location, &context.allow, false);
-        let blocks = context.artifact.blocks().of_file(index);
+        let blocks = copy.blocks().of_file(index);
         let (listed, is_listed_object) = (Listed::of(file), listed::is_listed_object(file, source));
         // An object is reused whole. Otherwise only the blocks that were downloaded count.
-        let is_reused = is_listed_object && !context.sealed && context.artifact.is_proven_by_donor(index);
-        if is_reused {
-            context.artifact.take_as_own(&Vec::from_iter(blocks.clone()));
+        let is_reused = is_listed_object && !context.sealed && copy.is_proven_by_donor(index);
+        let (identity, is_finished) = earlier[index];
+        if is_reused || is_finished {
+            copy.take_as_own(&Vec::from_iter(blocks.clone()));
         }
         let time_counts = listed.as_ref().is_some_and(|listed| listed.time_counts);
         files.push(SourceFile {
@@ -268,6 +281,8 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
             checksum: file.checksum.clone(),
             listed,
             is_listed_object,
+            identity,
+            is_finished,
             needs_last_request: time_counts && !is_reused && !context.sealed && context.share.is_none(),
             blocks,
             ..SourceFile::named(&file.path, location)
@@ -276,10 +291,10 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
     files.retain(|file| context.share.is_none() || file.checksum.is_digest() || file.is_listed_object);
     // Targets with trusted keys check the signature as soon as they have it.
     files.sort_by_key(|file| file.path != SIGNATURE_FILE);
-    provenance::load(context).await?;
+    provenance::load(context, copy).await?;
     let mut unusable = Vec::new();
     for file in &files {
-        let blocks = provenance::unusable(context, file);
+        let blocks = provenance::unusable(context, copy, file);
         if context.needs_source(file) || !blocks.is_empty() {
             context.allow.check(&file.path, &file.location)?;
         }
@@ -298,7 +313,7 @@ async fn plan(context: &Arc<Context>, sources: &Sources) -> Result<Vec<SourceFil
     local::look(context, local_files).await?;
     context.forget_held(unusable).await?;
     for file in &mut files {
-        file.carried_over = file.blocks.clone().any(|b| context.artifact.has(b));
+        file.carried_over = file.blocks.clone().any(|b| copy.has(b));
     }
     Ok(files)
 }
@@ -319,13 +334,14 @@ fn no_bytes(context: &Context, path: &str, checksum: &Checksum) -> Result<(), Ta
 }
 
 /// Transfers one file, and again from its start if its resumed blocks prove wrong.
-async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), TaskFailure> {
-    if checked::is_marked(&context, &file).await? {
-        return Ok(());
-    }
-    match one_pass(&context, &file).await {
+async fn one_file(
+    context: Arc<Context>,
+    copy: Arc<LocalCopy>,
+    file: Arc<SourceFile>,
+) -> Result<(), TaskFailure> {
+    match one_pass(&context, &copy, &file).await {
         Err(failure) if file.carried_over && failure.is(Code::ChecksumMismatch) => {
-            tracing::warn!(model = %context.artifact.model(), "{}", failure.message);
+            tracing::warn!(model = %copy.model(), "{}", failure.message);
             context.allow.check(&file.path, &file.location)?;
             let anew = SourceFile {
                 carried_over: false,
@@ -333,15 +349,22 @@ async fn one_file(context: Arc<Context>, file: Arc<SourceFile>) -> Result<(), Ta
                 digest: Default::default(),
                 ..SourceFile::clone(&file)
             };
-            one_pass(&context, &Arc::new(anew)).await
+            one_pass(&context, &copy, &Arc::new(anew)).await
         }
         result => result,
     }
 }
 
 /// Transfers one file while computing its checksum.
-async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
-    let (check, fetched) = (hash::Check::start(context, file).await, CancellationToken::new());
+async fn one_pass(
+    context: &Arc<Context>,
+    copy: &Arc<LocalCopy>,
+    file: &Arc<SourceFile>,
+) -> Result<(), TaskFailure> {
+    let (check, fetched) = (
+        hash::Check::start(context, copy, file).await,
+        CancellationToken::new(),
+    );
     let is_checked = check.is_some();
     let verify = async {
         match check {
@@ -365,11 +388,11 @@ async fn one_pass(context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), 
     {
         // If this task is stopped while it waits, the end of the download discards them.
         context.mark_corrupt(&file.blocks);
-        quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
+        quiet(&file.writes, copy, context.config.drain_timeout).await;
         context.forget_corrupt(&file.blocks).await?;
     }
-    if result.is_ok() && is_checked {
-        checked::mark(context, file).await?;
+    if result.is_ok() && (is_checked || file.is_listed_object) {
+        finished::mark(context, file).await?;
     }
     result
 }
@@ -380,10 +403,11 @@ const CORRUPT_FILE_CODES: [Code; 3] = [Code::ChecksumMismatch, Code::SourceChang
 /// Makes everything durable, then computes the seal.
 async fn seal(
     context: &Arc<Context>,
+    copy: &Arc<LocalCopy>,
     expected: Option<Seal>,
     carried_over: bool,
 ) -> Result<Seal, TaskFailure> {
-    let artifact = context.artifact.clone();
+    let artifact = copy.clone();
     for (index, file) in artifact.manifest().files.iter().enumerate() {
         // A peer's block that landed while its file was read is no more proven than one from before.
         let unproven = artifact.unproven(artifact.blocks().of_file(index));
@@ -403,7 +427,7 @@ async fn seal(
         // Resumed blocks may be of another version, so the next download reads everything.
         failure.retryable = carried_over;
         // Which block differs is not known; a copy that cannot be published must not be resumed.
-        let all = 0..context.artifact.blocks().len();
+        let all = 0..copy.blocks().len();
         context.mark_corrupt(&all);
         context.forget_corrupt(&all).await?;
     }

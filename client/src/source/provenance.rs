@@ -34,11 +34,11 @@ const SIGNING_PARAMETERS: &str = "signature expires awsaccesskeyid googleaccessi
     sig se st sp sv sr ss srt si sip spr skoid sktid skt ske sks skv";
 
 /// Loads the records of earlier attempts. An unreadable side file counts as empty.
-pub(super) async fn load(context: &Arc<Context>) -> Result<(), TaskFailure> {
-    let shared = context.clone();
+pub(super) async fn load(context: &Arc<Context>, copy: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
+    let (shared, copy) = (context.clone(), copy.clone());
     context
         .on_disk(move || {
-            let path = shared.artifact.staging_folder().join(FILE_NAME);
+            let path = copy.staging_folder().join(FILE_NAME);
             let records = match durable::read(&path, KIND) {
                 Ok(None) => return Ok(()),
                 Ok(Some(bytes)) => postcard::from_bytes(&bytes).ok(),
@@ -50,7 +50,7 @@ pub(super) async fn load(context: &Arc<Context>) -> Result<(), TaskFailure> {
             // A download against a seal adds blocks without recording them, which would break the invariant.
             match records.filter(|_| !shared.sealed) {
                 Some(records) => *shared.provenance.lock() = records,
-                None => save(&shared.artifact, &Records::new())?,
+                None => save(&copy, &Records::new())?,
             }
             Ok(())
         })
@@ -58,16 +58,16 @@ pub(super) async fn load(context: &Arc<Context>) -> Result<(), TaskFailure> {
 }
 
 /// The blocks that cannot be resumed, whichever version the source has now.
-pub(super) fn unusable(context: &Context, file: &SourceFile) -> Vec<u32> {
+pub(super) fn unusable(context: &Context, copy: &LocalCopy, file: &SourceFile) -> Vec<u32> {
     // An extra seed also replicates, and compares its copy with the seal.
-    if context.can_verify(file) || context.share.is_some() {
+    if context.can_verify(file) || context.share.is_some() || file.is_finished {
         return Vec::new();
     }
     let record = context.provenance.lock().get(&file.blocks.start).copied();
     if file.is_listed_object || record.is_some_and(|record| record.identity == identity(&file.location)) {
-        context.artifact.unproven(file.blocks.clone())
+        copy.unproven(file.blocks.clone())
     } else {
-        file.blocks.clone().filter(|&b| context.artifact.has(b)).collect()
+        file.blocks.clone().filter(|&b| copy.has(b)).collect()
     }
 }
 
@@ -79,11 +79,12 @@ pub(super) async fn bind(
     validator: Option<String>,
     is_as_listed: bool,
 ) -> Result<(), TaskFailure> {
-    if context.can_verify(file) || context.share.is_some() {
+    let is_needed = !context.can_verify(file) && context.share.is_none();
+    let Some(copy) = context.sink.copy().filter(|_| is_needed).cloned() else {
         return Ok(());
-    }
+    };
     let needs_record = !(file.is_listed_object && is_as_listed);
-    let small = SMALL_FILE_BYTES.max(context.artifact.manifest().total_size_bytes / MAX_RECORDS);
+    let small = SMALL_FILE_BYTES.max(context.total_bytes / MAX_RECORDS);
     let validator = validator.filter(|_| file.size_bytes > small);
     let is_unresumable = needs_record && validator.is_none();
     // Without a record, a listed object's blocks would later pass for those of the listed version.
@@ -94,7 +95,7 @@ pub(super) async fn bind(
         validator: Digest::sha256(validator.as_bytes()),
     });
     if is_unresumable {
-        context.artifact.activity.unresumable(file.size_bytes);
+        copy.activity.unresumable(file.size_bytes);
     }
     let key = file.blocks.start;
     let unchanged = context.provenance.lock().get(&key) == record.as_ref();
@@ -111,7 +112,7 @@ pub(super) async fn bind(
             let mut records = shared.provenance.lock().clone();
             records.remove(&key);
             records.extend(record.map(|record| (key, record)));
-            save(&shared.artifact, &records)?;
+            save(&copy, &records)?;
             *shared.provenance.lock() = records;
             Ok(())
         })

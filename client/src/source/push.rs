@@ -50,10 +50,14 @@ impl Backend for Push {
     }
 
     async fn fetch(&self, context: &Arc<Context>, file: &Arc<SourceFile>) -> Result<(), TaskFailure> {
-        let mut progress = context.artifact.progress();
+        let copy = context
+            .sink
+            .copy()
+            .expect("an upload cannot be listed, so it is never compared");
+        let mut progress = copy.progress();
         for block in file.blocks.clone() {
             while context.wants(block) {
-                let is_open = context.artifact.check_open();
+                let is_open = copy.check_open();
                 is_open.map_err(|e| disk_failure(e.code(), &e))?;
                 // Its sender lives in the artifact.
                 let _ = progress.changed().await;
@@ -107,12 +111,13 @@ impl Drop for Open {
 /// Takes uploads for the pushed ones among `files` until it is dropped. Ends only with a failure.
 pub(super) fn receive(
     context: &Arc<Context>,
+    copy: &Arc<LocalCopy>,
     files: &[SourceFile],
     inboxes: Inboxes,
 ) -> impl Future<Output = TaskFailure> + use<> {
     let files = files.iter().filter(|file| file.location.is_push());
     let inbox = Arc::new(Inbox {
-        artifact: context.artifact.clone(),
+        artifact: copy.clone(),
         context: RwLock::new(Some(context.clone())),
         files: files
             .map(|file| (file.path.clone(), file.blocks.clone()))

@@ -3,7 +3,7 @@
 //! Seeds that read different versions of the source must not produce a mixture. So a file is shared only if it has a
 //! digest, which the main seed verifies over the blocks from all seeds, or is an object whose ETag every read checks.
 
-use super::{AcquireTask, Shared, SourceConfig, context::Context, finish, run};
+use super::{AcquireTask, Shared, SourceConfig, context::Context, finish, run, sink::Sink};
 use crate::task::TaskFailure;
 use std::{ops::Range, sync::Arc};
 use tokio::task::JoinSet;
@@ -17,11 +17,12 @@ pub(crate) async fn download(
     shared: Arc<Shared>,
     cancel: CancellationToken,
 ) -> Result<(), TaskFailure> {
-    let mut context = Context::new(task.artifact, task.allow, task.counters, config, shared);
+    let (copy, sink) = (&task.artifact, Sink::Copy(task.artifact.clone()));
+    let mut context = Context::new(copy.manifest(), sink, task.allow, task.counters, config, shared);
     context.share = Some(blocks);
     let (context, mut files) = (Arc::new(context), JoinSet::new());
     let result = cancel
-        .run_until_cancelled(run(&context, &task.sources, task.inboxes, &mut files))
+        .run_until_cancelled(run(&context, copy, &task.sources, task.inboxes, &mut files))
         .await;
     finish(&context, &mut files).await?;
     result.transpose().map(drop)

@@ -9,14 +9,14 @@ use super::{
 };
 use crate::{
     budget::Limits,
+    downlink::Downlink,
     memory::{self, Payload, Pool},
     resources::Resources,
-    store::LocalCopy,
 };
+use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
-    path::PathBuf,
     pin::pin,
     sync::{
         Arc, Weak,
@@ -30,13 +30,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) struct Shared {
     pub(super) limits: Limits,
     pub(crate) pool: Pool,
+    pub(super) downlink: Downlink,
     buffers: Queue,
     local_buffers: Queue,
     /// Each filled buffer holds a clone, so the count tells whether any is waiting for this node's disk.
     filled: Arc<()>,
     local_calls: Queue,
-    /// By staging directory. A leaf lock.
-    quotas: Mutex<HashMap<PathBuf, Weak<Quota>>>,
+    /// A leaf lock.
+    quotas: Mutex<HashMap<ModelRef, Weak<Quota>>>,
     pub(super) disk_steps: Arc<Semaphore>,
     pub(super) hashers: Arc<Semaphore>,
     pub(super) listings: Arc<Semaphore>,
@@ -51,6 +52,7 @@ impl Shared {
         Arc::new(Self {
             limits: resources.limits,
             pool: resources.buffers.clone(),
+            downlink: resources.downlink.clone(),
             buffers: Queue::new(MAX_BUFFERS * scale),
             local_buffers: Queue::new(MAX_LOCAL_BUFFERS * scale),
             filled: Arc::default(),
@@ -64,17 +66,17 @@ impl Shared {
         })
     }
 
-    fn quota(&self, artifact: &LocalCopy) -> Arc<Quota> {
+    fn quota(&self, model: &ModelRef) -> Arc<Quota> {
         let mut quotas = self.quotas.lock();
         quotas.retain(|_, quota| quota.strong_count() > 0);
-        if let Some(quota) = quotas.get(artifact.staging_folder()).and_then(Weak::upgrade) {
+        if let Some(quota) = quotas.get(model).and_then(Weak::upgrade) {
             return quota;
         }
         let quota = Arc::new(Quota {
             calls: Queue::new(SOURCE_CALLS_PER_TASK * self.limits.scale),
             buffers: Queue::new(MAX_LOCAL_BUFFERS_PER_TASK * self.limits.scale),
         });
-        quotas.insert(artifact.staging_folder().to_owned(), Arc::downgrade(&quota));
+        quotas.insert(model.clone(), Arc::downgrade(&quota));
         quota
     }
 }
@@ -163,10 +165,10 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
-    pub(super) fn new(artifact: &LocalCopy, shared: &Arc<Shared>) -> Arc<Self> {
+    pub(super) fn new(model: &ModelRef, block_size: u32, shared: &Arc<Shared>) -> Arc<Self> {
         Arc::new(Self {
-            block_size: artifact.blocks().block_size() as usize,
-            quota: shared.quota(artifact),
+            block_size: block_size as usize,
+            quota: shared.quota(model),
             shared: shared.clone(),
         })
     }

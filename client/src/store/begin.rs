@@ -5,6 +5,7 @@ use super::{
     data_dir::DataDir,
     durable,
     error::{self, StoreError, io_error},
+    finished::Salvage,
     journal::Journal,
     layout::{JOURNAL, Layout, RECORD},
     local_copy::LocalCopy,
@@ -52,8 +53,15 @@ impl Store {
             .insert(manifest_digest, &new.manifest);
         self.take_listed_times(&new, manifest_digest)?;
         self.check(&new.model, Depth::Changed, &|_| true)?;
+        let existing = self.inner.artifacts.lock().get(&new.model).cloned();
+        let salvage = match existing {
+            Some(copy) if copy.is_published() || copy.manifest_digest() == manifest_digest => {
+                Salvage::default()
+            }
+            _ => Salvage::collect(self, &new, &reusable.salvageable),
+        };
         let _model = self.inner.models.lock(&new.model);
-        self.begin_locked(&new, manifest_digest, reusable)
+        self.begin_locked(&new, manifest_digest, reusable, salvage)
     }
 
     /// Gives a published copy the manifest of another listing of its version. Masters that were restored or rebuilt may have
@@ -87,6 +95,7 @@ impl Store {
         new: &NewCopy,
         manifest_digest: Digest,
         reusable: &Reusable,
+        salvage: Salvage,
     ) -> Result<Arc<LocalCopy>, StoreError> {
         let existing = self.inner.artifacts.lock().get(&new.model).cloned();
         if let Some(artifact) = existing {
@@ -131,7 +140,7 @@ impl Store {
                 };
             }
         }
-        let artifact = Arc::new(self.open_staging(new)?);
+        let artifact = Arc::new(self.open_staging(new, salvage)?);
         self.allocate_as_clones(&artifact, reusable);
         let space = self.inner.space.lock();
         let prepared = self.prepare(&artifact);
@@ -175,7 +184,7 @@ impl Store {
     }
 
     /// Creates or opens the staging directory, with its record and journal.
-    fn open_staging(&self, new: &NewCopy) -> Result<LocalCopy, StoreError> {
+    fn open_staging(&self, new: &NewCopy, salvage: Salvage) -> Result<LocalCopy, StoreError> {
         let plumbing = &self.inner.plumbing;
         let layout = Layout::new(
             self.root(),
@@ -204,7 +213,10 @@ impl Store {
             Some((dir, survey)) => DataDir::adopted(layout.clone(), dir, survey, data),
             None => DataDir::new(layout.clone(), data),
         };
-        let (journal, recorded) = Journal::open(&staging.join(JOURNAL), &layout.journal_binding())?;
+        let (mut journal, mut recorded) = Journal::open(&staging.join(JOURNAL), &layout.journal_binding())?;
+        if !dir.is_adopted() {
+            salvage.place(&layout, &mut journal, &mut recorded)?;
+        }
         durable::sync_dir(staging)?;
         durable::sync_dir(&stagings)?;
         crash::step("begin::after_journal");

@@ -48,6 +48,7 @@ mod direct;
 pub(crate) mod durable;
 mod error;
 mod fences;
+mod finished;
 mod flush;
 #[cfg(test)]
 pub(crate) mod held;
@@ -94,6 +95,7 @@ pub use crash_points::{
 };
 pub use direct::DirectIo;
 pub use error::{EpochError, FenceError, PublishError, StoreError, WriteError};
+pub(crate) use finished::{FinishedFiles, Salvageable};
 pub(crate) use journal::fuzz as fuzz_journal;
 pub use local_copy::LocalCopy;
 pub use min_free::MinFree;

@@ -12,6 +12,7 @@ use super::{
     check::Pace,
     checker::Reason,
     descriptors::Access,
+    finished::Salvageable,
     journal::Recorded,
     state::Place,
     tree,
@@ -51,6 +52,7 @@ pub(crate) struct Reusable {
     pub(crate) scope: Option<Arc<Scope>>,
     /// The models from the same directory of a bucket, where a path, a size, an ETag and a time identify an object.
     pub(crate) bucket_copies: Vec<ModelRef>,
+    pub(crate) salvageable: Salvageable,
 }
 
 /// Equal for files with the same content: by their digest, or by all that a listing of the same directory says of them.

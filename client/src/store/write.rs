@@ -45,6 +45,7 @@ impl LocalCopy {
 
     /// Writes a block from the source, and returns its digest. The journal records where it came from (see
     /// [`unproven`](Self::unproven)), unless a peer's copy was already held.
+    #[cfg(test)]
     pub(crate) fn write_own_block(self: &Arc<Self>, block: u32, bytes: &[u8]) -> Result<Digest, WriteError> {
         self.write(block, Payload::Borrowed(bytes), None)
     }

@@ -28,7 +28,9 @@ pub use layout::{
     update::lost_in_update,
 };
 pub use local::{LocalFile, Tree, times_show_changes, walk};
-pub use spec::{Entry, derive_revision, files_lock, fingerprint, guess_format, hub_revision, manifest};
+pub use spec::{
+    Entry, derive_revision, files_lock, fingerprint, guess_format, hub_revision, manifest, subset_revision,
+};
 
 use mooncake_proto::{
     api::{Warning, WarningCode},

@@ -129,6 +129,11 @@ pub fn fingerprint(scope: &str, entries: &[Entry]) -> String {
 pub fn hub_revision(commit: &str, commit_files: usize, entries: &[Entry]) -> String {
     match entries.len() == commit_files {
         true => commit.to_owned(),
-        false => format!("{commit}-{}", fingerprint("", entries)),
+        false => subset_revision(commit, entries),
     }
+}
+
+/// The revision that stands for exactly these files of a commit.
+pub fn subset_revision(commit: &str, entries: &[Entry]) -> String {
+    format!("{commit}-{}", fingerprint("", entries))
 }

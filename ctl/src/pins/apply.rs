@@ -230,7 +230,7 @@ async fn entry_request(
         return Ok((request, pin, confirms));
     }
     // An export without a stored request has the revision as its lock. One that the user has chosen fits any files.
-    let is_derived = |lock: &str| is_commit(lock) || is_fingerprint(lock) || lock.parse::<Digest>().is_ok();
+    let is_derived = |lock: &str| is_commit(lock) || is_fingerprint(lock);
     if let Some(lock) = value.filter(|lock| args.model.revision.as_deref() == Some(lock) && !is_derived(lock))
     {
         return Err(Failure::usage(format!(

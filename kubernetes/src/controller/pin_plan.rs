@@ -308,10 +308,11 @@ impl Request {
             )
         });
         // A subset of a commit has the revision COMMIT-DIGEST.
-        let commit = model.revision.split('-').next().filter(|commit| {
-            (is_commit(commit) || commit.parse::<mooncake_proto::digest::Digest>().is_ok())
-                && pin.spec["revision"].is_null()
-        });
+        let commit = model
+            .revision
+            .split('-')
+            .next()
+            .filter(|commit| is_commit(commit) && pin.spec["revision"].is_null());
         let generation = generation(pin);
         let status = pin.status.get_or_insert_default();
         status.versions = status.kept();

@@ -6,14 +6,18 @@ use super::{
     pin_plan::{owner, versions},
     tasks::{Limits, Tasks},
 };
-use crate::pin::{self, Pin};
-use kube::{ResourceExt, api::Object};
+use crate::{
+    pin::{self, Pin},
+    reference::{self, ModelReference},
+};
+use kube::api::Object;
 use mooncake_proto::{
     api::{Fleet, MAX_PIN_USES, PinDetails, PinUse, VersionUse},
     ids::{ModelRef, NodeId},
 };
 use serde::Deserialize;
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
     time::Duration,
@@ -57,29 +61,35 @@ pub(crate) struct PodStatus {
 }
 
 /// One volume of one pod.
+#[derive(Clone)]
 struct Claim<'a> {
     node: &'a NodeId,
-    source: Option<&'a str>,
+    source: Option<Cow<'a, str>>,
     is_waiting: bool,
 }
 
 type InUse<'a> = BTreeMap<&'a ModelRef, BTreeSet<&'a NodeId>>;
 
-/// The Pin and the source that each of the pod's volumes names.
-pub(crate) fn volumes<'a>(pod: &'a Pod, driver: &'a str) -> impl Iterator<Item = (&'a str, Option<&'a str>)> {
+/// By namespace, and by the name of the Pin or `None` for the volumes that have a reference as their source.
+type Claims<'a> = HashMap<(&'a str, Option<&'a str>), Vec<Claim<'a>>>;
+
+/// The Pin and the source that each of the pod's volumes names. A volume with a reference names no Pin.
+pub(crate) fn volumes<'a>(
+    pod: &'a Pod,
+    driver: &'a str,
+) -> impl Iterator<Item = (Option<&'a str>, Option<&'a str>)> {
     pod.spec.volumes.iter().filter_map(move |volume| {
         let csi = volume.csi.as_ref().filter(|csi| csi.driver == driver)?;
         let attribute = |key: &str| csi.volume_attributes.get(key).map(String::as_str);
-        Some((attribute("pin")?, attribute("source")))
+        match attribute("pin") {
+            Some(name) => Some((Some(name), attribute("source"))),
+            None => Some((None, Some(attribute(reference::ATTRIBUTE)?))),
+        }
     })
 }
 
-/// By the namespace and name of the Pin. The masters would ignore a node that they do not know.
-fn claims<'a>(
-    pods: &'a [Arc<Pod>],
-    driver: &'a str,
-    known: impl Iterator<Item = &'a NodeId>,
-) -> HashMap<(&'a str, &'a str), Vec<Claim<'a>>> {
+/// The masters would ignore a node that they do not know.
+fn claims<'a>(pods: &'a [Arc<Pod>], driver: &'a str, known: impl Iterator<Item = &'a NodeId>) -> Claims<'a> {
     let known = HashMap::<_, _>::from_iter(known.map(|id| (id.as_str(), id)));
     let mut claims = HashMap::<_, Vec<_>>::new();
     for pod in pods
@@ -94,12 +104,35 @@ fn claims<'a>(
         for (name, source) in volumes(pod, driver) {
             claims.entry((namespace, name)).or_default().push(Claim {
                 node,
-                source,
+                source: source.map(Cow::from),
                 is_waiting,
             });
         }
     }
     claims
+}
+
+/// The volumes that name the Pin, and those whose reference is one of its sources.
+fn claims_on<'a>(pin: &'a Pin, claims: &Claims<'a>) -> Vec<Claim<'a>> {
+    let with = |name| {
+        claims
+            .get(&(pin::namespace(pin), name))
+            .into_iter()
+            .flatten()
+            .cloned()
+    };
+    let referring = with(None).filter_map(|claim| {
+        let source = ModelReference::parse(claim.source.as_deref()?)
+            .ok()?
+            .source_in(pin)?;
+        Some(Claim {
+            source: Some(source.into()),
+            ..claim
+        })
+    });
+    with(Some(pin.metadata.name.as_deref().unwrap_or_default()))
+        .chain(referring)
+        .collect()
 }
 
 /// A volume whose source is not kept counts as the current version, so its node is selected when that source arrives.
@@ -109,12 +142,12 @@ fn in_use<'a>(pin: &Pin, actual: &'a PinDetails, claims: &[Claim<'a>]) -> InUse<
     // Without a count, the node of a running pod is selected anyway, and gets the current version back if it loses it.
     let has_count = actual.pin.settings.count.is_some();
     let is_other = |model: &ModelRef| *model != actual.pin.current.model_ref;
-    let needed = claims
-        .iter()
-        .filter(|claim| claim.is_waiting || has_count || claim.source.and_then(named).is_some_and(is_other));
+    let needed = claims.iter().filter(|claim| {
+        claim.is_waiting || has_count || claim.source.as_deref().and_then(named).is_some_and(is_other)
+    });
     // Waiting pods come first, because they cannot do without.
     let ranked = BTreeSet::from_iter(needed.map(|claim| {
-        let model = claim.source.and_then(named);
+        let model = claim.source.as_deref().and_then(named);
         (
             !claim.is_waiting,
             claim.node,
@@ -153,9 +186,7 @@ impl Work {
             let Some(pin) = actual.owner.as_ref().and_then(|owner| by_owner.get(owner)) else {
                 continue;
             };
-            let name = pin.name_any();
-            let own = claims.get(&(pin::namespace(pin), &*name));
-            let wanted = in_use(pin, actual, own.map_or(&[], Vec::as_slice));
+            let wanted = in_use(pin, actual, &claims_on(pin, &claims));
             let stored = actual.rollout.in_use.iter();
             if wanted != InUse::from_iter(stored.map(|used| (&used.model_ref, used.nodes.iter().collect()))) {
                 let work = || post(masters.clone(), actual.pin.name.clone(), request(&wanted));
@@ -210,7 +241,7 @@ mod tests {
                 .map(|name| NodeId(node_id(name))),
         );
         let claims = claims(&pods, "d", known.iter());
-        let versions = request(&in_use(&pin, &actual, &claims[&("team", "chat")])).versions;
+        let versions = request(&in_use(&pin, &actual, &claims_on(&pin, &claims))).versions;
         let pairs = versions.iter().flat_map(|used| {
             let revision = &used.model_ref.revision;
             used.nodes
@@ -239,6 +270,25 @@ mod tests {
         ];
         assert_eq!(used(pods.clone(), None), ["1 a", "1 c", "2 b", "2 e"]);
         assert_eq!(used(pods, Some(1)), ["1 a", "1 c", "1 d", "2 b", "2 e"]);
+    }
+
+    #[test]
+    fn pod_with_a_reference_uses_the_pins_that_have_that_source() {
+        let pods = [Arc::new(pod(
+            "a",
+            "Pending",
+            json!({reference::ATTRIBUTE: "host/m:v1"}),
+        ))];
+        let node = NodeId(node_id("a"));
+        let claims = claims(&pods, "d", [&node].into_iter());
+        for (namespace, source, expected) in [
+            ("team", "oci://host/m:v1", 1),
+            ("team", "oci://host/m:v2", 0),
+            ("other", "oci://host/m:v1", 0),
+        ] {
+            let pin = pin::tests::pin(namespace, "chat", json!({"source": source}));
+            assert_eq!(claims_on(&pin, &claims).len(), expected, "{namespace} {source}");
+        }
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! Decides which version a volume gets.
 
-use crate::pin::{self, Pin, READY, STAGED, WAITING_FOR_NODES};
+use crate::{
+    pin::{self, Pin, READY, STAGED, WAITING_FOR_NODES},
+    reference::{self, ModelReference},
+};
 use mooncake_proto::{
     names::{Entry, NodeCatalog},
     text::cut,
@@ -14,6 +17,7 @@ const KUBELET_PREFIX: &str = "csi.storage.k8s.io/";
 #[derive(Debug, PartialEq)]
 pub(crate) enum Wanted {
     Pin(PinVolume),
+    Reference(ReferenceVolume),
     /// Any model or pin of the node, as for `mooncakectl wait`.
     Model(String),
 }
@@ -28,6 +32,13 @@ pub(crate) struct PinVolume {
     pub follows: bool,
 }
 
+/// A volume that gets whichever Pin of its namespace has this source.
+#[derive(Debug, PartialEq)]
+pub(crate) struct ReferenceVolume {
+    pub namespace: String,
+    reference: ModelReference,
+}
+
 impl Wanted {
     /// Only pods of `own_namespace`, which could mount the store anyway, may name a model.
     pub(crate) fn parse(
@@ -37,6 +48,20 @@ impl Wanted {
         let namespace = attributes.remove(&format!("{KUBELET_PREFIX}pod.namespace"));
         let namespace =
             namespace.ok_or("the request names no pod. Set podInfoOnMount in the CSIDriver object")?;
+        if let Some(text) = attributes.remove(reference::ATTRIBUTE) {
+            attributes.retain(|key, value| {
+                !(key.starts_with(KUBELET_PREFIX) || (key == reference::TYPE_ATTRIBUTE && value == "image"))
+            });
+            if let Some(key) = attributes.keys().next() {
+                return Err(format!(
+                    "remove the volume attribute {:?}. With {}, the Pin decides the rest",
+                    cut(key),
+                    reference::ATTRIBUTE
+                ));
+            }
+            let reference = ModelReference::parse(&text)?;
+            return Ok(Self::Reference(ReferenceVolume { namespace, reference }));
+        }
         let [pin, source, model, follow] =
             ["pin", "source", "model", "follow"].map(|key| attributes.remove(key));
         if let Some(key) = attributes.keys().find(|key| !key.starts_with(KUBELET_PREFIX)) {
@@ -117,6 +142,32 @@ fn not_kept(source: &str, latest: &str) -> String {
         "the volume names the source {wanted}, but {actual} is in effect and no kept version has that source. \
          Set it in the Pin, or use one of its status.versions"
     )
+}
+
+impl ReferenceVolume {
+    /// The version of the first of the namespace's `pins` that has the source and is on this node, or the reason to keep waiting.
+    pub(crate) fn choose<'a, 'b>(
+        &self,
+        pins: impl Iterator<Item = &'b Pin>,
+        driver: &str,
+        catalog: &'a NodeCatalog,
+    ) -> Result<&'a Entry, String> {
+        let choices = pins.filter_map(|pin| {
+            let volume = PinVolume {
+                namespace: self.namespace.clone(),
+                name: pin.metadata.name.clone()?,
+                source: Some(self.reference.source_in(pin)?),
+                follows: false,
+            };
+            Some(volume.choose(Some(pin), driver, catalog))
+        });
+        choices.min_by_key(Result::is_err).unwrap_or_else(|| {
+            Err(format!(
+                "waiting for a Pin of this model. Create one in namespace {} with spec.source: {}",
+                self.namespace, self.reference.source
+            ))
+        })
+    }
 }
 
 impl PinVolume {
@@ -202,6 +253,50 @@ mod tests {
             all.map(|(key, value)| (key.into(), value.into())).collect(),
             "ops",
         )
+    }
+
+    #[test]
+    fn reference_mounts_the_pin_with_that_source_or_says_which_to_create() {
+        let attributes = [
+            (reference::ATTRIBUTE, "host/org/m:v1"),
+            (reference::TYPE_ATTRIBUTE, "image"),
+        ];
+        let Ok(Wanted::Reference(volume)) = parse("team", &attributes) else {
+            panic!("the attributes were refused");
+        };
+        assert!(parse("team", &[attributes[0], ("pin", "chat")]).is_err());
+        let model = json!({"model_id": "org/m", "revision": "1", "format": "gguf", "provider": "oci"});
+        let version =
+            json!({"model": model, "path": "m", "intact": true, "commit": "", "pins": [], "pulled_as": []});
+        let catalog: NodeCatalog =
+            serde_json::from_value(json!({"root": "/", "versions": [version]})).unwrap();
+        let staged = |name: &str, source: &str| {
+            let (mut pin, model) = (
+                pin::tests::pin("team", name, json!({"source": source})),
+                catalog.versions[0].model.to_string(),
+            );
+            let ready = json!({"type": READY, "status": "True", "reason": STAGED, "message": "", "lastTransitionTime": "2026-01-01T00:00:00Z"});
+            let status = json!({"conditions": [ready], "currentModel": model, "applied": {"source": source, "model": model}});
+            pin.status = Some(serde_json::from_value(status).unwrap());
+            pin
+        };
+        let other = staged("a", "oci://host/org/m:v2");
+        let new = pin::tests::pin("team", "b", json!({"source": "oci://host/org/m:v1"}));
+        let choose = |pins: &[&Pin]| volume.choose(pins.iter().copied(), pin::GROUP, &catalog);
+        assert!(
+            choose(&[&other])
+                .unwrap_err()
+                .contains("namespace team with spec.source: oci://host/org/m:v1")
+        );
+        assert!(
+            choose(&[&other, &new])
+                .unwrap_err()
+                .contains("waiting for Pin team/b")
+        );
+        assert_eq!(
+            choose(&[&other, &new, &staged("c", "oci://host/org/m:v1")]),
+            Ok(&catalog.versions[0])
+        );
     }
 
     #[test]

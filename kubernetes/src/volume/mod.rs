@@ -21,7 +21,7 @@ use choice::{PinVolume, Wanted};
 use csi::{Empty, identity_server::IdentityServer, node_server::NodeServer};
 use following::Following;
 use futures_util::{StreamExt, stream};
-use kube::runtime::{WatchStreamExt, watcher::watch_object};
+use kube::runtime::{WatchStreamExt, reflector::store::Writer, watcher};
 use mooncake_proto::{catalog, names::NodeCatalog, text::escape};
 use mounts::{Mounts, Target};
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
@@ -224,17 +224,21 @@ impl Driver {
         wanted: &Wanted,
         patience: Duration,
     ) -> Result<(), String> {
+        let watch = |namespace, config| {
+            watcher(pin::api(&self.client, namespace), config)
+                .default_backoff()
+                .boxed()
+        };
         let mut updates = match wanted {
             Wanted::Model(_) => stream::pending().boxed(),
             Wanted::Pin(volume) => {
-                let api = pin::api(&self.client, &volume.namespace);
-                watch_object(api, &volume.name).default_backoff().boxed()
+                let only_this = watcher::Config::default().fields(&format!("metadata.name={}", volume.name));
+                watch(&volume.namespace, only_this)
             }
+            Wanted::Reference(volume) => watch(&volume.namespace, watcher::Config::default()),
         };
-        let (started, mut object) = (
-            Instant::now(),
-            Err("the Kubernetes API has not responded".to_owned()),
-        );
+        let (started, mut watched) = (Instant::now(), Writer::<pin::Pin>::new(pin::resource()));
+        let mut unlisted = Some("the Kubernetes API has not responded".to_owned());
         loop {
             let root = self.args.root.clone();
             let catalog = spawn_blocking(move || read_catalog(&root))
@@ -242,25 +246,30 @@ impl Driver {
                 .map_err(|error| error.to_string())?;
             let catalog =
                 catalog.map_err(|error| format!("waiting for this node's client to start: {error}"));
+            let mut pins = watched.as_reader().state();
+            pins.sort_by(|a, b| a.metadata.name.cmp(&b.metadata.name));
+            let (driver, first) = (&self.args.driver, pins.first().map(Arc::as_ref));
             let chosen =
                 catalog
                     .as_ref()
                     .map_err(String::clone)
-                    .and_then(|catalog| match (wanted, &object) {
+                    .and_then(|catalog| match (wanted, &unlisted) {
                         (Wanted::Model(name), _) => choice::of_model(name, catalog),
-                        (Wanted::Pin(volume), Ok(pin)) => {
-                            volume.choose(Option::as_ref(pin), &self.args.driver, catalog)
-                        }
-                        (Wanted::Pin(volume), Err(why)) => {
+                        (Wanted::Pin(volume), Some(why)) => {
                             Err(format!("cannot read Pin {}: {why}", volume.name))
+                        }
+                        (Wanted::Reference(_), Some(why)) => Err(format!("cannot read the Pins: {why}")),
+                        (Wanted::Pin(volume), None) => volume.choose(first, driver, catalog),
+                        (Wanted::Reference(volume), None) => {
+                            volume.choose(pins.iter().map(Arc::as_ref), driver, catalog)
                         }
                     });
             let reason = match chosen {
                 Err(reason) => reason,
                 Ok(version) => {
                     let (model, lease) = (&version.model, &target.lease);
-                    let followed = match (wanted, &object) {
-                        (Wanted::Pin(volume), Ok(Some(pin))) if volume.follows => Some((
+                    let followed = match (wanted, first) {
+                        (Wanted::Pin(volume), Some(pin)) if volume.follows => Some((
                             volume.namespace.clone(),
                             volume.name.clone(),
                             pin::cluster_name(pin),
@@ -289,9 +298,12 @@ impl Driver {
             }
             tokio::select! {
                 Some(update) = updates.next() => match update {
-                    Ok(pin) => object = Ok(pin),
+                    Ok(event) => {
+                        watched.apply_watcher_event(&event);
+                        unlisted.take_if(|_| matches!(event, watcher::Event::InitDone));
+                    }
                     // A watch that resumes does not repeat an object that has not changed.
-                    Err(error) => object = object.or(Err(error.to_string())),
+                    Err(error) => unlisted = unlisted.and(Some(error.to_string())),
                 },
                 () = sleep(POLL_INTERVAL) => {}
             }
@@ -355,7 +367,7 @@ impl csi::node_server::Node for Driver {
                     .ok()
             }
             // The controller reports these.
-            Wanted::Pin(_) => None,
+            Wanted::Pin(_) | Wanted::Reference(_) => None,
         };
         let earlier_call = self
             .waiters

@@ -6,6 +6,7 @@
 
 use super::{
     listing::{self, Listed, Seeding},
+    name::avoid_taken_revision,
     recognize::{Doubt, Reason, recognize, reuploaded, take_facts},
 };
 use crate::{context::MasterContext, problem::ApiError, work::at_most};
@@ -89,6 +90,9 @@ async fn list(
     );
     let pin = pin.filter(|_| !is_named).map(str::to_owned);
     let find = move || {
+        if !is_named {
+            avoid_taken_revision(&state, &mut listed.0);
+        }
         let doubt =
             recognize(&state, &mut listed.0, is_named).or_else(|| reuploaded(&state, &pin?, &listed.0));
         (listed, doubt)

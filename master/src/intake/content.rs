@@ -3,12 +3,13 @@
 //! Paths, sizes and digests decide that. The stored chunk layout stays, so a request may differ in it unless it lists object
 //! ids of its own, which nodes would not serve.
 
+use mooncake_model_files::Entry;
 use mooncake_proto::{
     api::{ManifestSpec, Warning, WarningCode},
     digest::Digest,
     ids::ModelRef,
     listed,
-    manifest::{Checksum, ExtraDigest, FileHash, Manifest, ManifestFile, Sources},
+    manifest::{Checksum, ExtraDigest, FileHash, HubHash, Manifest, ManifestFile, Sources},
     text::cut,
 };
 use mooncake_state::State;
@@ -146,15 +147,55 @@ pub(super) fn match_sources(
     Ok((Sources(matched), warning))
 }
 
-/// A checksum's algorithm, which is `None` for a git blob id, and its value in hex.
-type Value = (Option<FileHash>, String);
+#[derive(PartialEq)]
+enum Algorithm {
+    File(FileHash),
+    Hub(HubHash),
+}
 
-fn read(checksum: &Checksum) -> Option<Value> {
-    Some(match (checksum.sha256(), checksum.git_blob_id()) {
-        (Some(digest), _) => (Some(FileHash::Sha256), digest.to_string()),
-        (_, Some(id)) => (None, id.to_ascii_lowercase()),
-        _ => ExtraDigest::of(checksum).map(|digest| (Some(digest.hash), digest.hex))?,
+/// A checksum's algorithm, and its value in hex.
+fn read(checksum: &Checksum) -> Option<(Algorithm, String)> {
+    Some(match (checksum.sha256(), checksum.hub_hash()) {
+        (Some(digest), _) => (Algorithm::File(FileHash::Sha256), digest.to_string()),
+        (_, Some((kind, hex))) => (Algorithm::Hub(kind), hex.to_ascii_lowercase()),
+        _ => ExtraDigest::of(checksum).map(|digest| (Algorithm::File(digest.hash), digest.hex))?,
     })
+}
+
+/// How the files of a commit compare with a manifest that is stored under its name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Overlap {
+    Same,
+    /// One of them lacks a file, or has another kind of checksum for it.
+    Compatible,
+    /// A file has other bytes.
+    Contradictory,
+}
+
+impl Overlap {
+    /// `extra_match` is [`State::matches_extra_digests`].
+    pub(super) fn of(stored: &Manifest, extra_match: Option<bool>, listed: &[Entry]) -> Self {
+        let known = BTreeMap::from_iter(stored.files.iter().map(|file| (&file.path, file)));
+        let compare = |file: &Entry| {
+            let Some(known) = known.get(&file.path) else {
+                return Self::Compatible;
+            };
+            let checksum = Checksum::parse(file.checksum.as_deref().unwrap_or_default());
+            match (read(&known.checksum), read(&checksum)) {
+                _ if known.size_bytes != file.size_bytes => Self::Contradictory,
+                _ if file.size_bytes == 0 || implies(&known.checksum, extra_match, &checksum) => Self::Same,
+                (Some(old), Some(new)) if old.0 == new.0 && old != new => Self::Contradictory,
+                _ => Self::Compatible,
+            }
+        };
+        let has_more_files = (known.len() > listed.len()).then_some(Self::Compatible);
+        listed
+            .iter()
+            .map(compare)
+            .chain(has_more_files)
+            .max()
+            .unwrap_or(Self::Same)
+    }
 }
 
 /// Unequal checksums show that the content differs only if they use the same algorithm.
@@ -225,6 +266,34 @@ mod tests {
         }
         let unproven = compare(&[a, placeholder], &[placeholder, a]);
         std::assert_matches!(unproven, Err(Mismatch::Content(why)) if why.contains("has no digest"));
+    }
+
+    #[test]
+    fn only_other_bytes_contradict_a_commit() {
+        let [one, two] = ["1", "2"].map(|digit| digit.repeat(64));
+        let blob_id = format!("git-blob-sha1:{}", "1".repeat(40));
+        let listed = [("a", &one), ("b", &blob_id)].map(|(path, checksum)| Entry {
+            path: path.into(),
+            size_bytes: 1,
+            checksum: Some(checksum.clone()),
+            url: String::new(),
+        });
+        let (a, b) = (("a", 1, &*one), ("b", 1, &*blob_id));
+        for (stored, expected) in [
+            (&[b, a][..], Overlap::Same),
+            (&[a], Overlap::Compatible),
+            (&[a, b, ("c", 1, &two)], Overlap::Compatible),
+            (&[a, ("b", 1, &two)], Overlap::Compatible),
+            (&[("a", 1, "dummy"), b], Overlap::Compatible),
+            (&[("a", 1, &two)], Overlap::Contradictory),
+            (&[a, ("b", 2, "dummy")], Overlap::Contradictory),
+        ] {
+            assert_eq!(
+                Overlap::of(&manifest(stored).0, None, &listed),
+                expected,
+                "{stored:?}"
+            );
+        }
     }
 
     #[test]

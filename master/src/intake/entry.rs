@@ -135,6 +135,7 @@ fn entry(ctx: &MasterContext, identity: &Identity, job: &Placed, inline_bytes: u
         is_push,
         push_pin,
         listing: version.listing.clone().filter(|_| state.has_guards()),
+        listed: version.listed.clone(),
     })
 }
 

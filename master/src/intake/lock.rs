@@ -1,6 +1,10 @@
 //! Locks: what a source resolved to, so that an exported pin gets the same files again.
 
-use super::{Caller, Seeding, SlowListings, list_or_join, listing::Listed, slow_listings::is_still_listing};
+use super::{
+    Caller, Seeding, SlowListings,
+    listing::Listed,
+    slow_listings::{is_still_listing, list_or_join},
+};
 use crate::{caller::Access, context::MasterContext, problem::ApiError};
 use mooncake_model_files::files_lock;
 use mooncake_proto::{
@@ -30,8 +34,14 @@ fn locks(listing: &SourceListing) -> impl Iterator<Item = String> {
 }
 
 /// The lock to store with the request.
-pub(crate) fn lock_of(listing: &SourceListing) -> Option<String> {
-    locks(listing).next()
+pub(super) fn lock_of(listing: &SourceListing) -> String {
+    locks(listing).next().unwrap_or_default()
+}
+
+/// The warning for a token that only uses a model, and whose lock would move one of its names.
+pub(super) fn name_not_moved() -> Warning {
+    let detail = "the branch or tag has left the locked commit, and this token may not move it back. Ask for the version by its commit or a pin";
+    Warning::new(WarningCode::NameNotMoved, detail)
 }
 
 /// If the source names a branch or tag: the same source at the locked commit, and the name that a hub's listing then lacks.
@@ -64,7 +74,7 @@ fn has_stored(state: &State, access: &Access, source: &str, lock: &str) -> bool 
 }
 
 /// Lists a pin's source as it was when it had this lock, or fails.
-pub(crate) async fn list_locked(
+pub(super) async fn list_locked(
     ctx: &Arc<MasterContext>,
     listings: &SlowListings,
     access: &Access,
@@ -81,7 +91,7 @@ pub(crate) async fn list_locked(
             "{} resolves to {}, not to the lock {}. Its files or only their times have changed, or the lock is another \
              source's, shortened, or from before cluster version 22. To take the files that it has now, remove `lock`",
             cut(&without_secrets(&source)),
-            lock_of(&listing).unwrap_or_default(),
+            lock_of(&listing),
             cut(lock)
         );
         ApiError::new(ProblemCode::ArtifactConflict, detail)
@@ -115,10 +125,7 @@ pub(crate) async fn list_locked(
     let listing = &mut listed.0;
     // Only the caller says that the name once meant this commit, which must not change it for other teams.
     if access.only_uses(&state, listing.manifest.model_id.as_deref().unwrap_or_default()) {
-        let detail = "the branch or tag has left the locked commit, and this token may not move it back. Ask for the version by its commit or a pin";
-        listing
-            .warnings
-            .push(Warning::new(WarningCode::NameNotMoved, detail));
+        listing.warnings.push(name_not_moved());
     } else if name.is_some() {
         listing.name = name;
     }

@@ -14,6 +14,7 @@ mod authorize;
 mod comparison;
 mod content;
 mod entry;
+mod exact;
 mod listing;
 mod lock;
 mod name;
@@ -25,13 +26,13 @@ mod read;
 mod recognize;
 mod resolve;
 mod slow_listings;
+mod source;
 mod staged;
 
 pub(crate) use authorize::{Authorized, Use};
 pub(crate) use content::files_with_ids;
 pub(crate) use entry::{Outcome, apply_to_copy, store_blobs};
 pub(crate) use listing::{Seeding, model_of};
-pub(crate) use lock::{list_locked, lock_of};
 pub(crate) use nodes::{
     choose_targets, find_seeds, known_node, label_advice, matching_nodes, rank_seeds, resolve_node,
 };
@@ -39,7 +40,8 @@ pub(crate) use parts::known_defect;
 pub(crate) use place::{unknown_nodes, unreadable_path};
 pub(crate) use read::{Digests, Identity, MAX_SEEDS, Request, SeedChoice, TARGETS_ADVICE, extra_seeds};
 pub(crate) use resolve::{Origin, Resolved};
-pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings, list_or_join};
+pub(crate) use slow_listings::{Caller, REQUEST_WAIT, SlowListings};
+pub(crate) use source::{FromSource, SourceRequest};
 pub(crate) use staged::{Staged, has_options};
 
 use crate::{caller::Access, context::MasterContext, problem::ApiError};

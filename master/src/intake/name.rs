@@ -1,13 +1,18 @@
-//! The branch or tag by which a job, a pin or a pull asked for its model.
+//! The revision of a listed commit, and the branch or tag by which a job, a pin or a pull asked for it.
 
-use super::resolve::Blob;
+use super::{
+    content::{Overlap, stored_manifest},
+    model_of,
+    resolve::Blob,
+};
 use crate::problem::ApiError;
+use mooncake_model_files::{Entry, subset_revision};
 use mooncake_proto::{
     api::{CommitTree, HUB_PROVIDER, ListRequest, SourceListing},
-    ids::MAX_MODEL_COMPONENT_BYTES,
+    ids::{MAX_MODEL_COMPONENT_BYTES, ModelRef},
     source::{Reference, Source, registry::Object},
 };
-use mooncake_state::{HubFacts, Naming, RefName};
+use mooncake_state::{HubFacts, Naming, RefName, State};
 
 /// A larger listing of a commit is not stored, and a pull of that commit fetches all of it.
 pub(super) const MAX_TREE_BYTES: usize = 8 << 20;
@@ -46,6 +51,35 @@ pub(super) fn check_revision(listing: &SourceListing, request: &ListRequest) -> 
         return Ok(());
     }
     refuse("main", "hf://ORG/NAME@")
+}
+
+/// Gives the listing of a whole commit the revision of a subset, if a caller's manifest with other files or other kinds of
+/// checksum has taken the commit's own. It keeps that revision after the caller's version has gone. Blocking.
+pub(super) fn avoid_taken_revision(state: &State, listing: &mut SourceListing) {
+    let whole = model_of(&listing.manifest);
+    if listing.commit.as_ref() != Some(&whole.revision) {
+        return;
+    }
+    let files = listing.manifest.files.iter().flatten().map(|file| Entry {
+        path: file.path.clone().unwrap_or_default(),
+        size_bytes: file.size_bytes.unwrap_or(0),
+        checksum: file.checksum.clone(),
+        url: String::new(),
+    });
+    let files = Vec::from_iter(files);
+    let subset = ModelRef {
+        revision: subset_revision(&whole.revision, &files),
+        ..whole.clone()
+    };
+    let is_taken = match stored_manifest(state, &whole).and_then(|digest| state.manifest(&digest)) {
+        Some(stored) => {
+            Overlap::of(&stored, state.matches_extra_digests(&whole), &files) == Overlap::Compatible
+        }
+        None => stored_manifest(state, &subset).is_some(),
+    };
+    if is_taken {
+        listing.manifest.revision = Some(subset.revision);
+    }
 }
 
 /// Whether `source` is a registry's repository without a tag or digest.

@@ -76,6 +76,11 @@ impl Placed {
                 .warnings
                 .extend(unreadable_path(ctx, &version, seeds.first()).await);
         }
+        if is_new && needs_download && request.intent.any_seed {
+            let earlier = state.unfinished_downloader(model);
+            let has_files = Vec::from_iter(seeds.iter().map(|seed| Some(seed) == earlier));
+            promote_best(&mut seeds, &has_files);
+        }
         let extra_seeds = request.options.extra_seeds as usize;
         let usable = seeds[1..].iter().filter(|node| targets.contains(node)).count();
         let can_share = extra_seeds == 0 || version.inspect(ctx, can_share).await?;

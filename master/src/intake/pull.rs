@@ -23,7 +23,7 @@ use crate::{
 use mooncake_model_files::awaited::{Key, Waiter};
 use mooncake_proto::{
     MAX_SESSION_FRAME_BYTES,
-    api::{CommitTree, ListSource, PlacementState, ProblemCode, Role},
+    api::{CommitTree, ListSource, PlacementState, ProblemCode, Role, TreeFile},
     digest::Digest,
     failure::Code,
     ids::{JobId, MAX_MODEL_COMPONENT_BYTES, ModelRef, NodeId},
@@ -139,6 +139,10 @@ impl Pull {
     /// Returns the version that it staged, as [`Pull::stage`] does.
     async fn run(&mut self) -> Result<Option<ModelRef>, pb::Failure> {
         self.authenticate()?;
+        if let Some(model) = self.request.pinned.clone() {
+            self.send_tree(&self.pinned_file(model.into()).await?).await;
+            return Ok(None);
+        }
         let kind = self.request.kind();
         let known = self.find().await?;
         let found = match known {
@@ -256,6 +260,27 @@ impl Pull {
             .frames
             .send(master_frame::Body::Pulled(pb::Pulled { id, ..response }))
             .await;
+    }
+
+    /// A listing with the requested file if this version of a pin has it, and otherwise with none. It names no commit, so
+    /// the node does not store it.
+    async fn pinned_file(&self, model: ModelRef) -> Result<CommitTree, ApiError> {
+        let (state, path) = (self.ctx.consensus.state().state, self.request.path.clone());
+        let list = move || {
+            let version = state.pins_of(&model).find_map(|(_, pin)| pin.version(&model));
+            let manifest = version.and_then(|version| state.manifest(&version.content.manifest));
+            let files = manifest.into_iter().flat_map(|manifest| manifest.files);
+            let listed = files.filter(|file| file.path == path).map(|file| TreeFile {
+                checksum: file.checksum.to_text(),
+                size_bytes: file.size_bytes,
+                path: file.path,
+            });
+            CommitTree {
+                files: listed.collect(),
+                ..CommitTree::default()
+            }
+        };
+        at_most(self.ctx.slots.large_parses.clone(), "pull", list).await
     }
 
     /// What the name means in the cluster.

@@ -12,7 +12,7 @@ use mooncake_proto::{
     manifest::{Manifest, Sources, ValidateOptions, validate_manifest},
     source::Source,
 };
-use mooncake_state::{Bytes, Reply, State};
+use mooncake_state::{Bytes, ListedRequest, Reply, State};
 use std::{collections::BTreeSet, sync::Arc};
 
 #[derive(Clone)]
@@ -63,6 +63,10 @@ pub(crate) struct Resolved {
     pub is_incomplete: bool,
     /// The listing from which its files were selected.
     pub listing: Option<String>,
+    /// The request whose listing gave it, to be remembered.
+    pub listed: Option<ListedRequest>,
+    /// A file has a kind of checksum that programs of 0.7.0 do not verify.
+    pub has_new_checksums: bool,
     /// How it differs from the version that is stored under its name.
     pub mismatch: Option<Mismatch>,
     /// See [`content::files_with_ids`].
@@ -86,6 +90,8 @@ impl Resolved {
             warnings,
             is_incomplete: false,
             listing: None,
+            listed: None,
+            has_new_checksums: manifest.has_new_checksums(),
             mismatch: None,
             files_with_ids: files_with_ids.into(),
         }
@@ -142,6 +148,8 @@ impl Resolved {
             warnings: Vec::new(),
             is_incomplete: false,
             listing: None,
+            listed: None,
+            has_new_checksums: false,
             mismatch: None,
             files_with_ids: Arc::default(),
         })

@@ -69,7 +69,7 @@ impl Drop for KeepForRetry {
 }
 
 /// Lists a source for an HTTP request. If that takes long, the error tells the caller to send the request again.
-pub(crate) async fn list_or_join(
+pub(super) async fn list_or_join(
     ctx: &Arc<MasterContext>,
     listings: &SlowListings,
     caller: Caller<'_>,

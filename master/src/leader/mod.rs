@@ -36,6 +36,9 @@ use tokio::{
     time::timeout,
 };
 
+/// Continues a failure that a node of 0.7.0 reports for what may be one of the hub's new formats.
+pub(crate) const OUTDATED_NODE_ADVICE: &str = ". This node runs 0.7.0, which cannot read a hub repository with SHA-256 \
+                                               commits or Xet storage. For those, upgrade every master and node";
 /// Nodes with access that are found for one download: the seed and its spares.
 pub(crate) const MAX_SEED_CANDIDATES: usize = 32;
 /// Nodes that are asked concurrently whether they have access, and how long each may take.
@@ -186,6 +189,14 @@ impl Sessions {
             .into_iter()
             .filter_map(|node| facts.observed.sessions.get(node));
         sessions.any(|session| session.summary.capabilities.requires_signatures)
+    }
+
+    /// The connected nodes that run 0.7.0.
+    pub(crate) fn lacking_new_formats(&self) -> Vec<NodeId> {
+        let facts = self.facts();
+        let sessions = facts.observed.sessions.iter();
+        let outdated = sessions.filter(|(_, session)| session.summary.capabilities.lacks_new_formats);
+        outdated.map(|(node, _)| node.clone()).collect()
     }
 
     /// Asks a node about its published copy.

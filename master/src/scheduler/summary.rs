@@ -52,6 +52,8 @@ pub(crate) struct Capabilities {
     pub upload_limit: u64,
     /// It runs without `--evict`.
     pub never_evicts: bool,
+    /// It runs 0.7.0, which cannot verify the hub's SHA-256 and Xet formats.
+    pub lacks_new_formats: bool,
 }
 
 /// A node's request to free space.

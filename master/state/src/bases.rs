@@ -91,6 +91,11 @@ impl State {
 
     /// The base that a job or pin named for this version.
     pub fn named_base(&self, model: &ModelRef) -> Option<&ModelRef> {
-        self.record(&model.model_id, &names::target(model))?.base.as_ref()
+        self.data
+            .names
+            .records
+            .get(&self.data.names.key(model))?
+            .base
+            .as_ref()
     }
 }

@@ -38,6 +38,7 @@ mod index;
 #[path = "tests/invariants.rs"]
 pub mod invariants;
 mod job;
+mod listings;
 #[allow(missing_docs, reason = "the records describe their fields")]
 pub mod log;
 mod model;
@@ -75,6 +76,7 @@ pub use bytes::Bytes;
 pub use cost::Traffic;
 pub use deletion::{DeleteScope, Deletion, Tombstone};
 pub use job::{Cause, JobIntent, JobOptions, Purpose};
+pub use listings::{ListedRequest, Listing};
 pub use log::{CreateJob, MAX_AUTHORISE_NODES, MAX_BLOB_PART_BYTES};
 pub use model::{Provenance, SourceFault};
 pub use names::{HubFacts, Naming, RefName};

@@ -394,6 +394,8 @@ record! {
             7 => push_pin: Option<String>,
             /// The listing from which the model's files were selected.
             8 => listing: Option<String>,
+            /// The request whose listing gave the manifest. `None` before cluster version 23.
+            9 => listed: Option<crate::ListedRequest>,
         }
     }
 }
@@ -440,6 +442,8 @@ record! {
             18 => request: Option<Box<crate::StoredRequest>>,
             /// The listing from which the files of `content` were selected.
             19 => listing: Option<String>,
+            /// The request whose listing gave `content`. `None` before cluster version 23.
+            20 => listed: Option<crate::ListedRequest>,
         }
     }
 }

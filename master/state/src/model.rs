@@ -1,6 +1,6 @@
 //! Model versions: their content, their sources, and why the cluster has them.
 
-use crate::{PinContent, Placement, State, Tombstone, deletion::Prune, log::ExtraDigests};
+use crate::{PinContent, Placement, State, TaskKind, Tombstone, deletion::Prune, log::ExtraDigests};
 use mooncake_proto::{
     digest::{Algorithm, Digest},
     ids::{JobId, ModelRef, NodeId},
@@ -357,6 +357,19 @@ impl State {
             Reverse(self.data.models[*other].artifact.placements[node].authorised_ms)
         });
         copies
+    }
+
+    /// The node whose download of this model id began last among those that never reached a seal. It has their finished files.
+    pub fn unfinished_downloader<'a>(&'a self, model: &'a ModelRef) -> Option<&'a NodeId> {
+        let unsealed = self
+            .artifacts_of(&model.model_id)
+            .filter(|(_, version)| version.seal.is_none());
+        let placements = unsealed.flat_map(|(_, version)| &version.placements);
+        let ended = placements
+            .filter(|(_, placement)| placement.kind == TaskKind::Acquire && !placement.is_downloading());
+        ended
+            .max_by_key(|(_, placement)| placement.authorised_ms)
+            .map(|(node, _)| node)
     }
 
     /// Whether a caller uploaded the model, which therefore has no source to return to.

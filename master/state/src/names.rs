@@ -1,9 +1,9 @@
 //! Which commit each branch and tag refers to. [`mooncake_proto::names`] resolves these records.
 
-use crate::{State, bytes::map};
+use crate::{Listing, State, bytes::map};
 use imbl::{OrdMap, ordmap::DiffItem};
 use mooncake_proto::{
-    catalog::MAIN,
+    catalog::{MAIN, SHA256_ID_DIGITS},
     digest::Digest,
     ids::{ModelRef, NodeId},
     names::{self, Repository, Revision},
@@ -78,6 +78,8 @@ record! {
             10 => versions: BTreeSet<ModelRef>,
             /// For a source without commits: the listing from which the version's files were last selected.
             11 => listing: Option<String>,
+            /// The requests for sources that gave its versions, oldest first. Set from cluster version 23.
+            12 => listings: Vec<Listing>,
         }
     }
 }
@@ -102,6 +104,9 @@ record! {
             2 => records: OrdMap<(String, String), CommitRecord> as "map",
             /// By former id in lower case: its spelling, and its repository.
             3 => former_ids: OrdMap<String, (String, String)> as "map",
+            /// Whether a hub's revision of 64 digits is a commit, as from cluster version 23. Before, such a version had a
+            /// record of its own.
+            4 => has_long_commits: bool,
         }
     }
 }
@@ -115,7 +120,11 @@ impl Names {
     }
 
     pub(crate) fn key(&self, model: &ModelRef) -> (String, String) {
-        (self.repository(&model.model_id), names::target(model))
+        let target = match names::hub_commit(model) {
+            Some(commit) if commit.len() == SHA256_ID_DIGITS && !self.has_long_commits => model.to_string(),
+            _ => names::target(model),
+        };
+        (self.repository(&model.model_id), target)
     }
 
     /// The records of a repository, by target.
@@ -128,7 +137,7 @@ impl Names {
     }
 
     pub(crate) fn blobs(&self) -> impl Iterator<Item = Digest> {
-        self.records.values().filter_map(CommitRecord::tree)
+        self.records.values().flat_map(CommitRecord::blobs)
     }
 }
 
@@ -149,6 +158,11 @@ impl CommitRecord {
 
     pub(crate) fn tree(&self) -> Option<Digest> {
         self.hub.as_ref()?.tree
+    }
+
+    pub(crate) fn blobs(&self) -> impl Iterator<Item = Digest> {
+        let sources = self.listings.iter().map(|listing| listing.sources);
+        self.tree().into_iter().chain(sources)
     }
 }
 

@@ -12,7 +12,8 @@ pub const MIN_CLUSTER_VERSION: u32 = 21;
 /// labels outlive a disk, a pin stores each version's whole request and a candidate, and a stopped rollout outlasts its limit.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The cluster version from which every master serves HTTP/2, a restored pin waits for a confirmation, only listed
-/// placeholders count as no checksum, nodes decide about pruned copies, and jobs record their traffic.
+/// placeholders count as no checksum, nodes decide about pruned copies, jobs record their traffic, listings are remembered, and a
+/// hub's commits may have 64 digits.
 pub(crate) const GUARDS_CLUSTER_VERSION: u32 = 23;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = GUARDS_CLUSTER_VERSION;

@@ -10,6 +10,10 @@ pub const HUB_PROVIDER: &str = "huggingface";
 /// Stands for the organization in the source of a repository whose name has none, as in `hf://-/gpt2`.
 pub const NO_ORGANIZATION: &str = "-";
 
+/// What to do before the cluster accepts the hub's SHA-256 and Xet formats.
+pub const NEW_FORMATS_ADVICE: &str = "Programs of 0.7.0 cannot verify that. Upgrade every master and node, and remove \
+                                      --max-cluster-version from the masters";
+
 /// `GET /api/v1/models/refs`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RefList {
@@ -66,9 +70,9 @@ pub struct ListSource {
     /// Also download the files, and compare them with a stored version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compare_with: Option<SealedVersion>,
-    /// Set by a node that has that version: its block digests, so that the comparison ends at the first other block.
-    #[serde(skip)]
-    pub sealed_blocks: Option<std::collections::BTreeSet<crate::digest::Digest>>,
+    /// No program of 0.7.0 is left in the cluster, so a listing may have commit ids of 64 digits and Xet hashes.
+    #[serde(default)]
+    pub allows_new_formats: bool,
     /// Masters always set this, because a node of 0.6.0 otherwise records no modification times.
     #[serde(default)]
     pub wants_times: bool,
@@ -124,7 +128,7 @@ pub struct SourceListing {
 pub struct CommitTree {
     /// The repository's id, as the hub spells it.
     pub repo: String,
-    /// 40 hex digits.
+    /// 40 or 64 hex digits.
     pub commit: String,
     /// From the hub's description; empty if it has none.
     pub pipeline_tag: String,

@@ -17,9 +17,49 @@ pub enum Checksum {
     Opaque(String),
 }
 
+/// A digest other than SHA-256 by which a Hugging Face hub identifies a file's content.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HubHash {
+    /// A git blob id: the SHA-1 of `blob <size>\0<content>`.
+    GitSha1,
+    /// The same in a repository with git's SHA-256 object format.
+    GitSha256,
+    /// The root of a hash tree over the file's content-defined chunks.
+    Xet,
+}
+
+impl HubHash {
+    const ALL: [Self; 3] = [Self::GitSha1, Self::GitSha256, Self::Xet];
+
+    /// What precedes the hex digits in a checksum.
+    pub fn prefix(self) -> &'static str {
+        match self {
+            Self::GitSha1 => "git-blob-sha1:",
+            Self::GitSha256 => "git-blob-sha256:",
+            Self::Xet => "xet-file-hash:",
+        }
+    }
+
+    /// The number of hex digits in a value.
+    pub fn digits(self) -> usize {
+        self.of_empty_file().len()
+    }
+
+    /// Whether programs of 0.7.0 take it for text that they cannot verify.
+    pub fn is_new(self) -> bool {
+        self != Self::GitSha1
+    }
+
+    fn of_empty_file(self) -> &'static str {
+        match self {
+            Self::GitSha1 => "e69de29bb2d1d6434b8b29ae775ad8c2e48c5391",
+            Self::GitSha256 => "473a0f4c3be8a93681a267e3b1e9a7dcda1185436fe141f7749120a303721813",
+            Self::Xet => "0000000000000000000000000000000000000000000000000000000000000000",
+        }
+    }
+}
+
 impl Checksum {
-    /// Precedes a git blob id: the SHA-1 of `blob <size>\0<content>`.
-    pub const GIT_BLOB_PREFIX: &str = "git-blob-sha1:";
     /// Precedes the ETag or modification time that a file had when its source was listed.
     pub const SOURCE_VERSION_PREFIX: &str = "source-version:";
 
@@ -42,7 +82,7 @@ impl Checksum {
 
     /// Whether this is a digest of the content, which the seed verifies.
     pub fn is_digest(&self) -> bool {
-        self.sha256().is_some() || self.git_blob_id().is_some()
+        self.sha256().is_some() || self.hub_hash().is_some()
     }
 
     /// Whether this is meant as a digest, although no node can compare a file with it. The state machine uses this, so the
@@ -63,7 +103,7 @@ impl Checksum {
         /// An MD5 in hex.
         const SHORTEST_DIGEST_CHARS: usize = 32;
         let Some(text) = self.unchecked_text() else {
-            return false;
+            return self.is_new_kind();
         };
         // `crc32-…` and `crc-1a2b3c4d` have a label, and `not-set` has none. A final `=` is the padding of base64.
         let is_labeled = |(word, value): (&str, &str)| {
@@ -84,10 +124,20 @@ impl Checksum {
         }
     }
 
-    /// The declared git blob id: 40 hex digits.
-    pub fn git_blob_id(&self) -> Option<&str> {
-        self.after(Self::GIT_BLOB_PREFIX)
-            .filter(|id| id.len() == 40 && id.bytes().all(|b| b.is_ascii_hexdigit()))
+    /// The declared git blob id or Xet hash, with its hex digits in either case.
+    pub fn hub_hash(&self) -> Option<(HubHash, &str)> {
+        self.labeled_hub_hash()
+            .filter(|(kind, hex)| hex.len() == kind.digits() && hex.bytes().all(|b| b.is_ascii_hexdigit()))
+    }
+
+    /// Whether this is a digest that programs of 0.7.0 do not verify.
+    pub fn is_new_kind(&self) -> bool {
+        self.hub_hash().is_some_and(|(kind, _)| kind.is_new())
+    }
+
+    fn labeled_hub_hash(&self) -> Option<(HubHash, &str)> {
+        let mut kinds = HubHash::ALL.into_iter();
+        kinds.find_map(|kind| Some((kind, self.after(kind.prefix())?)))
     }
 
     /// The version that the source must still have when the seed reads it.
@@ -97,18 +147,21 @@ impl Checksum {
 
     /// Whether this is a digest that an empty file cannot have.
     pub(crate) fn excludes_empty_file(&self) -> bool {
-        const EMPTY_BLOB: &str = "e69de29bb2d1d6434b8b29ae775ad8c2e48c5391";
         self.sha256().is_some_and(|digest| digest != Digest::sha256(b""))
             || self
-                .git_blob_id()
-                .is_some_and(|id| !id.eq_ignore_ascii_case(EMPTY_BLOB))
+                .hub_hash()
+                .is_some_and(|(kind, hex)| !hex.eq_ignore_ascii_case(kind.of_empty_file()))
     }
 
     /// What is wrong with text that was evidently meant to be a digest.
     pub(super) fn near_miss(&self) -> Option<String> {
         let text = self.after("").filter(|_| !self.is_digest())?;
-        if text.starts_with(Self::GIT_BLOB_PREFIX) {
-            return Some("a git blob id has 40 hex digits".into());
+        if let Some((kind, _)) = self.labeled_hub_hash() {
+            return Some(format!(
+                "{} hex digits must follow {}",
+                kind.digits(),
+                kind.prefix()
+            ));
         }
         let (labelled, value) = split_label(text);
         let length = value.chars().count();
@@ -224,6 +277,8 @@ mod tests {
             "xxh64-1a",
             "crc-1a2b3c4d",
             "md5:1a",
+            "git-blob-sha256:@@",
+            "xet-file-hash:@@",
             "CRC32 (w.bin) = 1a",
         ] {
             assert!(is_unknown(form), "{form}");
@@ -255,6 +310,9 @@ mod tests {
             "@  w.bin",
             "@a  x\n@b  y",
             "git-blob-sha1:1",
+            "git-blob-sha1:@a",
+            "git-blob-sha256:@",
+            "xet-file-hash:@",
         ] {
             assert!(parse(form).near_miss().is_some(), "{form}");
         }

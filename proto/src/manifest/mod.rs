@@ -18,7 +18,7 @@ mod objects;
 mod validate;
 
 pub use blocks::{BlockMap, BlockRange, block_size_for, root};
-pub use checksum::Checksum;
+pub use checksum::{Checksum, HubHash};
 pub use extra_digest::{ExtraDigest, FileHash};
 pub use faults::{Fault, Faults};
 pub use objects::ObjectIds;
@@ -116,6 +116,11 @@ impl ManifestFile {
 }
 
 impl Manifest {
+    /// Whether a file has a digest that programs of 0.7.0 do not verify.
+    pub fn has_new_checksums(&self) -> bool {
+        self.files.iter().any(|file| file.checksum.is_new_kind())
+    }
+
     /// The canonical encoding: what is stored, sent and digested.
     pub fn encode(&self) -> Vec<u8> {
         codec::encode(MANIFEST_VERSION, self)

@@ -71,6 +71,11 @@ impl HubPath {
                 "only model repositories are supported, not datasets or spaces",
             ));
         }
+        if org == "buckets" {
+            return Err(Invalid::new(
+                "Hugging Face buckets are not supported, only model repositories. Copy the files to a repository or a directory",
+            ));
+        }
         if !(is_name(org)
             && is_name(name)
             && is_relative(&revision)
@@ -177,6 +182,7 @@ mod tests {
             "hf://o/m/..%2Fx",
             "hf://o/m/%0A",
             "hf://datasets/o/m",
+            "hf://buckets/o/m",
         ] {
             assert_eq!(parse(bad), None, "{bad}");
         }

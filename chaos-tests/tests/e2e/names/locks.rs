@@ -33,13 +33,15 @@ async fn a_lock_never_gives_its_commit_to_another_tag() -> Result<()> {
         );
     }
 
-    // The tag moves. A lock of 0.7.0 holds only while the cluster has stored it with this source.
+    // The tag moves. A lock of 0.7.0 holds only while the cluster has that version from this source.
     hubs.push("v1", MODEL);
     let (code, notes) = apply(bare("canary", "v1")).await?;
     assert!(code == 0 && notes.contains("pin export` again"), "{notes}");
     for name in ["chat", "canary"] {
         fleet.ok(&format!("pin delete {name}")).await?;
     }
+    fleet.ok(&format!("models delete Org/m@{v1} --all --yes")).await?;
+    fleet.prints("models deletions --json", "[]").await?;
     assert_eq!(apply(bare("chat", "v1")).await?.0, 2);
     assert_eq!(apply(exported).await?.0, 0);
     assert_eq!(

@@ -149,3 +149,33 @@ async fn pull_through_completes_a_manifest_that_has_only_some_files_of_its_commi
     assert!(unknown.status() == 404 && !unknown.headers().contains_key("x-repo-commit"));
     Ok(())
 }
+
+#[tokio::test]
+async fn hub_source_gets_a_subsets_name_beside_a_manifest_with_fewer_files() -> Result<()> {
+    let mut hubs = Hubs::start(1, &[""]).await?;
+    let commit = hubs.push("main", "config.json generation_config.json model.safetensors");
+    let request = hubs.request(&commit, MODEL, &hubs.mirror(&commit));
+    let job = hubs.complete(&request).await?;
+    let fleet = &hubs.fleet;
+    fleet.ok("pin create chat hf://Org/m --all --watch").await?;
+    let revision =
+        async || anyhow::Ok(fleet.json("pin get chat").await?["current"]["model_ref"]["revision"].clone());
+    let subset = revision().await?;
+    assert!(
+        subset.as_str().unwrap().starts_with(&format!("{commit}-")),
+        "{subset}"
+    );
+    hubs.download(0, "main", "generation_config.json", &commit)
+        .await?;
+    hubs.cached(0, "main", "generation_config.json", &commit).await?;
+    let own = fleet.cluster.placement(&job, 0)["local_path"].as_str().unwrap();
+    assert_eq!(fs::read_dir(own)?.count(), 2);
+
+    // The pin has no reason for a rollout once the caller's version has gone.
+    fleet
+        .ok(&format!("models delete Org/m@{commit} --all --yes"))
+        .await?;
+    fleet.ok("pin update chat hf://Org/m --watch").await?;
+    assert_eq!(revision().await?, subset);
+    Ok(())
+}

@@ -9,7 +9,7 @@ use axum::{
 };
 use mooncake_proto::digest::Digest;
 use parking_lot::Mutex;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::{collections::BTreeMap, sync::Arc};
 
 pub(crate) const REPO: &str = "Org/m";
@@ -21,6 +21,10 @@ pub(crate) struct Upstream {
     /// The commit and its files, by branch, tag and commit.
     revisions: BTreeMap<String, (String, Files)>,
     pub(crate) is_down: bool,
+    /// Further fields of the repository's description, such as its format.
+    pub(crate) facts: serde_json::Map<String, Value>,
+    /// The files that are only in Xet, each with its hash.
+    pub(crate) xet_hashes: BTreeMap<String, String>,
     /// `Org/other` is a former name, rather than a repository of its own with the same revisions.
     pub(crate) redirects_other: bool,
     /// Bytes sent of each file, without the probes of a listing.
@@ -79,12 +83,25 @@ pub(crate) async fn respond(State(upstream): State<Arc<Mutex<Upstream>>>, reques
     };
     match parts[0] {
         "revision" => {
-            Json(json!({"id": repo, "sha": commit, "pipeline_tag": "text-generation"})).into_response()
+            let mut description = json!({"id": repo, "sha": commit, "pipeline_tag": "text-generation"});
+            upstream
+                .facts
+                .iter()
+                .for_each(|(key, value)| description[key] = value.clone());
+            Json(description).into_response()
         }
         "tree" => {
-            let entry = |(path, data): (_, &Vec<u8>)| {
-                let lfs = json!({"oid": Digest::sha256(data).to_string()});
-                json!({"type": "file", "path": path, "size": data.len(), "oid": commit, "lfs": lfs})
+            let entry = |(path, data): (&String, &Vec<u8>)| {
+                let mut entry = json!({"type": "file", "path": path, "size": data.len(), "oid": commit});
+                if let Some(hash) = upstream.xet_hashes.get(path) {
+                    entry["xetHash"] = json!(hash);
+                } else if commit.len() == 64 && path.ends_with(".json") {
+                    let blob = [format!("blob {}\0", data.len()).as_bytes(), data].concat();
+                    entry["oid"] = json!(Digest::sha256(&blob).to_string());
+                } else {
+                    entry["lfs"] = json!({"oid": Digest::sha256(data).to_string()});
+                }
+                entry
             };
             Json(Vec::from_iter(files.iter().map(entry))).into_response()
         }

@@ -350,6 +350,23 @@ impl Bed {
         Ok(())
     }
 
+    /// A checksum that the old release does not verify is refused with the upgrade step, until the whole cluster is upgraded.
+    async fn check_new_checksum(&mut self, id: &str, is_upgraded: bool) -> Result<()> {
+        let mut request = self.request(id, "staged", "/forbidden", 0)?;
+        for part in ["model", "manifest"] {
+            request[part]["model_id"] = id.into();
+        }
+        request["manifest"]["files"][0]["checksum"] = format!("xet-file-hash:{}", "1".repeat(64)).into();
+        request["dry_run"] = true.into();
+        let (status, response) = self.cluster.post_job(&request).await?;
+        let is_refused = response.to_string().contains("Upgrade every master and node");
+        ensure!(
+            (status == 200, is_refused) == (is_upgraded, !is_upgraded),
+            "{status}: {response}"
+        );
+        Ok(())
+    }
+
     /// A request for each route that creates a job in the old release. The files are not in the order of their paths.
     fn requests_to_resend(&self) -> Result<Vec<(String, Value)>> {
         const JOBS: &str = "model-distribution/jobs";
@@ -607,6 +624,10 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         }
         for seed in [0, 2] {
             bed.refuse(&format!("team-{name}-{seed}"), seed).await?;
+        }
+        if version == SUPPORTED_CLUSTER_VERSION {
+            bed.check_new_checksum(&format!("new-{name}"), program == order[1] && index == 2)
+                .await?;
         }
         println!("upgraded {name}");
     }

@@ -25,10 +25,7 @@ use super::{
     limits, provenance,
     version::Version,
 };
-use crate::{
-    memory::Buffer,
-    task::{TaskFailure, quiet},
-};
+use crate::{memory::Buffer, task::TaskFailure};
 use body::Body;
 use futures_util::{TryStreamExt, stream::FuturesUnordered};
 use mooncake_proto::failure::Code;
@@ -83,7 +80,10 @@ pub(super) async fn fetch(
     if !transfer.is_unstable.load(Relaxed) {
         return result;
     }
-    quiet(&file.writes, &context.artifact, context.config.drain_timeout).await;
+    context
+        .sink
+        .drain(&file.writes, context.config.drain_timeout)
+        .await;
     *transfer.version.lock() = None;
     transfer.whole(None).await?;
     transfer.finish().await
@@ -108,10 +108,10 @@ fn parts(context: &Context, file: &SourceFile, endpoint: &dyn Endpoint) -> VecDe
     let share = match endpoint.wants_long_requests() {
         true => u64::MAX,
         // Several parts per connection, so that all of them stay busy until the end.
-        false => context.artifact.manifest().total_size_bytes / (4 * context.shared.connections.max as u64),
+        false => context.total_bytes / (4 * context.shared.connections.max as u64),
     };
     let part_bytes = share.max(limits::MIN_PART_BYTES).min(context.config.part_bytes);
-    let longest = (part_bytes / u64::from(context.artifact.blocks().block_size())).max(1) as u32;
+    let longest = (part_bytes / u64::from(context.sink.blocks().block_size())).max(1) as u32;
     let mut parts: VecDeque<Range<u32>> = VecDeque::new();
     for block in file.blocks.clone().filter(|&b| context.wants(b)) {
         match parts.back_mut() {
@@ -312,7 +312,7 @@ impl Transfer<'_> {
         let Context {
             flow,
             connections,
-            artifact,
+            sink,
             ..
         } = &**self.context;
         let slot = loop {
@@ -333,7 +333,7 @@ impl Transfer<'_> {
         let bytes = connections
             .request_bytes()
             .min(flow.max_request_bytes().unwrap_or(u64::MAX));
-        let count = bytes / u64::from(artifact.blocks().block_size());
+        let count = bytes / u64::from(sink.blocks().block_size());
         let end = blocks.start + count.clamp(1, blocks.len() as u64) as u32;
         let (first, last) = self.bytes(blocks.start..end);
         flow.requested(last + 1 - first);
@@ -525,7 +525,7 @@ impl Transfer<'_> {
     }
 
     async fn whole_body(&self, body: &mut Body, slot: &ConnectionSlot) -> Result<(), RequestError> {
-        let held = |b: &u32| self.context.artifact.has(*b);
+        let held = |b: &u32| self.context.sink.has(*b);
         let mut next = self.file.blocks.start;
         while let Some(missing) = (next..self.file.blocks.end).find(|b| !held(b)) {
             if missing > next {
@@ -602,7 +602,7 @@ impl Transfer<'_> {
 
     /// First and last byte of a run of blocks.
     fn bytes(&self, blocks: Range<u32>) -> (u64, u64) {
-        let map = self.context.artifact.blocks();
+        let map = self.context.sink.blocks();
         let first = map.locate(blocks.start).expect("a block of this file");
         let last = map.locate(blocks.end - 1).expect("a block of this file");
         (first.offset, last.offset + u64::from(last.len) - 1)
@@ -612,7 +612,7 @@ impl Transfer<'_> {
         self.file
             .blocks
             .clone()
-            .filter(|&b| self.context.artifact.has(b))
+            .filter(|&b| self.context.sink.has(b))
             .count()
     }
 

@@ -2,8 +2,11 @@
 
 use mooncake_proto::text::cut;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, Error, OtherError, SignatureScheme,
-    client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    CertificateError, ClientConfig, DigitallySignedStruct, Error, NamedGroup, OtherError, SignatureScheme,
+    client::{
+        Resumption,
+        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
+    },
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 use std::sync::Arc;
@@ -18,7 +21,13 @@ struct Verifier(rustls_platform_verifier::Verifier);
 
 /// Fails if an extra authority is invalid, or if there is no authority at all.
 pub(super) fn tls_config(extra_authorities: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    // The hello has a key share for the first group. A post-quantum one does not fit into one packet, and some firewalls
+    // drop such a hello. A server can still ask for any other group.
+    provider
+        .kx_groups
+        .sort_by_key(|group| group.name() != NamedGroup::X25519);
+    let provider = Arc::new(provider);
     let system =
         rustls_platform_verifier::Verifier::new_with_extra_roots(extra_authorities, provider.clone())?;
     let mut config = ClientConfig::builder_with_provider(provider)
@@ -26,6 +35,8 @@ pub(super) fn tls_config(extra_authorities: Vec<CertificateDer<'static>>) -> Res
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier(system)))
         .with_no_client_auth();
+    // A resumed session's hello would have a ticket of any size, and a share for the group that the server last asked for.
+    config.resumption = Resumption::disabled();
     config.alpn_protocols = vec![b"http/1.1".into()];
     Ok(config)
 }

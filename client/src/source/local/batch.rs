@@ -2,13 +2,14 @@
 
 use super::{check_unchanged, open, read, timestamp};
 use crate::{
-    memory::BATCHED_BLOCK_BYTES,
+    memory::{BATCHED_BLOCK_BYTES, Payload},
     source::{
         Location,
         context::{Context, disk_failure},
         file::SourceFile,
         hash,
     },
+    store::LocalCopy,
     task::TaskFailure,
 };
 use std::{
@@ -49,15 +50,16 @@ pub(super) async fn for_each<S: Send + 'static>(
 /// Takes the leading small local files that fit into one block buffer. Resumed files and repairs are not batched.
 pub(in crate::source) fn take(
     context: &Context,
+    copy: &LocalCopy,
     files: &mut Peekable<impl Iterator<Item = SourceFile>>,
 ) -> Vec<SourceFile> {
-    let mut capacity = u64::from(context.artifact.blocks().block_size());
+    let mut capacity = u64::from(copy.blocks().block_size());
     let next = || {
         let file = files.next_if(|file| {
             matches!(file.location, Location::Path(_))
                 && file.size_bytes <= capacity.min(BATCHED_BLOCK_BYTES.into())
                 && context.wants(file.blocks.start)
-                && context.artifact.sealed_digest(file.blocks.start).is_none()
+                && copy.sealed_digest(file.blocks.start).is_none()
         })?;
         capacity -= file.size_bytes;
         Some(file)
@@ -96,11 +98,11 @@ pub(in crate::source) async fn copy(
     })
     .await?;
     context.buffers.filled(&mut buffer);
-    let artifact = context.artifact.clone();
+    let sink = context.sink.clone();
     let write = context.spawn_write(move || {
         let written = blocks
             .into_iter()
-            .try_for_each(|(block, range)| artifact.write_own_block(block, &buffer.bytes[range]).map(drop));
+            .try_for_each(|(block, range)| sink.write(block, Payload::Borrowed(&buffer.bytes[range])));
         drop(buffer);
         written.map_err(|e| disk_failure(e.code(), &e))
     });

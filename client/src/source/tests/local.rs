@@ -317,7 +317,8 @@ async fn corrupt_blocks_are_forgotten_despite_another_failure_or_a_cancellation(
         node.write(block, &data[block as usize * BLOCK..][..BLOCK]);
     }
     let context = Arc::new(Context::new(
-        node.artifact.clone(),
+        node.artifact.manifest(),
+        Sink::Copy(node.artifact.clone()),
         AllowList::default(),
         node.counters.clone(),
         quick(),
@@ -333,13 +334,15 @@ async fn corrupt_blocks_are_forgotten_despite_another_failure_or_a_cancellation(
         listed: None,
         is_listed_object: false,
         needs_last_request: false,
+        identity: None,
+        is_finished: false,
         writes: TaskTracker::new(),
         digest: Default::default(),
     });
     let under_way = file.writes.token();
     let mut files = JoinSet::new();
-    let (task_context, task_file) = (context.clone(), file.clone());
-    files.spawn(async move { one_pass(&task_context, &task_file).await });
+    let (task_context, copy, task_file) = (context.clone(), node.artifact.clone(), file.clone());
+    files.spawn(async move { one_pass(&task_context, &copy, &task_file).await });
     while !file.writes.is_closed() {
         tokio::task::yield_now().await;
     }
@@ -464,6 +467,8 @@ fn a_file_at(path: &str, len: usize) -> Arc<SourceFile> {
         listed: None,
         is_listed_object: false,
         needs_last_request: false,
+        identity: None,
+        is_finished: false,
         writes: TaskTracker::new(),
         digest: Default::default(),
     })
@@ -483,7 +488,8 @@ async fn shares_that_hang_stop_neither_others_nor_their_own_tasks_for_ever() {
         };
         let (artifact, allow) = (node.artifact.clone(), AllowList::parse(&[&root]).unwrap());
         Arc::new(Context::new(
-            artifact,
+            node.artifact.manifest(),
+            Sink::Copy(artifact),
             allow,
             node.counters.clone(),
             config,
@@ -724,7 +730,7 @@ async fn what_lands_after_the_end_does_not_count() {
 async fn a_source_that_is_left_is_closed_in_its_turn() {
     let data = noise(BLOCK, 1);
     let node = Node::with_file(&data);
-    let turns = shared::Buffers::new(&node.artifact, &source_limits());
+    let turns = shared::Buffers::new(node.artifact.model(), BLOCK as u32, &source_limits());
     let mut calls = Vec::new();
     for _ in 0..limits::SOURCE_CALLS_PER_TASK {
         calls.push(turns.call(Duration::from_secs(60)).await.unwrap());

@@ -257,6 +257,10 @@ async fn expired_keys_are_replaced_from_their_file() {
 
 /// A server with a certificate for 127.0.0.1 from a CA that nobody knows, and that CA.
 async fn tls_server() -> (Server, String) {
+    tls_server_with(rustls::crypto::aws_lc_rs::default_provider()).await
+}
+
+async fn tls_server_with(provider: rustls::crypto::CryptoProvider) -> (Server, String) {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new([]).unwrap();
     params
@@ -267,8 +271,7 @@ async fn tls_server() -> (Server, String) {
     let key = rcgen::KeyPair::generate().unwrap();
     let params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     let certificate = params.signed_by(&key, &ca).unwrap();
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let config = ServerConfig::builder_with_provider(provider)
+    let config = ServerConfig::builder_with_provider(Arc::new(provider))
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()
@@ -280,6 +283,43 @@ async fn tls_server() -> (Server, String) {
     })
     .await;
     (server, ca.pem())
+}
+
+#[tokio::test]
+async fn every_first_hello_fits_one_packet_although_the_server_asks_for_a_post_quantum_exchange() {
+    /// The payload of a TCP segment with timestamps, at the smallest MTU of IPv6.
+    const SEGMENT_BYTES: usize = 1208;
+    let mut provider = rustls::crypto::aws_lc_rs::default_provider();
+    provider.kx_groups = vec![rustls::crypto::aws_lc_rs::kx_group::X25519MLKEM768];
+    let (server, ca) = tls_server_with(provider).await;
+    let firewall = tokio::net::TcpListener::bind(mooncake_testing::reserve_port())
+        .await
+        .unwrap();
+    let url = format!("https://{}/f", firewall.local_addr().unwrap());
+    let (sizes, address) = (Arc::new(parking_lot::Mutex::new(Vec::new())), server.address);
+    let relay = async {
+        loop {
+            let (mut client, _) = firewall.accept().await.unwrap();
+            let mut hello = [0; 4096];
+            let size = client.peek(&mut hello).await.unwrap();
+            sizes.lock().push(size);
+            let mut server = tokio::net::TcpStream::connect(address).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut server).await });
+        }
+    };
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), ca).unwrap();
+    let environment = [("SSL_CERT_FILE", file.path().to_str().unwrap())];
+    tokio::select! {
+        output = run_child(&url, &environment) => succeeded(&output),
+        () = relay => {}
+    }
+    // Later connections must not reuse what the first has learned.
+    let sizes = sizes.lock();
+    assert!(
+        sizes.len() > 1 && sizes.iter().all(|size| *size <= SEGMENT_BYTES),
+        "{sizes:?}"
+    );
 }
 
 #[tokio::test]

@@ -265,8 +265,8 @@ pub(crate) fn warnings(
         ),
         pointers.warning(
             WarningCode::LfsPointer,
-            "Git LFS pointers instead of content",
-            "Run `git lfs pull`",
+            "Git LFS or Xet pointers instead of content",
+            "Run `git lfs pull`, or use the hf:// source",
         ),
         pages.warning(
             WarningCode::WebPage,
@@ -285,7 +285,7 @@ pub(crate) fn warnings(
         ),
         unused.warning(
             WarningCode::UnusedFileIncomplete,
-            "Git LFS pointers or damaged files that the model loads without",
+            "pointers or damaged files that the model loads without",
             "Fetch them if you need them, or exclude them",
         ),
         partial.warning(

@@ -27,8 +27,8 @@ const MAX_DOCUMENT_BYTES: u64 = 1 << 20;
 const TENSOR_ENTRY_BYTES: u64 = 100;
 /// Without an index, the first read of a header is a small part of its file, within these bounds.
 const FIRST_READ_BYTES: [u64; 2] = [512, 256 << 10];
-/// The sizes of plain Git LFS pointers.
-pub(super) const POINTER_BYTES: RangeInclusive<u64> = 126..=141;
+/// The sizes of plain Xet and Git LFS pointers.
+pub(super) const POINTER_BYTES: RangeInclusive<u64> = 114..=141;
 
 /// Bytes of a file that [`Declarations::record`] needs.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -8,7 +8,11 @@ pub(super) const MAX_READ_BYTES: u64 = 32 << 20;
 /// A larger ONNX file is taken to hold its own weights.
 const MAX_GRAPH_BYTES: u64 = 8 << 20;
 const MAX_DATA_FILES: usize = 1024;
-const LFS_POINTER_START: &[u8] = b"version https://git-lfs.github.com/spec/";
+/// How the files start that stand for large ones in a git repository: those of Git LFS and of Xet.
+const POINTER_STARTS: [&[u8]; 2] = [
+    b"version https://git-lfs.github.com/spec/",
+    b"version https://hf.co/spec/xet/",
+];
 const ZIP_START: &[u8] = b"PK\x03\x04";
 const ZIP_END: &[u8] = b"PK\x05\x06";
 /// The record that ends a ZIP file, without and with the longest comment.
@@ -59,7 +63,7 @@ pub(super) enum Header {
 pub(super) fn parse(format: Option<&str>, size_bytes: u64, offset: u64, bytes: &[u8]) -> Header {
     match format {
         _ if offset > 0 => zip_end(bytes),
-        _ if bytes.starts_with(LFS_POINTER_START) => Header::LfsPointer,
+        _ if POINTER_STARTS.iter().any(|start| bytes.starts_with(start)) => Header::LfsPointer,
         Some("safetensors") => safetensors(size_bytes, bytes).unwrap_or(Header::Unknown),
         Some("gguf") => gguf(size_bytes, bytes),
         Some("onnx") => match onnx_graph_end(bytes) {

@@ -5,7 +5,10 @@ use crate::{
     caller::Access,
     context::MasterContext,
     http::error::ApiError,
-    intake::{self, Authorized, Caller, MAX_SEEDS, Origin, Resolved, Seeding, SlowListings, Staged, Use},
+    intake::{
+        self, Authorized, Caller, MAX_SEEDS, Origin, Resolved, Seeding, SlowListings, SourceRequest, Staged,
+        Use,
+    },
     placement,
     request::{MAX_SOURCE_REQUEST_BYTES, json::read_json, source_request_too_large},
 };
@@ -192,17 +195,20 @@ impl ResolvedPin {
                     signature,
                     ..VersionRequest::default()
                 };
-                let listed = match &body.lock {
-                    Some(lock) => {
-                        intake::list_locked(ctx, listings, access, (&body.name, lock), list, seeding).await
-                    }
-                    None => intake::list_or_join(ctx, listings, Caller::Pin(&body.name), list, seeding).await,
+                let earlier_lister = seeding.named.clone().or(seeding.preferred.clone());
+                let source = SourceRequest {
+                    list,
+                    lock: body.lock.as_deref(),
+                    caller: Caller::Pin(&body.name),
+                    seeding,
                 };
-                let (listing, seeds, _permit) = listed.map_err(|error| access.explain(error))?;
-                (request.lock, request.is_unversioned) = (intake::lock_of(&listing), listing.is_unversioned);
+                let found = source.resolve(ctx, listings, access).await?;
+                (request.lock, request.is_unversioned) = (Some(found.lock), found.is_unversioned);
                 self.request = Some(request);
-                let version = Resolved::from_listing(ctx, listing).await?;
-                Ok(Some((version, seeds.into_iter().next())))
+                Ok(Some((
+                    found.version,
+                    found.seeds.into_iter().next().or(earlier_lister),
+                )))
             }
             (None, Some(manifest), _) => {
                 let check = move || {
@@ -434,6 +440,7 @@ impl ResolvedPin {
                 .as_ref()
                 .and_then(|it| it.listing.clone())
                 .filter(|_| state.has_guards()),
+            listed: self.version.as_ref().and_then(|it| it.listed.clone()),
         }
     }
 

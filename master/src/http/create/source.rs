@@ -8,7 +8,7 @@ use crate::{
     caller::Access,
     context::MasterContext,
     http::{error::ApiError, forward::Prepared},
-    intake::{self, Caller, Request, Resolved, SeedChoice, Seeding, SlowListings, Staged},
+    intake::{self, Caller, FromSource, Request, SeedChoice, Seeding, SlowListings, SourceRequest, Staged},
     placement::{is_available, is_path},
 };
 use axum::response::Response;
@@ -73,22 +73,27 @@ pub(super) async fn create(
             return Ok((request, version));
         }
         drop(state);
-        request.seed_choice = match named {
-            Some(_) => SeedChoice::Named,
-            None if is_path(&job.source) => SeedChoice::Fixed,
-            None => SeedChoice::ByBase,
+        let source = SourceRequest {
+            list,
+            lock: None,
+            caller: job.job_id.map_or(Caller::Unnamed(digest), |_| Caller::Job(&id)),
+            seeding: Seeding {
+                named: named.clone(),
+                preferred: None,
+                targets,
+            },
         };
-        let caller = job.job_id.map_or(Caller::Unnamed(digest), |_| Caller::Job(&id));
-        let seeding = Seeding {
-            named,
-            preferred: None,
-            targets,
+        let FromSource { version, seeds, .. } = source.resolve(ctx, listings, access).await?;
+        request.intent.preferred_seed = seeds.first().filter(|_| named.is_none()).cloned();
+        (request.seed_choice, request.seeds) = match named {
+            Some(seed) if seeds.is_empty() => (SeedChoice::Named, vec![seed]),
+            Some(_) => (SeedChoice::Named, seeds),
+            None if seeds.is_empty() => (SeedChoice::Search(Vec::new()), seeds),
+            None if is_path(&job.source) => (SeedChoice::Fixed, seeds),
+            None => (SeedChoice::ByBase, seeds),
         };
-        let listed = intake::list_or_join(ctx, listings, caller, list, seeding).await;
-        let (listing, seeds, _permit) = listed.map_err(|error| access.explain(error))?;
-        request.intent.preferred_seed = request.intent.any_seed.then(|| seeds[0].clone());
-        (request.seeds, request.options.extra_seeds) = (seeds, extra_seeds);
-        Ok((request, Resolved::from_listing(ctx, listing).await?))
+        request.options.extra_seeds = extra_seeds;
+        Ok((request, version))
     };
     create_job(ctx, access, identity, resolve).await
 }

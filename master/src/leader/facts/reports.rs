@@ -2,11 +2,13 @@
 
 use super::{Facts, Violation, convert};
 use crate::{
+    leader::OUTDATED_NODE_ADVICE,
     metrics::{self, Metrics},
     scheduler::{Carried, Damage, HeldState, Reported, ReportedWait, Session, StagedReport, Task},
 };
 use mooncake_proto::{
     MAX_SOURCE_PAUSE,
+    api::HUB_PROVIDER,
     failure::Code,
     ids::{ModelRef, NodeId},
     labels::Location,
@@ -97,7 +99,10 @@ impl Facts {
         let Some(session) = self.session_mut(node, number) else {
             return Ok(());
         };
-        let report = Report::parse(report, state, now_ms).map_err(Violation)?;
+        let mut report = Report::parse(report, state, now_ms).map_err(Violation)?;
+        if session.summary.capabilities.lacks_new_formats {
+            report.refuse_new_formats(state);
+        }
         for bad in report.wire.bad_sources.iter().take(MAX_BAD_SOURCES) {
             metrics.bad_sources.inc();
             tracing::warn!(%node, model = %report.model, source = bad.source, reason = bad.reason, "a node reports a bad source");
@@ -257,6 +262,31 @@ impl<'a> Report<'a> {
                     bytes => session.savings.insert(model.clone(), (bytes, base)),
                 };
             }
+        }
+    }
+
+    /// For a node of 0.7.0: fails a download whose checksums it has skipped, and explains a mismatch that it may have caused.
+    fn refuse_new_formats(&mut self, state: &State) {
+        let unsealed = self.artifact.filter(|version| version.seal.is_none());
+        let has_new_checksums = || {
+            unsealed
+                .and_then(|it| state.manifest(&it.manifest))
+                .is_some_and(|it| it.has_new_checksums())
+        };
+        match &mut self.end {
+            Some(End::Acquired(_)) if has_new_checksums() => {
+                self.end = Some(End::Failed(pb::Failure {
+                    code: Code::SourceConfig.name().into(),
+                    message: format!("the download was not verified{OUTDATED_NODE_ADVICE}"),
+                    ..pb::Failure::default()
+                }));
+            }
+            Some(End::Failed(failure))
+                if self.model.provider == HUB_PROVIDER && failure.code == Code::ChecksumMismatch.name() =>
+            {
+                failure.message += OUTDATED_NODE_ADVICE;
+            }
+            _ => {}
         }
     }
 

@@ -334,6 +334,9 @@ impl Apply<'_> {
                 self.release_downloads(&model);
             }
         }
+        if current < crate::version::GUARDS_CLUSTER_VERSION && self.state.has_guards() {
+            self.allow_long_commits();
+        }
         if current < version.min(crate::version::GUARDS_CLUSTER_VERSION) && self.state.has_safe_defaults() {
             for model in Vec::from_iter(self.state.wanted_models().cloned()) {
                 if let Some(manifest) = self

@@ -2,10 +2,11 @@
 
 use super::Apply;
 use crate::{
-    Naming, RefName, Reply,
+    ListedRequest, Listing, Naming, RefName, Reply,
+    listings::MAX_LISTINGS,
     names::{Claim, CommitRecord, MAX_NAMES},
 };
-use mooncake_proto::{catalog::MAIN, ids::ModelRef, names::MOVED_ORDER};
+use mooncake_proto::{catalog::MAIN, digest::Digest, ids::ModelRef, names::MOVED_ORDER};
 
 /// The most commits that are known only to pull-through. Beyond this the oldest is forgotten, and later resolved again.
 const MAX_RESOLVED: usize = 4096;
@@ -98,6 +99,7 @@ impl Apply<'_> {
             let is_moved = |model: &ModelRef| model.model_id.eq_ignore_ascii_case(id);
             record.versions.retain(is_moved);
             record.promised.retain(|model, _| is_moved(model));
+            record.listings.retain(|listing| is_moved(&listing.model));
             (record.sealed, record.resolved) =
                 (record.versions.iter().any(|m| self.state.is_sealed(m)), None);
             let moved = record.versions.clone();
@@ -139,6 +141,10 @@ impl Apply<'_> {
             ..Naming::default()
         };
         self.set_facts(key, model_id, &naming);
+        other
+            .listings
+            .into_iter()
+            .for_each(|listing| self.add_listing(key, listing));
         let record = self.record_mut(key);
         model_id.clone_into(&mut record.model_id);
         (record.order, record.resolved) = (record.order.max(other.order), record.resolved.or(other.resolved));
@@ -163,6 +169,59 @@ impl Apply<'_> {
     pub(super) fn note_listing(&mut self, model: &ModelRef, listing: Option<&String>) {
         if listing.is_some() {
             self.record_mut(&self.state.data.names.key(model)).listing = listing.cloned();
+        }
+    }
+
+    /// Remembers that the `request` gave the version with this manifest and these sources.
+    pub(super) fn note_listed(
+        &mut self,
+        model: &ModelRef,
+        (manifest, sources): (Digest, Digest),
+        request: Option<&ListedRequest>,
+    ) {
+        if let Some(request) = request.cloned() {
+            let listing = Listing {
+                request,
+                model: model.clone(),
+                manifest,
+                sources,
+                index: self.index,
+            };
+            self.describe(model, &Naming::default());
+            self.add_listing(&self.state.data.names.key(model), listing);
+        }
+    }
+
+    fn add_listing(&mut self, key: &Key, listing: Listing) {
+        self.state.index.refer(listing.sources);
+        self.drop_listings(key, |earlier| earlier.repeats(&listing));
+        let listings = &mut self.record_mut(key).listings;
+        listings.push(listing);
+        if listings.len() > MAX_LISTINGS {
+            let oldest = listings.remove(0);
+            self.release(&oldest.sources);
+        }
+    }
+
+    fn drop_listings(&mut self, key: &Key, is_dropped: impl Fn(&Listing) -> bool) {
+        let listings = &mut self.record_mut(key).listings;
+        for listing in Vec::from_iter(listings.extract_if(.., |listing| is_dropped(listing))) {
+            self.release(&listing.sources);
+        }
+    }
+
+    /// Moves the records of hub versions whose revisions have 64 digits under those commits.
+    pub(super) fn allow_long_commits(&mut self) {
+        self.state.data.names.has_long_commits = true;
+        for (old_key, record) in self.state.data.names.records.clone() {
+            let key = record
+                .versions
+                .first()
+                .map(|model| self.state.data.names.key(model));
+            if let Some((_, target)) = key.filter(|(_, target)| *target != old_key.1) {
+                self.absorb(&(old_key.0.clone(), target), &record.model_id.clone(), record);
+                self.remove_record(&old_key);
+            }
         }
     }
 
@@ -299,6 +358,7 @@ impl Apply<'_> {
         };
         let mut others = record.versions.iter().filter(|other| *other != model);
         let sealed = others.any(|other| self.state.is_sealed(other));
+        self.drop_listings(key, |listing| listing.model == *model);
         let record = self.record_mut(key);
         record.versions.remove(model);
         record.promised.remove(model);
@@ -312,12 +372,14 @@ impl Apply<'_> {
         let names = &mut self.state.data.names;
         let record = names.records.remove(key);
         let record = record.inspect(|record| self.state.index.remove_commit(key, record));
-        let tree = record.and_then(|record| record.tree());
         if names.of(&key.0).next().is_none() {
             let former = names.former_ids.clone().into_iter();
             names.former_ids = former.filter(|(_, (_, current))| *current != key.0).collect();
         }
-        tree.iter().for_each(|tree| self.release(tree));
+        record
+            .iter()
+            .flat_map(CommitRecord::blobs)
+            .for_each(|blob| self.release(&blob));
     }
 
     fn record_mut(&mut self, key: &Key) -> &mut CommitRecord {

@@ -85,6 +85,13 @@ impl Apply<'_> {
         if let Some((step, content)) = change.step.zip(content) {
             record.steps.make_mut().insert(content.model.clone(), step);
         }
+        if let Some(content) = content {
+            self.note_listed(
+                &content.model,
+                (content.manifest, content.sources),
+                change.listed.as_ref(),
+            );
+        }
         if let Some((naming, content)) = change.naming.as_ref().zip(content) {
             let (model, version) = (
                 &content.model,

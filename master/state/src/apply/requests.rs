@@ -46,6 +46,8 @@ impl Apply<'_> {
             self.note_listing(model, request.listing.as_ref());
             self.claim(model, &naming.name, true);
         }
+        let job = &self.state.data.jobs[id].job;
+        self.note_listed(model, (job.manifest, job.sources), request.listed.as_ref());
         if request.is_push && !was_sealed {
             self.model_record(model).is_pushed = true;
             self.state.index.pushed.insert(model.clone());

@@ -26,6 +26,25 @@ fn request(state: &State, id: &str) -> log::Entry {
     .into()
 }
 
+fn listed_request(state: &State) -> log::Entry {
+    let mut entry = request(state, "listed");
+    let Mutation::CreateJob { request } = &mut entry.mutation else {
+        unreachable!()
+    };
+    request.listed = Some(crate::ListedRequest {
+        key: Digest::sha256(b"key"),
+        lock: "lock".into(),
+        name: Some("main".into()),
+        repository: Some("org/m".into()),
+        is_unversioned: true,
+        warnings: vec![mooncake_proto::api::Warning::new(
+            mooncake_proto::api::WarningCode::MissingFile,
+            "detail",
+        )],
+    });
+    entry
+}
+
 fn staged(report: ReportId, seal: Seal) -> log::Entry {
     let mutation = Mutation::ReportStaged {
         report,
@@ -62,6 +81,7 @@ fn entries_are_frozen() {
             staged(report(), state.artifact(&model()).unwrap().seal.unwrap()),
         ),
         ("36_job_with_listing", request(&state, "listed")),
+        ("37_job_with_listed_request", listed_request(&state)),
     ] {
         let name = format!("{NUMBERED}/{name}.hex");
         check_file(&name, &entry.encode().unwrap());
@@ -77,7 +97,7 @@ fn records_are_frozen_and_a_later_request_refuses_a_prune() {
         assert!(!reply.is_refusal(), "{reply:?}");
     };
     commit(&mut state, Mutation::SetClusterVersion { version: 23 }.at(1_000));
-    let entry = request(&state, "listed");
+    let entry = listed_request(&state);
     commit(&mut state, entry);
     let artifact = state.artifact(&model()).unwrap().clone();
     let authorization = Mutation::AuthoriseAcquire {
@@ -139,4 +159,40 @@ fn a_request_from_before_version_23_is_stored_when_the_version_rises() {
     }
     let created_ms = state.job(&JobId("rollback".into())).unwrap().created_ms();
     assert_eq!(state.data.models[&model()].requested_ms, Some(created_ms));
+}
+
+#[test]
+fn hub_revision_of_64_digits_keeps_its_name_when_it_becomes_a_commit() {
+    let mut state = state();
+    let (mut manifest, commit) = (
+        state
+            .manifest(&state.artifact(&model()).unwrap().manifest)
+            .unwrap(),
+        "c".repeat(64),
+    );
+    (manifest.model.provider, manifest.model.revision) =
+        (mooncake_proto::api::HUB_PROVIDER.into(), commit.clone());
+    let (mut entry, long) = (request(&state, "long"), manifest.model.clone());
+    let Mutation::CreateJob { request } = &mut entry.mutation else {
+        unreachable!()
+    };
+    (request.create.model, request.create.manifest) =
+        (long.clone(), BlobRef::Inline(manifest.encode().into()));
+    let raise = |version| Mutation::SetClusterVersion { version }.at(1_000);
+    for (entry, target) in [
+        (raise(22), long.to_string()),
+        (entry, long.to_string()),
+        (raise(23), commit),
+    ] {
+        let reply = state.apply_entry(400, entry).reply;
+        assert!(!reply.is_refusal(), "{reply:?}");
+        assert_eq!(state.commit_of(&long).1, target);
+    }
+    assert_eq!(state.requested_names(&long), ["main"]);
+    assert_eq!(
+        state
+            .versions_of_commit(&long.model_id, &long.to_string())
+            .count(),
+        0
+    );
 }

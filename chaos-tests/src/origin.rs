@@ -18,11 +18,13 @@ use tokio::{net::TcpListener, task::JoinSet};
 pub const REPOSITORY: &str = "org/model";
 /// The model's location in the bucket.
 pub const BUCKET_URL: &str = "s3://bucket/model/";
-const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
+/// The only commit of the repository.
+pub const COMMIT: &str = "0123456789abcdef0123456789abcdef01234567";
 const PORT: u16 = 8001;
 const FRAME_BYTES: u64 = 256 << 10;
 
 /// A file that the origin serves.
+#[allow(missing_docs)]
 pub struct Served {
     pub path: PathBuf,
     pub name: String,
@@ -32,6 +34,7 @@ pub struct Served {
 
 /// It stops when it is dropped.
 pub struct Origin {
+    /// Where it listens.
     pub address: SocketAddrV4,
     _server: JoinSet<std::io::Result<()>>,
 }
@@ -51,6 +54,7 @@ impl Origin {
         })
     }
 
+    /// Its URL as a web server.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }

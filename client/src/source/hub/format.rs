@@ -1,0 +1,168 @@
+//! The formats of a hub's repositories, and the checksum that each gives a file.
+//!
+//! A repository has git's SHA-1 or SHA-256 object format. Its large files are in Git LFS, or from storage version 2 only
+//! in Xet. The field names are those that `huggingface_hub` reads.
+
+use crate::{source::file::SourceFile, task::TaskFailure};
+use mooncake_proto::{
+    api::NEW_FORMATS_ADVICE,
+    catalog::{SHA256_ID_DIGITS, is_commit},
+    failure::Code,
+    manifest::HubHash,
+    text::cut,
+};
+use serde::Deserialize;
+use serde_json::Value;
+
+/// What a repository says about its format. A hub may leave both fields out, so the ids themselves decide how they are read.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct Format {
+    hash_algorithm: Value,
+    storage_version: Value,
+}
+
+/// A file or directory in the listing of a commit.
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct TreeEntry {
+    pub(super) r#type: String,
+    pub(super) path: String,
+    #[serde(default)]
+    pub(super) size: u64,
+    /// The git blob id. For a large file it is that of its pointer.
+    oid: String,
+    lfs: Option<Lfs>,
+    xet_hash: Option<String>,
+}
+
+#[derive(Deserialize)]
+struct Lfs {
+    oid: String,
+}
+
+/// Why a repository cannot be read. Each has the name of the format.
+#[derive(Debug, PartialEq)]
+pub(super) enum Unreadable {
+    Unknown(String),
+    /// Some of the cluster's programs do not know it yet.
+    NeedsUpgrade(&'static str),
+}
+
+impl Unreadable {
+    pub(super) fn failure(self, source: &SourceFile) -> TaskFailure {
+        let message = match self {
+            Self::Unknown(format) => format!(
+                "{source} has a repository format that this release cannot verify: {}. Upgrade Mooncake, or download the \
+                 files and distribute their directory",
+                cut(&format)
+            ),
+            Self::NeedsUpgrade(format) => format!("{source} has {format}. {NEW_FORMATS_ADVICE}"),
+        };
+        TaskFailure::fatal(Code::SourceInvalid, message)
+    }
+}
+
+impl Format {
+    /// Fails unless the cluster can read the repository that has this commit.
+    pub(super) fn check(&self, commit: &str, allows_new_formats: bool) -> Result<(), Unreadable> {
+        let (algorithm, storage) = (&self.hash_algorithm, &self.storage_version);
+        if !algorithm.is_null() && !matches!(algorithm.as_str(), Some("sha1" | "sha256")) {
+            Err(Unreadable::Unknown(format!("hashAlgorithm {algorithm}")))
+        } else if !storage.is_null() && !matches!(storage.as_u64(), Some(0..=2)) {
+            Err(Unreadable::Unknown(format!("storageVersion {storage}")))
+        } else if !is_commit(commit) {
+            Err(Unreadable::Unknown(format!(
+                "the commit id {commit:?} is not 40 or 64 hex digits"
+            )))
+        } else if commit.len() == SHA256_ID_DIGITS && !allows_new_formats {
+            Err(Unreadable::NeedsUpgrade("git's SHA-256 object format"))
+        } else {
+            Ok(())
+        }
+    }
+}
+
+impl TreeEntry {
+    /// The file's checksum, as a manifest has it. A gated repository may send asterisks in place of the digits.
+    pub(super) fn checksum(&self, allows_new_formats: bool) -> Result<String, Unreadable> {
+        // A node's hub endpoint sends an empty Xet hash, so that clients do not cache a listing that may grow.
+        let xet_hash = self.xet_hash.as_ref().filter(|hash| !hash.is_empty());
+        let (kind, hex) = match (&self.lfs, xet_hash) {
+            (Some(lfs), _) => return Ok(format!("sha256:{}", lfs.oid)),
+            (None, Some(hash)) => (HubHash::Xet, hash),
+            (None, None) if self.oid.len() == SHA256_ID_DIGITS => (HubHash::GitSha256, &self.oid),
+            (None, None) => (HubHash::GitSha1, &self.oid),
+        };
+        if hex.len() != kind.digits() && !hex.ends_with('*') {
+            Err(Unreadable::Unknown(format!(
+                "an id of {} digits for {:?}",
+                hex.len(),
+                self.path
+            )))
+        } else if kind.is_new() && !allows_new_formats {
+            Err(Unreadable::NeedsUpgrade(
+                "files with only a Xet hash or a SHA-256 blob id",
+            ))
+        } else {
+            Ok(format!("{}{hex}", kind.prefix()))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+    use std::assert_matches;
+
+    #[test]
+    fn xet_hash_counts_only_for_a_file_without_a_sha256() {
+        let (short, long) = ("a".repeat(40), "b".repeat(64));
+        for (mut fields, expected, is_new) in [
+            (json!({"oid": short}), format!("git-blob-sha1:{short}"), false),
+            (
+                json!({"oid": short, "xetHash": ""}),
+                format!("git-blob-sha1:{short}"),
+                false,
+            ),
+            (json!({"oid": long}), format!("git-blob-sha256:{long}"), true),
+            (
+                json!({"oid": short, "xetHash": long}),
+                format!("xet-file-hash:{long}"),
+                true,
+            ),
+            (
+                json!({"oid": short, "xetHash": "*", "lfs": {"oid": long}}),
+                format!("sha256:{long}"),
+                false,
+            ),
+        ] {
+            (fields["type"], fields["path"]) = ("file".into(), "w".into());
+            let entry: TreeEntry = serde_json::from_value(fields).unwrap();
+            assert_eq!(entry.checksum(true), Ok(expected));
+            assert_eq!(entry.checksum(false).is_err(), is_new);
+        }
+    }
+
+    #[test]
+    fn unknown_format_is_refused_by_its_name() {
+        let check = |fields, digits| {
+            serde_json::from_value::<Format>(fields)
+                .unwrap()
+                .check(&"a".repeat(digits), true)
+        };
+        assert_eq!(
+            check(json!({"hashAlgorithm": "sha256", "storageVersion": 2}), 64),
+            Ok(())
+        );
+        assert_eq!(check(json!({"hashAlgorithm": null}), 40), Ok(()));
+        for (fields, digits, name) in [
+            (json!({"hashAlgorithm": "blake3"}), 64, "blake3"),
+            (json!({"storageVersion": 3}), 40, "storageVersion 3"),
+            (json!({}), 128, "commit id"),
+        ] {
+            assert_matches!(check(fields, digits), Err(Unreadable::Unknown(format)) if format.contains(name));
+        }
+    }
+}

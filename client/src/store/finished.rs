@@ -1,0 +1,190 @@
+//! The files that a download has finished, and their move into the staging of the next version.
+//!
+//! A finished file has a marker in staging. The marker is named after the file's identity, which the download chooses, and
+//! holds a hash of the file's block digests, so it applies to no other content. A lost marker costs only time, so none is synced.
+//!
+//! A file is moved instead of copied, because a node may lack the space for a second copy of a large model. Its blocks enter
+//! the new journal, so they are read again before they count, as after a restart.
+
+use super::{
+    NewCopy, Store, TRASH,
+    error::{StoreError, io_error},
+    journal::{Entry, Journal, Recorded},
+    layout::{JOURNAL, Layout},
+    local_copy::LocalCopy,
+    recover,
+};
+use mooncake_proto::digest::Digest;
+use std::{
+    collections::BTreeMap,
+    fs,
+    ops::Range,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+/// The markers of one copy. Blocking.
+pub(crate) struct FinishedFiles<'a>(&'a LocalCopy);
+
+impl<'a> FinishedFiles<'a> {
+    pub(crate) fn of(copy: &'a LocalCopy) -> Self {
+        Self(copy)
+    }
+
+    /// Marks the file that has these blocks, unless one is missing.
+    pub(crate) fn add(&self, blocks: Range<u32>, identity: Digest) {
+        if let Some(digests) = self.digests(blocks) {
+            let _ = fs::write(marker(&self.0.layout, identity), fingerprint(&digests));
+        }
+    }
+
+    /// Whether the file has all of its blocks, and they are those that were marked.
+    pub(crate) fn has(&self, blocks: Range<u32>, identity: Digest) -> bool {
+        let marked = || fs::read(marker(&self.0.layout, identity)).ok();
+        self.digests(blocks)
+            .is_some_and(|digests| marked() == Some(fingerprint(&digests)))
+    }
+
+    fn digests(&self, blocks: Range<u32>) -> Option<Vec<Digest>> {
+        // A published copy's staging directory belongs to its repairs.
+        (!self.0.is_published()).then_some(())?;
+        blocks.map(|block| self.0.digest(block)).collect()
+    }
+}
+
+fn marker(layout: &Layout, identity: Digest) -> PathBuf {
+    layout.staging_path().join(format!("finished-{identity}"))
+}
+
+fn fingerprint(digests: &[Digest]) -> Vec<u8> {
+    let bytes = Vec::from_iter(digests.iter().flat_map(|digest| *digest.as_bytes()));
+    Digest::sha256(&bytes).as_bytes().to_vec()
+}
+
+/// Where a new download may find finished files.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Salvageable {
+    /// Unpublished copies that no task is writing.
+    pub(crate) copies: Vec<Arc<LocalCopy>>,
+    /// Parallel to the files of the new manifest.
+    pub(crate) identities: Arc<[Option<Digest>]>,
+}
+
+/// Finished files on their way from earlier stagings to a new one. They wait in the trash, because the earlier staging may
+/// have the new one's name. Those that are not placed are deleted.
+#[derive(Default)]
+pub(super) struct Salvage(BTreeMap<usize, SalvagedFile>);
+
+struct SalvagedFile {
+    path: PathBuf,
+    identity: Digest,
+    digests: Vec<Digest>,
+}
+
+impl Drop for SalvagedFile {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+impl Salvage {
+    /// Takes the files of `new` out of the copies that have finished them. The caller must hold no model's lock.
+    pub(super) fn collect(store: &Store, new: &NewCopy, salvageable: &Salvageable) -> Self {
+        let mut salvage = Self::default();
+        for old in &salvageable.copies {
+            if let Err(error) = salvage.take_from(store, old, new, &salvageable.identities) {
+                tracing::warn!(model = %old.model(), %error, "cannot reuse the files of an earlier download");
+            }
+        }
+        salvage
+    }
+
+    fn take_from(
+        &mut self,
+        store: &Store,
+        old: &Arc<LocalCopy>,
+        new: &NewCopy,
+        identities: &[Option<Digest>],
+    ) -> Result<(), StoreError> {
+        let layout = &old.layout;
+        let marked = identities.iter().enumerate().filter_map(|(index, identity)| {
+            let identity = identity.filter(|_| !self.0.contains_key(&index))?;
+            Some((fs::read(marker(layout, identity)).ok()?, (index, identity)))
+        });
+        let mut wanted = BTreeMap::from_iter(marked);
+        let has_same_blocks = (old.blocks().block_size(), old.algorithm()) == (new.block_size, new.algorithm);
+        if wanted.is_empty() || !has_same_blocks || old.dir.is_adopted() {
+            return Ok(());
+        }
+        let _model = store.inner.models.lock(old.model());
+        let is_current = store
+            .inner
+            .artifacts
+            .lock()
+            .get(old.model())
+            .is_some_and(|it| Arc::ptr_eq(it, old));
+        // A copy that is already closed has journaled what it could. The next task for it opens it again.
+        let _ = old.flush();
+        if !is_current || !old.close("its finished files were moved to another version") {
+            return Ok(());
+        }
+        let (mut journal, recorded) =
+            Journal::open(&layout.staging_path().join(JOURNAL), &layout.journal_binding())?;
+        let mut forgotten = Vec::new();
+        for (old_index, file) in layout.files().iter().enumerate() {
+            let blocks = layout.blocks().of_file(old_index);
+            let digests = blocks.clone().map(|block| Some(recorded.get(&block)?.digest));
+            let Some(digests) = digests.collect::<Option<Vec<_>>>() else {
+                continue;
+            };
+            let Some((index, identity)) = wanted.remove(&fingerprint(&digests)) else {
+                continue;
+            };
+            let from = layout.data_path().join(&file.path);
+            let path = store
+                .inner
+                .plumbing
+                .own
+                .join(TRASH)
+                .join(recover::unique(Path::new("finished")));
+            fs::rename(&from, &path).map_err(io_error("move", &from))?;
+            self.0.insert(
+                index,
+                SalvagedFile {
+                    path,
+                    identity,
+                    digests,
+                },
+            );
+            forgotten.extend(blocks.map(Entry::Forgotten));
+        }
+        journal.append(&forgotten, || ())
+    }
+
+    /// Moves the files into a new staging directory, and adds their blocks to its `journal` and to what that has `recorded`.
+    pub(super) fn place(
+        self,
+        layout: &Layout,
+        journal: &mut Journal,
+        recorded: &mut BTreeMap<u32, Recorded>,
+    ) -> Result<(), StoreError> {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let mut entries = Vec::new();
+        for (index, file) in &self.0 {
+            let to = layout.data_path().join(&layout.files()[*index].path);
+            fs::create_dir_all(to.parent().expect("a file is in a directory"))
+                .and_then(|()| fs::rename(&file.path, &to))
+                .map_err(io_error("create", &to))?;
+            let _ = fs::write(marker(layout, file.identity), fingerprint(&file.digests));
+            for (block, &digest) in layout.blocks().of_file(*index).zip(&file.digests) {
+                let held = Recorded { digest, own: true };
+                recorded.insert(block, held);
+                entries.push(Entry::Verified(block, held));
+            }
+        }
+        tracing::info!(model = %layout.model(), files = self.0.len(), "taking finished files from an earlier download");
+        journal.append(&entries, || ())
+    }
+}
