@@ -267,6 +267,9 @@ pub struct Entry {
     /// Only that directory holds a whole model.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub needs_others: bool,
+    /// It has a commit's name from a caller's manifest, and the node also has that commit as the hub listed it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_displaced: bool,
 }
 
 impl std::ops::Deref for Entry {
@@ -286,6 +289,7 @@ impl Entry {
             missing: None,
             commit_path: None,
             needs_others: false,
+            is_displaced: false,
         }
     }
 
@@ -522,6 +526,7 @@ impl<'a> Names<'a> {
             (
                 entry.lacks_weights,
                 entry.pins.is_empty(),
+                entry.is_displaced,
                 entry.needs_others,
                 entry.is_subset(),
                 entry.is_pulled(),

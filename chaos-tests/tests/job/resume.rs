@@ -111,7 +111,7 @@ async fn lone_seed_returns_to_its_source_for_a_block_that_its_commit_finds_damag
             .pop()
             .context("no staging folder")?;
         let mut entries = data.join("..").read_dir()?.flatten();
-        Ok(entries.find(|entry| entry.file_name().to_string_lossy().starts_with("checked-")))
+        Ok(entries.find(|entry| entry.file_name().to_string_lossy().starts_with("finished-")))
     })
     .await?;
     flip_first_data_bit(&bed.cluster.roots[0])?;

@@ -54,6 +54,30 @@ struct Part {
     has_external_data: bool,
 }
 
+/// A subset that has every path of the version under its commit's own name is no subset of that version. It is the hub's
+/// listing, which found that name taken by a caller's manifest.
+fn mark_displaced(store: &Store, catalog: &mut NodeCatalog) {
+    let chosen = catalog
+        .versions
+        .iter()
+        .filter(|entry| entry.is_subset() && !entry.is_pulled());
+    let displaced = BTreeSet::from_iter(chosen.filter_map(|entry| {
+        let mut whole = entry.model.clone();
+        whole.revision = entry.commit_id().into();
+        let (theirs, own) = (store.find(&whole)?, store.find(&entry.model)?);
+        let paths = BTreeSet::from_iter(own.manifest().files.iter().map(|file| &file.path));
+        theirs
+            .manifest()
+            .files
+            .iter()
+            .all(|file| paths.contains(&file.path))
+            .then_some(whole)
+    }));
+    for entry in &mut catalog.versions {
+        entry.is_displaced = displaced.contains(&entry.model);
+    }
+}
+
 impl Commits {
     pub(super) fn update(
         &mut self,
@@ -61,6 +85,7 @@ impl Commits {
         trees: &Trees,
         catalog: &mut NodeCatalog,
     ) -> Vec<anyhow::Error> {
+        mark_displaced(store, catalog);
         let mut commits = BTreeMap::<_, Vec<_>>::new();
         for entry in &mut catalog.versions {
             let id = &entry.model.model_id;

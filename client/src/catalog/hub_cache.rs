@@ -112,6 +112,9 @@ impl<'a> Repository<'a> {
                 versions.extend(store.find(&entry.model).map(|artifact| (entry, artifact)));
             }
         }
+        for versions in repository.snapshots.values_mut() {
+            versions.sort_by_key(|(entry, _)| entry.is_displaced && entry.pins.is_empty());
+        }
         let revisions = names
             .versions()
             .map(|entry| entry.version.model.revision.as_str());

@@ -71,6 +71,7 @@ impl Executor {
                 listed: listing.manifest.clone(),
                 version,
                 copy: copies.find(|copy| copy.manifest_digest() == version.manifest),
+                downlink: self.shared.store.resources().downlink.clone(),
             };
             listing.has_sealed_bytes = Some(transfer.compare(comparison, scope).await?);
         }

@@ -468,7 +468,9 @@ impl Task {
         })
         .await??;
         let mut reusable = self.reusable(new.manifest.clone(), to_read).await?;
-        reusable.salvageable = self.salvageable(new.manifest.clone(), sources).await?;
+        if !sources.is_empty() {
+            reusable.salvageable = Some(self.salvageable(new.manifest.clone(), sources).await?);
+        }
         drop(slot);
         self.observed(self.check_source_signature(&new.manifest, sources))
             .await?;
@@ -531,32 +533,24 @@ impl Task {
         manifest: Arc<Manifest>,
         sources: &[String],
     ) -> Result<Salvageable, TaskFailure> {
-        let (shared, scope) = (self.shared.clone(), self.live.scope.clone());
-        let sources = Sources(sources.to_vec());
-        blocking(move || {
-            let is_running = |model| {
-                matches!(
-                    shared.reports.outcome(model),
-                    Some(Outcome::Running | Outcome::Acquired(_))
-                )
-            };
-            let copies = (!sources.0.is_empty())
-                .then(|| shared.store.artifacts())
-                .unwrap_or_default();
-            let idle = copies.iter().filter(|copy| {
-                let model = copy.model();
-                !copy.is_published()
-                    && (*model == manifest.model || !is_running(model))
-                    && scope
-                        .as_ref()
-                        .is_none_or(|scope| scope.has_model(&model.model_id))
-            });
-            Salvageable {
-                copies: idle.cloned().collect(),
-                identities: shared.transfer.file_identities(&manifest, &sources).into(),
-            }
+        let (transfer, sources) = (self.shared.transfer.clone(), Sources(sources.to_vec()));
+        let (shared, own, scope) = (self.shared.clone(), self.model.clone(), self.live.scope.clone());
+        let may_take = move |model: &ModelRef| {
+            let is_running = matches!(
+                shared.reports.outcome(model),
+                Some(Outcome::Running | Outcome::Acquired(_))
+            );
+            (*model == own || !is_running)
+                && scope
+                    .as_ref()
+                    .is_none_or(|scope| scope.has_model(&model.model_id))
+        };
+        Ok(Salvageable {
+            identities: blocking(move || transfer.file_identities(&manifest, &sources))
+                .await?
+                .into(),
+            may_take: Arc::new(may_take),
         })
-        .await
     }
 
     /// Fails if the source certainly refuses this node or lacks the file. Other problems are left to the download.

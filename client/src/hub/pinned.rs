@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{executor::Outcome, policy::Caller};
 use mooncake_proto::{
-    catalog::{MAIN, is_commit},
+    catalog::{MAIN, SHA1_ID_DIGITS, is_commit},
     ids::ModelRef,
     names::{NodeCatalog, abbreviates, hub_commit, short_ref, target},
 };
@@ -133,8 +133,9 @@ fn may_mean(catalog: &NodeCatalog, repo: &str, revision: &str, model: &ModelRef)
         return false;
     }
     if is_commit(revision) {
-        // The ids of other versions are derived from their seals.
-        return hub_commit(model).is_none_or(|commit| abbreviates(revision, commit));
+        // The ids of other versions are derived from their seals, and have 40 digits.
+        let may_be_derived = hub_commit(model).is_none() && revision.len() == SHA1_ID_DIGITS;
+        return may_be_derived || model.revision.starts_with(revision);
     }
     let (name, record) = (
         short_ref(revision),

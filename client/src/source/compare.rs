@@ -7,6 +7,7 @@ use super::{
     sink::{BlockDigests, Sink},
 };
 use crate::{
+    downlink::Downlink,
     store::LocalCopy,
     task::{TaskFailure, blocking},
 };
@@ -26,6 +27,7 @@ pub(crate) struct Comparison {
     pub version: SealedVersion,
     /// This node's copy of that version. Its digests let the comparison end at the first block that differs.
     pub copy: Option<Arc<LocalCopy>>,
+    pub downlink: Downlink,
 }
 
 /// Reads each listed file once, and returns whether together they reproduce the version's seal.
@@ -34,6 +36,7 @@ pub(crate) async fn has_sealed_bytes(
         listed,
         version,
         copy,
+        downlink,
     }: Comparison,
     allow: AllowList,
     config: SourceConfig,
@@ -48,7 +51,12 @@ pub(crate) async fn has_sealed_bytes(
         return Ok(false);
     };
     let blocks = BlockMap::new(&manifest, version.seal.block_size_bytes);
-    let digests = Arc::new(BlockDigests::new(blocks, version.seal, known.unwrap_or_default()));
+    let digests = Arc::new(BlockDigests::new(
+        blocks,
+        version.seal,
+        known.unwrap_or_default(),
+        downlink,
+    ));
     let mut context = Context::new(
         &manifest,
         Sink::Digests(digests.clone()),

@@ -106,9 +106,9 @@ impl Context {
         config: SourceConfig,
         shared: Arc<Shared>,
     ) -> Self {
-        let buffers = shared::Buffers::new(&manifest.model, sink.blocks().block_size(), &shared);
+        let buffers = shared::Buffers::new(&sink, &shared);
         Self {
-            flow: Arc::new(shared.downlink.open(&manifest.model)),
+            flow: Arc::new(sink.downlink().open(&manifest.model)),
             total_bytes: manifest.total_size_bytes,
             sink,
             allow,

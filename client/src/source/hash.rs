@@ -82,7 +82,9 @@ impl Check {
         // A repair checks every block against its sealed digest.
         let is_repair = artifact.sealed_digest(next).is_some();
         let first = artifact.blocks().locate(next);
-        let is_proven = is_repair || first.is_some_and(|range| artifact.is_proven_by_donor(range.file));
+        // 0.7.0 published files with the newer kinds of checksum unverified, so such a donor proves nothing.
+        let has_donor = first.is_some_and(|range| artifact.is_proven_by_donor(range.file));
+        let is_proven = is_repair || (has_donor && !file.checksum.is_new_kind());
         let hasher = context
             .file_check(&file.checksum, file.size_bytes)
             .filter(|_| !is_proven && context.share.is_none())?;

@@ -6,17 +6,17 @@ use super::{
         DISK_STEPS, MAX_BUFFERS, MAX_LOCAL_BUFFERS, MAX_LOCAL_BUFFERS_PER_TASK, SOURCE_CALLS,
         SOURCE_CALLS_PER_TASK,
     },
+    sink::Sink,
 };
 use crate::{
     budget::Limits,
-    downlink::Downlink,
     memory::{self, Payload, Pool},
     resources::Resources,
 };
-use mooncake_proto::ids::ModelRef;
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
+    path::PathBuf,
     pin::pin,
     sync::{
         Arc, Weak,
@@ -30,14 +30,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 pub(crate) struct Shared {
     pub(super) limits: Limits,
     pub(crate) pool: Pool,
-    pub(super) downlink: Downlink,
     buffers: Queue,
     local_buffers: Queue,
     /// Each filled buffer holds a clone, so the count tells whether any is waiting for this node's disk.
     filled: Arc<()>,
     local_calls: Queue,
-    /// A leaf lock.
-    quotas: Mutex<HashMap<ModelRef, Weak<Quota>>>,
+    /// By the staging directory of a download, or `None` for all comparisons. A leaf lock.
+    quotas: Mutex<HashMap<Option<PathBuf>, Weak<Quota>>>,
     pub(super) disk_steps: Arc<Semaphore>,
     pub(super) hashers: Arc<Semaphore>,
     pub(super) listings: Arc<Semaphore>,
@@ -52,7 +51,6 @@ impl Shared {
         Arc::new(Self {
             limits: resources.limits,
             pool: resources.buffers.clone(),
-            downlink: resources.downlink.clone(),
             buffers: Queue::new(MAX_BUFFERS * scale),
             local_buffers: Queue::new(MAX_LOCAL_BUFFERS * scale),
             filled: Arc::default(),
@@ -66,17 +64,17 @@ impl Shared {
         })
     }
 
-    fn quota(&self, model: &ModelRef) -> Arc<Quota> {
+    fn quota(&self, staging: Option<PathBuf>) -> Arc<Quota> {
         let mut quotas = self.quotas.lock();
         quotas.retain(|_, quota| quota.strong_count() > 0);
-        if let Some(quota) = quotas.get(model).and_then(Weak::upgrade) {
+        if let Some(quota) = quotas.get(&staging).and_then(Weak::upgrade) {
             return quota;
         }
         let quota = Arc::new(Quota {
             calls: Queue::new(SOURCE_CALLS_PER_TASK * self.limits.scale),
             buffers: Queue::new(MAX_LOCAL_BUFFERS_PER_TASK * self.limits.scale),
         });
-        quotas.insert(model.clone(), Arc::downgrade(&quota));
+        quotas.insert(staging, Arc::downgrade(&quota));
         quota
     }
 }
@@ -165,10 +163,10 @@ pub(super) struct Buffers {
 }
 
 impl Buffers {
-    pub(super) fn new(model: &ModelRef, block_size: u32, shared: &Arc<Shared>) -> Arc<Self> {
+    pub(super) fn new(sink: &Sink, shared: &Arc<Shared>) -> Arc<Self> {
         Arc::new(Self {
-            block_size: block_size as usize,
-            quota: shared.quota(model),
+            block_size: sink.blocks().block_size() as usize,
+            quota: shared.quota(sink.copy().map(|copy| copy.staging_folder().to_owned())),
             shared: shared.clone(),
         })
     }

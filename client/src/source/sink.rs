@@ -2,6 +2,7 @@
 
 use crate::{
     activity::Activity,
+    downlink::Downlink,
     memory::Payload,
     store::{LocalCopy, WriteError},
     task::quiet,
@@ -31,15 +32,17 @@ pub(super) struct BlockDigests {
     /// The digests behind the seal. Empty if this node does not have them.
     expected: Vec<Digest>,
     found: Vec<OnceLock<Digest>>,
+    downlink: Downlink,
 }
 
 impl BlockDigests {
-    pub(super) fn new(blocks: BlockMap, seal: Seal, expected: Vec<Digest>) -> Self {
+    pub(super) fn new(blocks: BlockMap, seal: Seal, expected: Vec<Digest>, downlink: Downlink) -> Self {
         Self {
             found: vec![OnceLock::new(); blocks.len() as usize],
             blocks,
             seal,
             expected,
+            downlink,
         }
     }
 
@@ -88,6 +91,14 @@ impl Sink {
         match self {
             Self::Copy(copy) => (copy.blocks().len() - copy.have_count()) as usize,
             Self::Digests(digests) => digests.found.iter().filter(|it| it.get().is_none()).count(),
+        }
+    }
+
+    /// The link that the blocks share with the node's other transfers.
+    pub(super) fn downlink(&self) -> &Downlink {
+        match self {
+            Self::Copy(copy) => &copy.resources().downlink,
+            Self::Digests(digests) => &digests.downlink,
         }
     }
 

@@ -54,12 +54,10 @@ impl Store {
         self.take_listed_times(&new, manifest_digest)?;
         self.check(&new.model, Depth::Changed, &|_| true)?;
         let existing = self.inner.artifacts.lock().get(&new.model).cloned();
-        let salvage = match existing {
-            Some(copy) if copy.is_published() || copy.manifest_digest() == manifest_digest => {
-                Salvage::default()
-            }
-            _ => Salvage::collect(self, &new, &reusable.salvageable),
-        };
+        let is_new =
+            existing.is_none_or(|copy| !copy.is_published() && copy.manifest_digest() != manifest_digest);
+        let salvageable = reusable.salvageable.as_ref().filter(|_| is_new);
+        let salvage = salvageable.map_or_default(|from| Salvage::collect(self, &new, from));
         let _model = self.inner.models.lock(&new.model);
         self.begin_locked(&new, manifest_digest, reusable, salvage)
     }
@@ -214,19 +212,17 @@ impl Store {
             None => DataDir::new(layout.clone(), data),
         };
         let (mut journal, mut recorded) = Journal::open(&staging.join(JOURNAL), &layout.journal_binding())?;
+        let is_resumed = !recorded.is_empty();
         if !dir.is_adopted() {
             salvage.place(&layout, &mut journal, &mut recorded)?;
         }
         durable::sync_dir(staging)?;
         durable::sync_dir(&stagings)?;
         crash::step("begin::after_journal");
-        Ok(LocalCopy::staging(
-            plumbing.clone(),
-            dir,
-            new.generation,
-            journal,
-            recorded,
-        ))
+        let mut copy = LocalCopy::staging(plumbing.clone(), dir, new.generation, journal, recorded);
+        // Salvaged files cost this copy no traffic.
+        copy.traffic = crate::traffic::Traffic::new(is_resumed);
+        Ok(copy)
     }
 
     /// Reserves the space and creates the files, once per handle.

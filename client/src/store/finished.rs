@@ -14,7 +14,7 @@ use super::{
     local_copy::LocalCopy,
     recover,
 };
-use mooncake_proto::digest::Digest;
+use mooncake_proto::{digest::Digest, ids::ModelRef};
 use std::{
     collections::BTreeMap,
     fs,
@@ -62,12 +62,12 @@ fn fingerprint(digests: &[Digest]) -> Vec<u8> {
 }
 
 /// Where a new download may find finished files.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone)]
 pub(crate) struct Salvageable {
-    /// Unpublished copies that no task is writing.
-    pub(crate) copies: Vec<Arc<LocalCopy>>,
     /// Parallel to the files of the new manifest.
     pub(crate) identities: Arc<[Option<Digest>]>,
+    /// Whether the download may take the files of this version. It is false while another task writes them.
+    pub(crate) may_take: Arc<dyn Fn(&ModelRef) -> bool + Send + Sync>,
 }
 
 /// Finished files on their way from earlier stagings to a new one. They wait in the trash, because the earlier staging may
@@ -91,8 +91,8 @@ impl Salvage {
     /// Takes the files of `new` out of the copies that have finished them. The caller must hold no model's lock.
     pub(super) fn collect(store: &Store, new: &NewCopy, salvageable: &Salvageable) -> Self {
         let mut salvage = Self::default();
-        for old in &salvageable.copies {
-            if let Err(error) = salvage.take_from(store, old, new, &salvageable.identities) {
+        for old in store.artifacts().iter().filter(|copy| !copy.is_published()) {
+            if let Err(error) = salvage.take_from(store, old, new, salvageable) {
                 tracing::warn!(model = %old.model(), %error, "cannot reuse the files of an earlier download");
             }
         }
@@ -104,14 +104,14 @@ impl Salvage {
         store: &Store,
         old: &Arc<LocalCopy>,
         new: &NewCopy,
-        identities: &[Option<Digest>],
+        Salvageable { identities, may_take }: &Salvageable,
     ) -> Result<(), StoreError> {
         let layout = &old.layout;
         let marked = identities.iter().enumerate().filter_map(|(index, identity)| {
             let identity = identity.filter(|_| !self.0.contains_key(&index))?;
             Some((fs::read(marker(layout, identity)).ok()?, (index, identity)))
         });
-        let mut wanted = BTreeMap::from_iter(marked);
+        let wanted = BTreeMap::from_iter(marked);
         let has_same_blocks = (old.blocks().block_size(), old.algorithm()) == (new.block_size, new.algorithm);
         if wanted.is_empty() || !has_same_blocks || old.dir.is_adopted() {
             return Ok(());
@@ -123,11 +123,34 @@ impl Salvage {
             .lock()
             .get(old.model())
             .is_some_and(|it| Arc::ptr_eq(it, old));
-        // A copy that is already closed has journaled what it could. The next task for it opens it again.
-        let _ = old.flush();
-        if !is_current || !old.close("its finished files were moved to another version") {
+        if !is_current || !may_take(old.model()) {
             return Ok(());
         }
+        // A copy that fails to flush still has what it journaled before.
+        let _ = old.flush();
+        if !old.close("its finished files were moved to another version") {
+            return Ok(());
+        }
+        let moved = self.move_files(store, layout, wanted);
+        // The rest of the copy can still be resumed, or expire.
+        if let Some(rest) = recover::staging(&store.inner.plumbing, layout.staging_path())? {
+            store
+                .inner
+                .artifacts
+                .lock()
+                .insert(old.model().clone(), Arc::new(rest));
+            store.inner.plumbing.bump();
+        }
+        moved
+    }
+
+    /// Takes files out of a closed staging. `wanted` has the new index and the identity of each, by its marker's content.
+    fn move_files(
+        &mut self,
+        store: &Store,
+        layout: &Layout,
+        mut wanted: BTreeMap<Vec<u8>, (usize, Digest)>,
+    ) -> Result<(), StoreError> {
         let (mut journal, recorded) =
             Journal::open(&layout.staging_path().join(JOURNAL), &layout.journal_binding())?;
         let mut forgotten = Vec::new();

@@ -204,7 +204,7 @@ pub(crate) fn artifacts(
 }
 
 /// Opens a staging directory. `None` if it has no record.
-fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<LocalCopy>, StoreError> {
+pub(super) fn staging(plumbing: &Arc<StoreContext>, path: &Path) -> Result<Option<LocalCopy>, StoreError> {
     let record_path = path.join(RECORD);
     let Some((record, manifest)) = StagingRecord::read(&record_path)? else {
         return Ok(None);

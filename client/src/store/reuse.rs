@@ -46,13 +46,14 @@ const CLONE_STEP_BYTES: u64 = 4 << 30;
 const COPY_STEP_BYTES: u64 = 16 << 20;
 
 /// Which files a transfer may take from the node's other models.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Reusable {
     /// Knowing a digest or an ETag must not give access to a file, so only the models in this scope count.
     pub(crate) scope: Option<Arc<Scope>>,
     /// The models from the same directory of a bucket, where a path, a size, an ETag and a time identify an object.
     pub(crate) bucket_copies: Vec<ModelRef>,
-    pub(crate) salvageable: Salvageable,
+    /// Set for a download.
+    pub(crate) salvageable: Option<Salvageable>,
 }
 
 /// Equal for files with the same content: by their digest, or by all that a listing of the same directory says of them.

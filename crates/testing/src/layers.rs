@@ -42,10 +42,10 @@ const CLIENT: &[&str] = &[
 
 /// The modules of `client/src/source`.
 const SOURCE: &[&str] = &[
-    "authorization limits prefixes",
+    "authorization limits prefixes sink",
     "failure",
     "connections location",
-    "credentials file shared sink",
+    "credentials file shared",
     "hub_url version",
     "trust",
     "allow",

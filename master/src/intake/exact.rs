@@ -6,13 +6,12 @@
 use super::{Origin, Resolved, lock::name_not_moved};
 use crate::{caller::Access, problem::ApiError};
 use mooncake_proto::{
-    api::{HUB_PROVIDER, ListSource, Lock, SourceListing, WarningCode, listed_source},
+    api::{HUB_PROVIDER, ListSource, Lock, MODEL_SCHEME, SourceListing, WarningCode, listed_source},
     catalog::is_commit,
     digest::Digest,
     ids::MAX_MODEL_COMPONENT_BYTES,
     names::{abbreviates, short_ref},
     source::{HubPath, Source, at_commit, registry::Object},
-    text::cut,
 };
 use mooncake_state::{ListedRequest, Listing, RefName, State};
 
@@ -57,13 +56,7 @@ impl SourceKey {
                     name => (place, Selector::Name(name.clone()), Some(ref_name(name))),
                 }
             }
-            Some(Source::Registry(image)) => {
-                let selector = match image.object {
-                    Object::Tag(tag) => Selector::Name(tag),
-                    Object::Manifest(digest) | Object::Blob(digest) | Object::Member(_, digest) => {
-                        Selector::Exact(digest.to_string())
-                    }
-                };
+            Some(Source::Registry(image)) if let Some(selector) = Selector::of(&image.object) => {
                 let tag = image.tag.filter(|tag| tag != "latest");
                 (
                     format!("oci://{}/{}", image.registry, image.repository),
@@ -131,15 +124,29 @@ impl SourceKey {
         })
     }
 
-    /// For a branch or tag that cannot be listed: a sentence that offers what it last resolved to.
-    pub fn offer(&self, state: &State, access: &Access, source: &str) -> Option<String> {
-        let name = self.name()?;
-        let is_meant =
-            |listed: &ListedRequest| listed.name.as_ref() == Some(name) || abbreviates(name, &listed.lock);
-        let exact = at_commit(source, &self.latest(state, access, is_meant)?.request.lock)?;
+    /// For a source that cannot be listed: a sentence that offers what the cluster has of it. A request for exact content is
+    /// offered only that content.
+    pub fn offer(&self, state: &State, access: &Access, source: &str, lock: Option<&str>) -> Option<String> {
+        let id = match (lock, &self.selector) {
+            (Some(lock), _) => Lock::value(lock, source).ok()?,
+            (None, Selector::Exact(id)) => id,
+            (None, Selector::Current) => return None,
+            (None, Selector::Name(name)) => {
+                let is_meant =
+                    |it: &ListedRequest| it.name.as_ref() == Some(name) || abbreviates(name, &it.lock);
+                let exact = at_commit(source, &self.latest(state, access, is_meant)?.request.lock)?;
+                return Some(format!(
+                    "The cluster has {exact} from an earlier request. Name that to do without the source"
+                ));
+            }
+        };
+        let (model, _) = state.artifacts().find(|(model, version)| {
+            state.whole_of(model) == id && access.sees(model) && state.is_available(version)
+        })?;
         Some(format!(
-            "The cluster has the version that {:?} was last listed as. It needs no source if you ask for {exact}",
-            cut(name)
+            "The cluster has {MODEL_SCHEME}{}@{}, but has not listed it from this source with these options. Name that to \
+             take it as it is",
+            model.model_id, model.revision
         ))
     }
 
@@ -187,6 +194,15 @@ fn ref_name(name: String) -> RefName {
 }
 
 impl Selector {
+    /// `None` for a single layer.
+    fn of(object: &Object) -> Option<Self> {
+        match object {
+            Object::Tag(tag) => Some(Self::Name(tag.clone())),
+            Object::Manifest(digest) => Some(Self::Exact(digest.to_string())),
+            Object::Blob(_) | Object::Member(..) => None,
+        }
+    }
+
     /// Whether a source with this selector, and with the value of its `lock`, names exactly what was `listed`. A lock that is
     /// not bound to its source may have been copied from another branch or tag.
     fn is_met_by(&self, listed: &ListedRequest, lock: Option<&str>, is_bound: bool) -> bool {

@@ -51,10 +51,11 @@ impl SourceRequest<'_> {
         );
         let Some(known) = key.find(&state, access, &source, self.lock) else {
             drop(state);
+            let lock = self.lock;
             return self.list(ctx, listings, access, &key).await.map_err(|mut error| {
                 let is_unlisted = error.problem.code == ProblemCode::SourceUnavailable;
                 if let Some(offer) = key
-                    .offer(&ctx.consensus.state(), access, &source)
+                    .offer(&ctx.consensus.state(), access, &source, lock)
                     .filter(|_| is_unlisted)
                 {
                     error.problem.detail += &format!(". {offer}");

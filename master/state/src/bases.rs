@@ -5,7 +5,6 @@ use mooncake_proto::{
     MAX_BASES,
     api::PlacementState,
     ids::{ModelRef, NodeId},
-    names,
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -26,7 +25,7 @@ impl State {
         let is_usable = |other: &&ModelRef| *other != model && self.is_staged(other, node);
         let mut versions = self.candidates(node, model);
         versions.sort_by_cached_key(|&(other, artifact)| {
-            let record = self.record(&other.model_id, &names::target(other));
+            let record = self.data.names.records.get(&self.data.names.key(other));
             (
                 artifact.total_size_bytes.abs_diff(size_bytes) > size_bytes / SIMILAR_SIZE_DIVISOR,
                 Reverse(record.map(|record| record.order)),

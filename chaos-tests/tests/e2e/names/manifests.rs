@@ -179,3 +179,17 @@ async fn hub_source_gets_a_subsets_name_beside_a_manifest_with_fewer_files() -> 
     assert_eq!(revision().await?, subset);
     Ok(())
 }
+
+#[tokio::test]
+async fn hubs_own_files_are_served_in_place_of_a_callers_unverified_ones() -> Result<()> {
+    let mut hubs = Hubs::start(1, &[""]).await?;
+    let [tuned, commit] = ["tuned", "main"].map(|name| hubs.push(name, MODEL));
+    let mut request = hubs.request(&commit, MODEL, &hubs.mirror(&tuned));
+    for file in request["manifest"]["files"].as_array_mut().unwrap() {
+        file["checksum"] = "dummy".into();
+    }
+    hubs.complete(&request).await?;
+    hubs.fleet.ok("distribute hf://Org/m --all --watch").await?;
+    hubs.cached(0, "main", "model.safetensors", &commit).await?;
+    hubs.download(0, "main", "model.safetensors", &commit).await
+}

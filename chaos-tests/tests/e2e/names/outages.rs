@@ -16,7 +16,7 @@ async fn only_the_listed_source_and_options_of_an_available_commit_need_no_hub()
     let dry_run = format!("distribute {exact} --all --dry-run");
     let (_, _, _, (code, output, warnings)) = tokio::try_join!(
         fleet.fails("distribute hf://Org/m --all", 2, &exact),
-        fleet.fails(&unlisted[0], 2, "cannot list the source"),
+        fleet.fails(&unlisted[0], 2, "The cluster has model://Org/m@"),
         fleet.fails(&unlisted[1], 2, "cannot list the source"),
         fleet.ctl(&dry_run),
     )?;

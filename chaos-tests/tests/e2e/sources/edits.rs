@@ -98,7 +98,7 @@ async fn next_job_downloads_only_the_files_that_changed_during_the_failed_one() 
     ] {
         upload(&bucket, first_byte);
         bucket.lock().edits = edits.into();
-        let mut body = request("s3://bucket/m");
+        let mut body = request("s3://bucket/m/");
         body["model"] = model;
         let job = cluster.create(&body).await?;
         let job = cluster.wait_ended(job["job_id"].as_str().unwrap(), JOB).await?;
@@ -124,7 +124,7 @@ async fn next_job_downloads_only_the_files_that_changed_during_the_failed_one() 
 async fn comparison_reads_each_byte_once_and_in_ranges() -> Result<()> {
     let (bucket, mut cluster, _server) = start().await?;
     upload(&bucket, 0);
-    let mut body = request("s3://bucket/m");
+    let mut body = request("s3://bucket/m/");
     body["model"] = json!({"revision": "v1"});
     stage(&mut cluster, &bucket, &body).await?;
     upload(&bucket, 0);

@@ -1,12 +1,13 @@
-//! Verifies servers against the system's certificate authorities, and names the authority if that is unknown.
+//! TLS to sources. It verifies servers against the system's certificate authorities, and names the authority if that is unknown.
 
 use mooncake_proto::text::cut;
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, Error, NamedGroup, OtherError, SignatureScheme,
     client::{
-        Resumption,
+        KeyShareSelection, KeyShareSelector, Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
+    crypto::SupportedKxGroup,
     pki_types::{CertificateDer, ServerName, UnixTime},
 };
 use std::sync::Arc;
@@ -19,11 +20,21 @@ pub(super) struct UnknownAuthority(String);
 #[derive(Debug)]
 struct Verifier(rustls_platform_verifier::Verifier);
 
+/// Sends a share for the first group alone. A post-quantum share does not fit into one packet, and some firewalls drop such
+/// a hello. A server can still ask for any other group.
+#[derive(Debug)]
+struct OneKeyShare;
+
+impl KeyShareSelector for OneKeyShare {
+    fn select_key_shares(&self, _: Option<usize>, _: &[&'static dyn SupportedKxGroup]) -> KeyShareSelection {
+        KeyShareSelection::new().with(0)
+    }
+}
+
 /// Fails if an extra authority is invalid, or if there is no authority at all.
 pub(super) fn tls_config(extra_authorities: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
     let mut provider = rustls::crypto::aws_lc_rs::default_provider();
-    // The hello has a key share for the first group. A post-quantum one does not fit into one packet, and some firewalls
-    // drop such a hello. A server can still ask for any other group.
+    // A server that follows our preference then needs no second hello.
     provider
         .kx_groups
         .sort_by_key(|group| group.name() != NamedGroup::X25519);
@@ -35,8 +46,8 @@ pub(super) fn tls_config(extra_authorities: Vec<CertificateDer<'static>>) -> Res
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(Verifier(system)))
         .with_no_client_auth();
-    // A resumed session's hello would have a ticket of any size, and a share for the group that the server last asked for.
-    config.resumption = Resumption::disabled();
+    // The hello of a resumed session has a ticket, which can be of any size.
+    (config.kx_selector, config.resumption) = (&OneKeyShare, Resumption::disabled());
     config.alpn_protocols = vec![b"http/1.1".into()];
     Ok(config)
 }

@@ -583,7 +583,7 @@ async fn what_is_held_is_checked_and_that_is_counted() {
 
 #[tokio::test]
 async fn verified_file_is_not_hashed_again_unless_its_blocks_change() {
-    let data = noise(3 * BLOCK, 1);
+    let data = noise(4 * BLOCK, 1);
     let mut node = Node::with_file(&data);
     (0..)
         .zip(data.chunks(BLOCK))
@@ -730,7 +730,7 @@ async fn what_lands_after_the_end_does_not_count() {
 async fn a_source_that_is_left_is_closed_in_its_turn() {
     let data = noise(BLOCK, 1);
     let node = Node::with_file(&data);
-    let turns = shared::Buffers::new(node.artifact.model(), BLOCK as u32, &source_limits());
+    let turns = shared::Buffers::new(&Sink::Copy(node.artifact.clone()), &source_limits());
     let mut calls = Vec::new();
     for _ in 0..limits::SOURCE_CALLS_PER_TASK {
         calls.push(turns.call(Duration::from_secs(60)).await.unwrap());
