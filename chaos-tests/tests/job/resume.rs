@@ -98,7 +98,7 @@ async fn a_bit_flipped_while_down_is_found_and_only_that_block_fetched_again() -
 async fn lone_seed_returns_to_its_source_for_a_block_that_its_commit_finds_damaged() -> Result<()> {
     let mut bed = Bed::start(
         "damaged-seed",
-        &[("a.bin", 2 * BLOCK_BYTES), ("b.bin", SIZE)],
+        &[("a.bin", 4 * BLOCK_BYTES), ("b.bin", SIZE)],
         Some(RATE),
     )
     .await?;
