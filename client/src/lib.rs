@@ -25,6 +25,7 @@ pub mod program;
 mod progress;
 mod rate;
 mod resources;
+mod revocations;
 mod scrub;
 pub mod session;
 mod signatures;

@@ -34,8 +34,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 const SESSION_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One each for: the session's inventory scan, sampling free space, expiring staging, the final flush, probing a source
-/// path, storing the policy, and expiring engines.
-const OWN_BLOCKING_CALLS: usize = 7;
+/// path, storing the policy, storing the revoked keys, and expiring engines.
+const OWN_BLOCKING_CALLS: usize = 8;
 
 /// A running node.
 pub struct Node {

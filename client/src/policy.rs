@@ -30,7 +30,7 @@ const KIND: Kind = Kind {
     points: ANY_POINTS,
 };
 /// Engines mount the store, but must not read the token hashes.
-const PRIVATE_DIR: &str = ".mooncake/private";
+pub(crate) const PRIVATE_DIR: &str = ".mooncake/private";
 const FILE: &str = "policy";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -250,12 +250,19 @@ fn inherit(policy: &mut pb::Policy, earlier: &pb::Policy) {
         .collect();
 }
 
-fn save(root: &Path, policy: &pb::Policy) -> anyhow::Result<()> {
+/// Returns the path of [`PRIVATE_DIR`], which then exists.
+pub(crate) fn create_private_dir(root: &Path) -> anyhow::Result<PathBuf> {
     let dir = root.join(PRIVATE_DIR);
     if !dir.exists() {
-        DirBuilder::new().mode(0o700).create(&dir)?;
+        // In this mode it is no error if another thread has just created it.
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         durable::sync_dir(&dir.join(".."))?;
     }
+    Ok(dir)
+}
+
+fn save(root: &Path, policy: &pb::Policy) -> anyhow::Result<()> {
+    let dir = create_private_dir(root)?;
     let written = durable::write(&dir.join(FILE), KIND, &policy.encode_to_vec());
     if written.is_err() && policy.tokens_required {
         // Truncation works on a full disk. A restart then refuses every token instead of accepting a revoked one.

@@ -162,9 +162,9 @@ pub(crate) enum Command {
     Models(Group<ModelsCommand>),
     /// Manage the masters: status, membership, backups and failover drills
     Cluster(Group<ClusterCommand>),
-    /// Create and renew TLS certificates
-    #[command(subcommand)]
-    Certs(crate::certs::Command),
+    /// Create, renew, list and revoke TLS certificates
+    #[command(alias = "cert")]
+    Certs(Group<crate::certs::Command>),
     #[command(flatten)]
     Pins(crate::pins::Command),
     #[command(flatten)]

@@ -40,7 +40,7 @@ pub(crate) async fn run(cli: Cli) -> Result<(), Failure> {
         Command::Doctor(command) => crate::doctor::run(&cli, command).await,
         Command::Dev(command) => crate::dev::run(&cli, command).await,
         Command::Man(command) => crate::man::run(Cli::definition(), command),
-        Command::Certs(command) => crate::certs::run(command, cli.json),
+        Command::Certs(group) => crate::certs::run(&cli, group).await,
         Command::Cluster(group) => cluster::run(&cli, group).await,
     }
 }

@@ -4,6 +4,7 @@ mod args;
 mod drain;
 mod labels;
 mod names;
+mod remove;
 
 pub(crate) use args::NodesCommand;
 pub(crate) use names::{Selection, complete, find, selector_labels, split};
@@ -11,18 +12,16 @@ pub(crate) use names::{Selection, complete, find, selector_labels, split};
 use crate::{
     api::Api,
     error::Failure,
-    output::{self, Format, names, note},
+    output::{self, Format, note},
 };
-use args::RemoveArgs;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use jiff::Timestamp;
 use mooncake_api_client::ModelFilter;
 use mooncake_proto::{
-    api::{DrainProgress, NodeEntry, NodeStatus, ProblemCode, STILL_CHECKING},
+    api::{DrainProgress, NodeStatus},
     ids::NodeId,
     labels::is_cordoned,
 };
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Nodes for which a command has a request in flight.
@@ -56,7 +55,7 @@ pub(crate) async fn run(api: &Api, command: Option<&NodesCommand>, format: Forma
             Ok(())
         }
         Some(NodesCommand::Label(command)) => labels::run(api, command, format).await,
-        Some(NodesCommand::Remove(args)) => remove_all(api, args, format).await,
+        Some(NodesCommand::Remove(args)) => remove::run(api, args, format).await,
     }
 }
 
@@ -133,87 +132,4 @@ async fn undrain(api: &Api, node: &NodeId) -> Result<DrainProgress, Failure> {
         blocked: None,
         ..progress
     })
-}
-
-/// Among several nodes, one that cannot be removed does not hold up the others.
-async fn remove_all(api: &Api, args: &RemoveArgs, format: Format) -> Result<(), Failure> {
-    let (now, known) = (Timestamp::now(), api.nodes().await?.nodes);
-    let deadline = Instant::now() + api.max_wait.unwrap_or(args.wait_timeout);
-    let nodes = match args.down_for {
-        None => args.nodes.resolve(api).await?,
-        Some(time) => {
-            let selector = selector_labels(&args.nodes.selector)?;
-            let down = known
-                .iter()
-                .filter(|node| node.matches(None, &selector) && is_down_for(node, time, now));
-            down.map(|node| node.node_id.clone()).collect()
-        }
-    };
-    let (mut done, mut refused) = (Vec::new(), Vec::new());
-    for node in nodes {
-        let existed = known.iter().any(|known| known.node_id == node);
-        match remove(api, &node, args.force, existed, deadline).await {
-            Ok(status) => done.push(status),
-            Err(error) if error.is(ProblemCode::NodeInUse) && !args.nodes.is_single() => {
-                error.print();
-                refused.push(node);
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    match done.is_empty() {
-        true => output::print(format, &done, |_| "no node was removed".into()),
-        false => print_each(format, &args.nodes, &done, removed),
-    }
-    match refused.is_empty() {
-        true => Ok(()),
-        false => Err(Failure::Usage(format!("not removed: {}", names(refused)))),
-    }
-}
-
-fn is_down_for(node: &NodeEntry, time: Duration, now: Timestamp) -> bool {
-    let since = node.since.parse::<Timestamp>();
-    let elapsed = since.map(|since| Duration::try_from(now.duration_since(since)).unwrap_or_default());
-    node.status == NodeStatus::Down && elapsed.is_ok_and(|elapsed| elapsed >= time)
-}
-
-async fn remove(
-    api: &Api,
-    node: &NodeId,
-    force: bool,
-    existed: bool,
-    deadline: Instant,
-) -> Result<DrainProgress, Failure> {
-    let mut noted = false;
-    loop {
-        match api.remove_node(node, force, false).await {
-            // An attempt whose response was lost has removed it.
-            Err(e) if existed && e.is(ProblemCode::NodeNotFound) => {
-                return Ok(DrainProgress {
-                    node_id: node.clone(),
-                    draining: false,
-                    jobs: Vec::new(),
-                    only_copies: Vec::new(),
-                    blocked: None,
-                });
-            }
-            Err(error) if error.has_fault(STILL_CHECKING) && Instant::now() < deadline => {
-                if !std::mem::replace(&mut noted, true) {
-                    note(format!(
-                        "waiting for other nodes to check the models that {node} had"
-                    ));
-                }
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            other => return Ok(other?),
-        }
-    }
-}
-
-fn removed(status: &DrainProgress) -> String {
-    let node = names([&status.node_id]);
-    match &*status.only_copies {
-        [] => format!("removed {node}"),
-        lost => format!("removed {node}, which had the only copy of {}", names(lost)),
-    }
 }

@@ -19,7 +19,7 @@ class Balancer(Host):
 
     def install(self, pki: Path) -> None:
         for kind in "crt", "key":
-            source = pki / f"node-{self.ip}_9000.{kind}"
+            source = pki / f"server-{self.ip}.{kind}"
             shutil.copy(source, self.dir / f"balancer.{kind}")
 
     def restart(self, ca: Path, masters: list[Machine]) -> None:

@@ -55,7 +55,7 @@ def rotate_authority(desk: Machine, masters: list[Machine], balancer: Balancer) 
     desk.sh(
         documented("1. Create the credentials").splitlines()[0].replace("pki", "new")
     )
-    desk.sh(f"mooncakectl certs issue new --node {balancer.ip}:9000")
+    desk.sh(f"mooncakectl certs issue new --server {balancer.ip}")
 
     def trust(authorities: str) -> None:
         (pki / "ca.crt").write_text(authorities)
@@ -90,7 +90,7 @@ def test_runbook(boot: Boot, sandbox: Sandbox, kind: str) -> None:
     start_cluster(desk, [m1, m2, m3], [n1])
     balancer = Balancer(sandbox, kind)
     book, ca = Runbook(balancer.url), desk.root / "root/pki/ca.crt"
-    desk.sh(f"mooncakectl certs issue pki --node {balancer.ip}:9000")
+    desk.sh(f"mooncakectl certs issue pki --server {balancer.ip}")
     balancer.install(ca.parent)
     balancer.restart(ca, [m1, m2, m3])
     rotate_authority(desk, [m1, m2, m3], balancer)

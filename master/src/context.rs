@@ -6,7 +6,7 @@ use crate::{
     clock::wall_ms, consensus::Handle, leader::Sessions, manifests::ManifestCache, metrics::Metrics,
     scheduler::SchedulerConfig, stalls::Stalls, waiters::JobWaiters, work::WorkSlots,
 };
-use mooncake_proto::digest::Algorithm;
+use mooncake_proto::{digest::Algorithm, pb::session as pb};
 use mooncake_runtime::{anonymous::AnonymousFlags, audit_log::AuditLog};
 use mooncake_state::Limits;
 use mooncake_tls::Tls;
@@ -17,7 +17,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Concurrent writes, and as many reads, probes excepted: beyond it callers get 429 rather than a growing queue.
@@ -94,6 +94,8 @@ pub struct MasterContext {
     /// Wakes the reconciler.
     pub(crate) wake: Notify,
     pub(crate) tls: Option<Tls>,
+    /// The revocations that this master enforces, in the form in which nodes get them.
+    pub(crate) revocations: watch::Sender<pb::Revocations>,
     pub(crate) audit: OnceLock<AuditLog>,
     pub(crate) waiters: JobWaiters,
     pub(crate) pin_counts: crate::metrics::PinCounts,
@@ -127,6 +129,7 @@ impl MasterContext {
             pin_watchers: Default::default(),
             manifests: ManifestCache::default(),
             tls,
+            revocations: Default::default(),
             writes: Arc::new(Semaphore::new(MAX_REQUESTS)),
             reads: Arc::new(Semaphore::new(MAX_REQUESTS)),
             long_polls: Arc::new(Semaphore::new(MAX_LONG_POLLS)),

@@ -10,6 +10,7 @@ pub mod consensus;
 pub mod context;
 mod http;
 mod intake;
+mod keys;
 mod leader;
 mod manifests;
 mod metrics;

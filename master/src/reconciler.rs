@@ -56,6 +56,7 @@ pub(crate) async fn run(ctx: Arc<MasterContext>, cancel: CancellationToken) {
             () = crate::placement::driver::run(&ctx) => {}
             () = crate::placement::probes::run(&ctx) => {}
             () = crate::reloads::run(&ctx) => {}
+            () = crate::keys::keep_recording(&ctx) => {}
             () = crate::session::announce_policy(&ctx) => {}
             _ = watch.wait_for(|l| !l.is_serving || l.term != term) => {}
             () = cancel.cancelled() => {}

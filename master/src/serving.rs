@@ -149,6 +149,15 @@ impl Serving {
             rest.clone(),
             failing.clone(),
         ));
+        let enforcement = rest
+            .clone()
+            .run_until_cancelled_owned(crate::keys::enforce(ctx.clone()));
+        tasks.spawn(vital(
+            "the enforcement of revocations",
+            enforcement.map(|_| Ok(())),
+            rest.clone(),
+            failing.clone(),
+        ));
         tasks.spawn(
             rest.clone()
                 .run_until_cancelled_owned(crate::http::probe_masters(ctx.clone())),

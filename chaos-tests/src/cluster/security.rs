@@ -41,6 +41,16 @@ impl Security {
         })
     }
 
+    /// Issues the load balancer's `balancer.crt` and `balancer.key`.
+    pub(crate) fn issue_balancer(&self, host: &str) -> Result<()> {
+        self.certs(&["issue", "--server", host])?;
+        for extension in ["crt", "key"] {
+            let issued = self.dir.join(format!("server-{host}.{extension}"));
+            fs::rename(issued, self.dir.join(format!("balancer.{extension}")))?;
+        }
+        Ok(())
+    }
+
     /// Credentials for test code that acts as a master or node.
     pub fn credentials(&self, identity: &Identity) -> Result<Secret> {
         let tls = Tls::load(self.issue(identity, "")?, Mode::Require).map_err(anyhow::Error::msg)?;

@@ -3,7 +3,6 @@
 use super::{command, namespace::Namespace, network::Host};
 use crate::{Cluster, cluster::loopback, process::Process};
 use anyhow::{Context, Result, ensure};
-use mooncake_tls::Identity;
 use std::{path::Path, time::Duration};
 
 const HAPROXY: &str = include_str!("../../../deploy/haproxy.cfg");
@@ -50,9 +49,7 @@ impl Balancer {
         let Some(security) = cluster.security() else {
             return Self::start_text(kind, text, cluster.dir(), host, &masters);
         };
-        let files = security.issue(&Identity::Node(format!("{}:9000", host.address)), "")?;
-        std::fs::rename(files.cert, security.dir.join("balancer.crt"))?;
-        std::fs::rename(files.key, security.dir.join("balancer.key"))?;
+        security.issue_balancer(&host.address.to_string())?;
         let text = with_tls(text)?.replace(TLS_DIR, &security.dir.to_string_lossy());
         let mut balancer = Self::start_text(kind, &text, cluster.dir(), host, &masters)?;
         balancer.url = balancer.url.replace("http://", "https://");

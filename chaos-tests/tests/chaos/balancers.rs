@@ -590,10 +590,10 @@ async fn a_push_trusts_the_nodes_through_a_balancer_of_another_authority() -> Re
     };
     let (dir, address) = (bed.dir().to_owned(), bed.network.host("lb")?.address);
     let at = dir.display();
-    ctl(format!("certs init {at}/company --node {address}:1")).await?;
+    ctl(format!("certs init {at}/company --server {address}")).await?;
     for kind in ["crt", "key"] {
         std::fs::copy(
-            format!("{at}/company/node-{address}_1.{kind}"),
+            format!("{at}/company/server-{address}.{kind}"),
             format!("{at}/tls/balancer.{kind}"),
         )?;
     }

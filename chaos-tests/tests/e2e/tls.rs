@@ -1,5 +1,8 @@
 //! TLS on every port: migration, reload, and bad certificates on each channel and in each direction.
 
+mod issuing;
+mod revocation;
+
 use crate::{JOB, bed::Bed};
 use anyhow::{Result, ensure};
 use mooncake_proto::{

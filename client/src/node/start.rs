@@ -12,6 +12,7 @@ use crate::{
     policy::{Admission, Policy},
     rate::Rate,
     resources::Resources,
+    revocations::Revocations,
     scrub::Scrubber,
     session::{Facts, Leader, Session, SessionConfig},
     signatures::Verifier,
@@ -105,6 +106,7 @@ struct Startup {
     access_log: AccessLog,
     resources: Arc<Resources>,
     store: Store,
+    revocations: Revocations,
     sources: Arc<source::Shared>,
     inboxes: source::push::Inboxes,
     /// The limit on downloads from peers and sources together.
@@ -158,8 +160,11 @@ impl Startup {
         if config.allow.is_empty() {
             tracing::info!("no --allow-source: this node reads no source, it only receives from other nodes");
         }
+        let (root, tls) = (store.root().to_owned(), config.tls().cloned());
+        let revocations = tokio::task::spawn_blocking(move || Revocations::load(&root, tls)).await?;
         Ok(Self {
             node_id,
+            revocations,
             advertise_http: reachable(http_address, &advertise),
             advertise,
             access_log,
@@ -205,8 +210,13 @@ impl Startup {
             self.resources.clone(),
         );
         let (server, stop) = (swarm.clone(), self.tasks.stop.clone());
+        let revocations = self.revocations.clone();
         self.tasks
-            .spawn_draining("data port", async move { server.serve(listener, stop).await });
+            .spawn("revoked keys", revocations.persist(self.store.root().into()));
+        self.tasks.spawn_draining("data port", async move {
+            stop.run_until_cancelled(revocations.wait_until_usable()).await;
+            server.serve(listener, stop).await;
+        });
         Ok(Peers {
             hello,
             swarm,
@@ -237,6 +247,7 @@ impl Startup {
         let http_url = format!("{scheme}://{}", self.advertise_http);
         let leader = Leader {
             policy,
+            revocations: self.revocations.clone(),
             pulls: Default::default(),
             engines: Default::default(),
             awaited: Default::default(),
@@ -321,6 +332,7 @@ impl Startup {
             version: mooncake_runtime::version().to_owned(),
             upload_limit: flags.upload_limit.map_or(0, |limit| limit.0),
             never_evicts: !flags.evict,
+            enforces_revocations: config.tls().is_some_and(|tls| tls.is_required()),
             // A 0.6.0 master takes a node without these for an older one.
             serves_requests: true,
             obeys_scopes: true,

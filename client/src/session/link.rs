@@ -197,6 +197,9 @@ pub(super) async fn run(
         }
     }
     registered(&welcome);
+    if !welcome.sends_revocations {
+        fixed.leader.revocations.update(&pb::Revocations::default());
+    }
     let interval = match welcome.heartbeat_interval_ms {
         0 => DEFAULT_HEARTBEAT_INTERVAL,
         ms => Duration::from_millis(ms.into()).clamp(HEARTBEAT_INTERVAL_RANGE.0, HEARTBEAT_INTERVAL_RANGE.1),
@@ -232,14 +235,14 @@ pub(super) async fn run(
         pb::node_frame::Body::Awaited,
         data.downgrade(),
     );
+    let stored = super::pump::stored_revocations(fixed.leader.revocations.stored_ms(), data.downgrade());
     let downlink = &fixed.facts.store.resources().downlink;
     // The ranks of the previous session may be out of date.
     downlink.set_levels(Vec::new());
-    let _lists = AbortOnDrop(
-        fixed
-            .main
-            .spawn(async { ((), (), (), ()) = tokio::join!(engines, passed_over, links, awaited) }),
-    );
+    let _lists =
+        AbortOnDrop(fixed.main.spawn(async {
+            ((), (), (), (), ()) = tokio::join!(engines, passed_over, links, awaited, stored)
+        }));
     let silence = (interval * SILENT_INTERVALS).max(LEAST_SILENCE);
     let mut deadline = Instant::now() + silence;
     let mut takeover = std::pin::pin!(masters.registered(address, &welcome));
@@ -306,6 +309,7 @@ pub(super) async fn run(
                 fixed.leader.policy.replace(policy, &fixed.facts.store);
                 fixed.leader.pulls.attach(requests.out.clone());
             }
+            Some(MasterBody::Revocations(list)) => fixed.leader.revocations.update(&list),
             Some(MasterBody::Pulled(response)) => fixed.leader.pulls.deliver(response),
             Some(MasterBody::Ranks(json)) => {
                 downlink.set_levels(serde_json::from_slice(&json).unwrap_or_default())

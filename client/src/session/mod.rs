@@ -27,7 +27,7 @@ pub use masters::Masters;
 pub(crate) use meter::RoundTrips;
 pub(crate) use pump::Facts;
 
-use crate::{engines::Engines, executor::Executor, policy::Policy};
+use crate::{engines::Engines, executor::Executor, policy::Policy, revocations::Revocations};
 use blobs::Blobs;
 use dialer::Ended;
 use link::{Fixed, LinkEnd};
@@ -60,10 +60,11 @@ pub(crate) struct SessionConfig {
     pub free_bytes: Arc<AtomicU64>,
 }
 
-/// What the HTTP ports need from the leader, or tell it.
+/// What the node's ports need from the leader, or tell it.
 #[derive(Clone)]
 pub(crate) struct Leader {
     pub(crate) policy: Policy,
+    pub(crate) revocations: Revocations,
     pub(crate) pulls: pulls::Pulls,
     pub(crate) engines: Engines,
     pub(crate) awaited: crate::awaited::Awaited,
@@ -235,7 +236,11 @@ async fn stay_registered(fixed: &Fixed, mut masters: Masters, status: &watch::Se
                 incarnation: welcome.incarnation,
             });
         });
-        let (ended, code, message) = match end.await {
+        let end = end.await;
+        if !matches!(end, LinkEnd::Ended(Ended::Unreachable, _) | LinkEnd::Foreign(_)) {
+            fixed.leader.revocations.master_responded();
+        }
+        let (ended, code, message) = match end {
             LinkEnd::Stopped => return,
             LinkEnd::Ended(ended, why) => {
                 log.ended(&address, &ended, &why);

@@ -170,6 +170,22 @@ pub(super) async fn list<T: Serialize>(
     }
 }
 
+/// Reports which revocations the node has stored, now and after every change. A node that has never had any reports nothing.
+pub(super) async fn stored_revocations(
+    mut changed_ms: watch::Receiver<u64>,
+    out: mpsc::WeakSender<pb::NodeFrame>,
+) {
+    if *changed_ms.borrow_and_update() != 0 {
+        changed_ms.mark_changed();
+    }
+    while changed_ms.changed().await.is_ok()
+        && let Some(out) = out.upgrade()
+    {
+        let body = Some(Body::RevocationsStored(*changed_ms.borrow_and_update()));
+        let _ = out.send(pb::NodeFrame { body }).await;
+    }
+}
+
 async fn send_holdings(
     out: &mpsc::Sender<pb::NodeFrame>,
     changed: Vec<pb::Holding>,

@@ -9,6 +9,7 @@
 //! <root>/.mooncake/staging/<key>/{record,journal,data/} work in progress
 //! <root>/.mooncake/staged/<key>                         per published model: manifest, seal, digest list
 //! <root>/.mooncake/uses/<hash>                          per published model: an empty file, opened to record a use
+//! <root>/.mooncake/private/{policy,revocations}         from the leader; only the node's user can read them
 //! <root>/.mooncake/quarantine/                          files that a repair replaced, unreadable records
 //! <root>/.mooncake/trash/                               being deleted
 //! ```

@@ -127,6 +127,7 @@ impl NodeSession for Service {
         let first = match answer {
             Answer::Welcome => MasterBody::Welcome(pb::Welcome {
                 node_count: 0,
+                sends_revocations: false,
                 serves_reclaim: true,
                 term: 1,
                 recovery_epoch: 0,

@@ -519,6 +519,21 @@ impl Client {
         }
     }
 
+    /// The keys of the connected processes, and the revoked ones.
+    pub async fn keys(&self) -> Result<KeyList> {
+        self.get(&["keys"], &[]).await
+    }
+
+    /// Locks a key out of the cluster.
+    pub async fn revoke_key(&self, request: &ChangeKey) -> Result<KeyChanged> {
+        self.post(&["keys", "revoke"], Some(request)).await
+    }
+
+    /// Undoes a revocation.
+    pub async fn unrevoke_key(&self, request: &ChangeKey) -> Result<KeyChanged> {
+        self.post(&["keys", "unrevoke"], Some(request)).await
+    }
+
     /// All teams.
     pub async fn teams(&self) -> Result<TeamList> {
         self.get(&["teams"], &[]).await

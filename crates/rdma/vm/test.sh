@@ -21,7 +21,7 @@ cd "$here/../../.."
 SHORT=(job_over_rdma two_devices device_removed_and_back no_device no_library memlock)
 # In machines of their own kind or by the host, so not by name.
 LONG=("${SHORT[@]}" job_over_tcp jobs_leave_nothing tcp_only_peer device_back_in_mid_transfer killed_peer frozen_peer
-    corrupt_bytes wrong_key pool_bound thousand_connections named_device old_client client_meets_wrong_key client_meets_damage)
+    corrupt_bytes wrong_key pool_bound thousand_connections named_device old_client revoked_key client_meets_wrong_key client_meets_damage)
 # With the larger model. What a fault does is the same with the smaller one.
 LARGE=(job_over_rdma relay)
 FIGURES=(bandwidth whole_path)

@@ -1,5 +1,6 @@
 //! Who a certificate belongs to: URIs among its subject alternative names.
 
+use sha2::{Digest, Sha256};
 use std::fmt;
 use x509_parser::extensions::GeneralName;
 
@@ -8,6 +9,9 @@ const NODE_PREFIX: &str = "urn:mooncake:node:";
 
 /// The node id of a certificate that every node may use. There is no such id for masters.
 pub const ANY_NODE: &str = "*";
+
+/// The SHA-256 of a public key, in the DER encoding that a certificate has it in (`SubjectPublicKeyInfo`).
+pub type KeyFingerprint = [u8; 32];
 
 /// A member of the cluster. It is displayed as its URI.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,12 +43,14 @@ impl fmt::Display for Identity {
 }
 
 /// The parts of an X.509 certificate that the cluster uses.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
     /// The members that may use it.
     pub identities: Vec<Identity>,
     /// Expiry, in seconds since the Unix epoch.
     pub not_after: i64,
+    /// The key that it certifies. A renewal keeps it.
+    pub key: KeyFingerprint,
 }
 
 impl Certificate {
@@ -64,12 +70,18 @@ impl Certificate {
         Ok(Self {
             identities: identities.collect(),
             not_after: certificate.validity().not_after.timestamp(),
+            key: Sha256::digest(certificate.public_key().raw).into(),
         })
     }
 
     /// Whether it belongs to any master.
     pub fn is_master(&self) -> bool {
         self.identities.iter().any(|id| matches!(id, Identity::Master(_)))
+    }
+
+    /// Whether several members may use it.
+    pub fn is_shared(&self) -> bool {
+        self.identities.len() > 1 || self.identities.contains(&Identity::Node(ANY_NODE.into()))
     }
 
     /// Fails unless its holder may act as `claimed`.

@@ -2,22 +2,28 @@
 //!
 //! [`Tls`] holds a process's certificate and reloads it when its files change. Connections inside the cluster verify
 //! the certificate chain here and the [`Identity`] in the handshake above, but no host name: a process keeps its
-//! certificate when its address changes. Established connections are not affected by a reload or by expiry.
+//! certificate when its address changes. An established connection outlives the expiry of its certificates, but not the
+//! [revocation](Tls::set_revoked) of a key.
 
 #[cfg(feature = "authority")]
 pub mod authority;
 mod identity;
 mod material;
+mod revocation;
 mod stream;
+mod verifiers;
 
-pub use identity::{ANY_NODE, Certificate, Identity};
-pub use material::{Files, node_caller, read_certificates, read_pem};
+pub use identity::{ANY_NODE, Certificate, Identity, KeyFingerprint};
+pub use material::{Files, read_certificates, read_pem};
 pub use stream::{ReadHalf, Stream, WriteHalf};
+pub use verifiers::node_caller;
 
 use material::{Material, Pem};
 use parking_lot::RwLock;
+use revocation::{Revocations, Socket};
 use rustls::{AlertDescription, CertificateError, ServerConfig};
 use std::{
+    collections::BTreeSet,
     fmt, io,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
@@ -53,6 +59,7 @@ struct Shared {
     mode: Mode,
     identity: OnceLock<Identity>,
     material: RwLock<Material>,
+    revocations: Arc<Revocations>,
 }
 
 impl fmt::Debug for Tls {
@@ -65,7 +72,8 @@ impl Tls {
     /// Reads the files. A certificate outside its validity period is only logged, so that the process recovers
     /// once it is renewed or the clock is set.
     pub fn load(files: Files, mode: Mode) -> Result<Self, String> {
-        let material = Material::parse(&files, Pem::read(&files)?)?;
+        let revocations = Arc::default();
+        let material = Material::parse(&files, Pem::read(&files)?, &revocations)?;
         if let Some(error) = &material.validity_error {
             tracing::error!("{error}");
         }
@@ -74,6 +82,7 @@ impl Tls {
             mode,
             identity: OnceLock::new(),
             material: RwLock::new(material),
+            revocations,
         })))
     }
 
@@ -110,6 +119,16 @@ impl Tls {
         self.0.material.read().expiry
     }
 
+    /// The certificate in use.
+    pub fn certificate(&self) -> Certificate {
+        self.0.material.read().certificate.clone()
+    }
+
+    /// Refuses these keys from now on, and no others. Their open connections are closed.
+    pub fn set_revoked(&self, keys: BTreeSet<KeyFingerprint>) {
+        self.0.revocations.set(keys);
+    }
+
     /// Starts TLS on an outgoing connection if the mode says so. The caller sets a timeout and checks the identity.
     pub async fn connect(&self, socket: TcpStream) -> io::Result<Stream> {
         if self.0.mode == Mode::Accept {
@@ -117,9 +136,9 @@ impl Tls {
         }
         let connector = TlsConnector::from(self.0.material.read().client.clone());
         let name = socket.peer_addr()?.ip().into();
-        let socket = BufReader::with_capacity(DIALER_BUFFER_BYTES, socket);
+        let socket = BufReader::with_capacity(DIALER_BUFFER_BYTES, Socket::new(socket));
         match connector.connect(name, socket).await {
-            Ok(stream) => Ok(Stream::Tls(Box::new(stream.into()))),
+            Ok(stream) => Ok(self.track(Stream::Tls(Box::new(stream.into())))),
             Err(e) if certificate_error(&e).is_some() => Err(e),
             Err(e) => Err(io::Error::new(
                 e.kind(),
@@ -132,7 +151,14 @@ impl Tls {
     /// in its own protocol; see [`Tls::is_required`]. The caller sets a timeout.
     pub async fn accept_member(&self, socket: TcpStream) -> io::Result<Stream> {
         let config = self.0.material.read().mutual.clone();
-        accept(socket, config, ACCEPTOR_BUFFER_BYTES).await
+        Ok(self.track(accept(socket, config, ACCEPTOR_BUFFER_BYTES).await?))
+    }
+
+    fn track(&self, stream: Stream) -> Stream {
+        if let (Stream::Tls(tls), Some(peer)) = (&stream, stream.peer_certificate()) {
+            self.0.revocations.track(peer, &tls.get_ref().0.get_ref().cutoff);
+        }
+        stream
     }
 
     /// Like [`Tls::accept_member`], without asking for a client certificate.
@@ -149,7 +175,7 @@ async fn accept(socket: TcpStream, config: Arc<ServerConfig>, buffer_bytes: usiz
     if first != [HANDSHAKE_RECORD] {
         return Ok(socket.into());
     }
-    let socket = BufReader::with_capacity(buffer_bytes, socket);
+    let socket = BufReader::with_capacity(buffer_bytes, Socket::new(socket));
     let stream = TlsAcceptor::from(config).accept(socket).await?;
     Ok(Stream::Tls(Box::new(stream.into())))
 }
@@ -165,15 +191,21 @@ impl Shared {
         if pem == self.material.read().pem {
             return Ok(());
         }
-        let material = Material::parse(&self.files, pem)?;
+        let material = Material::parse(&self.files, pem, &self.revocations)?;
         if let Some(error) = material.validity_error {
             return Err(error);
         }
         if let Some(identity) = self.identity.get() {
             self.check_identity(&material, identity)?;
         }
-        *self.material.write() = material;
+        let certificate = material.certificate.clone();
+        let previous = std::mem::replace(&mut *self.material.write(), material).certificate;
         tracing::info!(file = %self.files.cert.display(), "reloaded the TLS certificate");
+        // The leader knows a node's key and expiry only from the handshake of its session.
+        if previous != certificate && matches!(self.identity.get(), Some(Identity::Node(_))) {
+            self.revocations
+                .disconnect_masters("this node has a new certificate");
+        }
         Ok(())
     }
 }
@@ -196,11 +228,20 @@ fn reload_until_dropped(shared: &Weak<Shared>) {
 pub fn certificate_error(error: &io::Error) -> Option<String> {
     use rustls::Error::{AlertReceived, InvalidCertificate, NoCertificatesPresented};
     const RENEW: &str = "Renew it with `mooncakectl certs issue`, or correct the clock";
+    const REPLACE: &str = "Give it a new key and certificate, or run `mooncakectl certs revoke --undo`";
     const COMPARE: &str = "Compare --tls-ca-file on both ends";
     Some(match error.get_ref()?.downcast_ref()? {
         NoCertificatesPresented => "the other end sent no certificate. Give it --tls-cert-file".into(),
         InvalidCertificate(why) if is_validity_error(why) => {
             format!("the other end's certificate is not valid now ({why}). {RENEW}")
+        }
+        InvalidCertificate(CertificateError::Revoked) => {
+            format!("the other end's key was revoked. {REPLACE}")
+        }
+        AlertReceived(AlertDescription::CertificateRevoked) => {
+            format!(
+                "the key in --tls-key-file was revoked, so the cluster has locked this process out. {REPLACE}"
+            )
         }
         InvalidCertificate(why) => format!("the other end's certificate is not trusted ({why}). {COMPARE}"),
         AlertReceived(AlertDescription::CertificateExpired) => {

@@ -1,16 +1,16 @@
 //! From PEM files to rustls configurations.
 
-use crate::{Certificate, Identity, is_validity_error};
+use crate::{
+    Certificate, is_validity_error,
+    revocation::Revocations,
+    verifiers::{ChainVerifier, MemberVerifier},
+};
 use rustls::{
-    CipherSuite, ClientConfig, DigitallySignedStruct, Error, RootCertStore, ServerConfig, SignatureScheme,
-    client::{
-        Resumption,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-        verify_server_cert_signed_by_trust_anchor, verify_server_name,
-    },
-    crypto::{self, WebPkiSupportedAlgorithms},
-    pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject},
-    server::{ParsedCertificate, WebPkiClientVerifier},
+    CipherSuite, ClientConfig, Error, RootCertStore, ServerConfig,
+    client::Resumption,
+    crypto,
+    pki_types::{CertificateDer, PrivateKeyDer, UnixTime, pem::PemObject},
+    server::WebPkiClientVerifier,
     sign::{CertifiedKey, SingleCertAndKey},
     version::TLS13,
 };
@@ -106,7 +106,7 @@ pub(crate) struct Material {
 }
 
 impl Material {
-    pub fn parse(files: &Files, pem: Pem) -> Result<Self, String> {
+    pub fn parse(files: &Files, pem: Pem, revocations: &Arc<Revocations>) -> Result<Self, String> {
         let (cert_file, key_file, ca_file) = (files.cert.display(), files.key.display(), files.ca.display());
         let mut provider = crypto::aws_lc_rs::default_provider();
         // The fastest suite on server processors goes first.
@@ -142,6 +142,7 @@ impl Material {
             roots,
             algorithms: provider.signature_verification_algorithms,
             needs_node_or_name: false,
+            revocations: revocations.clone(),
         };
 
         // Peers will run the same checks; a mistake is easier to find here.
@@ -171,9 +172,12 @@ impl Material {
         let mut mutual = ServerConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(|e| e.to_string())?
-            .with_client_cert_verifier(clients)
+            .with_client_cert_verifier(Arc::new(MemberVerifier {
+                chain: clients,
+                revocations: revocations.clone(),
+            }))
             .with_cert_resolver(signer.clone());
-        // A resumed session would skip the expiry check.
+        // A resumed session would skip the checks of expiry and revocation.
         client.resumption = Resumption::disabled();
         mutual.send_tls13_tickets = 0;
         let http = ServerConfig::builder_with_provider(provider)
@@ -210,87 +214,4 @@ fn chain_expiry(chain: &[CertificateDer<'_>], authorities: &[CertificateDer<'_>]
         expiry = expiry.min(current.validity().not_after);
     }
     Some(expiry.timestamp())
-}
-
-/// For a caller that the masters send to a node. It accepts a node's certificate at any address, because one that all
-/// nodes share names none. Any other server, such as a proxy, needs a certificate for its host name.
-pub fn node_caller(authorities: Vec<CertificateDer<'static>>) -> Result<ClientConfig, String> {
-    let (provider, mut roots) = (
-        Arc::new(crypto::aws_lc_rs::default_provider()),
-        RootCertStore::empty(),
-    );
-    roots.add_parsable_certificates(authorities);
-    let verifier = ChainVerifier {
-        roots: Arc::new(roots),
-        algorithms: provider.signature_verification_algorithms,
-        needs_node_or_name: true,
-    };
-    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|e| e.to_string())?.dangerous();
-    Ok(builder
-        .with_custom_certificate_verifier(Arc::new(verifier))
-        .with_no_client_auth())
-}
-
-/// rustls's server verification without the host name, which the identity check replaces.
-#[derive(Debug)]
-struct ChainVerifier {
-    roots: Arc<RootCertStore>,
-    algorithms: WebPkiSupportedAlgorithms,
-    /// No handshake follows in which the server names itself.
-    needs_node_or_name: bool,
-}
-
-impl ChainVerifier {
-    fn verify(
-        &self,
-        leaf: &CertificateDer<'_>,
-        rest: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), Error> {
-        let leaf = ParsedCertificate::try_from(leaf)?;
-        verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, rest, now, self.algorithms.all)
-    }
-}
-
-impl ServerCertVerifier for ChainVerifier {
-    fn verify_server_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        name: &ServerName<'_>,
-        _ocsp: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        self.verify(leaf, intermediates, now)?;
-        if self.needs_node_or_name {
-            let identities = Certificate::parse(leaf).unwrap_or_default().identities;
-            if !identities.iter().any(|id| matches!(id, Identity::Node(_))) {
-                verify_server_name(&ParsedCertificate::try_from(leaf)?, name)?;
-            }
-        }
-        Ok(ServerCertVerified::assertion())
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls12_signature(message, leaf, signature, &self.algorithms)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        leaf: &CertificateDer<'_>,
-        signature: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        crypto::verify_tls13_signature(message, leaf, signature, &self.algorithms)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
-    }
 }

@@ -1,6 +1,6 @@
 //! A TCP connection with or without TLS. TLS buffers writes, so writers must flush.
 
-use crate::Certificate;
+use crate::{Certificate, revocation::Socket};
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use std::{
     io::{self, IoSlice},
@@ -12,7 +12,7 @@ use tokio::{
     net::{TcpStream, tcp},
 };
 
-type Encrypted = Box<tokio_rustls::TlsStream<BufReader<TcpStream>>>;
+type Encrypted = Box<tokio_rustls::TlsStream<BufReader<Socket>>>;
 
 /// A connection.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl Stream {
     pub fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(socket) => socket,
-            Self::Tls(stream) => stream.get_ref().0.get_ref(),
+            Self::Tls(stream) => &stream.get_ref().0.get_ref().tcp,
         }
     }
 

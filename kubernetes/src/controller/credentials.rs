@@ -103,7 +103,8 @@ impl Generated<'_> {
             return Ok(());
         }
         let (key, lifetime) = (generate_key()?, Duration::from_secs(LIFETIME_S as u64));
-        let certificate = Authority::open(bundle, ca_key)?.issue(stem, &identity, hosts, lifetime, &key)?;
+        let certificate =
+            Authority::open(bundle, ca_key)?.issue(stem, Some(&identity), hosts, lifetime, &key)?;
         let data = [
             ("ca.crt", bundle.into()),
             (&*certificate_name, certificate),
@@ -158,7 +159,9 @@ mod tests {
             Identity::Master("1".into()),
             Duration::from_secs(LIFETIME_S as u64),
         );
-        let pem = authority.issue("m", &identity, [], lifetime, &key).unwrap();
+        let pem = authority
+            .issue("m", Some(&identity), [], lifetime, &generate_key().unwrap())
+            .unwrap();
         let after = |days: i64| is_due(Some(&pem), Timestamp::now().as_second() + days * 86_400);
         assert_eq!([0, 240, 245, 400].map(after), [false, false, true, true]);
         assert!(is_due(None, 0) && is_due(Some("damaged"), 0));

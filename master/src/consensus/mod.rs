@@ -468,6 +468,7 @@ async fn start_on_runtime(
         lineage,
         succession: Succession::new(trial, former.as_ref().map(|former| former.path.clone())),
         tested_members: watch::Sender::default(),
+        member_tls: Default::default(),
         newest_leader: watch::Sender::default(),
         dismissed: watch::Sender::default(),
         is_store_missing: false.into(),

@@ -129,6 +129,11 @@ impl Peers {
         Ok(hello::channel(address, Arc::clone(&self.hello), Purpose::Raft))
     }
 
+    /// Whether this master refuses plaintext.
+    pub(crate) fn requires_tls(&self) -> bool {
+        self.hello.tls().is_some_and(|tls| tls.is_required())
+    }
+
     /// Asks the master at an address for its identity, on a new connection. It need not be a member.
     pub(crate) async fn ask(&self, address: &str, timeout: Duration) -> Result<pb::ProbeResponse, String> {
         Ok(self.probe(address, timeout, Vec::new()).await?.into_inner())

@@ -525,6 +525,7 @@ mod tests {
             purpose: Purpose::Raft,
             version: 1,
             features: 0,
+            certificate: None,
         }
     }
 

@@ -43,6 +43,9 @@ pub(crate) struct Shared {
     pub(crate) succession: super::Succession,
     /// The members to which this master has tried to open a [new connection](super::health::new_links).
     pub(crate) tested_members: watch::Sender<std::collections::BTreeSet<NodeId>>,
+    /// When each member last opened a new connection to this master, and how.
+    pub(crate) member_tls:
+        Mutex<BTreeMap<NodeId, (tokio::time::Instant, super::health::new_links::MemberTls)>>,
     /// The term and id of the latest leader that has called. Raft itself learns them only through its disk.
     pub(crate) newest_leader: watch::Sender<(u64, NodeId)>,
     /// Why this master must stop. Unless `is_store_missing`, its data directory must never be used again.

@@ -38,16 +38,20 @@ const TARGET_FIELDS: &[&str] = &[
     "count",
     "dry_run",
     "expires_in_s",
+    "force",
     "from",
     "generation",
     "http_address",
     "id",
     "job_id",
     "keep",
+    "key",
+    "master",
     "model",
     "model_id",
     "models",
     "name",
+    "node",
     "nodes",
     "owner",
     "pin",
@@ -67,6 +71,10 @@ const MAX_BODY_BYTES: usize = 512 << 10;
 const MAX_ITEMS: usize = 16;
 /// How long a response waits for its entry to be written.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// A response extension that adds a field to the entry's target, for what the request has named only indirectly.
+#[derive(Clone)]
+pub(super) struct ActedOn(pub &'static str, pub String);
 
 /// A request extension that receives the body once it has been read.
 #[derive(Clone, Default)]
@@ -171,6 +179,9 @@ impl<'a> Entry<'a> {
         target.retain(|name, value| TARGET_FIELDS.contains(&name.as_str()) && !value.is_null());
         target.extend(self.access.subject().map(|model| ("model".into(), json!(model))));
         target.extend(self.access.is_dry_run().then(|| ("dry_run".into(), true.into())));
+        if let Some(ActedOn(name, value)) = response.and_then(|response| response.extensions().get()) {
+            target.insert((*name).into(), json!(value));
+        }
         if let Some(id) = response.and_then(created_job)
             && let Some(job) = self.ctx.consensus.state().job(&id)
         {

@@ -90,7 +90,7 @@ pub(super) enum Kind {
     Create,
     /// Cancels a job.
     Cancel,
-    /// Changes the membership or the leader. Idempotent, with a small body.
+    /// Changes the membership, the leader or the revoked keys. Idempotent, with a small body.
     Membership,
     /// Creates a job for a known model. Safe to send again, like [`Kind::Create`].
     DerivedJob,

@@ -14,6 +14,7 @@ mod error;
 mod forward;
 mod jobs;
 mod json;
+mod keys;
 mod labels;
 mod lifecycle;
 mod listener;
@@ -68,6 +69,7 @@ fn routes(ctx: &Arc<MasterContext>) -> Router<Arc<MasterContext>> {
     jobs::register(&mut api);
     create::register(&mut api);
     copies::register(&mut api);
+    keys::register(&mut api);
     labels::register(&mut api);
     lifecycle::register(&mut api);
     manifest::register(&mut api);

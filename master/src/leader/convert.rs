@@ -142,6 +142,7 @@ pub(crate) fn capabilities(register: &pb::Register) -> Capabilities {
         upload_limit: register.upload_limit,
         never_evicts: register.never_evicts,
         lacks_new_formats: !register.verifies_new_formats,
+        enforces_revocations: register.enforces_revocations,
     }
 }
 

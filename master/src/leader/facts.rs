@@ -390,6 +390,18 @@ impl Facts {
         Ok(())
     }
 
+    pub(crate) fn set_revocations_stored(&mut self, node: &NodeId, number: u64, changed_ms: u64) {
+        if let Some(session) = self.session_mut(node, number) {
+            session.summary.revocations_stored_ms = changed_ms;
+        }
+    }
+
+    /// The summaries of the connected nodes.
+    pub(crate) fn summaries(&self) -> impl Iterator<Item = (&NodeId, &Summary)> {
+        self.live_sessions()
+            .map(|(node, session, _)| (node, &session.summary))
+    }
+
     pub(crate) fn watch_levels(&self, node: &NodeId) -> Option<watch::Receiver<Vec<(Key, Level)>>> {
         Some(self.connections.get(node)?.levels.subscribe())
     }

@@ -57,6 +57,10 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
              \x20                 runs `mooncakectl token confirm`, with a token from --admin-token-file\n"
         ),
     };
+    let keys = format!(
+        "  revoked keys    {} stored. Repeat `mooncakectl certs revoke` for each key that was revoked after the backup\n",
+        state.revoked_key_count()
+    );
     let is_guarded = sabotage::is_broken("trust_restored_pins") || state.distrust_pins();
     let pins = match (state.pins().count(), is_guarded) {
         (0, _) => String::new(),
@@ -120,7 +124,7 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
          \x20 from            {} of {}, log index {}: {}\n\
          \x20 members         {members}\n\
          \x20 recovery epoch  {} -> {epoch}: {effect}\n\
-         {pins}{tokens}{next}",
+         {pins}{tokens}{keys}{next}",
         flags.data_dir.display(),
         flags.snapshot.display(),
         info.taken_at,

@@ -13,6 +13,10 @@ pub(crate) struct Summary {
     /// The scheduler has compared the node's whole inventory with the state.
     pub is_ready: bool,
     pub capabilities: Capabilities,
+    /// The certificate with which it has connected, unless it uses plaintext.
+    pub certificate: Option<Arc<mooncake_tls::Certificate>>,
+    /// The `changed_ms` of the latest revocations that it has stored.
+    pub revocations_stored_ms: u64,
     /// Whether other nodes can connect to the node.
     pub inbound: Inbound,
     /// The last measurement of its disk.
@@ -54,6 +58,8 @@ pub(crate) struct Capabilities {
     pub never_evicts: bool,
     /// It runs 0.7.0, which cannot verify the hub's SHA-256 and Xet formats.
     pub lacks_new_formats: bool,
+    /// It refuses revoked keys, and plaintext.
+    pub enforces_revocations: bool,
 }
 
 /// A node's request to free space.

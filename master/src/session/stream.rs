@@ -7,6 +7,7 @@ use crate::{
     consensus::{Leadership, health::Contact},
     context::MasterContext,
     intake::pull::{self, Listings},
+    keys,
     leader::{Calls, Violation, convert},
     scheduler::Order,
 };
@@ -31,7 +32,7 @@ use std::{
     time::{Duration, Instant},
 };
 use tokio::{
-    sync::{Mutex, Semaphore, mpsc},
+    sync::{Mutex, Semaphore, mpsc, watch},
     task::JoinSet,
     time::MissedTickBehavior,
 };
@@ -254,9 +255,14 @@ impl Opening {
         };
         self.ctx.wake.notify_one();
         let welcome = self.welcome(leadership, *incarnation);
-        if self.frames.send(Body::Welcome(welcome)).await.is_err() {
-            return;
+        let mut revocations = keys::current_revocations(&self.ctx);
+        let first = Body::Revocations(revocations.borrow_and_update().clone());
+        for frame in [Body::Welcome(welcome), first] {
+            if self.frames.send(frame).await.is_err() {
+                return;
+            }
         }
+        let revocations = tokio::spawn(send_revocations(revocations, self.frames.clone()));
         self.ctx
             .sessions
             .facts_mut()
@@ -283,6 +289,7 @@ impl Opening {
             self.frames.clone(),
         ));
         let why = self.listen(&session).await;
+        revocations.abort();
         levels.abort();
         policies.abort();
         beats.abort();
@@ -310,6 +317,7 @@ impl Opening {
             master_id: cluster.me.node_id.to_string(),
             heartbeat_interval_ms: self.ctx.options.heartbeat_interval.as_millis() as u32,
             serves_reclaim: true,
+            sends_revocations: true,
             node_count: self.ctx.consensus.state().node_count() as u32,
             master_addresses: cluster.members.into_iter().map(|m| m.rpc_address).collect(),
         }
@@ -499,6 +507,10 @@ impl Opening {
                 ctx.sessions.replan.notify_one();
                 ctx.wake.notify_one();
             }
+            Some(node_frame::Body::RevocationsStored(changed_ms)) => ctx
+                .sessions
+                .facts_mut()
+                .set_revocations_stored(node, number, changed_ms),
             Some(node_frame::Body::Pull(request)) => self.pull(node, request),
             Some(node_frame::Body::Register(_)) => return Err(Violation("Register was sent twice".into())),
             // Unknown frames from a newer client are safe to ignore.
@@ -537,6 +549,15 @@ impl Drop for LostGuard {
             .facts_mut()
             .lost(&self.node, self.number, Instant::now());
         self.ctx.wake.notify_one();
+    }
+}
+
+/// Sends the revocations whenever they change.
+async fn send_revocations(mut revocations: watch::Receiver<pb::Revocations>, frames: mpsc::Sender<Body>) {
+    while revocations.changed().await.is_ok()
+        && let Ok(permit) = frames.reserve().await
+    {
+        permit.send(Body::Revocations(revocations.borrow_and_update().clone()));
     }
 }
 

@@ -38,6 +38,8 @@ mod index;
 #[path = "tests/invariants.rs"]
 pub mod invariants;
 mod job;
+#[allow(missing_docs, reason = "the record describes its fields")]
+mod keys;
 mod listings;
 #[allow(missing_docs, reason = "the records describe their fields")]
 pub mod log;
@@ -76,6 +78,7 @@ pub use bytes::Bytes;
 pub use cost::Traffic;
 pub use deletion::{DeleteScope, Deletion, Tombstone};
 pub use job::{Cause, JobIntent, JobOptions, Purpose};
+pub use keys::{KeyRecord, MAX_REVOKED_KEYS, SHARED_KEY_OWNER};
 pub use listings::{ListedRequest, Listing};
 pub use log::{CreateJob, MAX_AUTHORISE_NODES, MAX_BLOB_PART_BYTES};
 pub use model::{Provenance, SourceFault};

@@ -297,6 +297,15 @@ variants! {
         51 => PruneModels("prune_models") { 1 => models: Vec<(ModelRef, u64)>, 2 => unused_since_ms: u64, }
         /// Starts to drain these nodes at the same moment, so that none of them is chosen to replace another.
         52 => DrainNodes("drain_nodes") { 1 => nodes: Vec<NodeId>, }
+
+        /// A node has connected with this TLS key. See [`crate::KeyRecord::owner`].
+        53 => SetNodeKey("set_node_key") { 1 => node: NodeId, 2 => key: Digest, 3 => owner: String, 4 => enforces_revocations: bool, }
+        /// A master has connected with this TLS key.
+        54 => SetMasterKey("set_master_key") { 1 => id: u64, 2 => key: Digest, 3 => owner: String, }
+        /// Locks a key out. The nodes that have used it last are down, and their copies are lost.
+        55 => RevokeKey("revoke_key") { 1 => key: Digest, 2 => owner: Option<String>, }
+        /// Undoes a revocation.
+        56 => UnrevokeKey("unrevoke_key") { 1 => key: Digest, }
     }
 }
 

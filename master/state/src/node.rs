@@ -4,6 +4,7 @@ use crate::State;
 use imbl::{OrdMap, ordmap::DiffItem};
 use mooncake_proto::{
     api::{Labels, MAX_LABELS_BYTES, MAX_NODE_LABELS, NodeLabels, NodeStatus, PlacementState},
+    digest::Digest,
     ids::{ModelRef, NodeId},
     labels,
 };
@@ -24,6 +25,10 @@ record! {
             3 => joined_revision: Option<u64>,
             /// Set once a caller has labeled it.
             4 => labels: Option<Layers>,
+            /// See [`State::node_key`].
+            5 => key: Option<Digest>,
+            /// See [`State::enforces_revocations`].
+            6 => enforces_revocations: bool,
         }
     }
 }
@@ -33,7 +38,7 @@ record! {
 pub struct Node {
     /// A random id, kept in the node's data directory.
     pub store_id: String,
-    /// Increases when the node id registers with a different store id.
+    /// Increases when the node id registers with a different store id, and when its key is revoked.
     pub incarnation: u64,
     /// What the node reported when it registered.
     pub about: NodeAbout,

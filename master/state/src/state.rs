@@ -5,6 +5,7 @@ use crate::{
     bytes::{Shared, map},
     index::Index,
     job::JobRecord,
+    keys::KeyRecord,
     model::ModelRecord,
     names::Names,
     node::NodeRecord,
@@ -61,6 +62,11 @@ record! {
             18 => names: Names,
             /// See [`State::identity`].
             19 => identity: Vec<String>,
+            20 => keys: OrdMap<Digest, KeyRecord> as "map",
+            /// See [`State::revocations_changed_ms`].
+            21 => revocations_changed_ms: u64,
+            /// See [`State::master_key`]. The membership itself is Raft's, and has no place for it.
+            22 => master_keys: OrdMap<u64, Digest> as "map",
         }
     }
 }

@@ -12,8 +12,8 @@ pub const MIN_CLUSTER_VERSION: u32 = 21;
 /// labels outlive a disk, a pin stores each version's whole request and a candidate, and a stopped rollout outlasts its limit.
 pub(crate) const SAFE_DEFAULTS_CLUSTER_VERSION: u32 = 22;
 /// The cluster version from which every master serves HTTP/2, a restored pin waits for a confirmation, only listed
-/// placeholders count as no checksum, nodes decide about pruned copies, jobs record their traffic, listings are remembered, and a
-/// hub's commits may have 64 digits.
+/// placeholders count as no checksum, nodes decide about pruned copies, jobs record their traffic, listings are remembered, a
+/// hub's commits may have 64 digits, and keys can be revoked.
 pub(crate) const GUARDS_CLUSTER_VERSION: u32 = 23;
 /// The newest cluster version that this build can run under.
 pub const SUPPORTED_CLUSTER_VERSION: u32 = GUARDS_CLUSTER_VERSION;
@@ -23,9 +23,13 @@ impl Entry {
     pub fn required_version(&self) -> u32 {
         match self.mutation {
             Mutation::SetClusterVersion { .. } => 1,
-            Mutation::ConfirmPin { .. } | Mutation::PruneModels { .. } | Mutation::DrainNodes { .. } => {
-                GUARDS_CLUSTER_VERSION
-            }
+            Mutation::ConfirmPin { .. }
+            | Mutation::PruneModels { .. }
+            | Mutation::DrainNodes { .. }
+            | Mutation::SetNodeKey { .. }
+            | Mutation::SetMasterKey { .. }
+            | Mutation::RevokeKey { .. }
+            | Mutation::UnrevokeKey { .. } => GUARDS_CLUSTER_VERSION,
             _ => MIN_CLUSTER_VERSION,
         }
     }
@@ -37,7 +41,7 @@ impl State {
         self.cluster_version() >= GUARDS_CLUSTER_VERSION
     }
 
-    /// Whether entries may prune models, drain several nodes, and carry listings and traffic.
+    /// Whether entries may prune models, drain several nodes, record and revoke keys, and carry listings and traffic.
     pub fn has_guards(&self) -> bool {
         self.cluster_version() >= GUARDS_CLUSTER_VERSION
     }

@@ -92,6 +92,10 @@ pub enum ProblemCode {
     PinConflict,
     /// A limit is reached, such as the number of tokens or a team's quota.
     LimitReached,
+    /// The masters know no such TLS key.
+    KeyNotFound,
+    /// The key is a current master's, or nodes share it.
+    KeyInUse,
 }
 
 impl ProblemCode {
@@ -108,6 +112,7 @@ impl ProblemCode {
             | Self::ModelNotFound
             | Self::MemberNotFound
             | Self::TokenNotFound
+            | Self::KeyNotFound
             | Self::PinNotFound => 404,
             Self::MethodNotAllowed => 405,
             Self::JobConflict
@@ -125,6 +130,7 @@ impl ProblemCode {
             | Self::NoMatchingNodes
             | Self::UpgradeRequired
             | Self::TokenConflict
+            | Self::KeyInUse
             | Self::PinConflict
             | Self::LimitReached => 409,
             Self::SourceUnavailable => 422,
@@ -173,6 +179,8 @@ impl ProblemCode {
             Self::Forbidden => "The request is not allowed",
             Self::TokenNotFound => "There is no such token",
             Self::TokenConflict => "The token already exists",
+            Self::KeyNotFound => "There is no such key",
+            Self::KeyInUse => "The key cannot be revoked",
             Self::PinNotFound => "There is no such pin",
             Self::PinConflict => "The request conflicts with the pin",
             Self::LimitReached => "A cluster limit was reached",

@@ -21,7 +21,7 @@ use crate::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, pb::hello as pb};
 use hmac::{Hmac, KeyInit, Mac};
 use mooncake_tls::{Certificate, Identity, Stream, Tls, certificate_error};
 use prost::Message;
-use std::{io, time::Duration};
+use std::{io, sync::Arc, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -133,6 +133,8 @@ pub struct PeerInfo {
     pub version: u32,
     /// Features both ends have.
     pub features: u64,
+    /// Its verified certificate, unless the connection is plaintext.
+    pub certificate: Option<Arc<Certificate>>,
 }
 
 /// Why a hello failed. `Refused` says the same on both ends.
@@ -295,7 +297,13 @@ where
         return Err(refused(&r.code, r.message));
     }
     let features = reply.features & config.features;
-    Ok(peer(reply.identity, purpose, reply.version, features))
+    Ok(peer(
+        reply.identity,
+        purpose,
+        reply.version,
+        features,
+        certificate,
+    ))
 }
 
 async fn accept_inner<S>(
@@ -347,6 +355,7 @@ where
         purpose,
         version,
         hello.features & config.features,
+        certificate,
     ))
 }
 
@@ -461,7 +470,13 @@ fn identity(config: &HelloConfig) -> pb::Identity {
     }
 }
 
-fn peer(identity: Option<pb::Identity>, purpose: Purpose, version: u32, features: u64) -> PeerInfo {
+fn peer(
+    identity: Option<pb::Identity>,
+    purpose: Purpose,
+    version: u32,
+    features: u64,
+    certificate: Option<&Certificate>,
+) -> PeerInfo {
     let i = identity.unwrap_or_default();
     PeerInfo {
         node_id: i.node_id,
@@ -470,6 +485,7 @@ fn peer(identity: Option<pb::Identity>, purpose: Purpose, version: u32, features
         purpose,
         version,
         features,
+        certificate: certificate.cloned().map(Arc::new),
     }
 }
 

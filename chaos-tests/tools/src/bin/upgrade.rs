@@ -367,6 +367,23 @@ impl Bed {
         Ok(())
     }
 
+    /// A revocation succeeds only once every process is upgraded. Until then, it names the old nodes.
+    async fn check_revocation(&self, version: u32, new_clients: usize) -> Result<()> {
+        let revoke = ["certs", "revoke", "--force", &"7".repeat(64)];
+        let (code, _, error) = self.cluster.ctl(&[0, 1, 2], &revoke).await?;
+        let (upgraded, old) = self.cluster.nodes.split_at(new_clients);
+        let is_right = match version == SUPPORTED_CLUSTER_VERSION {
+            true => {
+                code == i32::from(!old.is_empty())
+                    && old.iter().all(|node| error.contains(node))
+                    && !upgraded.iter().any(|node| error.contains(node))
+            }
+            false => code == 2 && error.to_lowercase().contains("upgrade"),
+        };
+        ensure!(is_right, "certs revoke exited with code {code}: {error}");
+        Ok(())
+    }
+
     /// A request for each route that creates a job in the old release. The files are not in the order of their paths.
     fn requests_to_resend(&self) -> Result<Vec<(String, Value)>> {
         const JOBS: &str = "model-distribution/jobs";
@@ -569,7 +586,7 @@ async fn yield_to_old_hold(old: &Path) -> Result<()> {
 async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
     let new = binary_path("")?;
     bed.distribute("staged", "staged", 0).await?;
-    let (mut blocks, mut new_masters, mut pinned) = (1, 0, 1);
+    let (mut blocks, mut new_masters, mut new_clients, mut pinned) = (1, 0, 0, 1);
     bed.create_tokens(old).await?;
     bed.ctl(old, &["token", "revoke", "revoked"])?;
     bed.pin(old, pinned, 3).await?;
@@ -596,6 +613,8 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
             new_masters += 1;
             // First a new leader with old followers, then an old leader with new followers.
             bed.transfer(if index == 0 { 1 } else { 3 }).await?;
+        } else {
+            new_clients += 1;
         }
         let version = if new_masters == 3 {
             SUPPORTED_CLUSTER_VERSION
@@ -629,6 +648,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
             bed.check_new_checksum(&format!("new-{name}"), program == order[1] && index == 2)
                 .await?;
         }
+        bed.check_revocation(version, new_clients).await?;
         println!("upgraded {name}");
     }
 

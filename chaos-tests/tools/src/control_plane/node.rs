@@ -235,7 +235,7 @@ impl<'a> Node<'a> {
                         Down::BlobPart(part) => {
                             self.sources.extend(Sources::first(&part.data).map(|url| (part.digest.to_vec(), url.into())));
                         }
-                        Down::Ranks(_) | Down::Welcome(_) | Down::Reclaimed(_) | Down::Pulled(_) => {}
+                        Down::Ranks(_) | Down::Revocations(_) | Down::Welcome(_) | Down::Reclaimed(_) | Down::Pulled(_) => {}
                     }
                 }
             }

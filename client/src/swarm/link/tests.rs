@@ -35,6 +35,7 @@ async fn block_reaches_a_busy_fetch_although_its_lane_closes() {
             purpose: Purpose::Data,
             version: 1,
             features: 0,
+            certificate: None,
         },
         transport: "test",
         better_from: None,

@@ -233,11 +233,14 @@ async fn truncated_file_fails_the_connection() {
 
 /// The dialing and the accepting end of a connection, which is encrypted unless `mode` is `Accept`.
 async fn streams(mode: Mode) -> (Stream, Stream) {
-    let (dir, key) = (tempfile::tempdir().unwrap(), generate_key().unwrap());
-    let (ca, node) = (Authority::create(&key).unwrap(), Identity::Node("a:1".into()));
-    let cert = Authority::open(&ca, &key)
+    let (dir, [ca_key, key]) = (
+        tempfile::tempdir().unwrap(),
+        [(); 2].map(|()| generate_key().unwrap()),
+    );
+    let (ca, node) = (Authority::create(&ca_key).unwrap(), Identity::Node("a:1".into()));
+    let cert = Authority::open(&ca, &ca_key)
         .unwrap()
-        .issue("a", &node, [], Duration::from_secs(3600), &key)
+        .issue("a", Some(&node), [], Duration::from_secs(3600), &key)
         .unwrap();
     let [cert, key, ca] = [("cert", cert), ("key", key), ("ca", ca)].map(|(name, pem)| {
         std::fs::write(dir.path().join(name), pem).unwrap();

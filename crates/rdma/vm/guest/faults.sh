@@ -150,6 +150,36 @@ test_frozen_peer() {
     says 3 "a peer (is stalled; asking others|delivers nothing; leaving it for now) .*node=$(node 2)"
 }
 
+# with_certificate STEM: the processes that start next use TLS. They also accept plaintext, because `get` has no TLS.
+with_certificate() {
+    secret=(--tls-mode prefer --tls-ca-file "$dir/pki/ca.crt" --tls-cert-file "$dir/pki/$1.crt" --tls-key-file "$dir/pki/$1.key")
+}
+
+queue_pairs_are() { [ "$(objects qp)" -le "$1" ]; }
+
+# A revocation destroys the queue pairs of the key's connections. This test has its own master, on another address.
+test_revoked_key() {
+    local work=$dir HOST=127.0.0.2 MASTER_HOST=127.0.0.2 endpoint=http://127.0.0.2:9003 n idle had
+    mooncakectl certs init "$dir/pki" --master 1 --node "$(node 1)" --node "$(node 2)"
+    with_certificate master-1
+    start_master
+    make_model model "$SIZE_MIB"
+    for n in 1 2; do
+        with_certificate "node-${HOST}_$(data_port $n)"
+        start $n --transport auto --download-limit 1MiB
+    done
+    idle=$(objects qp)
+    post model job 1 1 2
+    poll moving 2 rdma "$BLOCK"
+    # It exits with code 1, because these processes accept plaintext.
+    mooncakectl --endpoint "$endpoint" certs revoke "$(node 2)" || [ $? = 1 ]
+    poll queue_pairs_are "$idle"
+    had=$(sent 1)
+    poll says 2 'peer.*key in --tls-key-file was revoked'
+    at_most "$(sent 1)" "$had" "bytes that node 1 has sent"
+    at_most "$(received 2 rdma)" $((size / 2)) "bytes over RDMA to node 2"
+}
+
 # ---- clients that are built to fail: with the feature `failpoints`, see test.sh ------------------------------
 
 # failing N FAILPOINTS FLAG...: node N, as `start` does it, which fails in this way.

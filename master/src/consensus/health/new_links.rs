@@ -1,7 +1,8 @@
 //! Opens a new connection to every other member each second, and sends it a full packet.
 //!
 //! A new leader needs both. The connections that are already open show neither a changed certificate or firewall, nor a
-//! wrong MTU. The response also shows whether a restored or recovered master has taken the member's place.
+//! wrong MTU. The response also shows whether a restored or recovered master has taken the member's place, and the
+//! request shows the caller's current certificate.
 
 use crate::consensus::{
     Handle,
@@ -11,11 +12,12 @@ use crate::consensus::{
 use mooncake_proto::pb::raft::{LinkRequest, LinkResponse, link_client::LinkClient, link_server};
 use mooncake_raft_store::{Membership, Node, NodeId, sabotage};
 use mooncake_runtime::backoff;
+use mooncake_tls::Certificate;
 use openraft::async_runtime::watch::WatchReceiver as _;
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 use tokio::{
     task::JoinSet,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tonic::{Request, Response, Status};
 
@@ -24,6 +26,20 @@ const PADDING_BYTES: usize = 9216;
 const INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How another member uses TLS.
+#[derive(Clone, Debug)]
+pub(crate) struct MemberTls {
+    /// `None` if it connects in plaintext.
+    pub certificate: Option<Arc<Certificate>>,
+    pub is_required: bool,
+}
+
+/// `None` if the member has not connected to this master recently.
+pub(crate) fn member_tls(handle: &Handle, id: NodeId) -> Option<MemberTls> {
+    let (seen, tls) = handle.inner.shared.member_tls.lock().get(&id)?.clone();
+    (seen.elapsed() < INTERVAL + TIMEOUT).then_some(tls)
+}
 
 /// Never returns.
 pub(crate) async fn run(handle: Handle) {
@@ -93,6 +109,7 @@ pub(crate) async fn test(handle: &Handle, address: &str) -> Option<LinkResponse>
     let request = LinkRequest {
         padding: vec![0; PADDING_BYTES].into(),
         caller: Some(describe(&handle.inner.shared)),
+        requires_tls: handle.inner.peers.requires_tls(),
     };
     Some(client.test(request).await.ok()?.into_inner())
 }
@@ -119,10 +136,20 @@ fn record_outsider(shared: &Shared, other: &LinkResponse, membership: &Membershi
 #[tonic::async_trait]
 impl link_server::Link for Service {
     async fn test(&self, request: Request<LinkRequest>) -> Result<Response<LinkResponse>, Status> {
-        purpose_is_raft(&request)?;
+        let peer = purpose_is_raft(&request)?;
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
         if let Some(caller) = &request.get_ref().caller {
-            let membership = self.raft.metrics().borrow_watched().membership_config.clone();
             record_outsider(&self.shared, caller, membership.membership());
+        }
+        let is_caller = |(id, node): &(&NodeId, &Node)| {
+            id.to_string() == peer.node_id && node.disk_id == peer.instance_id
+        };
+        if let Some((id, _)) = membership.nodes().find(is_caller) {
+            let tls = MemberTls {
+                certificate: peer.certificate.clone(),
+                is_required: request.get_ref().requires_tls,
+            };
+            self.shared.member_tls.lock().insert(*id, (Instant::now(), tls));
         }
         Ok(Response::new(describe(&self.shared)))
     }

@@ -3,6 +3,7 @@
 use super::Opening;
 use crate::{
     consensus::{Leadership, ProposeError, health::new_links},
+    keys,
     leader::{Claim, Violation, convert},
     scheduler::{Order, Space, Summary},
 };
@@ -39,6 +40,11 @@ impl Opening {
         let leadership = consensus.leadership().borrow().clone();
         if !leadership.is_serving {
             return Err(NoSession::Redirect);
+        }
+        // A master that has just started may have accepted the connection before it had applied the revocation.
+        let key = self.peer.certificate.as_deref().map(keys::fingerprint);
+        if key.is_some_and(|key| consensus.state().is_revoked(&key)) {
+            return Err(refused("bad_certificate", "this node's key was revoked"));
         }
         self.check_epoch(node, register)?;
         new_links::first_round(consensus).await;
@@ -116,6 +122,7 @@ impl Opening {
         let summary = Summary {
             session_number: number,
             capabilities: convert::capabilities(register),
+            certificate: self.peer.certificate.clone(),
             space: Some(space),
             ..Summary::default()
         };

@@ -5,6 +5,7 @@ mod blobs;
 mod deletions;
 mod failures;
 mod jobs;
+mod keys;
 mod models;
 mod names;
 mod nodes;
@@ -132,6 +133,15 @@ impl Apply<'_> {
             }
             SetDraining { node, draining } => self.set_draining(node, *draining),
             DrainNodes { nodes } => self.drain_nodes(nodes),
+            SetNodeKey {
+                node,
+                key,
+                owner,
+                enforces_revocations,
+            } => self.set_node_key(node, *key, owner, *enforces_revocations),
+            SetMasterKey { id, key, owner } => self.set_master_key(*id, *key, owner),
+            RevokeKey { key, owner } => self.revoke_key(*key, owner.as_deref()),
+            UnrevokeKey { key } => self.unrevoke_key(*key),
             RemoveNode { node, force } => self.remove_node(node, *force),
             PutBlobPart {
                 digest,

@@ -31,7 +31,12 @@ impl Apply<'_> {
         let is_new_disk = self.state.node(id).is_none_or(|n| n.incarnation != incarnation);
         if is_new_disk && self.state.node(id).is_some() {
             let layers = self.node_record(id).labels.clone();
-            self.forget_incarnation(id);
+            let failure = Failure {
+                code: "node_replaced".into(),
+                message: format!("node {id} came back with another data folder, what it held is gone"),
+                retryable: true,
+            };
+            self.forget_incarnation(id, &failure);
             if self.state.has_safe_defaults() {
                 let kept = layers.map(|layers| layers.for_new_disk(&about.labels, self.index));
                 self.node_record(id).labels = kept;
@@ -80,17 +85,37 @@ impl Apply<'_> {
         Reply::Registered { incarnation }
     }
 
-    /// Drops the copies and attempts of a node that returned with another disk.
-    fn forget_incarnation(&mut self, id: &NodeId) {
+    /// Takes a node whose key is revoked out of service, and counts its copies as lost. It keeps its labels and its drain,
+    /// and reports its copies again if it is ever let back in.
+    pub(super) fn lock_out(&mut self, id: &NodeId) {
+        const REASON: &str = "its key was revoked";
+        let now = self.now;
+        let node = &mut self.node_record(id).node;
+        (node.status, node.reason) = (NodeStatus::Down, Some(REASON.into()));
+        node.since_ms = now.max(node.since_ms.saturating_add(1));
+        self.node_went_down(id, REASON);
+        self.mark_models_on(id);
+        let mut record = self.node_record(id).clone();
+        let failure = Failure {
+            code: NODE_DOWN.into(),
+            message: format!("node {id} is down: {REASON}"),
+            retryable: false,
+        };
+        self.forget_incarnation(id, &failure);
+        // A new incarnation makes the reports stale that are still on their way.
+        record.node.incarnation += 1;
+        *self.node_record(id) = record;
+        for job in Vec::from_iter(self.state.live_jobs_on(id).map(|(job, _)| job.clone())) {
+            self.reopen_view(&job, id, REASON);
+        }
+    }
+
+    /// Drops a node's copies, and ends its attempts with `failure`.
+    fn forget_incarnation(&mut self, id: &NodeId, failure: &Failure) {
         self.forget_roles(id);
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
-        let failure = Failure {
-            code: "node_replaced".into(),
-            message: format!("node {id} came back with another data folder, what it held is gone"),
-            retryable: true,
-        };
         for model in models {
-            self.end_attempt(&model, id, &failure, Some(0));
+            self.end_attempt(&model, id, failure, Some(0));
             let artifact = self.artifact_mut(&model);
             artifact.placements.remove(id);
             self.state.index.remove_placement(&model, id);

@@ -5,6 +5,7 @@
 mod access;
 mod causes;
 mod jobs;
+mod keys;
 mod metadata;
 mod placement;
 mod policy;

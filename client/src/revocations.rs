@@ -1,0 +1,234 @@
+//! The TLS keys that this node refuses.
+//!
+//! The node adds every revocation that a leader sends, and drops one only for a later undo, because restored masters may have
+//! lost it. It stores the result, and after a start it serves no peer until a leader has brought it up to date or no master responds.
+
+use crate::{
+    policy::{PRIVATE_DIR, create_private_dir},
+    store::durable::{self, ANY_POINTS, Kind},
+};
+use mooncake_proto::pb::session as pb;
+use mooncake_tls::{KeyFingerprint, Tls};
+use prost::Message;
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+use tokio::{sync::watch, time::timeout};
+
+const KIND: Kind = Kind {
+    magic: b"MCREVOKE",
+    version: 1,
+    points: ANY_POINTS,
+};
+const FILE: &str = "revocations";
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// A starting node goes by its stored list once no master has responded for this long.
+const MASTERS_TIMEOUT: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Debug, Default, PartialEq)]
+struct List {
+    /// When each key was revoked, in cluster time.
+    revoked: BTreeMap<KeyFingerprint, u64>,
+    /// The `changed_ms` of the last list from a leader.
+    changed_ms: u64,
+}
+
+impl List {
+    fn merge(&mut self, update: &pb::Revocations) {
+        let parse =
+            |change: &pb::KeyChange| Some((KeyFingerprint::try_from(&change.key[..]).ok()?, change.at_ms));
+        for (key, undone_ms) in update.undone.iter().filter_map(parse) {
+            if self
+                .revoked
+                .get(&key)
+                .is_some_and(|revoked_ms| *revoked_ms < undone_ms)
+            {
+                self.revoked.remove(&key);
+            }
+        }
+        for (key, at_ms) in update.revoked.iter().filter_map(parse) {
+            let revoked_ms = self.revoked.entry(key).or_default();
+            *revoked_ms = at_ms.max(*revoked_ms);
+        }
+        self.changed_ms = update.changed_ms;
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let revoked = self.revoked.iter().map(|(key, &at_ms)| pb::KeyChange {
+            key: key.to_vec().into(),
+            at_ms,
+        });
+        let list = pb::Revocations {
+            revoked: revoked.collect(),
+            undone: Vec::new(),
+            changed_ms: self.changed_ms,
+        };
+        list.encode_to_vec()
+    }
+}
+
+/// Clones share their state.
+#[derive(Clone)]
+pub(crate) struct Revocations {
+    tls: Option<Tls>,
+    list: watch::Sender<List>,
+    /// The `changed_ms` of the list on disk.
+    stored_ms: watch::Sender<u64>,
+    /// Whether a leader has brought the list up to date since the start. It is also notified when a master responds.
+    is_current: watch::Sender<bool>,
+}
+
+impl Revocations {
+    /// Reads and enforces the stored list. Blocking.
+    pub(crate) fn load(root: &Path, tls: Option<Tls>) -> Self {
+        let read = || -> anyhow::Result<_> {
+            let bytes = durable::read(&root.join(PRIVATE_DIR).join(FILE), KIND)?;
+            Ok(pb::Revocations::decode(&*bytes.unwrap_or_default())?)
+        };
+        let stored = read().unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the stored list of revoked keys. The leader will send it again");
+            pb::Revocations::default()
+        });
+        let revocations = Self {
+            // Without a certificate, this node sees no peer's key, and so has nothing to wait for.
+            is_current: watch::Sender::new(tls.is_none()),
+            list: watch::Sender::default(),
+            stored_ms: watch::Sender::new(stored.changed_ms),
+            tls,
+        };
+        revocations.enforce(&stored);
+        revocations
+    }
+
+    /// Takes a leader's list. It has effect immediately, without waiting for the disk.
+    pub(crate) fn update(&self, update: &pb::Revocations) {
+        self.enforce(update);
+        self.is_current.send_replace(true);
+    }
+
+    fn enforce(&self, update: &pb::Revocations) {
+        self.list.send_if_modified(|list| {
+            let before = list.clone();
+            list.merge(update);
+            if let Some(tls) = self.tls.as_ref().filter(|_| list.revoked != before.revoked) {
+                tls.set_revoked(list.revoked.keys().copied().collect());
+                tracing::info!(count = list.revoked.len(), "refusing the revoked keys");
+            }
+            *list != before
+        });
+    }
+
+    /// Records that a master is within reach, although it has sent no list.
+    pub(crate) fn master_responded(&self) {
+        self.is_current.send_modify(|_| {});
+    }
+
+    /// Waits until this node may serve its peers.
+    pub(crate) async fn wait_until_usable(&self) {
+        let mut is_current = self.is_current.subscribe();
+        while !*is_current.borrow_and_update() {
+            if timeout(MASTERS_TIMEOUT, is_current.changed()).await.is_err() {
+                return tracing::warn!(
+                    "no master responds, so this node serves its peers with the stored list of revoked keys"
+                );
+            }
+        }
+    }
+
+    /// Watches the `changed_ms` of the list on disk.
+    pub(crate) fn stored_ms(&self) -> watch::Receiver<u64> {
+        self.stored_ms.subscribe()
+    }
+
+    /// Stores every change that is made after this call.
+    pub(crate) fn persist(&self, root: PathBuf) -> impl Future<Output = ()> + use<> {
+        let (mut updates, stored_ms) = (self.list.subscribe(), self.stored_ms.clone());
+        async move {
+            while updates.changed().await.is_ok() {
+                let (root, list) = (root.clone(), updates.borrow_and_update().clone());
+                let save = move || -> anyhow::Result<u64> {
+                    durable::write(&create_private_dir(&root)?.join(FILE), KIND, &list.encode())?;
+                    Ok(list.changed_ms)
+                };
+                match tokio::task::spawn_blocking(save)
+                    .await
+                    .unwrap_or_else(|error| Err(error.into()))
+                {
+                    Ok(changed_ms) => drop(stored_ms.send_replace(changed_ms)),
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot store the list of revoked keys; retrying. Check the disk");
+                        tokio::time::sleep(RETRY_INTERVAL).await;
+                        updates.mark_changed();
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_later_undo_drops_a_revocation() {
+        let change = |at_ms| {
+            let key = vec![7; 32].into();
+            vec![pb::KeyChange { key, at_ms }]
+        };
+        let mut list = List::default();
+        for (revoked, undone, is_revoked) in [
+            (change(20), vec![], true),
+            // These three come from masters that were restored from earlier backups.
+            (vec![], vec![], true),
+            (change(5), vec![], true),
+            (vec![], change(10), true),
+            (vec![], change(30), false),
+            (change(40), vec![], true),
+        ] {
+            list.merge(&pb::Revocations {
+                revoked,
+                undone,
+                changed_ms: 1,
+            });
+            assert_eq!(list.revoked.contains_key(&[7; 32]), is_revoked);
+        }
+    }
+
+    #[test]
+    fn the_stored_format_is_frozen() {
+        let root = tempfile::tempdir().unwrap();
+        std::fs::create_dir(root.path().join(".mooncake")).unwrap();
+        let bytes = [&[10, 36, 10, 32][..], &[7; 32], &[16, 20, 24, 21]].concat();
+        let kind = Kind {
+            magic: b"MCREVOKE",
+            version: 1,
+            ..KIND
+        };
+        durable::write(
+            &create_private_dir(root.path()).unwrap().join("revocations"),
+            kind,
+            &bytes,
+        )
+        .unwrap();
+        let list = Revocations::load(root.path(), None).list.borrow().clone();
+        assert_eq!(list.revoked, [([7; 32], 20)].into());
+        assert_eq!(list.encode(), bytes);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_starting_node_waits_for_as_long_as_masters_respond() {
+        let revocations = Revocations::load(tempfile::tempdir().unwrap().path(), None);
+        revocations.is_current.send_replace(false);
+        let started = tokio::time::Instant::now();
+        tokio::join!(revocations.wait_until_usable(), async {
+            for _ in 0..4 {
+                tokio::time::sleep(MASTERS_TIMEOUT / 2).await;
+                revocations.master_responded();
+            }
+        });
+        assert_eq!(started.elapsed(), 3 * MASTERS_TIMEOUT);
+    }
+}

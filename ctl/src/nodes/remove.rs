@@ -1,0 +1,167 @@
+//! `nodes remove`.
+
+use super::{POLL_INTERVAL, args::RemoveArgs, print_each, selector_labels};
+use crate::{
+    api::Api,
+    certs,
+    error::Failure,
+    output::{self, Format, names, note},
+};
+use jiff::Timestamp;
+use mooncake_proto::{
+    api::{
+        ChangeKey, DrainProgress, KeyChanged, NodeEntry, NodeStatus, Problem, ProblemCode, STILL_CHECKING,
+    },
+    ids::NodeId,
+};
+use std::time::{Duration, Instant};
+
+/// Among several nodes, one that cannot be removed does not hold up the others.
+pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<(), Failure> {
+    let (now, known) = (Timestamp::now(), api.nodes().await?.nodes);
+    let deadline = Instant::now() + api.max_wait.unwrap_or(args.wait_timeout);
+    let nodes = match args.down_for {
+        None => args.nodes.resolve(api).await?,
+        Some(time) => {
+            let selector = selector_labels(&args.nodes.selector)?;
+            let down = known
+                .iter()
+                .filter(|node| node.matches(None, &selector) && is_down_for(node, time, now));
+            down.map(|node| node.node_id.clone()).collect()
+        }
+    };
+    let (mut done, mut refused, mut last_revocation) = (Vec::new(), Vec::new(), None);
+    for node in nodes {
+        let removal = Removal {
+            api,
+            node: &node,
+            status: known
+                .iter()
+                .find(|known| known.node_id == node)
+                .map(|known| known.status),
+            force: args.force,
+            deadline,
+        };
+        let steps = async {
+            let mut lost = Vec::new();
+            if args.revoke {
+                lost = last_revocation
+                    .insert(removal.revoke().await?)
+                    .lost_models
+                    .clone();
+            }
+            let mut status = removal.remove(false).await?;
+            status.only_copies.extend(lost);
+            Ok::<_, Failure>(status)
+        };
+        match steps.await {
+            Ok(status) => done.push(status),
+            Err(error) if error.is(ProblemCode::NodeInUse) && !args.nodes.is_single() => {
+                error.print();
+                refused.push(node);
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    match done.is_empty() {
+        true => output::print(format, &done, |_| "no node was removed".into()),
+        false => print_each(format, &args.nodes, &done, removed),
+    }
+    match refused.is_empty() {
+        // A node that has confirmed the last revocation has the earlier ones too.
+        true => last_revocation.as_ref().map_or(Ok(()), certs::check_enforced),
+        false => Err(Failure::Usage(format!("not removed: {}", names(refused)))),
+    }
+}
+
+fn is_down_for(node: &NodeEntry, time: Duration, now: Timestamp) -> bool {
+    let since = node.since.parse::<Timestamp>();
+    let elapsed = since.map(|since| Duration::try_from(now.duration_since(since)).unwrap_or_default());
+    node.status == NodeStatus::Down && elapsed.is_ok_and(|elapsed| elapsed >= time)
+}
+
+/// The steps for one node.
+struct Removal<'a> {
+    api: &'a Api,
+    node: &'a NodeId,
+    /// As of the start of the command. `None` if the node was not registered.
+    status: Option<NodeStatus>,
+    force: bool,
+    deadline: Instant,
+}
+
+impl Removal<'_> {
+    /// Revokes the node's own key. Its copies then count as lost, so the checks of last copies come first.
+    async fn revoke(&self) -> Result<KeyChanged, Failure> {
+        let node = self.node;
+        let refuse =
+            |detail: String| Failure::Refused(Box::new(Problem::new(ProblemCode::NodeInUse, detail)));
+        let preview = ChangeKey {
+            node: Some(node.to_string()),
+            force: true,
+            dry_run: true,
+            ..ChangeKey::default()
+        };
+        let preview = self.api.revoke_key(&preview).await?;
+        if preview.shared {
+            return Err(refuse(format!(
+                "node {node} has a key that nodes share. Remove it without --revoke, give the other nodes a new key, and \
+                 then run `mooncakectl certs revoke --force {}`",
+                preview.details.key
+            )));
+        }
+        if !self.force && !preview.lost_models.is_empty() {
+            return Err(refuse(format!(
+                "node {node} has the only copy of {}. Drain the node first, or pass --force",
+                names(&preview.lost_models)
+            )));
+        }
+        // For a stopped node, the masters also have the other copies checked.
+        if !self.force && self.status == Some(NodeStatus::Down) {
+            self.remove(true).await?;
+        }
+        let request = ChangeKey {
+            key: Some(preview.details.key),
+            node: Some(node.to_string()),
+            ..ChangeKey::default()
+        };
+        let revoked = self.api.revoke_key(&request).await?;
+        certs::describe(&revoked).lines().for_each(note);
+        Ok(revoked)
+    }
+
+    async fn remove(&self, dry_run: bool) -> Result<DrainProgress, Failure> {
+        let (node, mut noted) = (self.node, false);
+        loop {
+            match self.api.remove_node(node, self.force, dry_run).await {
+                // An attempt whose response was lost has removed it.
+                Err(e) if self.status.is_some() && e.is(ProblemCode::NodeNotFound) => {
+                    return Ok(DrainProgress {
+                        node_id: node.clone(),
+                        draining: false,
+                        jobs: Vec::new(),
+                        only_copies: Vec::new(),
+                        blocked: None,
+                    });
+                }
+                Err(error) if error.has_fault(STILL_CHECKING) && Instant::now() < self.deadline => {
+                    if !std::mem::replace(&mut noted, true) {
+                        note(format!(
+                            "waiting for other nodes to check the models that {node} had"
+                        ));
+                    }
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                other => return Ok(other?),
+            }
+        }
+    }
+}
+
+fn removed(status: &DrainProgress) -> String {
+    let node = names([&status.node_id]);
+    match &*status.only_copies {
+        [] => format!("removed {node}"),
+        lost => format!("removed {node}, which had the only copy of {}", names(lost)),
+    }
+}
