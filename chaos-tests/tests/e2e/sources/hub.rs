@@ -220,8 +220,9 @@ async fn real_models_equal_snapshot_download() -> Result<()> {
 async fn tokens_redirects_paging_rate_limits_and_expiry() -> Result<()> {
     let (mock, url, mut cluster, _servers) = start(3).await?;
     for (file, digest) in [
-        ("config", "expected git-blob-sha1:"),
+        // The weights come first, because a later job would reuse them once they have been downloaded intact.
         ("weights", "expected sha256:"),
+        ("config", "expected git-blob-sha1:"),
     ] {
         mock.lock().corrupt = file;
         let job = cluster.create(&request(&format!("hf://org/bad-{file}"))).await?;
