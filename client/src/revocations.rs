@@ -24,8 +24,17 @@ const KIND: Kind = Kind {
 };
 const FILE: &str = "revocations";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// A starting node goes by its stored list once no master has responded for this long.
-const MASTERS_TIMEOUT: Duration = Duration::from_secs(10);
+/// A starting node goes by its stored list once no master has responded for this long. A registration takes less.
+const MASTERS_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Whether a leader has brought the list up to date since the node started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Freshness {
+    /// The session has not started.
+    NotRequested,
+    Requested,
+    Current,
+}
 
 #[derive(Clone, Debug, Default, PartialEq)]
 struct List {
@@ -76,8 +85,8 @@ pub(crate) struct Revocations {
     list: watch::Sender<List>,
     /// The `changed_ms` of the list on disk.
     stored_ms: watch::Sender<u64>,
-    /// Whether a leader has brought the list up to date since the start. It is also notified when a master responds.
-    is_current: watch::Sender<bool>,
+    /// It is also notified whenever a master responds.
+    freshness: watch::Sender<Freshness>,
 }
 
 impl Revocations {
@@ -93,7 +102,11 @@ impl Revocations {
         });
         let revocations = Self {
             // Without a certificate, this node sees no peer's key, and so has nothing to wait for.
-            is_current: watch::Sender::new(tls.is_none()),
+            freshness: watch::Sender::new(if tls.is_some() {
+                Freshness::NotRequested
+            } else {
+                Freshness::Current
+            }),
             list: watch::Sender::default(),
             stored_ms: watch::Sender::new(stored.changed_ms),
             tls,
@@ -105,7 +118,7 @@ impl Revocations {
     /// Takes a leader's list. It has effect immediately, without waiting for the disk.
     pub(crate) fn update(&self, update: &pb::Revocations) {
         self.enforce(update);
-        self.is_current.send_replace(true);
+        self.freshness.send_replace(Freshness::Current);
     }
 
     fn enforce(&self, update: &pb::Revocations) {
@@ -120,19 +133,42 @@ impl Revocations {
         });
     }
 
-    /// Records that a master is within reach, although it has sent no list.
-    pub(crate) fn master_responded(&self) {
-        self.is_current.send_modify(|_| {});
+    /// This node's own key, if it has one.
+    pub(crate) fn own_key(&self) -> Option<KeyFingerprint> {
+        Some(self.tls.as_ref()?.certificate().key)
+    }
+
+    /// Refuses this node's own key too, because a master has said that it is revoked. Such a node gets no list, and would
+    /// otherwise go on serving whoever has a copy of that key. Any undo drops this entry.
+    pub(crate) fn add_own_key(&self, key: KeyFingerprint) {
+        let changed_ms = self.list.borrow().changed_ms;
+        let key = key.to_vec().into();
+        self.enforce(&pb::Revocations {
+            revoked: vec![pb::KeyChange { key, at_ms: 0 }],
+            undone: Vec::new(),
+            changed_ms,
+        });
+    }
+
+    /// Starts the wait for a leader's list, or extends it because a master has responded.
+    pub(crate) fn expect_list(&self) {
+        self.freshness.send_modify(|freshness| {
+            if *freshness == Freshness::NotRequested {
+                *freshness = Freshness::Requested;
+            }
+        });
     }
 
     /// Waits until this node may serve its peers.
     pub(crate) async fn wait_until_usable(&self) {
-        let mut is_current = self.is_current.subscribe();
-        while !*is_current.borrow_and_update() {
-            if timeout(MASTERS_TIMEOUT, is_current.changed()).await.is_err() {
-                return tracing::warn!(
+        let mut freshness = self.freshness.subscribe();
+        let _ = freshness.wait_for(|it| *it != Freshness::NotRequested).await;
+        while *freshness.borrow_and_update() != Freshness::Current {
+            if timeout(MASTERS_TIMEOUT, freshness.changed()).await.is_err() {
+                tracing::warn!(
                     "no master responds, so this node serves its peers with the stored list of revoked keys"
                 );
+                return;
             }
         }
     }
@@ -221,12 +257,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_starting_node_waits_for_as_long_as_masters_respond() {
         let revocations = Revocations::load(tempfile::tempdir().unwrap().path(), None);
-        revocations.is_current.send_replace(false);
+        revocations.freshness.send_replace(Freshness::NotRequested);
         let started = tokio::time::Instant::now();
         tokio::join!(revocations.wait_until_usable(), async {
             for _ in 0..4 {
                 tokio::time::sleep(MASTERS_TIMEOUT / 2).await;
-                revocations.master_responded();
+                revocations.expect_list();
             }
         });
         assert_eq!(started.elapsed(), 3 * MASTERS_TIMEOUT);

@@ -98,24 +98,23 @@ pub(crate) fn connected(ctx: &MasterContext) -> Vec<Connected> {
     all
 }
 
-/// Commits the keys of the connected processes that the state does not have yet.
-pub(crate) async fn record(ctx: &MasterContext) {
+/// Commits the keys of these processes that the state does not have yet.
+pub(crate) async fn record(ctx: &MasterContext, processes: &[Connected]) {
     let state = ctx.consensus.state().state;
     if state.has_guards() {
-        let mutations = connected(ctx)
-            .into_iter()
-            .filter_map(|it| it.unrecorded_key(&state));
+        let mutations = processes.iter().filter_map(|it| it.unrecorded_key(&state));
         propose_all(ctx, Vec::from_iter(mutations.map(|it| it.at(ctx.now_ms())))).await;
     }
 }
 
-/// Runs for one term of leadership.
+/// Runs for one term of leadership. It records the keys of the masters, and of the nodes that registered before cluster
+/// version 23.
 pub(crate) async fn keep_recording(ctx: &MasterContext) {
     loop {
         tokio::time::sleep(RECORD_INTERVAL).await;
         // Without a certificate, this master sees nobody's key.
         if ctx.tls.is_some() {
-            record(ctx).await;
+            record(ctx, &connected(ctx)).await;
         }
     }
 }

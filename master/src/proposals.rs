@@ -238,6 +238,7 @@ fn chains(commands: Vec<Entry>) -> BTreeMap<String, Vec<Entry>> {
             Mutation::RegisterNode { node, .. }
             | Mutation::SetNodeStatus { node, .. }
             | Mutation::RecordProgress { node, .. }
+            | Mutation::SetNodeKey { node, .. }
             | Mutation::SetNodeFree { node, .. } => format!("n {node}"),
             _ => "upkeep".to_owned(),
         };

@@ -138,6 +138,7 @@ pub(super) async fn run(
             Err(status) => return open_failure(&status),
         },
     };
+    fixed.leader.revocations.expect_list();
     let mut client = NodeSessionClient::new(channel)
         .max_decoding_message_size(MAX_SESSION_FRAME_BYTES + FRAME_SLACK_BYTES);
     let opened = tokio::select! {

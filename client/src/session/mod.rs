@@ -31,7 +31,11 @@ use crate::{engines::Engines, executor::Executor, policy::Policy, revocations::R
 use blobs::Blobs;
 use dialer::Ended;
 use link::{Fixed, LinkEnd};
-use mooncake_proto::{dns, hello::HelloConfig, pb::session as pb};
+use mooncake_proto::{
+    dns,
+    hello::{HelloConfig, KEY_REVOKED},
+    pb::session as pb,
+};
 use serde::Serialize;
 use std::{
     io,
@@ -219,7 +223,8 @@ async fn run(fixed: &Fixed, status: &watch::Sender<Status>) {
 
 /// Opens one session after another, until the node stops.
 async fn stay_registered(fixed: &Fixed, mut masters: Masters, status: &watch::Sender<Status>) {
-    let policy = &fixed.leader.policy;
+    let (policy, revocations) = (&fixed.leader.policy, &fixed.leader.revocations);
+    revocations.expect_list();
     let mut blobs = Blobs::default();
     let mut log = Log::new(fixed.register.node_id.clone());
     loop {
@@ -227,6 +232,7 @@ async fn stay_registered(fixed: &Fixed, mut masters: Masters, status: &watch::Se
             () = fixed.stop.cancelled() => return,
             address = masters.next_address(policy.masters(&fixed.masters)) => address,
         };
+        let key = revocations.own_key();
         let end = link::run(fixed, &mut masters, &address, &mut blobs, |welcome| {
             log.registered(&address, welcome);
             status.send_replace(Status::Registered {
@@ -237,8 +243,12 @@ async fn stay_registered(fixed: &Fixed, mut masters: Masters, status: &watch::Se
             });
         });
         let end = end.await;
-        if !matches!(end, LinkEnd::Ended(Ended::Unreachable, _) | LinkEnd::Foreign(_)) {
-            fixed.leader.revocations.master_responded();
+        // After a reload of the certificate, it is unknown which key the master has refused.
+        if let LinkEnd::Refused { code, .. } = &end
+            && code == KEY_REVOKED
+            && let Some(key) = key.filter(|_| key == revocations.own_key())
+        {
+            revocations.add_own_key(key);
         }
         let (ended, code, message) = match end {
             LinkEnd::Stopped => return,

@@ -130,7 +130,9 @@ impl ConnectError {
             return WaitReason::PeerConnection;
         };
         match code.as_str() {
-            "bad_certificate" | "tls_required" | "wrong_identity" => WaitReason::PeerCertificate,
+            "bad_certificate" | "key_revoked" | "tls_required" | "wrong_identity" => {
+                WaitReason::PeerCertificate
+            }
             _ => WaitReason::PeerRefused,
         }
     }

@@ -199,6 +199,14 @@ impl Shared {
             self.check_identity(&material, identity)?;
         }
         let certificate = material.certificate.clone();
+        if certificate.key != self.material.read().certificate.key
+            && self.revocations.contains(&certificate.key)
+        {
+            return Err(format!(
+                "the key in {} is revoked. Install another",
+                self.files.key.display()
+            ));
+        }
         let previous = std::mem::replace(&mut *self.material.write(), material).certificate;
         tracing::info!(file = %self.files.cert.display(), "reloaded the TLS certificate");
         // The leader knows a node's key and expiry only from the handshake of its session.
@@ -228,7 +236,7 @@ fn reload_until_dropped(shared: &Weak<Shared>) {
 pub fn certificate_error(error: &io::Error) -> Option<String> {
     use rustls::Error::{AlertReceived, InvalidCertificate, NoCertificatesPresented};
     const RENEW: &str = "Renew it with `mooncakectl certs issue`, or correct the clock";
-    const REPLACE: &str = "Give it a new key and certificate, or run `mooncakectl certs revoke --undo`";
+    const REPLACE: &str = "It needs a new key and certificate. See `mooncakectl certs list`";
     const COMPARE: &str = "Compare --tls-ca-file on both ends";
     Some(match error.get_ref()?.downcast_ref()? {
         NoCertificatesPresented => "the other end sent no certificate. Give it --tls-cert-file".into(),
@@ -240,7 +248,7 @@ pub fn certificate_error(error: &io::Error) -> Option<String> {
         }
         AlertReceived(AlertDescription::CertificateRevoked) => {
             format!(
-                "the key in --tls-key-file was revoked, so the cluster has locked this process out. {REPLACE}"
+                "the other end has locked this process out, because its --tls-key-file was revoked. {REPLACE}"
             )
         }
         InvalidCertificate(why) => format!("the other end's certificate is not trusted ({why}). {COMPARE}"),
@@ -250,6 +258,15 @@ pub fn certificate_error(error: &io::Error) -> Option<String> {
         AlertReceived(alert) => format!("the other end rejected this certificate ({alert:?}). {COMPARE}"),
         _ => return None,
     })
+}
+
+/// Whether a connection failed because the other end has this process's key as revoked.
+pub fn is_own_key_revoked(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    cause
+        == Some(&rustls::Error::AlertReceived(
+            AlertDescription::CertificateRevoked,
+        ))
 }
 
 fn is_validity_error(error: &CertificateError) -> bool {

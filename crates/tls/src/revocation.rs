@@ -46,10 +46,14 @@ impl Revocations {
         self.0.lock().close(reason, Certificate::is_master);
     }
 
+    pub fn contains(&self, key: &KeyFingerprint) -> bool {
+        self.0.lock().revoked.contains(key)
+    }
+
     /// Fails if the certificate is of a revoked key. rustls then tells the other end so.
     pub fn check(&self, leaf: &CertificateDer<'_>) -> Result<(), rustls::Error> {
         let certificate = Certificate::parse(leaf).map_err(|_| CertificateError::BadEncoding)?;
-        match self.0.lock().revoked.contains(&certificate.key) {
+        match self.contains(&certificate.key) {
             true => Err(CertificateError::Revoked.into()),
             false => Ok(()),
         }

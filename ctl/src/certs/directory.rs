@@ -118,7 +118,9 @@ impl Directory<'_> {
     pub(super) fn write(&self, files: &[NewFile]) -> anyhow::Result<()> {
         fs::create_dir_all(self.0).with_context(|| format!("cannot write {}", self.0.display()))?;
         for file in files {
-            atomic_file::write(&file.path, &file.text, Some(file.mode))?;
+            // A link keeps pointing to the file that is in use.
+            let path = file.path.canonicalize().unwrap_or(file.path.clone());
+            atomic_file::write(&path, &file.text, Some(file.mode))?;
         }
         Ok(())
     }

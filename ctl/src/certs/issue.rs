@@ -55,10 +55,10 @@ pub(crate) struct RenewArgs {
     #[arg(value_parser = input::path())]
     dir: PathBuf,
     /// Renew the certificates that expire within this time, or have expired
-    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_lifetime)]
+    #[arg(long, value_name = "DURATION", default_value = "30d", value_parser = parse_period)]
     within: Duration,
     /// Lifetime of the new certificates
-    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_lifetime)]
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_period)]
     valid_for: Duration,
 }
 
@@ -66,6 +66,17 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
     Some(units::positive_duration(text)?)
         .filter(|lifetime| *lifetime <= CA_LIFETIME)
         .ok_or_else(|| "the maximum is 3650d".into())
+}
+
+/// Other durations take `12m` for minutes and `365` for seconds, but here people mean months and days.
+fn parse_period(text: &str) -> Result<Duration, String> {
+    match text
+        .trim()
+        .ends_with(|c: char| c.eq_ignore_ascii_case(&'m') || c.is_ascii_digit())
+    {
+        true => Err("give a unit of s, min, h, d or w, such as 30d".into()),
+        false => parse_lifetime(text),
+    }
 }
 
 pub(super) fn init(args: &IssueArgs, format: Format) -> Result<(), Failure> {
@@ -149,9 +160,6 @@ pub(super) fn renew(args: &RenewArgs, format: Format) -> Result<(), Failure> {
         problems.push(
             "the authority itself expires within that time. Replace it with `mooncakectl certs init`".into(),
         );
-    }
-    if files.is_empty() && problems.is_empty() {
-        note("no certificate expires within that time");
     }
     write(&dir, Ok(files), format)?;
     match problems.is_empty() {

@@ -51,7 +51,7 @@ fn text(list: &KeyList) -> String {
             SHOWN_UNUSED_KEYS
         };
         let (shown, hidden) = list.unused.split_at(count.min(list.unused.len()));
-        let mut text = key_table(&["UNUSED KEY", "OWNER", "SEEN"], shown, |key| &key.seen_at);
+        let mut text = key_table(&["UNUSED KEY", "OWNER", "FIRST USED"], shown, |key| &key.seen_at);
         if !hidden.is_empty() {
             text += &format!("\nand {} older ones, which -o wide shows", hidden.len());
         }

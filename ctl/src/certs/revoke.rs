@@ -17,7 +17,7 @@ use std::{fmt::Display, path::Path};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct RevokeArgs {
-    /// A certificate's file, a fingerprint from `certs list`, or the id of the node or master that used the key last
+    /// A certificate's file, a fingerprint from `certs list`, or the id of the key's node or master
     key: String,
     /// Also revoke a key that nodes share, or one that the masters have never seen
     #[arg(long, conflicts_with = "undo")]
@@ -125,13 +125,13 @@ pub(crate) fn describe(changed: &KeyChanged) -> String {
     }
     if !changed.lost_models.is_empty() {
         lines.push(format!(
-            "no other running node has: {}",
+            "no other node in service has: {}",
             names(&changed.lost_models)
         ));
     }
     if !changed.offline.is_empty() {
         lines.push(format!(
-            "these are down, and get the change when they return: {}",
+            "these are down or cut off, and get the change when they return: {}",
             names(&changed.offline)
         ));
     }
@@ -143,16 +143,22 @@ pub(crate) fn check_enforced(changed: &KeyChanged) -> Result<(), Failure> {
     let mut problems = Vec::new();
     if changed.details.revoked_at.is_some() && !changed.cannot_enforce.is_empty() {
         problems.push(format!(
-            "the key is not locked out everywhere. These run 0.7.0 or accept plaintext, and cannot enforce a revocation: {}. \
-             Upgrade them and set --tls-mode require, or remove them",
+            "the key is not locked out everywhere. These cannot enforce a revocation: {}. Each needs TLS with --tls-mode \
+             require, and a later release than 0.7.0",
             all(&changed.cannot_enforce)
         ));
     }
     if !changed.unconfirmed.is_empty() {
+        let undo = if changed.details.revoked_at.is_some() {
+            ""
+        } else {
+            " --undo"
+        };
         problems.push(format!(
-            "these nodes have not confirmed the change: {}. Check their connection to the masters and their disks, and repeat \
-             `mooncakectl certs revoke`",
-            all(&changed.unconfirmed)
+            "these nodes have not confirmed the change: {}. Check their connection to the masters and their disks, and run \
+             `mooncakectl certs revoke{undo} {}`",
+            all(&changed.unconfirmed),
+            fingerprint(&changed.details.key)
         ));
     }
     match problems.is_empty() {

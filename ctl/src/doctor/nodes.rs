@@ -62,6 +62,15 @@ pub(super) fn status(survey: &Survey, check: &mut Check) {
                     "Fix the RDMA setup as described, or start the node with --transport tcp",
                 );
             }
+        } else if view.matches(Some("revoked"), &Default::default()) {
+            check.warn(
+                "node_down",
+                format!(
+                    "{} has been locked out since {}, because its key is revoked",
+                    host.name, view.since
+                ),
+                "Give it a new key and certificate, or run `mooncakectl nodes remove NODE`",
+            );
         } else if let Some(node) = survey
             .cut_off_nodes
             .iter()

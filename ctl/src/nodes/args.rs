@@ -52,7 +52,7 @@ pub(crate) struct RemoveArgs {
     /// Remove a node even if it has the only intact copy of a model
     #[arg(long)]
     pub(crate) force: bool,
-    /// First revoke each node's TLS key, so that it cannot return. The node may still be running. Needs an admin token
+    /// First revoke each node's TLS keys, so that it cannot return. The node may still be running. Needs an admin token
     #[arg(long)]
     pub(crate) revoke: bool,
     /// How long to wait for other nodes to check their copies

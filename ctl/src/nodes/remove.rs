@@ -10,7 +10,8 @@ use crate::{
 use jiff::Timestamp;
 use mooncake_proto::{
     api::{
-        ChangeKey, DrainProgress, KeyChanged, NodeEntry, NodeStatus, Problem, ProblemCode, STILL_CHECKING,
+        ChangeKey, DrainProgress, KeyChanged, KeyList, NodeEntry, NodeStatus, Problem, ProblemCode,
+        STILL_CHECKING,
     },
     ids::NodeId,
 };
@@ -30,6 +31,11 @@ pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<
             down.map(|node| node.node_id.clone()).collect()
         }
     };
+    let keys = if args.revoke {
+        Some(api.keys().await?)
+    } else {
+        None
+    };
     let (mut done, mut refused, mut last_revocation) = (Vec::new(), Vec::new(), None);
     for node in nodes {
         let removal = Removal {
@@ -44,9 +50,9 @@ pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<
         };
         let steps = async {
             let mut lost = Vec::new();
-            if args.revoke {
+            if let Some(keys) = &keys {
                 lost = last_revocation
-                    .insert(removal.revoke().await?)
+                    .insert(removal.revoke(keys).await?)
                     .lost_models
                     .clone();
             }
@@ -56,7 +62,12 @@ pub(super) async fn run(api: &Api, args: &RemoveArgs, format: Format) -> Result<
         };
         match steps.await {
             Ok(status) => done.push(status),
-            Err(error) if error.is(ProblemCode::NodeInUse) && !args.nodes.is_single() => {
+            Err(error)
+                if [ProblemCode::NodeInUse, ProblemCode::KeyNotFound]
+                    .iter()
+                    .any(|code| error.is(*code))
+                    && !args.nodes.is_single() =>
+            {
                 error.print();
                 refused.push(node);
             }
@@ -91,43 +102,64 @@ struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    /// Revokes the node's own key. Its copies then count as lost, so the checks of last copies come first.
-    async fn revoke(&self) -> Result<KeyChanged, Failure> {
+    /// Revokes every key that the node has had to itself, because its disk may hold earlier ones too. Its copies then count as
+    /// lost, so the checks of last copies come first. Returns the outcome for the last key, with all lost models.
+    async fn revoke(&self, keys: &KeyList) -> Result<KeyChanged, Failure> {
         let node = self.node;
-        let refuse =
-            |detail: String| Failure::Refused(Box::new(Problem::new(ProblemCode::NodeInUse, detail)));
-        let preview = ChangeKey {
+        let refuse = |cause: String, remedy: &str| {
+            let detail = format!("node {node} {cause}, so its key was not revoked either. {remedy}");
+            Failure::Refused(Box::new(Problem::new(ProblemCode::NodeInUse, detail)))
+        };
+        let request = |key: &Option<String>, dry_run| ChangeKey {
+            key: key.clone(),
             node: Some(node.to_string()),
-            force: true,
-            dry_run: true,
+            force: dry_run,
+            dry_run,
             ..ChangeKey::default()
         };
-        let preview = self.api.revoke_key(&preview).await?;
-        if preview.shared {
-            return Err(refuse(format!(
-                "node {node} has a key that nodes share. Remove it without --revoke, give the other nodes a new key, and \
-                 then run `mooncakectl certs revoke --force {}`",
-                preview.details.key
-            )));
+        let connected = keys.processes.iter().filter(|it| it.process == node.as_str());
+        let unused = keys
+            .unused
+            .iter()
+            .filter(|it| it.owner.as_deref() == Some(node.as_str()));
+        let mut own = Vec::from_iter(
+            connected
+                .map(|it| it.key.clone())
+                .chain(unused.map(|it| Some(it.key.clone()))),
+        );
+        // Without a fingerprint, the masters find the key by the node's id. That covers a shared or revoked one.
+        if own.is_empty() {
+            own.push(None);
         }
-        if !self.force && !preview.lost_models.is_empty() {
-            return Err(refuse(format!(
-                "node {node} has the only copy of {}. Drain the node first, or pass --force",
-                names(&preview.lost_models)
-            )));
+        let mut previews = Vec::new();
+        for key in &own {
+            previews.push(self.api.revoke_key(&request(key, true)).await?);
+        }
+        // The latest key of a stopped node is not among its own if it is shared.
+        let has_other_key = self.status.is_some() && !previews.iter().any(|it| it.nodes.contains(node));
+        if has_other_key || previews.iter().any(|it| it.shared) {
+            let remedy = "Remove it without --revoke, give the other nodes a new key, and then revoke the old one with \
+                          `mooncakectl certs revoke --force`";
+            return Err(refuse("has a key that nodes share".into(), remedy));
+        }
+        let lost = Vec::from_iter(previews.iter().flat_map(|it| &it.lost_models));
+        if !self.force && !lost.is_empty() {
+            let remedy =
+                "Drain it first or pass --force. `mooncakectl certs revoke` locks it out without removing it";
+            return Err(refuse(format!("has the only copy of {}", names(lost)), remedy));
         }
         // For a stopped node, the masters also have the other copies checked.
         if !self.force && self.status == Some(NodeStatus::Down) {
             self.remove(true).await?;
         }
-        let request = ChangeKey {
-            key: Some(preview.details.key),
-            node: Some(node.to_string()),
-            ..ChangeKey::default()
-        };
-        let revoked = self.api.revoke_key(&request).await?;
-        certs::describe(&revoked).lines().for_each(note);
-        Ok(revoked)
+        let mut outcome = KeyChanged::default();
+        for key in &own {
+            let mut revoked = self.api.revoke_key(&request(key, false)).await?;
+            certs::describe(&revoked).lines().for_each(note);
+            revoked.lost_models.append(&mut outcome.lost_models);
+            outcome = revoked;
+        }
+        Ok(outcome)
     }
 
     async fn remove(&self, dry_run: bool) -> Result<DrainProgress, Failure> {

@@ -23,7 +23,7 @@ use mooncake_proto::{
 };
 use mooncake_state::{KeyRecord, Reply, SUPPORTED_CLUSTER_VERSION, log::Mutation};
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
-use target::Target;
+use target::{Intent, Target};
 use tokio::time::{Instant, sleep};
 use utoipa_axum::routes;
 
@@ -81,7 +81,7 @@ async fn revoke_key(
     State(ctx): Context,
     JsonBody(request, _): JsonBody<ChangeKey>,
 ) -> Result<Response, ApiError> {
-    let target = find(&ctx, &request).await?;
+    let target = find(&ctx, &request, Intent::Revoke).await?;
     target.check_revocation(&ctx.consensus.state(), &keys::masters(&ctx), request.force)?;
     let mutation = Mutation::RevokeKey {
         key: target.key,
@@ -99,7 +99,7 @@ async fn unrevoke_key(
     State(ctx): Context,
     JsonBody(request, _): JsonBody<ChangeKey>,
 ) -> Result<Response, ApiError> {
-    let target = find(&ctx, &request).await?;
+    let target = find(&ctx, &request, Intent::Undo).await?;
     change(
         &ctx,
         &target,
@@ -109,15 +109,15 @@ async fn unrevoke_key(
     .await
 }
 
-async fn find(ctx: &MasterContext, request: &ChangeKey) -> Result<Target, ApiError> {
+async fn find(ctx: &MasterContext, request: &ChangeKey, intent: Intent) -> Result<Target, ApiError> {
     if !ctx.consensus.state().has_guards() {
         return Err(ApiError::refused(Reply::Gated {
             required: SUPPORTED_CLUSTER_VERSION,
         }));
     }
-    // A process may have got a new key within the last second.
-    keys::record(ctx).await;
-    Target::find(&ctx.consensus.state(), request)
+    // A master may have got a new key within the last second.
+    keys::record(ctx, &keys::connected(ctx)).await;
+    Target::find(&ctx.consensus.state(), request, intent)
 }
 
 async fn change(

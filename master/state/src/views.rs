@@ -191,6 +191,7 @@ impl State {
             problems: Vec::new(),
         });
         let cordoned = mooncake_proto::labels::is_cordoned(&node.about.labels);
+        let is_locked_out = self.node_key(id).is_some_and(|key| self.is_revoked(&key));
         Some(NodeEntry {
             node_id: id.clone(),
             status: node.status,
@@ -210,7 +211,8 @@ impl State {
             since: rfc3339(node.since_ms),
             draining: self.is_draining(id),
             cordoned,
-            summary: node.status.summary(self.is_draining(id), cordoned),
+            summary: node.status.summary(self.is_draining(id), cordoned)
+                + if is_locked_out { ",revoked" } else { "" },
             queued_bytes: None,
             unfinished_transfers: None,
         })

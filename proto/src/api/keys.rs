@@ -55,11 +55,11 @@ pub struct KeyDetails {
 pub struct ChangeKey {
     /// A fingerprint, or at least its first 16 digits.
     pub key: Option<String>,
-    /// The key that this node has used last. With `key`, the node or `*` that its certificate names.
+    /// The node whose key is meant. Fails if that could be one of several. With `key`, the node or `*` that its certificate names.
     pub node: Option<String>,
-    /// The key that this master has used last. With `key`, the master that its certificate names.
+    /// The same for a master. With `key`, the master that its certificate names.
     pub master: Option<u64>,
-    /// Also revoke a shared key, or one whose owner is unknown.
+    /// Also revoke a shared key, or one that the masters have never seen.
     pub force: bool,
     /// Report the outcome, and change nothing.
     pub dry_run: bool,
@@ -81,7 +81,7 @@ pub struct KeyChanged {
     pub cannot_enforce: Vec<String>,
     /// The nodes that are not down, but have not confirmed the change. Repeat the request to ask again.
     pub unconfirmed: Vec<NodeId>,
-    /// The processes that are down, and get the change when they return.
+    /// The processes that are down or cut off from the masters, and get the change when they return.
     pub offline: Vec<String>,
     /// Nothing was changed.
     pub dry_run: bool,

@@ -298,7 +298,7 @@ pub struct NodeEntry {
     pub transport_problems: Vec<String>,
     /// E.g. `rack`, `zone`.
     pub labels: BTreeMap<String, String>,
-    /// Increases when the node returns with another disk.
+    /// Increases when the node returns with another disk, and when its key is revoked.
     pub incarnation: u64,
     /// Its software's version.
     pub version: String,
@@ -321,7 +321,7 @@ pub struct NodeEntry {
     #[serde(default)]
     #[schema(required = true)]
     pub cordoned: bool,
-    /// Its `status`, then `draining` and `cordoned` if they apply, separated by commas.
+    /// Its `status`, then `draining`, `cordoned` and `revoked` (for its key) if they apply, separated by commas.
     #[serde(default)]
     #[schema(required = true)]
     pub summary: String,
@@ -336,7 +336,7 @@ pub struct NodeEntry {
 
 impl NodeEntry {
     /// The words of `summary`, by which nodes can be filtered.
-    pub const STATUSES: [&str; 5] = ["up", "suspected", "down", "draining", "cordoned"];
+    pub const STATUSES: [&str; 6] = ["up", "suspected", "down", "draining", "cordoned", "revoked"];
 
     /// Whether the node has this status, and all labels of the selector.
     pub fn matches(&self, status: Option<&str>, selector: &BTreeMap<String, String>) -> bool {

@@ -19,7 +19,7 @@ pub use grpc::{HelloStream, channel, channel_over, channel_with, grpc_server, in
 
 use crate::{PROTOCOL_VERSION, PROTOCOL_VERSION_MIN, pb::hello as pb};
 use hmac::{Hmac, KeyInit, Mac};
-use mooncake_tls::{Certificate, Identity, Stream, Tls, certificate_error};
+use mooncake_tls::{Certificate, Identity, Stream, Tls, certificate_error, is_own_key_revoked};
 use prost::Message;
 use std::{io, sync::Arc, time::Duration};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -37,6 +37,9 @@ const MAX_SHOWN_CHARS: usize = 128;
 
 /// A bit of [`HelloConfig::features`], frozen: on data connections this end speaks of RDMA first (`peer.proto`).
 pub const FEATURE_RDMA: u64 = 1;
+
+/// The code of a refusal whose cause is that this process's own key is revoked.
+pub const KEY_REVOKED: &str = "key_revoked";
 
 /// What this process says of itself.
 #[derive(Clone, Debug)]
@@ -145,7 +148,7 @@ pub enum HelloError {
     Refused {
         /// Stable: `not_mooncake`, `version_mismatch`, `wrong_cluster`, `secret_required`,
         /// `secret_not_configured`, `wrong_secret`, `wrong_purpose`, `tls_required`, `bad_certificate`,
-        /// `wrong_identity`.
+        /// `wrong_identity`, `key_revoked`.
         code: String,
         /// For a person.
         message: String,
@@ -240,7 +243,12 @@ where
 async fn timed<T>(exchange: impl Future<Output = Result<T, HelloError>>) -> Result<T, HelloError> {
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, exchange).await {
         Ok(Err(HelloError::Io(e))) => {
-            Err(certificate_error(&e).map_or(e.into(), |why| refused("bad_certificate", why)))
+            let code = if is_own_key_revoked(&e) {
+                KEY_REVOKED
+            } else {
+                "bad_certificate"
+            };
+            Err(certificate_error(&e).map_or(e.into(), |why| refused(code, why)))
         }
         Ok(result) => result,
         Err(_) => Err(HelloError::TimedOut),

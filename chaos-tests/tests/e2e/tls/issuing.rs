@@ -92,6 +92,8 @@ async fn a_fleet_is_issued_from_a_file_and_renewed_without_its_keys() -> Result<
     let stems = ["master-1", "node-a_1", "node-b_1", "server-lb.example"];
     let before = stems.map(|stem| certificate(&pki, stem));
     fs::remove_file(pki.file("node-b_1.key"))?;
+    fs::rename(pki.file("node-a_1.crt"), foreign.file("live"))?;
+    std::os::unix::fs::symlink(foreign.file("live"), pki.file("node-a_1.crt"))?;
     certs(&foreign, "init --node=x:1 --valid-for=1d", 0).await?;
     fs::copy(foreign.file("node-x_1.crt"), pki.file("node-x_1.crt"))?;
     let said = certs(&pki, "renew --within=10d", 1).await?;
@@ -103,9 +105,14 @@ async fn a_fleet_is_issued_from_a_file_and_renewed_without_its_keys() -> Result<
         assert_eq!(new.not_after > old.not_after, stem != "master-1", "{stem}");
     }
     assert!(openssl_text(&pki, "node-b_1").await?.contains("b.example"));
-    assert!(pki.load("node-a_1").is_some());
+    assert!(pki.0.join("node-a_1.crt").is_symlink() && pki.load("node-a_1").is_some());
 
     fs::remove_file(pki.file("node-x_1.crt"))?;
-    assert!(certs(&pki, "renew", 0).await?.contains("no certificate expires"));
+    assert_eq!(certs(&pki, "renew", 0).await?, "");
+    assert!(
+        certs(&pki, "renew --valid-for=365", 2)
+            .await?
+            .contains("give a unit")
+    );
     Ok(())
 }

@@ -2,10 +2,11 @@
 
 use super::*;
 use crate::fleet::{Fleet, Version};
+use mooncake_proto::hello::KEY_REVOKED;
 use mooncake_tls::Identity;
 use std::time::Instant;
 
-const LOCKED_OUT: &str = "the cluster has locked this process out";
+const LOCKED_OUT: &str = "has locked this process out";
 
 /// A fleet with TLS and tokens, in which every process has its own key. No node is started.
 async fn secured(masters: usize, clients: usize) -> Result<(Fleet, Pki)> {
@@ -50,19 +51,19 @@ async fn assert_locked_out(fleet: &Fleet, pki: &Pki) -> Result<()> {
         eventually("the data port refuses the key", async || {
             let response = dial_peer(fleet, pki, 2, peer).await.unwrap_or_default();
             ensure!(response != "accepted", "node {peer} has accepted the key");
-            Ok(response == "bad_certificate")
+            Ok(response == KEY_REVOKED)
         })
         .await?;
     }
     let caller = member("n2:1", pki.load("node-n2_1"));
     for address in &fleet.cluster.rpc_addresses {
         eventually("the RPC port refuses the key", async || {
-            Ok(dial(address, &caller, Purpose::Session).await.unwrap_or_default() == "bad_certificate")
+            Ok(dial(address, &caller, Purpose::Session).await.unwrap_or_default() == KEY_REVOKED)
         })
         .await?;
     }
     let node = fleet.json("nodes get n2").await?;
-    ensure!(node["node"]["status"] == "down", "{node:#}");
+    ensure!(node["summary"] == "down,revoked", "{node:#}");
     Ok(())
 }
 
@@ -70,7 +71,7 @@ async fn assert_locked_out(fleet: &Fleet, pki: &Pki) -> Result<()> {
 async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> Result<()> {
     const MODEL_BYTES: u64 = 48 << 20;
     let (mut fleet, pki) = secured(3, 3).await?;
-    for (node, flags) in ["", "--download-limit=8MiB", "--download-limit=1MiB"]
+    for (node, flags) in ["", "--download-limit=6MiB", "--download-limit=2MiB"]
         .iter()
         .enumerate()
     {
@@ -106,6 +107,11 @@ async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> 
     assert_eq!(states, ["staged", "staged", "failed"], "{job:#}");
     assert!(fleet.has(0, &large) && fleet.has(1, &large));
     fleet.cluster.clients[2].wait_log(LOCKED_OUT, JOB).await?;
+    assert_eq!(
+        dial_peer(&fleet, &pki, 2, 2).await?,
+        KEY_REVOKED,
+        "it serves no copy of its key"
+    );
     assert!(fleet.has(2, &only), "its engines keep their files");
     assert!(
         fleet.explain("only@r1", 2).await.is_err(),
@@ -137,7 +143,7 @@ async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> 
         Ok(dial_peer(&fleet, &pki, 1, 0).await.unwrap_or_default() == "accepted")
     })
     .await?;
-    assert_eq!(dial_peer(&fleet, &pki, 2, 0).await?, "bad_certificate");
+    assert_eq!(dial_peer(&fleet, &pki, 2, 0).await?, KEY_REVOKED);
     fleet.start_masters().await?;
     assert_locked_out(&fleet, &pki).await?;
 
@@ -205,7 +211,7 @@ async fn a_node_that_was_off_gets_the_list_first_and_keeps_it_across_a_restore()
     for node in ["n0:1", "n1:1", "n2:1"] {
         fleet.prints("certs", node).await?;
     }
-    assert_eq!(dial_peer(&fleet, &pki, 2, 0).await?, "bad_certificate");
+    assert_eq!(dial_peer(&fleet, &pki, 2, 0).await?, KEY_REVOKED);
     fleet.ok(&format!("{revoke} --undo")).await?;
     assert_eq!(dial_peer(&fleet, &pki, 2, 0).await?, "accepted");
     Ok(())
@@ -265,7 +271,7 @@ async fn a_masters_key_is_revoked_only_once_it_has_another() -> Result<()> {
     let thief = member(&id.to_string(), leaked);
     for address in &fleet.cluster.rpc_addresses {
         eventually("the RPC port refuses the key", async || {
-            Ok(dial(address, &thief, Purpose::Raft).await? == "bad_certificate")
+            Ok(dial(address, &thief, Purpose::Raft).await? == KEY_REVOKED)
         })
         .await?;
     }
@@ -316,7 +322,7 @@ async fn a_shared_key_is_rolled_and_then_revoked_without_locking_a_node_out() ->
     .await?;
     fleet.ok(&format!("{revoke} --force")).await?;
     let port = flag(&fleet.cluster.clients[0], "--data-address");
-    assert_eq!(dial(port, &leaked, Purpose::Data).await?, "bad_certificate");
+    assert_eq!(dial(port, &leaked, Purpose::Data).await?, KEY_REVOKED);
     fleet.stage("m@r1", &[0, 1]).await.map(drop)
 }
 
@@ -345,5 +351,33 @@ async fn removal_revokes_a_running_node_and_names_who_cannot_enforce_it() -> Res
     fleet.stop(2).await?;
     fleet.ok("nodes remove n2").await?;
     assert!(fleet.ok("certs revoke n2").await?.contains("of n2:1"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_id_or_a_reissued_file_never_revokes_the_wrong_one_of_two_keys() -> Result<()> {
+    let (mut fleet, pki) = secured(1, 1).await?;
+    fleet.join(0, "").await?;
+    fleet.stop(0).await?;
+    fs::remove_file(pki.file("node-n0_1.key"))?;
+    fleet
+        .ok(&format!("certs issue {} --node=n0:1", pki.file("")))
+        .await?;
+    let by_file = format!("certs revoke {}", pki.file("node-n0_1.crt"));
+    fleet
+        .fails(&by_file, 2, "whether the certificate is a new one")
+        .await?;
+
+    fleet.join(0, "").await?;
+    fleet.fails("certs revoke n0", 2, "has used several keys").await?;
+    let leaked = fleet.json("certs").await?["unused"][0]["key"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    fleet.ok(&format!("certs revoke {leaked}")).await?;
+    assert_eq!(fleet.json("certs revoke --undo n0").await?["key"], *leaked);
+
+    fleet.ok("nodes remove --revoke n0").await?;
+    assert_eq!(fleet.json("certs").await?["revoked"].as_array().unwrap().len(), 2);
     Ok(())
 }

@@ -166,7 +166,7 @@ test_revoked_key() {
     make_model model "$SIZE_MIB"
     for n in 1 2; do
         with_certificate "node-${HOST}_$(data_port $n)"
-        start $n --transport auto --download-limit 1MiB
+        start $n --transport auto --download-limit 2MiB
     done
     idle=$(objects qp)
     post model job 1 1 2

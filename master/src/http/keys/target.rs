@@ -6,12 +6,19 @@ use mooncake_proto::{
     digest::Digest,
     ids::{ModelRef, NodeId},
     text::cut,
+    time::rfc3339,
 };
 use mooncake_state::{SHARED_KEY_OWNER, State};
-use std::collections::BTreeSet;
+use std::{cmp::Reverse, collections::BTreeSet};
 
-/// The most nodes that an error names.
-const MAX_NAMED_NODES: usize = 200;
+/// The most nodes or keys that an error names.
+const MAX_NAMED: usize = 200;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Intent {
+    Revoke,
+    Undo,
+}
 
 pub(super) struct Target {
     pub key: Digest,
@@ -20,25 +27,18 @@ pub(super) struct Target {
 }
 
 impl Target {
-    pub fn find(state: &State, request: &ChangeKey) -> Result<Self, ApiError> {
-        let (key, claimed_owner) = match (&request.key, &request.node, request.master) {
-            (Some(key), None, None) => (by_fingerprint(state, key)?, None),
-            (Some(key), None, Some(id)) => {
-                (by_fingerprint(state, key)?, Some(Process::Master(id).to_string()))
-            }
+    pub fn find(state: &State, request: &ChangeKey, intent: Intent) -> Result<Self, ApiError> {
+        let master = request.master.map(Process::Master);
+        let (key, claimed_owner) = match (&request.key, &request.node, master) {
+            (Some(key), None, master) => (by_fingerprint(state, key)?, master.map(|it| it.to_string())),
             (Some(key), Some(node), None) => {
                 if node != SHARED_KEY_OWNER {
                     NodeId::parse(node).map_err(|why| ApiError::invalid("/node", why))?;
                 }
                 (by_fingerprint(state, key)?, Some(node.clone()))
             }
-            (None, Some(node), None) => (of_node(state, node)?, None),
-            (None, None, Some(id)) => (
-                state
-                    .master_key(id)
-                    .ok_or_else(|| never_seen(Process::Master(id)))?,
-                None,
-            ),
+            (None, Some(node), None) => (of_process(state, &find_node(state, node)?, intent)?, None),
+            (None, None, Some(master)) => (of_process(state, &master, intent)?, None),
             (None, None, None) | (_, Some(_), Some(_)) => {
                 return Err(ApiError::invalid(
                     "/key",
@@ -59,46 +59,58 @@ impl Target {
         self.owner.as_deref() == Some(SHARED_KEY_OWNER) || state.nodes_with_key(self.key).count() > 1
     }
 
-    /// Refuses a current master's key. Without `force`, it also refuses a shared key and one of an unknown owner.
+    /// Refuses a current master's key. Without `force`, it also refuses a shared key, and one that may be a mistake.
     pub fn check_revocation(&self, state: &State, masters: &[u64], force: bool) -> Result<(), ApiError> {
-        let key = format!("{:.SHORT_FINGERPRINT_DIGITS$}", self.key.to_string());
+        if state.is_revoked(&self.key) {
+            return Ok(());
+        }
+        let key = short(&self.key);
         let may_use_it = |id: &&u64| match state.master_key(**id) {
             Some(own) => own == self.key,
             None => self.owner == Some(Process::Master(**id).to_string()),
         };
         if let Some(id) = masters.iter().find(may_use_it) {
             let detail = format!(
-                "{key} is the key of master {id}, which would drop out of the cluster. First give that master a new key, or remove it"
+                "{key} is the key of master {id}, which would drop out of the cluster. First give that master a new key and \
+                 wait until it has connected with that, or remove it"
             );
             return Err(ApiError::new(ProblemCode::KeyInUse, detail));
         }
-        if !force && self.is_shared(state) {
+        if force {
+            return Ok(());
+        }
+        if self.is_shared(state) {
             let users = Vec::from_iter(state.nodes_with_key(self.key).map(NodeId::as_str));
             let users = match users.len() {
                 0 => "No registered node still uses it".into(),
-                count @ ..=MAX_NAMED_NODES => {
-                    format!("It would lock out these {count}: {}", users.join(", "))
-                }
+                count @ ..=MAX_NAMED => format!("It would lock out these {count}: {}", users.join(", ")),
                 count => format!(
                     "It would lock out {count}, such as {}",
-                    users[..MAX_NAMED_NODES].join(", ")
+                    users[..MAX_NAMED].join(", ")
                 ),
             };
             let detail = format!(
-                "{key} is a key that nodes share. {users}. Once every node has a new key, force the revocation"
+                "{key} is a key that nodes share. {users}. Once every node has a new key, repeat this with --force"
             );
             return Err(ApiError::new(ProblemCode::KeyInUse, detail));
         }
-        if !force && self.owner.is_none() {
-            let detail = format!(
-                "the masters have never seen the key {key}. Check the fingerprint, or force the revocation"
-            );
-            return Err(ApiError::new(ProblemCode::KeyNotFound, detail));
-        }
-        Ok(())
+        // A key that was never used is plausible only for a process that has never used another.
+        let owner = self.owner.as_deref();
+        let doubt = match owner.map(|owner| seen_keys(state, owner)).as_deref() {
+            None => "Check the fingerprint".into(),
+            Some(seen @ [other, ..]) if !seen.contains(&self.key) => format!(
+                "{} has used {} instead. Check whether the certificate is a new one, or of another cluster",
+                owner.unwrap_or_default(),
+                short(other)
+            ),
+            Some(_) => return Ok(()),
+        };
+        let detail =
+            format!("the masters have never seen the key {key}. {doubt}. To revoke it anyway, pass --force");
+        Err(ApiError::new(ProblemCode::KeyNotFound, detail))
     }
 
-    /// The models that the key's nodes had `before`, and that no node which is not down has `after`.
+    /// The models that the key's nodes had `before`, and that no node in service has `after`.
     pub fn lost_models(&self, before: &State, after: &State) -> Vec<ModelRef> {
         let nodes = after.nodes_with_key(self.key);
         let held = nodes.flat_map(|node| {
@@ -111,7 +123,7 @@ impl Target {
                 .artifact(model)
                 .into_iter()
                 .flat_map(|it| it.placements.keys());
-            holders.any(|node| after.is_staged(model, node) && !after.is_down(node))
+            holders.any(|node| after.is_staged(model, node) && after.is_in_service(node))
         };
         let held = BTreeSet::from_iter(held).into_iter();
         Vec::from_iter(
@@ -119,6 +131,10 @@ impl Target {
                 .cloned(),
         )
     }
+}
+
+fn short(key: &Digest) -> String {
+    format!("{:.SHORT_FINGERPRINT_DIGITS$}", key.to_string())
 }
 
 fn by_fingerprint(state: &State, text: &str) -> Result<Digest, ApiError> {
@@ -137,7 +153,7 @@ fn by_fingerprint(state: &State, text: &str) -> Result<Digest, ApiError> {
         [only] => Ok(only),
         ref found => {
             let detail = format!(
-                "{} known keys begin with {prefix}. Give all 64 digits, or the certificate",
+                "{} known keys begin with {prefix}. Compare it with `mooncakectl certs list -o wide`, or give the certificate",
                 found.len()
             );
             Err(ApiError::new(ProblemCode::KeyNotFound, detail))
@@ -145,8 +161,18 @@ fn by_fingerprint(state: &State, text: &str) -> Result<Digest, ApiError> {
     }
 }
 
-/// The latest key of a registered node, or else the latest own key of a removed one. `name` is an id or a host.
-fn of_node(state: &State, name: &str) -> Result<Digest, ApiError> {
+/// The keys with which this owner has connected, the latest first.
+fn seen_keys(state: &State, owner: &str) -> Vec<Digest> {
+    let keys = state
+        .keys()
+        .filter(|(_, record)| record.owner.as_deref() == Some(owner));
+    let mut keys = Vec::from_iter(keys.filter_map(|(key, record)| Some((Reverse(record.seen_ms?), *key))));
+    keys.sort();
+    keys.into_iter().map(|(_, key)| key).collect()
+}
+
+/// A registered or removed node, by its id or its host.
+fn find_node(state: &State, name: &str) -> Result<Process, ApiError> {
     let owners = state
         .keys()
         .filter_map(|(_, record)| NodeId::parse(record.owner.as_ref()?).ok());
@@ -155,22 +181,53 @@ fn of_node(state: &State, name: &str) -> Result<Digest, ApiError> {
         true => NodeId::with_host(name, &known),
         false => NodeId::parse(name),
     };
-    let node = node.map_err(|why| ApiError::new(ProblemCode::NodeNotFound, cut(&why)))?;
-    let own_keys = state
-        .keys()
-        .filter(|(_, record)| record.owner.as_deref() == Some(node.as_str()));
-    let latest = own_keys
-        .max_by_key(|(_, record)| record.seen_ms)
-        .map(|(key, _)| *key);
-    state
-        .node_key(&node)
-        .or(latest)
-        .ok_or_else(|| never_seen(Process::Node(node.clone())))
+    node.map(Process::Node).map_err(|why| {
+        let detail = format!(
+            "{}. A fingerprint needs at least {SHORT_FINGERPRINT_DIGITS} digits",
+            cut(&why)
+        );
+        ApiError::new(ProblemCode::NodeNotFound, detail)
+    })
 }
 
-fn never_seen(process: Process) -> ApiError {
-    let detail = format!(
-        "the masters know no TLS key of {process}. Check the id, or give its certificate or fingerprint"
+/// The one key of a process that the request would change, or its latest key if it would change none. If it could change
+/// several, the caller must choose: the key that has leaked may be an earlier one.
+fn of_process(state: &State, process: &Process, intent: Intent) -> Result<Digest, ApiError> {
+    let latest = match process {
+        Process::Master(id) => state.master_key(*id),
+        Process::Node(node) => state.node_key(node),
+    };
+    let mut keys = seen_keys(state, &process.to_string());
+    keys.retain(|key| Some(*key) != latest);
+    keys.splice(..0, latest);
+    let changed = Vec::from_iter(
+        keys.iter()
+            .filter(|key| state.is_revoked(key) == (intent == Intent::Undo)),
     );
-    ApiError::new(ProblemCode::KeyNotFound, detail)
+    match (&changed[..], keys.first()) {
+        (&[key], _) | (&[], Some(key)) => Ok(*key),
+        ([], None) => {
+            let detail = format!(
+                "{process} has never connected with a TLS key that the masters have recorded. Give its certificate"
+            );
+            Err(ApiError::new(ProblemCode::KeyNotFound, detail))
+        }
+        (several, _) => {
+            let since = |key: &Digest| {
+                state
+                    .key(key)
+                    .and_then(|record| record.seen_ms)
+                    .map_or_default(rfc3339)
+            };
+            let listed = several
+                .iter()
+                .take(MAX_NAMED)
+                .map(|key| format!("{} from {}", short(key), since(key)));
+            let detail = format!(
+                "{process} has used several keys: {}. Give the fingerprint of one",
+                Vec::from_iter(listed).join(", ")
+            );
+            Err(ApiError::parameter(detail))
+        }
+    }
 }

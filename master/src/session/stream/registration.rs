@@ -7,7 +7,7 @@ use crate::{
     leader::{Claim, Violation, convert},
     scheduler::{Order, Space, Summary},
 };
-use mooncake_proto::{api::NodeStatus, ids::NodeId, pb::session as pb};
+use mooncake_proto::{api::NodeStatus, hello::KEY_REVOKED, ids::NodeId, pb::session as pb};
 use mooncake_state::{Fence, NodeAbout, Reply, log::Mutation};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -40,11 +40,6 @@ impl Opening {
         let leadership = consensus.leadership().borrow().clone();
         if !leadership.is_serving {
             return Err(NoSession::Redirect);
-        }
-        // A master that has just started may have accepted the connection before it had applied the revocation.
-        let key = self.peer.certificate.as_deref().map(keys::fingerprint);
-        if key.is_some_and(|key| consensus.state().is_revoked(&key)) {
-            return Err(refused("bad_certificate", "this node's key was revoked"));
         }
         self.check_epoch(node, register)?;
         new_links::first_round(consensus).await;
@@ -111,6 +106,14 @@ impl Opening {
             Ok(_) if !consensus.succession().record_node() => Err(NoSession::Redirect),
             result => result,
         };
+        if committed.is_ok() {
+            let connected = keys::Connected {
+                process: keys::Process::Node(node.clone()),
+                certificate: self.peer.certificate.clone(),
+                enforces_revocations: register.enforces_revocations,
+            };
+            keys::record(&self.ctx, &[connected]).await;
+        }
         let mut facts = self.ctx.sessions.facts_mut();
         let incarnation = match committed {
             Ok(incarnation) => incarnation,
@@ -190,6 +193,11 @@ impl Opening {
 
     /// The incarnation under which the node is registered in the log.
     async fn commit(&self, node: &NodeId, store_id: &str, about: NodeAbout) -> Result<u64, NoSession> {
+        // A master that has just started may have accepted the connection before it had applied the revocation.
+        let key = self.peer.certificate.as_deref().map(keys::fingerprint);
+        if key.is_some_and(|key| self.ctx.consensus.state().is_revoked(&key)) {
+            return Err(refused(KEY_REVOKED, "this node's key was revoked"));
+        }
         let known = {
             let state = self.ctx.consensus.state();
             state.node(node).map(|n| {

@@ -41,6 +41,11 @@ impl Apply<'_> {
             return Reply::Conflict { detail };
         }
         self.set_revoked(key, owner, true);
+        // A node that has been down since before keys were recorded is taken to have the key that names it.
+        let named = owner.and_then(|owner| NodeId::parse(owner).ok());
+        if let Some(node) = named.filter(|node| self.state.node(node).is_some()) {
+            self.node_record(&node).key.get_or_insert(key);
+        }
         for node in Vec::from_iter(self.state.nodes_with_key(key).cloned()) {
             self.lock_out(&node);
         }
@@ -75,10 +80,11 @@ impl Apply<'_> {
         record
     }
 
-    /// Forgets a key that is neither revoked nor the latest one of a node.
+    /// Forgets a key that is neither revoked nor the latest one of a node or master.
     fn forget_oldest_key(&mut self) {
         let data = &mut self.state.data;
-        let used = BTreeSet::from_iter(data.nodes.values().filter_map(|record| record.key));
+        let of_nodes = data.nodes.values().filter_map(|record| record.key);
+        let used = BTreeSet::from_iter(of_nodes.chain(data.master_keys.values().copied()));
         let spare = data
             .keys
             .iter()

@@ -36,7 +36,8 @@ impl Apply<'_> {
                 message: format!("node {id} came back with another data folder, what it held is gone"),
                 retryable: true,
             };
-            self.forget_incarnation(id, &failure);
+            self.forget_roles(id);
+            self.forget_copies(id, &failure);
             if self.state.has_safe_defaults() {
                 let kept = layers.map(|layers| layers.for_new_disk(&about.labels, self.index));
                 self.node_record(id).labels = kept;
@@ -85,8 +86,8 @@ impl Apply<'_> {
         Reply::Registered { incarnation }
     }
 
-    /// Takes a node whose key is revoked out of service, and counts its copies as lost. It keeps its labels and its drain,
-    /// and reports its copies again if it is ever let back in.
+    /// Takes a node whose key is revoked out of service, and counts its copies as lost. It keeps its labels and its pending
+    /// deletions, and reports its copies again if it is ever let back in.
     pub(super) fn lock_out(&mut self, id: &NodeId) {
         const REASON: &str = "its key was revoked";
         let now = self.now;
@@ -95,24 +96,22 @@ impl Apply<'_> {
         node.since_ms = now.max(node.since_ms.saturating_add(1));
         self.node_went_down(id, REASON);
         self.mark_models_on(id);
-        let mut record = self.node_record(id).clone();
+        self.leave_pins(id);
         let failure = Failure {
             code: NODE_DOWN.into(),
             message: format!("node {id} is down: {REASON}"),
             retryable: false,
         };
-        self.forget_incarnation(id, &failure);
+        self.forget_copies(id, &failure);
         // A new incarnation makes the reports stale that are still on their way.
-        record.node.incarnation += 1;
-        *self.node_record(id) = record;
+        self.node_record(id).node.incarnation += 1;
         for job in Vec::from_iter(self.state.live_jobs_on(id).map(|(job, _)| job.clone())) {
             self.reopen_view(&job, id, REASON);
         }
     }
 
     /// Drops a node's copies, and ends its attempts with `failure`.
-    fn forget_incarnation(&mut self, id: &NodeId, failure: &Failure) {
-        self.forget_roles(id);
+    fn forget_copies(&mut self, id: &NodeId, failure: &Failure) {
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
         for model in models {
             self.end_attempt(&model, id, failure, Some(0));
