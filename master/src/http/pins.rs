@@ -309,7 +309,11 @@ async fn put(
                 let has_new_request = content
                     .as_ref()
                     .is_some_and(|content| state.version_request(name, &content.model) != request);
+                let listed = content.as_ref().zip(change.listed.as_ref());
+                let has_new_listing =
+                    listed.is_some_and(|(content, listed)| !state.has_listing(&content.model, listed));
                 if !(is_renamed
+                    || has_new_listing
                     || has_new_step
                     || has_new_request
                     || change.unless_superseded

@@ -51,6 +51,13 @@ impl Listing {
 }
 
 impl State {
+    /// Whether the state remembers that this request gave this version.
+    pub fn has_listing(&self, model: &ModelRef, request: &ListedRequest) -> bool {
+        let record = self.data.names.records.get(&self.data.names.key(model));
+        let mut listings = record.into_iter().flat_map(|record| &record.listings);
+        listings.any(|listing| listing.model == *model && listing.request == *request)
+    }
+
     /// The listings for this [`ListedRequest::key`] of which a running node has an intact copy.
     pub fn available_listings(&self, key: Digest) -> impl Iterator<Item = &Listing> {
         let all = self

@@ -84,3 +84,24 @@ async fn request_waits_only_for_a_pin_that_has_its_file() -> Result<()> {
         result = probes => result,
     }
 }
+
+#[tokio::test]
+async fn update_that_leaves_a_pin_unchanged_remembers_its_listing() -> Result<()> {
+    let mut hubs = Hubs::start_with(1, &["--max-cluster-version=22"], &[""]).await?;
+    let commit = hubs.push("main", MODEL);
+    hubs.fleet.ok("pin create chat hf://Org/m --all --watch").await?;
+    let master = &mut hubs.fleet.cluster.masters[0];
+    master.kill();
+    master
+        .args_mut()
+        .retain(|arg| !arg.starts_with("--max-cluster-version"));
+    hubs.fleet.start_masters().await?;
+    hubs.fleet
+        .prints("pin update chat hf://Org/m", "unchanged")
+        .await?;
+    hubs.upstream.lock().is_down = true;
+    hubs.fleet
+        .ok(&format!("distribute hf://Org/m@{commit} --all --watch"))
+        .await
+        .map(drop)
+}
