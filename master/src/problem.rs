@@ -95,7 +95,9 @@ impl ApiError {
             ),
             Reply::Gated { required } => (
                 Code::UpgradeRequired,
-                format!("this needs cluster version {required}. Upgrade and start every master"),
+                format!(
+                    "this needs cluster version {required}. Upgrade and start every master, without --max-cluster-version"
+                ),
             ),
             other => (
                 Code::Internal,

@@ -155,6 +155,8 @@ async fn every_route_gives_respelled_requests_the_same_response() -> Result<()> 
             json!({"all": true, "keep": 2, "unused_for_s": 60, "dry_run": true}),
         ),
         ("drains", json!({"nodes": [node]})),
+        ("keys/revoke", json!({"key": "ab".repeat(32), "force": true})),
+        ("keys/unrevoke", json!({"key": "ab".repeat(32), "dry_run": true})),
         (
             "cluster/add",
             json!({"id": 1, "rpc_address": member["rpc_address"]}),

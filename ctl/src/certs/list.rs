@@ -10,8 +10,8 @@ use crate::{
 };
 use mooncake_proto::api::{KeyDetails, KeyList, ProcessKey, SHORT_FINGERPRINT_DIGITS};
 
-/// The unused keys that are shown without `-o wide`. Under an autoscaler there are thousands.
-const SHOWN_UNUSED_KEYS: usize = 10;
+/// The other keys that are shown without `-o wide`. Under an autoscaler there are thousands.
+const SHOWN_OTHER_KEYS: usize = 10;
 
 pub(super) async fn run(api: &Api, format: Format) -> Result<(), Failure> {
     output::print(format, &api.keys().await?, text);
@@ -44,14 +44,16 @@ fn text(list: &KeyList) -> String {
         ]);
     }
     let mut sections = vec![render(rows)];
-    if !list.unused.is_empty() {
+    if !list.others.is_empty() {
         let count = if output::is_wide() {
             usize::MAX
         } else {
-            SHOWN_UNUSED_KEYS
+            SHOWN_OTHER_KEYS
         };
-        let (shown, hidden) = list.unused.split_at(count.min(list.unused.len()));
-        let mut text = key_table(&["UNUSED KEY", "OWNER", "FIRST USED"], shown, |key| &key.seen_at);
+        let (shown, hidden) = list.others.split_at(count.min(list.others.len()));
+        let mut text = key_table(&["OTHER KEY", "OWNER", "NODES", "FIRST USED"], shown, |key| {
+            &key.seen_at
+        });
         if !hidden.is_empty() {
             text += &format!("\nand {} older ones, which -o wide shows", hidden.len());
         }
@@ -59,9 +61,11 @@ fn text(list: &KeyList) -> String {
     }
     sections.push(match list.revoked.is_empty() {
         true => "no key is revoked".into(),
-        false => key_table(&["REVOKED KEY", "OWNER", "REVOKED"], &list.revoked, |key| {
-            &key.revoked_at
-        }),
+        false => key_table(
+            &["REVOKED KEY", "OWNER", "NODES", "REVOKED"],
+            &list.revoked,
+            |key| &key.revoked_at,
+        ),
     });
     Vec::from_iter(sections.iter().map(|text| text.trim_end())).join("\n\n")
 }
@@ -90,6 +94,7 @@ fn key_table(
         rows.add_row(vec![
             cell(fingerprint(&key.key)),
             cell(key.owner.as_deref().unwrap_or("unknown")),
+            cell(key.node_count),
             cell(output::time(time(key).as_deref().unwrap_or("-"))),
         ]);
     }

@@ -118,14 +118,14 @@ impl Removal<'_> {
             ..ChangeKey::default()
         };
         let connected = keys.processes.iter().filter(|it| it.process == node.as_str());
-        let unused = keys
-            .unused
+        let others = keys
+            .others
             .iter()
             .filter(|it| it.owner.as_deref() == Some(node.as_str()));
         let mut own = Vec::from_iter(
             connected
                 .map(|it| it.key.clone())
-                .chain(unused.map(|it| Some(it.key.clone()))),
+                .chain(others.map(|it| Some(it.key.clone()))),
         );
         // Without a fingerprint, the masters find the key by the node's id. That covers a shared or revoked one.
         if own.is_empty() {

@@ -56,16 +56,16 @@ async fn list_keys(State(ctx): Context) -> Response {
             enforces_revocations: it.enforces_revocations,
         }
     });
-    let (mut revoked, mut unused): (Vec<_>, Vec<_>) = state.keys().partition(|(_, record)| record.is_revoked);
-    unused.retain(|(key, record)| record.seen_ms.is_some() && !used.contains(key));
+    let (mut revoked, mut others): (Vec<_>, Vec<_>) = state.keys().partition(|(_, record)| record.is_revoked);
+    others.retain(|(key, record)| record.seen_ms.is_some() && !used.contains(key));
     revoked.sort_by_key(|(_, record)| Reverse(record.changed_ms));
-    unused.sort_by_key(|(_, record)| Reverse(record.seen_ms));
-    let [revoked, unused] =
-        [revoked, unused].map(|keys| Vec::from_iter(keys.iter().map(|(key, record)| details(key, record))));
+    others.sort_by_key(|(_, record)| Reverse(record.seen_ms));
+    let [revoked, others] = [revoked, others]
+        .map(|keys| Vec::from_iter(keys.iter().map(|(key, record)| details(&state, key, record))));
     let list = KeyList {
         processes: processes.collect(),
         revoked,
-        unused,
+        others,
     };
     json_at(state.applied_index, &list)
 }
@@ -134,7 +134,7 @@ async fn change(
         (ctx.consensus.commit(&entry).await?, ctx.consensus.state().state)
     };
     let details = match (reply, after.key(&target.key)) {
-        (Reply::Done, Some(record)) => details(&target.key, record),
+        (Reply::Done, Some(record)) => details(&after, &target.key, record),
         (Reply::Conflict { detail }, _) => return Err(ApiError::new(ProblemCode::LimitReached, detail)),
         (other, _) => return Err(ApiError::refused(other)),
     };
@@ -204,10 +204,11 @@ async fn await_confirmations(ctx: &MasterContext, nodes: Vec<NodeId>, changed_ms
     }
 }
 
-fn details(key: &Digest, record: &KeyRecord) -> KeyDetails {
+fn details(state: &mooncake_state::State, key: &Digest, record: &KeyRecord) -> KeyDetails {
     KeyDetails {
         key: key.to_string(),
         owner: record.owner.clone(),
+        node_count: state.nodes_with_key(*key).count(),
         seen_at: record.seen_ms.map(rfc3339),
         revoked_at: record.changed_ms.filter(|_| record.is_revoked).map(rfc3339),
     }

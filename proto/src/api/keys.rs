@@ -17,8 +17,8 @@ pub struct KeyList {
     pub processes: Vec<ProcessKey>,
     /// The revoked keys, the latest first.
     pub revoked: Vec<KeyDetails>,
-    /// The other keys that the masters have seen and that no connected process uses, the latest first.
-    pub unused: Vec<KeyDetails>,
+    /// The other keys that the masters have seen and that no connected process has, the latest first.
+    pub others: Vec<KeyDetails>,
 }
 
 /// The certificate that a connected master or node has presented.
@@ -43,6 +43,8 @@ pub struct KeyDetails {
     pub key: String,
     /// A node's id, `master ID`, or `*` for a key that nodes share. Null if unknown.
     pub owner: Option<String>,
+    /// The number of registered nodes, connected or not, whose latest key it is.
+    pub node_count: usize,
     /// RFC 3339: when a process last began to use it. Null if none has.
     pub seen_at: Option<String>,
     /// RFC 3339. Null unless it is revoked.

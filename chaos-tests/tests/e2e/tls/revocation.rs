@@ -78,6 +78,7 @@ async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> 
         fleet.join(node, flags).await?;
     }
     let only = fleet.stage("only@r1", &[2]).await?;
+    let gone = fleet.stage("gone@r1", &[0, 2]).await?;
     let large = Version::create(&fleet.sources, "large@r1", &[("weights.bin", MODEL_BYTES)])?;
     let fetched = async |fleet: &Fleet| {
         fleet
@@ -113,10 +114,12 @@ async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> 
         "it serves no copy of its key"
     );
     assert!(fleet.has(2, &only), "its engines keep their files");
-    assert!(
-        fleet.explain("only@r1", 2).await.is_err(),
-        "its copy counts as lost"
+    assert_eq!(
+        fleet.json("nodes get n2").await?["staged_models"],
+        0,
+        "its copies count as lost"
     );
+    fleet.ok("models delete gone@r1 --all --yes").await?;
     assert_locked_out(&fleet, &pki).await?;
 
     let leader = fleet.cluster.leader().await?;
@@ -163,10 +166,12 @@ async fn a_node_is_locked_out_in_mid_transfer_and_stays_out_until_the_undo() -> 
     })
     .await?;
     fleet.cluster.wait_node_up(2).await?;
-    eventually("its copy counts again", async || {
-        Ok(fleet.explain("only@r1", 2).await.is_ok())
+    fleet.until("nodes/n2:1", "/staged_models", 1).await?;
+    eventually("the node has carried out the deletion", async || {
+        Ok(!fleet.has(2, &gone))
     })
     .await?;
+    fleet.ok("distribute model://only@r1 --to=n0 --watch").await?;
     fleet.ok("distribute model://large@r1 --to=n2 --watch").await?;
     assert!(fleet.has(2, &large));
     Ok(())
@@ -312,7 +317,7 @@ async fn a_shared_key_is_rolled_and_then_revoked_without_locking_a_node_out() ->
     fs::rename(pki.file("node.crt"), pki.file("leaked.crt"))?;
     fs::remove_file(pki.file("node.key"))?;
     fleet.ok(&issue).await?;
-    fleet.prints("certs", "UNUSED KEY").await?;
+    fleet.prints("certs", "OTHER KEY").await?;
     let revoke = format!("certs revoke {}", pki.file("leaked.crt"));
     eventually("both nodes have the new key", async || {
         let (code, _, error) = fleet.ctl(&revoke).await?;
@@ -370,7 +375,7 @@ async fn an_id_or_a_reissued_file_never_revokes_the_wrong_one_of_two_keys() -> R
 
     fleet.join(0, "").await?;
     fleet.fails("certs revoke n0", 2, "has used several keys").await?;
-    let leaked = fleet.json("certs").await?["unused"][0]["key"]
+    let leaked = fleet.json("certs").await?["others"][0]["key"]
         .as_str()
         .unwrap()
         .to_owned();

@@ -31,13 +31,7 @@ impl Apply<'_> {
         let is_new_disk = self.state.node(id).is_none_or(|n| n.incarnation != incarnation);
         if is_new_disk && self.state.node(id).is_some() {
             let layers = self.node_record(id).labels.clone();
-            let failure = Failure {
-                code: "node_replaced".into(),
-                message: format!("node {id} came back with another data folder, what it held is gone"),
-                retryable: true,
-            };
-            self.forget_roles(id);
-            self.forget_copies(id, &failure);
+            self.forget_incarnation(id);
             if self.state.has_safe_defaults() {
                 let kept = layers.map(|layers| layers.for_new_disk(&about.labels, self.index));
                 self.node_record(id).labels = kept;
@@ -97,24 +91,25 @@ impl Apply<'_> {
         self.node_went_down(id, REASON);
         self.mark_models_on(id);
         self.leave_pins(id);
-        let failure = Failure {
-            code: NODE_DOWN.into(),
-            message: format!("node {id} is down: {REASON}"),
-            retryable: false,
-        };
-        self.forget_copies(id, &failure);
         // A new incarnation makes the reports stale that are still on their way.
         self.node_record(id).node.incarnation += 1;
-        for job in Vec::from_iter(self.state.live_jobs_on(id).map(|(job, _)| job.clone())) {
-            self.reopen_view(&job, id, REASON);
+        for model in Vec::from_iter(self.state.models_on(id).cloned()) {
+            self.lose_copy(&model, id, REASON);
+            self.placement_mut(&model, id).incarnation += 1;
         }
     }
 
-    /// Drops a node's copies, and ends its attempts with `failure`.
-    fn forget_copies(&mut self, id: &NodeId, failure: &Failure) {
+    /// Drops the copies and attempts of a node that returned with another disk.
+    fn forget_incarnation(&mut self, id: &NodeId) {
+        self.forget_roles(id);
         let models: Vec<ModelRef> = self.state.models_on(id).cloned().collect();
+        let failure = Failure {
+            code: "node_replaced".into(),
+            message: format!("node {id} came back with another data folder, what it held is gone"),
+            retryable: true,
+        };
         for model in models {
-            self.end_attempt(&model, id, failure, Some(0));
+            self.end_attempt(&model, id, &failure, Some(0));
             let artifact = self.artifact_mut(&model);
             artifact.placements.remove(id);
             self.state.index.remove_placement(&model, id);

@@ -266,7 +266,12 @@ impl Apply<'_> {
         if placement.state != PlacementState::Staged && !placement.whole {
             return stale("the node was not known to hold it");
         }
-        let (model, node) = (&report.model, &report.node);
+        self.lose_copy(&report.model, &report.node, reason);
+        Reply::Done
+    }
+
+    /// The placement stays, so that a deletion of the model still reaches the node.
+    pub(super) fn lose_copy(&mut self, model: &ModelRef, node: &NodeId, reason: &str) {
         let failure = Failure {
             code: "lost".into(),
             message: format!("node {node} had every byte of the model but no longer has it"),
@@ -285,7 +290,6 @@ impl Apply<'_> {
         }
         self.reserve(model, node, 0);
         self.mark(model);
-        Reply::Done
     }
 
     pub(super) fn report_damage(&mut self, report: &ReportId, reason: &str) -> Reply {

@@ -75,10 +75,11 @@ fn entries_and_snapshot_are_frozen() {
 fn node_is_locked_out_whether_its_key_is_recorded_before_or_after_the_revocation() {
     for mutations in [[node_key(0), revoke(0)], [revoke(0), node_key(0)]] {
         let mut state = upgraded_state();
-        assert_ne!(state.models_on(&node()).count(), 0);
+        assert!(state.is_staged(&model(), &node()));
         apply(&mut state, mutations);
         assert!(state.is_down(&node()));
-        assert_eq!(state.models_on(&node()).count(), 0);
+        assert!(!state.is_staged(&model(), &node()));
+        crate::invariants::incarnations_match(&state).unwrap();
         let incarnation = state.node(&node()).unwrap().incarnation;
         apply(&mut state, [node_key(0), revoke(0)]);
         assert_eq!(state.node(&node()).unwrap().incarnation, incarnation);
