@@ -13,23 +13,24 @@ pub type PeerIndex = u32;
 /// The most conflicting announcements kept per peer. A peer with more is of no use to this fetch.
 const MAX_DIFFERENT: usize = 1 << 16;
 
-/// Where an expected digest came from, which decides what may replace it.
+/// The origin of an expected digest, which decides which announcements may replace it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Authority {
     None,
     Peer(PeerIndex),
     Seed(PeerIndex),
-    /// The announcing peer has left and no other agrees, so the next announcement replaces the digest.
+    /// The peer that announced the digest has left, and no other peer announced the same one. The next announcement
+    /// replaces it.
     Orphan,
     Proven,
 }
 
-/// What an announcement means for the chooser.
+/// How an announcement changes the set of peers that the chooser may ask for a block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Change {
     /// These peers can now be asked for the block.
     pub usable: Vec<PeerIndex>,
-    /// These peers can no longer be asked for it.
+    /// These peers can no longer be asked for the block.
     pub unusable: Vec<PeerIndex>,
 }
 
@@ -168,7 +169,7 @@ impl AnnouncedDigests {
         if !matches!(self.authorities[at], Authority::Peer(by) | Authority::Seed(by) if by == peer) {
             return None;
         }
-        // Lowest index first, so that the outcome does not depend on the order of a map.
+        // Pick the lowest peer index, so that the outcome does not depend on the iteration order of a hash map.
         let backer = self
             .agree
             .iter()
@@ -255,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_digest_overrides_other_peers() {
+    fn digest_from_seed_overrides_digests_from_other_peers() {
         let mut w = AnnouncedDigests::new(2);
         assert_eq!(
             w.announce(1, false, 0, d(1)).usable,
@@ -285,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn current_seeds_digest_overrides_former_seeds() {
+    fn digest_from_current_seed_overrides_digest_from_former_seed() {
         let mut w = AnnouncedDigests::new(1);
         w.announce(0, true, 0, d(1));
         w.set_seed(0, false);
@@ -307,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn corrupt_peers_digests_are_replaced_or_forgotten() {
+    fn digests_from_a_corrupt_peer_are_replaced_or_forgotten() {
         let mut w = AnnouncedDigests::new(3);
         for block in 0..3 {
             w.announce(1, false, block, d(1));
@@ -331,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn proven_list_overrides_all_announcements() {
+    fn digest_list_matching_the_seal_overrides_all_announcements() {
         let mut w = AnnouncedDigests::new(2);
         w.announce(1, true, 0, d(1));
         w.announce(2, false, 0, d(9));

@@ -1,19 +1,21 @@
 //! Chooses the next block to request, and the peer to request it from. Pure: the caller supplies the clock
 //! (microseconds from any origin) and does the I/O. The simulator drives the same code.
 //!
-//! A *relay* is a peer that is not a seed; a *first copy* is a block that only a seed has. The rules, in order:
+//! A *seed* downloads the model from its source, and a *relay* is any other peer. A *first copy* is a block that only a
+//! seed has. To *import* a block is to fetch it from another rack or zone. The rules, in order:
 //! - A seed is asked only for first copies, so that it sends every block once before any twice. Rendezvous hashing
 //!   divides them among the receivers. A receiver that has finished its share takes from the others' shares after
 //!   [`choice::SHARE_US`], with `unless_sent`, so that the seed declines blocks already on their way to another node.
-//! - A node that is far behind its relays, and saturated by them, leaves first copies to others.
+//! - A node that is far behind its relays, and whose link they already saturate, leaves first copies to other nodes.
 //! - A block available in this rack is not requested from another. Other blocks are imported by one of the rack's
 //!   gateways (nodes with peers in other racks), again chosen by rendezvous hashing. Any node may import a first copy,
 //!   so if all nodes know the seed, a block may cross to another rack and back.
-//! - Zones work alike, but bytes between them are billed. So only starvation imports a block that the zone already has,
-//!   and other zones leave the first copies to the receivers in the seed's zone. They treat those receivers like a
-//!   seed in turn, so that each block leaves that zone once.
+//! - Zones work like racks, but traffic between them is billed. So a block that the zone already has is imported only
+//!   on starvation, and other zones leave the first copies to the receivers in the seed's zone. They then treat those
+//!   receivers like a seed, so that each block leaves that zone once.
 //! - A relay that has stopped receiving, as when it yields to another transfer, gets no share of the imports.
-//! - Rarest first, with ties broken in a per-node order, so that nodes differ. Urgent blocks count as the rarest.
+//! - The rarest block comes first. Ties are broken in a per-node order, so that nodes choose different blocks. Urgent
+//!   blocks count as the rarest.
 //! - A costly peer (one that cannot send deltas) is not asked for blocks that a delta-capable peer has, unless starved.
 //! - Each peer has a window of outstanding requests that follows the bandwidth-delay product. It is one block until a
 //!   block from that peer has been verified.
@@ -51,16 +53,16 @@ use stalls::{Arrivals, Growth};
 use std::collections::{HashMap, VecDeque};
 pub use types::{Decline, Delivery, PeerTraits, Pick, Stall};
 
-/// Default for [`Chooser::with_window_bytes`]: 10 Gbit/s over 25 ms.
+/// The default for [`Chooser::with_window_bytes`]: the bandwidth-delay product of 10 Gbit/s and 25 ms.
 pub(crate) const WINDOW_MAX_BYTES: u64 = 32 << 20;
 /// Maximum requests outstanding at one peer, however short the blocks.
 const WINDOW_MAX_REQUESTS: u64 = 512;
-/// A transfer is ending when it lacks at most this many blocks for each connection.
+/// A transfer counts as nearly finished when it lacks at most this many blocks for each connection.
 const ENDING_BLOCKS_PER_CONNECTION: usize = 3;
 /// How long to wait before asking a peer again for a block that it declined as `sent elsewhere`. The other recipient
 /// usually announces it much sooner.
 const DEFER_US: u64 = 300_000;
-/// How long a busy peer gets no requests.
+/// How long no requests are sent to a peer after it declined one as busy.
 pub(super) const BUSY_US: u64 = 200_000;
 /// Time without any delivery before a peer that sent corrupt blocks is retried. Longer than it takes to detect that
 /// another peer has stalled.
@@ -72,18 +74,19 @@ struct Asked {
     /// Requests already outstanding at the peer when this one was sent.
     depth: usize,
     canceled: bool,
-    /// Requested to assist the relays, so it does not count toward their throughput.
+    /// The block was requested to make up for slow relays, so it does not count toward the relays' throughput.
     helps: bool,
 }
 
 #[derive(Debug)]
 struct Peer {
     traits: PeerTraits,
-    /// The hash of its zone, unless that is this node's.
+    /// The hash of the peer's zone, or `None` if the peer is in this node's zone.
     other_zone: Option<u64>,
     growth: Growth,
     has: Bits,
-    /// One bit per word of `has`: whether it contains a wanted block. A choice visits only these words.
+    /// One bit per 64-bit word of `has`, set if that word contains a wanted block. The search for the next block visits
+    /// only those words.
     offers: Bits,
     asked: SmallMap<Asked>,
     deferred: HashMap<u32, u64>,
@@ -96,12 +99,12 @@ struct Peer {
     verifying: u32,
     /// At least one block from this peer was verified.
     trusted: bool,
-    /// See [`Chooser::set_costly`].
+    /// Whether the peer sends whole blocks where other peers may send deltas.
     is_costly: bool,
 }
 
 impl Peer {
-    /// What each of its blocks adds to the holder counts.
+    /// The amounts by which each block of this peer increases the holder counts.
     fn as_holder(&self) -> Holders {
         let is_relay = !self.traits.seed;
         Holders {
@@ -112,7 +115,7 @@ impl Peer {
         }
     }
 
-    /// Whether it can be expected to fetch its share of the blocks, and to forward them.
+    /// Whether the peer can be expected to fetch its share of the blocks, and to forward them.
     fn is_active_relay(&self) -> bool {
         !self.traits.seed && !self.growth.has_stopped && self.stalled_since_us.is_none()
     }
@@ -132,7 +135,8 @@ impl Peer {
     }
 }
 
-/// How many non-stalled peers have a block. Packed together, because an announcement updates all counts.
+/// The number of non-stalled peers that have a block. The counts are packed together, because an announcement updates
+/// all of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(align(8))]
 struct Holders {
@@ -165,16 +169,18 @@ pub struct Chooser {
     block_size: u64,
     window_bytes: u64,
     have: Bits,
-    /// Delivered, being verified.
+    /// Blocks that have been delivered and are being verified.
     verifying: Bits,
     /// The sender of each block being verified.
     verifying_of: SmallMap<PeerIndex>,
     /// Blocks that are not held, being verified or requested.
     wanted: Bits,
     peers: SmallMap<Peer>,
-    /// Indexed by block. Maintained only for blocks that are not held, as only those are candidates.
+    /// The holder counts, indexed by block. They are maintained only for blocks that this node lacks, because only
+    /// those can be requested.
     holders: Vec<Holders>,
-    /// Blocks whose `holders` include a relay, one in this rack, and one in this zone: to rule out 64 blocks at a time.
+    /// The blocks held by any relay, by a relay in this rack, and by a relay in this zone. These bitmaps repeat
+    /// `holders` so that a search can rule out 64 blocks at a time.
     relayed: Bits,
     in_rack: Bits,
     in_zone: Bits,
@@ -182,23 +188,24 @@ pub struct Chooser {
     asked: SmallMap<Vec<PeerIndex>>,
     /// Number of peers that are not seeds.
     receivers: usize,
-    /// This node's share of a seed's first copies, among all receivers that it knows.
+    /// The first copies (blocks that only a seed has) that rendezvous hashing assigns to this node, among all receivers
+    /// that it knows.
     shares: Shares,
     /// Blocks that a seed announced less than [`choice::SHARE_US`] ago; `fresh_since` has the times, oldest first.
     fresh: Bits,
     fresh_since: VecDeque<(u64, u32)>,
     /// This node's share of the blocks that the gateways import into the rack.
     imports: Shares,
-    /// The same for the zone.
+    /// This node's share of the blocks that the gateways import into the zone.
     zone_imports: Shares,
-    /// The seed's zone, if it is another one and has active relays.
+    /// The hash of the seed's zone, if that is not this node's zone and has active relays.
     exporting_zone: Option<u64>,
-    /// See [`Self::defer_imports`].
+    /// No block is requested from another zone before this time. See [`Self::defer_imports`].
     imports_from_us: u64,
     intake: Intake,
-    /// Choices so far.
+    /// The number of searches for a block so far. It varies where each search starts.
     choices: u64,
-    /// See [`Self::with_stripes`].
+    /// The number of positions in the model at which first copies are requested. See [`Self::with_stripes`].
     stripes: u64,
     urgent: Bits,
     starved_since_us: Option<u64>,
@@ -208,7 +215,7 @@ pub struct Chooser {
 }
 
 impl Chooser {
-    /// For an artifact of `blocks` blocks of `block_size` bytes, on the node with this [`hash_id`].
+    /// Creates a chooser for a model of `blocks` blocks of `block_size` bytes. `node` is this node's [`hash_id`].
     pub fn new(node: u64, blocks: u32, block_size: u32) -> Self {
         let mut wanted = Bits::new(blocks);
         (0..blocks).for_each(|b| {
@@ -251,26 +258,28 @@ impl Chooser {
         Self { window_bytes, ..self }
     }
 
-    /// Requests first copies at this many positions in the model: buffered writes to one file do not run in parallel.
+    /// Spreads the requests for first copies over this many positions in the model, because buffered writes to one file
+    /// do not run in parallel.
     pub(super) fn with_stripes(mut self, stripes: usize) -> Self {
         self.stripes = stripes.max(1) as u64;
         self
     }
 
-    /// Requests these blocks before others that are as easy to get.
+    /// Requests these blocks before other blocks that are equally available.
     pub(super) fn with_urgent(mut self, blocks: impl Iterator<Item = u32>) -> Self {
         blocks.for_each(|block| self.urgent.assign(block, true));
         self
     }
 
-    /// Whether the peer sends whole blocks where others may send deltas.
+    /// Records whether the peer is costly, which means that it sends whole blocks where other peers may send deltas.
     pub(super) fn set_costly(&mut self, peer: PeerIndex, is_costly: bool) {
         if let Some(p) = self.peers.get_mut(&peer) {
             p.is_costly = is_costly;
         }
     }
 
-    /// See `Pace::shared_latency_us`.
+    /// Caps the latency from which the peer's window is computed, while other fetches share the connection. See
+    /// `Pace::shared_latency_us`.
     pub(super) fn set_shared_latency(&mut self, peer: PeerIndex, latency: Option<std::time::Duration>) {
         if let Some(p) = self.peers.get_mut(&peer) {
             p.pace.shared_latency_us = latency.map(|latency| latency.as_micros() as f64);
@@ -307,8 +316,9 @@ impl Chooser {
         self.peers.get(&peer).map_or(0, |p| p.asked.len())
     }
 
-    /// Whether to retry even a peer that sent only corrupt blocks: no peer is connected, or none has delivered for
-    /// [`DRY_US`]. The network may have been at fault, and that peer may be the only one with the remaining blocks.
+    /// Whether to retry even a peer that sent only corrupt blocks. That is the case if no peer is connected, or none
+    /// has delivered for [`DRY_US`]. The network may have corrupted the blocks, and that peer may be the only one with
+    /// the remaining ones.
     pub fn needs_anyone(&self, now_us: u64) -> bool {
         self.peers.is_empty() || now_us >= self.delivered_us + DRY_US
     }
@@ -354,12 +364,13 @@ impl Chooser {
         });
     }
 
-    /// Asks no other zone before this time, because a peer in this one has yet to announce its blocks.
+    /// Requests nothing from other zones before `until_us`, because a peer in this zone has yet to announce its blocks.
     pub(super) fn defer_imports(&mut self, until_us: u64) {
         self.imports_from_us = until_us;
     }
 
-    /// This node is holding back its requests, so the low rate says nothing about its peers.
+    /// Resets the rate measurements and the starvation timer. Call it when this node holds back its requests, because
+    /// the low rate then says nothing about its peers.
     pub(super) fn yielded(&mut self) {
         (self.intake, self.starved_since_us) = Default::default();
     }
@@ -457,8 +468,9 @@ impl Chooser {
         }
     }
 
-    /// A delivered block waits for the disk. Unless it or its peer is in doubt, it no longer counts against the peer's
-    /// window, which covers only the network. `is_intact` is `None` if the block has not been hashed yet.
+    /// Records that a delivered block is queued for writing. The peer's window covers only the network, so the block
+    /// stops counting against it if the block is intact, or is not hashed yet and comes from a trusted peer.
+    /// `is_intact` is `None` if the block has not been hashed yet.
     pub(super) fn queued(&mut self, block: u32, is_intact: Option<bool>) {
         let peer = self
             .verifying_of
@@ -477,7 +489,8 @@ impl Chooser {
         self.set_wanted(block, false);
     }
 
-    /// A block on the disk is being verified. It is not requested unless it is reported as [`Self::failed`].
+    /// Records that a block on the local disk is being verified. It is not requested unless it is reported as
+    /// [`Self::failed`].
     pub(super) fn verifying_locally(&mut self, block: u32) {
         self.verifying.set(block);
         self.set_wanted(block, false);

@@ -1,5 +1,6 @@
-//! The event loop that downloads one artifact: it feeds peers' messages to the chooser and sends the requests that it
-//! picks. One task owns the state. Links, dials and writers report to it, and it never blocks on any one of them.
+//! The event loop that fetches one model from peers: it feeds their messages to the chooser, and sends the requests
+//! that the chooser picks. One task owns the state. Links, connection attempts and writers report to that task, and it
+//! never blocks on any one of them.
 
 mod contacts;
 mod decoding;
@@ -44,8 +45,8 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Events queued before the links block. Each may hold 295 KB of digests (blocks count against the buffer budget
-/// instead), and the loop drains the whole queue when it wakes.
+/// The number of events that can be queued before the links block. Each may hold 295 KB of digests (blocks count
+/// against the buffer budget instead), and the loop drains the whole queue when it wakes.
 const EVENT_QUEUE: usize = 64;
 /// How often stalls, retries and deferred blocks are checked while blocks are missing.
 const TICK: Duration = Duration::from_millis(50);
@@ -60,7 +61,7 @@ const DELIVERED_NOTHING: &str = "the peer delivered nothing that it was asked fo
 /// A peer that sent invalid data or stalled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BadSource {
-    /// Its node id.
+    /// The peer's node id.
     pub node_id: String,
     /// Human-readable explanation.
     pub reason: String,
@@ -69,7 +70,7 @@ pub(crate) struct BadSource {
 /// Callback for each bad peer, as it is detected. Must not block.
 pub(crate) type BadSources = Arc<dyn Fn(BadSource) + Send + Sync>;
 
-/// A subscription to the artifact at one connected peer.
+/// A subscription to the model at one connected peer.
 pub(super) struct Session {
     pub(super) node_id: String,
     pub(super) seed: bool,
@@ -77,7 +78,7 @@ pub(super) struct Session {
     pub(super) link: Arc<Link>,
     pub(super) subscription: u32,
     lanes: lanes::Lanes,
-    /// Bytes of blocks received over TCP so far, on all its connections.
+    /// The bytes of blocks received from this peer over TCP so far, on all its connections.
     arrived: Arc<AtomicU64>,
     /// Outstanding requests, by block.
     requests: HashMap<u32, Request>,
@@ -86,7 +87,8 @@ pub(super) struct Session {
     pub(super) own_root: Option<Digest>,
     /// When the peer first declined a block that it had announced.
     declined_at: Option<Instant>,
-    /// The connections are closed, but blocks from lanes may still be on their way to the inbox.
+    /// The connections are closed, but blocks from the extra connections (lanes) may still be on their way to the event
+    /// queue.
     is_closing: bool,
 }
 
@@ -140,12 +142,12 @@ pub(super) struct Fetch {
     events: mpsc::Sender<Event>,
     /// Blocks accepted at least once in this fetch, even if discarded later.
     taken: Bits,
-    /// Position in [`LocalCopy::added`].
+    /// The number of entries of [`LocalCopy::added`] that have been processed.
     seen: usize,
     pub(super) tasks: JoinSet<Done>,
-    /// Running blocking work, which continues even if its task is aborted.
+    /// Tracks blocking disk work, which continues even if its task is aborted.
     pub(super) on_disk: TaskTracker,
-    /// Blocks that are received and not yet written, and their bytes.
+    /// The number of blocks that are received but not yet written. `writing_bytes` is their total size.
     pub(super) writing: usize,
     writing_bytes: u64,
     batch: writes::Batch,
@@ -161,9 +163,9 @@ pub(super) struct Fetch {
     /// Bytes requested but not yet charged to the download limit. Negative after a charged request is declined.
     owed: i64,
     flow: Flow,
-    /// What `flow` has been told of the bytes that arrived over TCP.
+    /// The total of TCP bytes that has been reported to `flow`.
     metered_bytes: u64,
-    /// It has canceled its outstanding requests in favor of a higher rank.
+    /// Whether this fetch has canceled its outstanding requests to leave the link to a higher-ranked transfer.
     has_withdrawn: bool,
 }
 
@@ -176,7 +178,7 @@ impl Fetch {
         bad_sources: BadSources,
     ) -> Self {
         let blocks = artifact.blocks().len();
-        // Windows count requests, and each small file is a short block.
+        // Use the mean block size, because windows count requests and each small file is a short block.
         let mean_block_bytes = artifact.manifest().total_size_bytes / u64::from(blocks.max(1));
         let mut chooser = Chooser::new(
             hash_id(&swarm.hello.node_id),
@@ -203,7 +205,7 @@ impl Fetch {
             listed: BTreeMap::new(),
             next_peer: 0,
             widening: Default::default(),
-            // Replaced in `run`, which keeps the other end.
+            // A placeholder. `work` creates the real channel and keeps its receiver.
             events: mpsc::channel(1).0,
             taken: Bits::new(blocks),
             seen: 0,
@@ -230,7 +232,7 @@ impl Fetch {
         self.artifact.blocks().locate(block).map_or(0, |range| range.len)
     }
 
-    /// Runs the fetch. Once this returns, none of its tasks touches the artifact.
+    /// Runs the fetch. Once this returns, none of its tasks touches the local copy.
     pub(super) async fn run(
         mut self,
         peers: watch::Receiver<Vec<PeerAddress>>,
@@ -315,7 +317,8 @@ impl Fetch {
         }
     }
 
-    /// Peers decline the canceled requests that they have not begun to serve. The other blocks still count.
+    /// Leaves the link to a higher-ranked transfer, and cancels the outstanding requests if the flow says so. Peers
+    /// decline those that they have not begun to serve. Blocks that still arrive are accepted.
     fn yield_link(&mut self) {
         self.chooser.yielded();
         self.last_report = Instant::now();
@@ -346,7 +349,7 @@ impl Fetch {
     ) {
         let block_size = self.artifact.blocks().block_size() as usize;
         if self.is_write_queue_full() {
-            // Other fetches may need the window meanwhile.
+            // Release the permit, because other fetches may need it while the writes drain.
             *permit = None;
             return;
         }
@@ -652,7 +655,8 @@ impl Fetch {
 
     /// Tells the chooser about blocks added to the store, by any writer.
     fn sync_with_store(&mut self) {
-        // Read first: a finished rehash has added all its good blocks.
+        // Check this before reading the added blocks: a rehash that has finished has already added all its valid
+        // blocks.
         let rehashed = !self.resumed.is_empty() && !self.artifact.is_reading_locally();
         let fresh = self.artifact.added(self.seen);
         self.seen += fresh.len();
@@ -690,7 +694,8 @@ impl Fetch {
                         let (node_id, reason) = (node.clone(), DELIVERED_NOTHING.to_owned());
                         (self.bad_sources)(BadSource { node_id, reason });
                     }
-                    // Otherwise its outstanding requests would hold budget for as long as it responds to pings.
+                    // Close the link. Otherwise the peer's outstanding requests would hold memory budget for as long as
+                    // it responds to pings.
                     session.link.abandon(DELIVERED_NOTHING);
                     self.leave(stall.peer, false);
                 } else {

@@ -47,12 +47,12 @@ const REPORT_LINGER: Duration = Duration::from_secs(1);
 /// What a link reports to a subscribed fetch.
 #[derive(Debug)]
 pub(super) enum Event {
-    /// Whether the peer has the artifact, and the root of its digest list if it has every block.
+    /// Whether the peer has the model, and the root of its digest list if it has every block.
     Status {
         peer: PeerIndex,
         known: bool,
         own_root: Option<Digest>,
-        /// See [`pb::Status::base`].
+        /// The 1-based number of the offered base that the peer has too, or 0. See [`pb::Status::base`].
         base: u32,
     },
     /// The peer verified these blocks.
@@ -118,7 +118,7 @@ struct State {
     pending: HashMap<u64, (u32, Pending)>,
     /// Why the link closed. Set once; no requests or subscriptions are accepted afterwards.
     dead: Option<String>,
-    /// Lanes only: the peer has found the artifact, so it accepts requests.
+    /// Whether the peer has found the model, and so accepts requests. Used only for lanes.
     ready: bool,
     /// The shortest time in which any fetch has received a block from the peer.
     min_latency: Option<Duration>,
@@ -134,9 +134,9 @@ impl State {
 /// Block bytes received from peers, by transport.
 #[derive(Debug, Default)]
 pub(crate) struct Received {
-    /// Over TCP.
+    /// The bytes received over TCP.
     pub tcp_bytes: AtomicU64,
-    /// Over RDMA.
+    /// The bytes received over RDMA.
     pub rdma_bytes: AtomicU64,
 }
 
@@ -153,9 +153,9 @@ impl Received {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Role {
-    /// Shared by all fetches; carries announcements too.
+    /// The main connection to a peer. All fetches share it, and it carries announcements as well as blocks.
     Primary,
-    /// Belongs to one fetch, and reports only the outcome of block requests.
+    /// An additional connection. It belongs to one fetch, and reports only the outcome of block requests.
     Lane,
 }
 
@@ -165,7 +165,7 @@ struct Shared {
     node_id: String,
     transport: &'static str,
     received: Arc<Received>,
-    /// Held briefly, never across an await.
+    /// The lock is held briefly, and never across an await.
     state: Mutex<State>,
 }
 
@@ -206,9 +206,9 @@ impl BlockGate for Shared {
 #[derive(Debug)]
 pub(super) struct Link {
     shared: Arc<Shared>,
-    /// Bounded by the work in progress: a request (holding a budget permit) and one cancel per block, the parts of one
-    /// digest list per fetch, and a subscribe and unsubscribe per dial, which backs off. If the peer stops reading,
-    /// `NO_PROGRESS_TIMEOUT` closes the link and this queue.
+    /// The queue of messages to send. The work in progress bounds it: a request (holding a budget permit) and one
+    /// cancel per block, the parts of one digest list per fetch, and a subscribe and unsubscribe per dial, which backs
+    /// off. If the peer stops reading, `NO_PROGRESS_TIMEOUT` closes the link and this queue.
     outgoing: mpsc::UnboundedSender<Bytes>,
     /// A faster link to the same peer now exists.
     superseded: AtomicBool,
@@ -274,14 +274,15 @@ impl Link {
         state.ready && state.dead.is_none()
     }
 
-    /// Records the time that a block took. Returns the shortest so far, if other fetches share the link.
+    /// Records a block's latency. Returns the lowest latency so far if several fetches share the link, and `None`
+    /// otherwise.
     pub(super) fn shared_latency(&self, latency: Duration) -> Option<Duration> {
         let mut state = self.shared.state.lock();
         state.min_latency = Some(state.min_latency.map_or(latency, |min| min.min(latency)));
         state.min_latency.filter(|_| state.subscriptions.len() > 1)
     }
 
-    /// Requests that have no response yet.
+    /// The number of requests that have no response yet.
     pub(super) fn outstanding(&self) -> usize {
         self.shared.state.lock().pending.len()
     }
@@ -314,7 +315,8 @@ impl Link {
         let _ = self.outgoing.send(encode(body));
     }
 
-    /// Subscribes to an artifact; events carry `peer`.
+    /// Subscribes to the peer's announcements for a model, and returns the subscription id. Events are tagged with
+    /// `peer`.
     pub(super) fn subscribe(
         &self,
         artifact: &LocalCopy,
@@ -476,7 +478,8 @@ async fn write(
 
 /// Reads until the link is closed, the connection fails or the peer violates the protocol, and returns which.
 ///
-/// Only the wait for a frame is canceled. Handling a response removes its request, so it must reach the fetch.
+/// `closed` cancels only the wait for a frame, never its handling: handling a response removes its request, so the
+/// response must reach the fetch.
 async fn read(shared: &Shared, mut receiver: Box<dyn FrameReceiver>, closed: &CancellationToken) -> String {
     loop {
         let Some(frame) = closed.run_until_cancelled(receiver.receive(shared)).await else {
@@ -488,7 +491,8 @@ async fn read(shared: &Shared, mut receiver: Box<dyn FrameReceiver>, closed: &Ca
                 shared.received.add(shared.transport, len);
                 let handled = shared.block(id, bytes).await;
                 if len > BATCHED_BLOCK_BYTES as usize {
-                    // The fetch is woken on this thread. It should start the write and the next request now.
+                    // Yield, so that the fetch, which is woken on this thread, starts the write and the next request
+                    // now.
                     tokio::task::yield_now().await;
                 }
                 handled

@@ -1,7 +1,7 @@
 //! Peer-to-peer transfer: nodes fetch verified blocks from each other, even from peers that are still downloading.
 //!
-//! - [`Swarm::serve`] listens on the data port and serves every verified block of staging and published artifacts.
-//! - [`Swarm::replicate`] downloads one artifact from any peers that have it.
+//! - [`Swarm::serve`] listens on the data port and serves every verified block of staging and published copies.
+//! - [`Swarm::replicate`] fetches one model from any peers that have it.
 //!
 //! [`chooser`] (block and peer selection), [`announced`] (expected digests), [`sent`] (duplicate upload suppression),
 //! [`slots`] (upload scheduling) and [`bits`] are pure, and the example `simulate_broadcast` drives them with thousands
@@ -16,7 +16,7 @@
 //! - [`Swarm::replicate`] returns `Ok` only when every block is held and the local digest list reproduces the seal. False
 //!   digests announced before the seal was known only cost work: the correct list is fetched from a peer and verified
 //!   against the root, and blocks that differ are discarded and fetched again.
-//! - Once a fetch has returned, none of its tasks touches the artifact.
+//! - Once a fetch has returned, none of its tasks touches the local copy.
 //! - A transfer continues without the masters once its peers are known, whether or not the seal has arrived.
 //! - Memory: blocks that are requested and not yet written stay within the node's window, over all fetches.
 //! - A slow disk delays requests for blocks, but never the reading of a connection.
@@ -92,7 +92,7 @@ const MAX_PROOFS: usize = 4;
 /// A node's settings for peer-to-peer transfers.
 #[derive(Clone, Debug)]
 pub struct SwarmConfig {
-    /// Concurrent uploads. Each may take a thread.
+    /// The maximum number of concurrent uploads. Each may take a thread.
     pub max_uploads: usize,
     /// Maximum bytes requested or received but not yet written, over all fetches.
     pub buffer_bytes: usize,
@@ -104,10 +104,10 @@ pub struct SwarmConfig {
     pub penalty: Duration,
     /// How long to wait for the next part of a peer's digest list before asking another peer.
     pub list_timeout: Duration,
-    /// See [`DRAIN_TIMEOUT`].
+    /// How long an ending fetch waits for its disk writes to finish. See [`DRAIN_TIMEOUT`].
     pub drain_timeout: Duration,
-    /// Upload limit in bytes per second. A low limit reduces the upload slots, so that a slot's holder waits about a
-    /// second. Other requests are declined as `busy` and go to other peers.
+    /// Upload limit in bytes per second. A low limit reduces the number of upload slots, so that an upload with a slot
+    /// waits only about a second. Other requests are declined as `busy` and go to other peers.
     pub upload: Option<Limit>,
     /// Rate limiter for downloads from peers. Other downloads may share it.
     pub download: Arc<Rate>,
@@ -181,11 +181,12 @@ struct Inner {
     proofs: Arc<Semaphore>,
 }
 
-/// This node's location, as far as the leader has told it.
+/// This node's zone and rack, as far as the leader has reported them.
 #[derive(Debug, PartialEq)]
 struct Position {
     location: Location,
-    /// False before the first policy, and with one that an earlier release stored: this node's zone is then unknown.
+    /// Whether this node's zone is known. It is false before the first policy arrives, and with a policy that an
+    /// earlier release stored.
     has_zones: bool,
 }
 
@@ -212,7 +213,7 @@ impl Position {
     }
 }
 
-/// A handle, cheap to clone. One per node.
+/// A handle to the node's peer-to-peer transfers. There is one swarm per node, and the handle is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Swarm {
     inner: Arc<Inner>,
@@ -276,7 +277,7 @@ impl Swarm {
             self.inner
                 .position
                 .send_if_modified(|known| std::mem::replace(known, position) != *known);
-            // `policy` keeps the channel open.
+            // This cannot fail, because `policy` keeps the channel open.
             let _ = updates.changed().await;
         }
     }

@@ -1,9 +1,10 @@
-//! From blocks that matched announced digests to an artifact that matches the seal.
+//! Verifies a fetched copy against the seal, and replaces the blocks whose announced digests were wrong.
 //!
-//! When the seal is known, the digest list of a whole peer whose root equals it is fetched early: from then on
-//! every block is checked against what is proven. A list that does not reproduce the root is no list, and its
-//! giver is reported. What is held and differs from the proven list is forgotten and fetched again. A peer that
-//! was asked for its list and stays silent is passed over for the next one that has it, and in the end left.
+//! As soon as the seal is known, the digest list is fetched from a peer that has every block and reports the seal's
+//! root. From then on, every block is checked against this *proven* list. A list that does not reproduce the root is
+//! discarded, and its sender is reported. Held blocks that differ from the proven list are discarded and fetched again.
+//! If a peer does not respond to a request for its list, the next peer is asked, and the unresponsive peer is
+//! eventually disconnected.
 
 use super::{
     announced::PeerIndex,
@@ -18,16 +19,16 @@ use mooncake_proto::{
 };
 use std::{collections::BTreeSet, io, sync::Arc, time::Instant};
 
-/// A digest list on its way here.
+/// A digest list that is being fetched from a peer.
 struct ListFetch {
     peer: PeerIndex,
     parts: Vec<Option<Vec<Digest>>>,
-    /// When it was asked for, or its last part came.
+    /// When the list was requested, or when its latest part arrived.
     since: Instant,
 }
 
 impl ListFetch {
-    /// Asks for the whole list, in frames.
+    /// Requests the whole list, in parts that each fit one frame.
     fn start(peer: PeerIndex, link: &Link, subscription: u32, blocks: u32) -> Result<Self, Closed> {
         let mut parts = Vec::new();
         for first in (0..blocks).step_by(DIGESTS_PER_FRAME as usize) {
@@ -42,22 +43,23 @@ impl ListFetch {
     }
 }
 
-/// How far the proof is.
+/// The progress of verifying the copy against the seal.
 #[derive(Default)]
 pub(super) struct ListState {
     fetch: Option<ListFetch>,
-    /// Peers that were asked and stayed silent.
+    /// The peers that did not respond to a request for their digest list.
     silent: BTreeSet<PeerIndex>,
-    /// A list is being checked, or what it proves is being applied: no other is fetched meanwhile.
+    /// Whether a digest list is being hashed, or blocks that contradict it are being discarded. No other list is
+    /// fetched meanwhile.
     applying: bool,
-    /// The own root is being computed.
+    /// Whether the root of this node's own digest list is being computed.
     computing: bool,
-    /// Over the own list, while nothing was forgotten since.
+    /// The seal computed from this node's own digest list. It is reset when blocks are discarded.
     own: Option<Seal>,
 }
 
 impl ListState {
-    /// The peer is gone: its list will not come.
+    /// Forgets a peer that has disconnected, and abandons any list that was being fetched from it.
     pub(super) fn left(&mut self, peer: PeerIndex) {
         self.silent.remove(&peer);
         if self.fetch.as_ref().is_some_and(|f| f.peer == peer) {
@@ -67,7 +69,7 @@ impl ListState {
 }
 
 impl Fetch {
-    /// Takes what the masters sealed.
+    /// Stores the seal that the masters committed. Fails if its block size or digest algorithm differs from the copy's.
     pub(super) fn take_seal(&mut self, seal: Option<Seal>) -> Result<(), TaskFailure> {
         let Some(seal) = seal else { return Ok(()) };
         if seal.block_size_bytes != self.artifact.blocks().block_size()
@@ -88,14 +90,16 @@ impl Fetch {
         Ok(())
     }
 
-    /// The next step towards the proof; `true`: it is done.
+    /// Starts the next step of verifying the copy against the seal. Returns `true` once the copy is complete and
+    /// matches.
     pub(super) fn advance_proof(&mut self) -> Result<bool, TaskFailure> {
         let Some(seal) = self.seal else { return Ok(false) };
         let whole = self.chooser.whole() && self.writing == 0;
         if whole && !self.list.applying {
             match self.list.own {
                 Some(own) if own == seal => return Ok(true),
-                // Blocks that were on their way to the disk when the list came, or that somebody else wrote.
+                // The proven list is known, yet the root differs. Discard the blocks that the first comparison missed:
+                // those still being written when the list arrived, and those from another writer.
                 Some(_) if self.announced.proven() => {
                     let wrong = self.differing(|fetch, block| fetch.announced.expected(block));
                     self.list.own = None;
@@ -121,7 +125,8 @@ impl Fetch {
         Ok(false)
     }
 
-    /// Takes the root over this node's blocks. There is none if a check has discarded some, so those are fetched again.
+    /// Stores the seal computed from this node's blocks. It is `None` if a check has discarded some blocks, which are
+    /// then fetched again.
     pub(super) fn own_root(&mut self, seal: Option<Seal>) {
         (self.list.computing, self.list.own) = (false, seal);
         if seal.is_none() {
@@ -131,7 +136,7 @@ impl Fetch {
         }
     }
 
-    /// Runs a step of the proof where it may block, in turn.
+    /// Runs a verification step on a blocking thread, once the node's limit on concurrent steps allows it.
     fn spawn_proof(&mut self, step: impl FnOnce() -> Done + Send + 'static) {
         let (turns, on_disk) = (self.swarm.proofs.clone(), self.on_disk.clone());
         self.tasks.spawn(async move {
@@ -145,7 +150,7 @@ impl Fetch {
         });
     }
 
-    /// The list fetch that is due, if any peer can give the list.
+    /// Starts fetching the digest list from a responsive peer that reports the seal's root, if there is one.
     fn start_list(&mut self, seal: &Seal) {
         let found = self
             .sessions
@@ -165,8 +170,8 @@ impl Fetch {
         }
     }
 
-    /// Gives up a list that does not come, so that the next peer is asked; where there is none, leaves the silent
-    /// ones, so that a new connection may do better.
+    /// Abandons a list fetch that has timed out, so that the next peer is asked. If no other peer has the list,
+    /// disconnects the unresponsive peers, because a new connection to them may work.
     pub(super) fn list_overdue(&mut self) {
         let timeout = self.swarm.config.list_timeout;
         if let Some(fetch) = self.list.fetch.take_if(|f| f.since.elapsed() >= timeout) {
@@ -189,7 +194,8 @@ impl Fetch {
         if self.sessions.iter().any(|s| named(&s)) {
             return;
         }
-        // Who still delivers blocks is worth more than its list; if it stops, the chooser leaves it.
+        // Keep peers that still deliver blocks, which matter more than the list. If such a peer stalls, the chooser
+        // drops it.
         let whole = self.chooser.whole();
         let idle = |p: &PeerIndex| whole || self.chooser.outstanding(*p) == 0;
         let idle: Vec<_> = self.list.silent.iter().copied().filter(idle).collect();
@@ -198,13 +204,15 @@ impl Fetch {
         }
     }
 
-    /// Part of a list came.
+    /// Handles one part of a digest list, and starts hashing the list once it is complete. `digests` is `None` if the
+    /// peer declined.
     pub(super) fn list_part(&mut self, peer: PeerIndex, first: u32, digests: Option<Vec<Digest>>) {
         let Some(fetch) = self.list.fetch.as_mut().filter(|f| f.peer == peer) else {
             return;
         };
         let Some(digests) = digests else {
-            // It lost blocks since it said that it is whole; its status will say so, or it can be asked again.
+            // The peer has lost blocks since it reported a complete copy. Forget its root until its next status
+            // message.
             self.list.fetch = None;
             if let Some(session) = self.sessions.get_mut(&peer) {
                 session.own_root = None;
@@ -232,7 +240,8 @@ impl Fetch {
         });
     }
 
-    /// A whole list was hashed.
+    /// Handles a complete digest list whose `root` has been computed: adopts the list if it matches the seal, and
+    /// blames the peer otherwise.
     pub(super) fn list_checked(&mut self, peer: PeerIndex, list: Vec<Digest>, root: Digest) {
         self.list.applying = false;
         let Some(seal) = self.seal else { return };
@@ -252,7 +261,7 @@ impl Fetch {
         }
     }
 
-    /// Held blocks whose digest is not the right one.
+    /// The held blocks whose digest differs from the one that `right` returns.
     fn differing(&self, right: impl Fn(&Self, u32) -> Option<Digest>) -> Vec<u32> {
         let have = self.chooser.have().iter();
         have.filter(|b| {

@@ -1,4 +1,4 @@
-//! Tracks which blocks of one artifact this node sent to whom, so that every block is uploaded once before any is
+//! Tracks which blocks of one model this node sent to which peer, so that every block is uploaded once before any is
 //! uploaded twice. Pure; the caller supplies the clock.
 //!
 //! A peer sets `unless_sent` when it requests a block that only this node has. If the block is queued for another peer,
@@ -11,8 +11,8 @@ use std::collections::{HashMap, VecDeque, hash_map::Entry};
 /// How long a block's recipient has to announce it before the block is served to another peer. Much longer than
 /// verification plus a batch of announcements, but short compared with a stalled transfer.
 pub const HOLD_MS: u64 = 1000;
-/// A block is sent once the socket has taken it. On a slow connection it then waits for the one before it, so it arrives
-/// after twice the connection's time per block. This bounds that estimate.
+/// The upper bound on a block's estimated time in transit. A block counts as sent once the socket has accepted it. On a
+/// slow connection it then waits behind the previous block, so the estimate is twice the connection's time per block.
 const MAX_TRANSIT_MS: u64 = 2000;
 
 /// Identifies one connection of this node. Never reused.
@@ -22,19 +22,19 @@ pub type ConnectionId = u64;
 enum UploadState {
     /// Requested and not yet sent.
     Queued,
-    /// `until_ms` is when the reservation expires.
+    /// Sent to the peer. The reservation expires at `until_ms`.
     Sent { until_ms: u64 },
 }
 
-/// The upload log of one artifact.
+/// The upload log of one model.
 #[derive(Debug, Default)]
 pub struct SentLog {
     blocks: HashMap<u32, (ConnectionId, UploadState)>,
     /// When each connection last sent a block.
     connected: HashMap<ConnectionId, Option<u64>>,
-    /// Expiry and block of recent uploads, in the order that they were sent.
+    /// The reservation expiry (in ms) and the block of each recent upload, in the order of sending.
     order: VecDeque<(u64, u32)>,
-    /// Copies sent or queued, indexed by block.
+    /// How many times each block has been sent or queued, indexed by block.
     copies: Vec<u16>,
 }
 

@@ -78,7 +78,8 @@ const READ_AHEAD_BLOCKS: usize = 3;
 /// How long a request waits for an upload slot before it is declined as busy.
 pub const BUSY_AFTER: Duration = Duration::from_secs(2);
 
-/// Maximum roots of complete artifacts computed concurrently, over all subscriptions. Each hashes up to 32 MiB.
+/// The maximum number of root digests of complete copies computed concurrently, over all subscriptions. Each
+/// computation hashes up to 32 MiB.
 pub(super) const MAX_SEALS: usize = 2;
 
 /// Counters of a server.
@@ -108,14 +109,14 @@ pub(super) struct Server {
     rdma: Option<Arc<Fabric>>,
     uploads: Arc<SlotQueue>,
     next_ticket: AtomicU64,
-    /// Limited separately from other connections, so that lanes never keep a peer out.
+    /// Permits for accepted lanes. Lanes have their own limit, so that they never keep a peer's primary connection out.
     pub(super) lanes: Semaphore,
     max_connections_per_node: usize,
     early_encodings: Arc<Semaphore>,
     rate: Rate,
     coding: Arc<Coding>,
     seals: Arc<Semaphore>,
-    /// By manifest digest. This lock and each log's lock are held briefly, never across an await.
+    /// The upload logs by manifest digest. This lock and each log's lock are held briefly, never across an await.
     logs: Logs,
     /// Open connections per node id.
     nodes: Mutex<HashMap<String, usize>>,
@@ -143,7 +144,7 @@ struct Peer {
     node_id: String,
     /// Whether blocks are sent over RDMA.
     by_rdma: bool,
-    /// See [`FEATURE_BLOCKS_ONLY`].
+    /// Whether the connection is a lane, which gets no block announcements. See [`FEATURE_BLOCKS_ONLY`].
     blocks_only: bool,
     control: mpsc::Sender<Bytes>,
     /// Block requests waiting to be served.
@@ -573,7 +574,7 @@ impl Server {
             .uploads
             .watch(sender.send_block(request, Box::new(upload), room))
             .await;
-        // `sendfile` reports disk and network errors alike.
+        // `sendfile` does not distinguish disk errors from network errors, so have the block checked after any error.
         if matches!(sent, Err(_) | Ok(Sent::Unreadable(_))) {
             artifact.suspect(block);
         }
@@ -605,7 +606,7 @@ impl Server {
         self.stats.uploaded_blocks.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Announces an artifact's state and its verified blocks for as long as the peer is subscribed.
+    /// Announces the state and the verified blocks of a local copy for as long as the peer is subscribed.
     async fn announce(&self, peer: &Peer, subscription: u32, wanted: Wanted) -> io::Result<()> {
         let mut changed = self.store.changed();
         loop {
@@ -658,7 +659,7 @@ impl Drop for DisconnectGuard<'_> {
     }
 }
 
-/// The artifact that a subscription asks for.
+/// The model that a subscription asks for, with the manifest and block layout that the local copy must match.
 struct Wanted {
     model: ModelRef,
     manifest_digest: Digest,

@@ -11,12 +11,12 @@
 use super::sent::ConnectionId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Which copy of a block a request would make.
+/// The priority of an upload, which depends on whether this node has sent the block before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Rank {
-    /// The first one to leave this node.
+    /// This node has not sent or queued the block before.
     First,
-    /// A repeat copy.
+    /// This node has already sent or queued the block.
     Again,
 }
 

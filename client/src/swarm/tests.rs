@@ -1,4 +1,4 @@
-//! Nodes in one process, on loopback, over real stores.
+//! Tests of the swarm, with several nodes in one process that use loopback connections and real stores.
 
 use super::*;
 use crate::store::{
@@ -23,10 +23,11 @@ mod rdma;
 mod transfer;
 
 const BLOCK: u32 = 256 << 10;
-/// Longest time that any awaited event may take; only ever reached by a test that fails.
+/// The timeout for every awaited event. Only a failing test reaches it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A file's bytes: every 4 KiB marked with its number, so that no two blocks of any two files are equal.
+/// Generates a file's bytes. Every 4 KiB is marked with its index and `seed`, so that no two blocks of any two files
+/// are equal.
 fn file_bytes(seed: u64, len: usize) -> Vec<u8> {
     let mut out = mooncake_testing::data::pattern(len);
     for (i, chunk) in out.chunks_mut(4096).enumerate() {
@@ -37,7 +38,7 @@ fn file_bytes(seed: u64, len: usize) -> Vec<u8> {
     out
 }
 
-/// A model of these files.
+/// Builds a manifest with the given file paths and sizes.
 fn manifest(files: &[(&str, usize)]) -> Arc<Manifest> {
     let files: Vec<ManifestFile> = files
         .iter()
@@ -194,7 +195,8 @@ impl Node {
         }
     }
 
-    /// A member of the same cluster that a test plays itself: where it listens, how it is dialled, what it says.
+    /// Sets up a peer in the same cluster whose behavior the test scripts itself. Returns its listener, its address and
+    /// its handshake configuration.
     async fn impostor(&self, name: &str, seed: bool) -> (TcpListener, PeerAddress, Arc<HelloConfig>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let peer = PeerAddress {
@@ -255,14 +257,14 @@ impl Node {
         }
     }
 
-    /// The file in staging, for damage.
+    /// The path of a model file in the staging directory, for tests that damage it.
     fn staging_file(&self, path: &str) -> PathBuf {
         let mut files = self.artifact.manifest().files.iter();
         self.artifact
             .file_path(files.position(|f| f.path == path).unwrap())
     }
 
-    /// Flips a bit in every block of a file on the disk, behind the store's back.
+    /// Flips a bit in every block of a file directly on disk, without the store's knowledge.
     fn rot(&self, path: &str) {
         let file = self.staging_file(path);
         let mut bytes = std::fs::read(&file).unwrap();
@@ -318,7 +320,7 @@ fn seal_of(manifest: &Manifest, bytes: &[Vec<u8>]) -> Seal {
 }
 
 fn small_model() -> (Arc<Manifest>, Vec<Vec<u8>>, Seal) {
-    // Sub-folder, an empty file, one of 53 bytes, and sizes off the block's grid.
+    // The model has a subdirectory, an empty file, a tiny file, and a size that is not a multiple of the block size.
     let m = manifest(&[
         ("config.json", 53),
         ("empty", 0),

@@ -4,43 +4,51 @@ use super::{Asked, Chooser, Peer, PeerIndex, Pick, pace::WINDOW_MIN, shares::wei
 use crate::swarm::bits::ones;
 use mooncake_proto::mesh::GATEWAYS;
 
-/// The head start of the receiver whose share a block is. With a slow source, the first node to hear of each block would
-/// otherwise get every first copy.
+/// How long a newly announced block is reserved for the receiver that it is assigned to. With a slow source, the node
+/// that gets the seed's announcements first would otherwise fetch every first copy.
 pub(super) const SHARE_US: u64 = 100_000;
-/// How long a node must be nearly idle before it asks any holder in its zone, and any holder at all.
+/// How long a node must be nearly idle before it may ask any holder in its own zone (`STARVED_US`), or in any zone
+/// (`ZONE_STARVED_US`).
 pub(super) const STARVED_US: u64 = 250_000;
 pub(super) const ZONE_STARVED_US: u64 = 2_000_000;
-/// A zone that supplies less than this, in bytes per microsecond, starves the node if another is far faster.
+/// A rate in bytes per microsecond. If the node's own zone supplies less and another zone is far faster, the node
+/// counts as starved.
 const TRICKLE: f64 = 0.5;
-/// The ratio of two rates from which one counts as far faster.
+/// One peer or zone counts as far faster than another if its rate exceeds this multiple of the other's.
 const FAR_FASTER: f64 = 4.0;
-/// A request is late after this time, and after this multiple of the peers' usual latency.
+/// A request is late once its age exceeds both this time and `ENDGAME_TIMES_USUAL` times the peers' usual latency.
 pub(super) const ENDGAME_AGE_US: u64 = 300_000;
 const ENDGAME_TIMES_USUAL: f64 = 3.0;
-/// The most missing blocks at which the endgame begins.
+/// The endgame, in which late blocks are also requested from a second peer, needs at most this many blocks to be
+/// missing.
 const ENDGAME_BLOCKS: u32 = 64;
-/// Duplicate requests that even the smallest model may make.
+/// The number of duplicate requests that a fetch may make, however small the model is.
 pub(super) const ENDGAME_MIN: u32 = 4;
-/// A node is far behind a relay that has this fraction of the model more, and at least this many blocks.
+/// A node is far behind a relay if the relay leads by `1 / BEHIND_PART` of the model's blocks, and by at least
+/// `BEHIND_LEAST` blocks.
 const BEHIND_PART: u32 = 16;
 pub(super) const BEHIND_LEAST: u32 = 64;
-/// Measuring a seed's rate costs it about four blocks per receiver. A model needs this many for that to be negligible.
+/// The minimum number of blocks per receiver that a model needs before a seed in another zone is probed. Measuring a
+/// seed's rate makes it send about four extra blocks per receiver, which is negligible from this size on.
 const BLOCKS_PER_PROBE: usize = 128;
-/// Candidates that one choice compares. The rarest of these is among the rarest hundredth of all.
+/// The number of candidate blocks that one search compares. The rarest of them is very likely among the rarest 1% of
+/// all candidates.
 const SAMPLE: u32 = 512;
-/// Bitmap words searched for the next block in file order, before sampling takes over.
+/// The number of bitmap words searched for the next block in file order, before the search falls back to sampling.
 const IN_ORDER_WORDS: usize = 64;
 
-/// What makes a block the better choice at a peer, lowest first: own share, rarity, own order.
+/// The rank of a candidate block at one peer, where the lowest is best: whether it is outside this node's share, its
+/// number of holders, and a per-node tie-breaker.
 type Score = (bool, u16, u64);
 
-/// Which rules a choice relaxes.
+/// Which of the selection rules are relaxed in a search for the next block.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Strict,
-    /// A seed that has no first copies for this node is asked for other blocks, to measure its rate.
+    /// A seed that has no first copies for this node is asked for other blocks, in order to measure its rate.
     Probing,
-    /// Such seeds, and distant relays that are well ahead, are asked regardless of racks and shares.
+    /// The relays are too slow. So seeds without first copies for this node, and relays in other racks that are well
+    /// ahead, are asked regardless of racks and shares.
     Relieved,
     Starved,
 }
@@ -87,9 +95,11 @@ impl Chooser {
         pick
     }
 
-    /// If the relays deliver less than this node can receive, an idle seed or another rack makes up for it.
+    /// Picks a request to an idle seed or to another rack if the relays deliver less than this node can receive, or a
+    /// request that measures a seed's rate.
     fn relieved(&mut self, now_us: u64) -> Option<Pick> {
-        // The node's capacity may exceed what its relays ever delivered. A seed's rate shows that.
+        // This node may be able to receive more than its relays have ever delivered. Measuring a seed's rate reveals
+        // that.
         let untried = |p: &Peer| p.traits.seed && p.pace.rate().is_none();
         if self.intake.needs_relief() {
             self.choose(now_us, Mode::Relieved)
@@ -100,7 +110,8 @@ impl Chooser {
         }
     }
 
-    /// The other rules allow no request.
+    /// The fallback when the other rules allow no request: picks any holder once this node has been starved for long
+    /// enough.
     fn starved(&mut self, now_us: u64) -> Option<Pick> {
         if self.is_zone_trickling() {
             return self.choose(now_us, Mode::Starved);
@@ -121,7 +132,8 @@ impl Chooser {
         (now_us >= since + patience_us).then_some(pick)
     }
 
-    /// Until a distant peer's rate is known, allows one request at a time to measure it.
+    /// Whether this zone supplies less than [`TRICKLE`] while a peer in another zone is far faster. Until the rate of
+    /// such a peer is known, this allows one request at a time to measure it.
     fn is_zone_trickling(&self) -> bool {
         let peers = |is_elsewhere| {
             self.peers
@@ -163,10 +175,11 @@ impl Chooser {
                 false
             }
             Mode::Probing => p.traits.seed,
-            // While all wait for a slow source, no peer is ahead, and no block crosses twice.
+            // Only peers that are well ahead are asked. While all nodes wait for a slow source there are none, so no
+            // block crosses between racks twice.
             Mode::Relieved => (p.traits.seed && p.traits.near) || (!p.traits.near && self.is_well_ahead(p)),
         };
-        // The best peer usually has a block, so sorting the others would be wasted.
+        // Try the peers in order of preference without sorting them, because the best one usually has a suitable block.
         let mut tried = None;
         loop {
             let open = self
@@ -182,7 +195,8 @@ impl Chooser {
         }
     }
 
-    /// Whether a seed may have capacity beyond the needs of its own zone, which every block that it sends here delays otherwise.
+    /// Whether a seed in another zone may have spare capacity. If it has none, every block that it sends to this node
+    /// delays its own zone.
     fn may_be_idle(&self, seed: &Peer) -> bool {
         match seed.pace.rate() {
             Some(rate) => rate > self.intake.relayed_rate(),
@@ -194,8 +208,8 @@ impl Chooser {
         p.has.ones() >= (self.have.ones() + BEHIND_LEAST).min(self.have.len())
     }
 
-    /// Whether a relay is far ahead, and the relays fill this node's link. A first copy would queue behind their blocks,
-    /// and all other nodes would wait for it.
+    /// Whether a relay is far ahead of this node, and the relays saturate this node's link. A first copy would then
+    /// queue behind their blocks, and all other nodes would wait for it.
     fn is_behind(&self) -> bool {
         if !self.intake.relays_suffice() {
             return false;
@@ -206,14 +220,15 @@ impl Chooser {
         most >= self.have.ones() + far
     }
 
-    /// The order in which peers are asked, lowest first.
+    /// The sort key for the order in which peers are asked, lowest first.
     fn preference(&self, peer: PeerIndex, p: &Peer, mode: Mode) -> (u8, u32, u64) {
         let (is_seed, is_far, is_elsewhere) = (
             u8::from(p.traits.seed),
             u8::from(!p.traits.near),
             u8::from(p.other_zone.is_some()),
         );
-        // Other nodes wait for what this one imports, so that comes first. A starving node tries the cheapest peer first.
+        // Seeds and distant peers come first, because other nodes wait for the blocks that this node imports. A starved
+        // node instead tries the nearest relays first.
         let class = match mode {
             Mode::Starved => 3 * is_elsewhere + is_far.max(2 * is_seed),
             _ if p.traits.seed => 0,
@@ -241,7 +256,8 @@ impl Chooser {
             }
             None => hashes(&|p| !p.traits.seed),
         });
-        // As in `mooncake_proto::mesh`. Only gateways are sure to have distant peers, so none is replaced while any is active.
+        // Select the gateways as `mooncake_proto::mesh` does. Only gateways are sure to have distant peers, so other
+        // relays take over the imports only if no gateway is active.
         let gateways = |is_member: fn(&Peer) -> bool| {
             let mut gateways = hashes(&|p| !p.traits.seed && is_member(p));
             gateways.sort_unstable();
@@ -254,8 +270,9 @@ impl Chooser {
         self.zone_imports.refresh(|| gateways(|p| p.other_zone.is_none()));
     }
 
-    /// The next block of this node's share that only seeds have, in a random stripe. Shares already keep receivers
-    /// apart, and in file order the seed reads sequentially and each receiver has few files to sync at a time.
+    /// Returns the next block, in file order within a random stripe, that is in this node's share and that only seeds
+    /// have. No shuffling is needed, because the shares of different receivers are disjoint. File order lets the seed
+    /// read sequentially, and leaves each receiver few files to sync at a time.
     fn next_of_share(&self, seed: &Peer, now_us: u64) -> Option<u32> {
         let stripe = weight(self.node, self.choices as u32) % self.stripes;
         let start = (stripe * self.wanted.words() as u64 / self.stripes) as u32;
@@ -274,7 +291,8 @@ impl Chooser {
         let p = &self.peers[&peer];
         let strict = mode == Mode::Strict;
         let is_elsewhere = p.other_zone.is_some();
-        // A block must not return to the seed's zone, so relays outside it do not count there.
+        // For a peer in this zone, only relays in this zone count as holders. Otherwise a block could leave the seed's
+        // zone and be fetched back into it.
         let relayed = if is_elsewhere {
             &self.relayed
         } else {
@@ -340,7 +358,8 @@ impl Chooser {
                     candidates &= !self.in_zone.word(w);
                 }
                 if strict && is_exporter {
-                    // Another zone that is slow to import its share must not hold this one back.
+                    // If the peer is well ahead, also take blocks assigned to other zones, so that a zone that is slow
+                    // to import its share does not hold this one back.
                     candidates &=
                         self.shares.word(w) | if self.is_well_ahead(p) { imports.word(w) } else { 0 };
                 } else if spares_spine {
@@ -367,7 +386,8 @@ impl Chooser {
                     continue;
                 }
                 let score = (not_mine, copies, weight(self.node, block));
-                // A canceled request must get its response before the peer is asked again.
+                // Skip a block with a canceled request at this peer: the response must arrive before the block is
+                // requested there again.
                 if best.is_none_or(|(s, _)| score < s) && !p.asked.contains_key(&block) {
                     best = Some((score, block));
                 }
@@ -377,7 +397,8 @@ impl Chooser {
             }
         }
         let (_, block) = best?;
-        // A relay must not decline, because the nodes that ask it do not all know each other.
+        // Only requests to a seed are conditional. A relay must not decline, because the nodes that ask it do not all
+        // know each other, and so may be unable to get the block from its other recipient.
         let first_copy = p.traits.seed && only_here(block);
         let unless_sent = strict && first_copy && self.receivers > 0;
         Some(Pick {
@@ -387,7 +408,8 @@ impl Chooser {
         })
     }
 
-    /// The age at which a request is late. It goes by the lower median, so that one slow peer does not raise it.
+    /// The age at which a request is late. It is based on the lower median of the peers' latencies, so that one slow
+    /// peer does not raise it.
     pub(super) fn late_after_us(&self) -> u64 {
         let peers = self.peers.values();
         let mut usual: Vec<f64> = peers.filter_map(|p| p.pace.usual_latency_us()).collect();
@@ -399,7 +421,8 @@ impl Chooser {
         ENDGAME_AGE_US.max((ENDGAME_TIMES_USUAL * median) as u64)
     }
 
-    /// Every missing block is requested. Asks a second, idle peer in this zone for a late one.
+    /// Picks a duplicate request once every missing block is requested: a late block is also requested from an idle
+    /// peer in this zone.
     fn endgame(&mut self, now_us: u64) -> Option<Pick> {
         let allowed = (self.have.len() / 100).max(ENDGAME_MIN);
         if self.missing() > ENDGAME_BLOCKS {
@@ -416,7 +439,8 @@ impl Chooser {
         late.sort_unstable();
         for (at_us, block, slow) in late {
             let is_late = now_us >= at_us + late_after_us && self.duplicates < allowed;
-            // On a full link, TCP can starve most connections, so that their latency is the usual one.
+            // On a saturated link, TCP can starve most connections, which raises the median latency so that no request
+            // looks late. So a far faster peer may also take over a request.
             let is_overtaken_by = |p: &Peer| {
                 p.arrivals.recent_bytes > FAR_FASTER * self.peers[&slow].arrivals.recent_bytes
                     && p.pace

@@ -3,7 +3,7 @@
 
 /// The length of one sample. It covers many blocks on a fast link, and is short compared with a transfer.
 const SPAN_US: u64 = 250_000;
-/// Relays suffice, and the seed is left to other nodes, if they deliver this fraction of the peak rate.
+/// The relays are fast enough, and the seed is left to other nodes, if they deliver this fraction of the peak rate.
 const ENOUGH: f64 = 0.8;
 /// A seed assists if relays alone deliver less than this fraction of the peak rate. It is far below [`ENOUGH`], because
 /// healthy relays also have slow moments, and assisting makes the seed send blocks twice.
@@ -15,7 +15,8 @@ const SHORT_US: u64 = 1_000_000;
 /// alone, because only that shows whether they are still slow.
 const RELIEF_US: u64 = 1_000_000;
 const RELIEF_MAX_US: u64 = 16_000_000;
-/// This many blocks from a seed can arrive within a small part of one sample, which then understates the seed's rate.
+/// Up to this many blocks from a seed can arrive within a small part of one sample period. The sample then understates
+/// the seed's rate.
 const FEW_BLOCKS: u32 = 32;
 
 /// The receive rates of one fetch.
@@ -72,14 +73,14 @@ impl Intake {
         self.relayed_bytes += if relay { bytes } else { 0 };
     }
 
-    /// Records the rate of a seed's first blocks, in bytes/µs. If few more follow and relays are far slower, the seed
-    /// assists once, which measures this node's capacity.
+    /// Records the rate of a seed's first blocks, in bytes/µs. If the seed sends few further blocks and the relays are
+    /// far slower, the seed assists for one period, which measures how fast this node can receive.
     pub(super) fn probed(&mut self, rate: f64) {
         self.probed = Some(rate);
     }
 
-    /// Evaluates a finished sample. One with blocks from a seed says nothing about the relays, because they shared the
-    /// link.
+    /// Evaluates a finished sample. A sample that includes blocks from a seed says nothing about the relays' speed,
+    /// because they shared the link with the seed.
     fn judge(&mut self, relays_alone: bool, span_us: u64) {
         if !relays_alone {
             self.relief_us = self.relief_us.saturating_sub(span_us);

@@ -29,7 +29,8 @@ pub(super) struct Sample {
     pub(super) bytes: u64,
     /// When the request was sent.
     pub(super) asked_at_us: u64,
-    /// Requests outstanding at the peer before this one was sent; `outstanding` is the count after its response.
+    /// The number of requests outstanding at the peer before this one was sent. `outstanding` is the number after its
+    /// response.
     pub(super) depth: usize,
     pub(super) outstanding: usize,
 }
@@ -42,24 +43,25 @@ pub(super) struct Pace {
     window_max: u32,
     /// Parallel connections to the peer; each needs [`WINDOW_MIN`] requests to stay busy.
     pub(super) connections: u32,
-    /// Near the end, parallel connections get one request each. A block that is queued behind another would keep the
-    /// whole transfer waiting while other connections are idle.
+    /// Whether the transfer is nearly finished. Parallel connections then get one request each, because a block queued
+    /// behind another would keep the whole transfer waiting while other connections are idle.
     pub(super) is_ending: bool,
-    /// Caps the latency while other fetches share the connection. Each would otherwise take the others' queues for the
-    /// path's latency, and grow its own in response.
+    /// An upper bound on the latency used to size the window, set while other fetches share the connection. Without it,
+    /// each fetch would mistake the others' queues for path latency, and lengthen its own queue in response.
     pub(super) shared_latency_us: Option<f64>,
-    /// Bytes per microsecond.
+    /// The estimated delivery rate, in bytes per microsecond.
     rate: f64,
     /// Minimum time from request to block, in the current and the previous period (see [`PROBE_US`]).
     min_latency_us: [f64; 2],
     span_from_us: u64,
     /// Smoothed time from request to block, including queueing; 0 until a block arrives.
     usual_latency_us: f64,
-    /// The window stays at its minimum until a request completes that did not queue behind this node's others.
+    /// Whether the unloaded latency is being measured. The window stays at its minimum until a request completes that
+    /// did not queue behind other requests of this node.
     probing: bool,
     measured_bytes: u64,
     measured_from_us: u64,
-    /// When a delivery left no requests outstanding.
+    /// The time of the delivery that left no requests outstanding, while the peer is idle.
     idle_since_us: Option<u64>,
 }
 
@@ -98,7 +100,7 @@ impl Pace {
             .min(self.window_max)
     }
 
-    /// Bytes per microsecond, once there is a sample.
+    /// The delivery rate in bytes per microsecond, or `None` before the first sample.
     pub(super) fn rate(&self) -> Option<f64> {
         (self.rate > 0.0).then_some(self.rate)
     }
@@ -155,7 +157,8 @@ impl Pace {
         let covers_a_block = self.connections == 1 || span as f64 >= self.base_latency_us().unwrap_or(0.0);
         if span >= MEASURE_MIN_US && enough && covers_a_block {
             let now_rate = self.measured_bytes as f64 / span as f64;
-            // Rise immediately. Fall slowly, and only if enough was outstanding to show the path's capacity.
+            // The estimate rises immediately. It falls slowly, and only if enough requests were outstanding to show the
+            // path's capacity.
             let busy = sample.outstanding as u32 + 1 >= self.window / 2;
             if now_rate > self.rate {
                 self.rate = now_rate;

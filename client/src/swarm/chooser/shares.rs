@@ -1,27 +1,29 @@
-//! Which receiver takes which block from a seed, or from another rack: rendezvous hashing among the receivers that a
-//! node knows, so that they ask for different ones without a word between them. Pure.
+//! Decides which receiver fetches which block from a seed, or from another rack. Rendezvous hashing among the receivers
+//! that a node knows makes them request different blocks without any coordination. Does no I/O.
 //!
-//! Not guaranteed: that nodes which know different receivers agree; then a block may be asked for twice, which the
-//! seed declines (`unless_sent`).
+//! Nodes that know different sets of receivers may disagree. A block may then be requested twice, and the seed declines
+//! the second request (`unless_sent`).
 
 use crate::swarm::bits::Bits;
 use mooncake_proto::mesh::mix;
 
-/// Groups of blocks whose owners are computed one by one.
+/// The limit on the number of ownership computations. In a model with more blocks, groups of consecutive blocks share
+/// an owner.
 const OWNER_GROUPS: u32 = 1 << 16;
 
-/// What `item` weighs at `node`.
+/// The rendezvous hash of `item` for `node`.
 pub(super) fn weight(node: u64, item: u32) -> u64 {
     mix(node ^ u64::from(item).wrapping_mul(0x9e37_79b9_7f4a_7c15))
 }
 
-/// This node's share.
+/// The blocks that rendezvous hashing assigns to this node.
 #[derive(Debug)]
 pub(super) struct Shares {
     node: u64,
     blocks: u32,
     group_shift: u32,
-    /// By block; `None`: the receivers changed.
+    /// One bit per block, set if the block is assigned to this node. `None` if the receivers have changed since it was
+    /// computed.
     owned: Option<Bits>,
 }
 
@@ -39,12 +41,13 @@ impl Shares {
         }
     }
 
-    /// The receivers changed.
+    /// Discards the computed share, because the set of receivers has changed.
     pub(super) fn stale(&mut self) {
         self.owned = None;
     }
 
-    /// Each group belongs to that one of `among` where it weighs most.
+    /// Recomputes the share if it is stale. Each group of blocks belongs to the node in `among` with the highest weight
+    /// for it.
     pub(super) fn refresh(&mut self, among: impl FnOnce() -> Vec<u64>) {
         if self.owned.is_some() {
             return;
@@ -67,12 +70,12 @@ impl Shares {
         self.owned = Some(owned);
     }
 
-    /// Whether the block is this node's, as far as is known.
+    /// Whether the block is assigned to this node. Returns `false` while the share is stale.
     pub(super) fn owns(&self, block: u32) -> bool {
         self.owned.as_ref().is_some_and(|owned| owned.get(block))
     }
 
-    /// [`Shares::owns`] for the 64 blocks from `64 * w` on.
+    /// Returns [`Shares::owns`] as a bitmask for the 64 blocks that start at block `64 * w`.
     pub(super) fn word(&self, w: usize) -> u64 {
         self.owned.as_ref().map_or(0, |owned| owned.word(w))
     }

@@ -1,8 +1,8 @@
-//! A map from numbers to a few values, in ascending order, with the keys in one piece of memory and the values in
-//! another. A choice looks at every peer and an announcement at one: with nodes of trees, or hash tables, half of the time
-//! of both went into waiting for memory.
+//! A small sorted map with integer keys, which stores its keys in one vector and its values in another. The chooser
+//! scans all peers for each request, and looks one up for each announcement. With trees or hash tables, both operations
+//! spent half of their time on cache misses.
 //!
-//! Not for many: to insert and to remove moves what lies behind.
+//! It does not suit many entries, because insertion and removal shift all later ones.
 
 use std::ops::Index;
 
@@ -44,7 +44,7 @@ impl<V> SmallMap<V> {
         self.at(*key).map(|at| &mut self.values[at])
     }
 
-    /// What was there before.
+    /// Inserts a value, and returns the key's previous value.
     pub(super) fn insert(&mut self, key: u32, value: V) -> Option<V> {
         match self.keys.binary_search(&key) {
             Ok(at) => Some(std::mem::replace(&mut self.values[at], value)),
@@ -104,7 +104,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn behaves_like_a_tree(ops in prop::collection::vec((0u8..4, 0u32..20, any::<u8>()), 0..100)) {
+        fn behaves_like_btree_map(ops in prop::collection::vec((0u8..4, 0u32..20, any::<u8>()), 0..100)) {
             let (mut map, mut tree) = (SmallMap::new(), BTreeMap::new());
             for (op, key, value) in ops {
                 match op {

@@ -1,23 +1,23 @@
-//! Finds the peers whose requests make no progress, and those that have stopped receiving.
+//! Detects peers whose requests make no progress, and relays that have stopped receiving blocks themselves.
 
 use super::{Chooser, PeerIndex, Stall};
 use crate::progress;
 
-/// The least time without progress after which a peer is stalled.
+/// The minimum time without progress after which a peer counts as stalled.
 pub(super) const STALL_US: u64 = progress::WINDOW.as_micros() as u64;
-/// A stalled peer is dropped after this much more.
+/// A peer that remains stalled for this long is dropped.
 pub(super) const STALL_DROP_US: u64 = 15_000_000;
 /// A peer that sends no byte for this long is dropped, even if no other has the requested blocks.
 pub(super) const SILENT_DROP_US: u64 = 30_000_000;
 
-/// The least time after which a relay that lags and announces nothing has stopped receiving.
+/// The minimum time for which a relay must lag behind and announce no block before it counts as no longer receiving.
 pub(super) const STOPPED_US: u64 = 1_000_000;
 
-/// Whether a peer is still receiving blocks.
+/// Tracks whether a peer is still receiving blocks.
 #[derive(Debug, Default)]
 pub(super) struct Growth {
     blocks: u32,
-    /// Since when another peer has had more blocks, and this one has gained none.
+    /// The time since which this peer has gained no block although another peer has more.
     lags_since_us: Option<u64>,
     pub(super) has_stopped: bool,
 }
@@ -39,7 +39,7 @@ impl Growth {
 #[derive(Debug, Default)]
 pub(super) struct Arrivals {
     total_bytes: u64,
-    /// Decays with the time constant [`STALL_US`].
+    /// The recently received bytes: a sum that decays exponentially with the time constant [`STALL_US`].
     pub(super) recent_bytes: f64,
     updated_us: u64,
     last_byte_us: u64,
@@ -110,13 +110,15 @@ impl Chooser {
             if now_us.saturating_sub(waiting_since_us) < STALL_US.max(usual) {
                 continue;
             }
-            // Only blocks that others have are worth canceling. A canceled request still needs its response.
+            // Cancel only requests for blocks that are available elsewhere. A canceled request stays outstanding until
+            // its response arrives.
             let standing = p.asked.iter().filter(|(_, a)| !a.canceled).map(|(b, _)| *b);
             let standing: Vec<u32> = standing.collect();
             let others_have = |b: &u32| self.have.get(*b) || self.holders[*b as usize].all > 1;
             let cancel: Vec<u32> = standing.iter().copied().filter(others_have).collect();
             if cancel.is_empty() && !standing.is_empty() {
-                // A silent connection holds memory, and a new one to the same peer may do better.
+                // No other peer has these blocks. Still drop a connection that stays silent: its requests hold memory,
+                // and a new connection to the same peer may work.
                 let silent_us = now_us.saturating_sub(waiting_since_us.max(p.arrivals.last_byte_us));
                 if silent_us >= SILENT_DROP_US.max(usual) {
                     stalls.push(Stall {

@@ -1,4 +1,4 @@
-//! The rules, one at a time.
+//! Tests of the chooser's individual rules.
 
 use super::{
     choice::{BEHIND_LEAST, ENDGAME_AGE_US, ENDGAME_MIN, SHARE_US, STARVED_US, ZONE_STARVED_US},
@@ -25,7 +25,7 @@ fn chooser(blocks: u32) -> Chooser {
     Chooser::new(hash_id("me"), blocks, BS)
 }
 
-/// Adds a peer of which a block was verified before.
+/// Adds a peer that is already trusted, as if one of its blocks had been verified.
 fn add(c: &mut Chooser, n: u32, t: PeerTraits) {
     c.add_peer(n, t);
     c.peers.get_mut(&n).unwrap().trusted = true;
@@ -36,7 +36,7 @@ fn drain(c: &mut Chooser, now_us: u64) -> Vec<Pick> {
 }
 
 #[test]
-fn the_seed_is_asked_only_for_what_no_other_has() {
+fn seed_is_asked_only_for_blocks_that_no_relay_has() {
     let mut c = chooser(8);
     add(&mut c, 0, traits(0, true));
     add(&mut c, 1, traits(1, false));
@@ -97,7 +97,7 @@ fn every_stripe_advances_in_file_order() {
 }
 
 #[test]
-fn alone_with_the_seed_everything_is_asked_of_it_without_condition() {
+fn only_receiver_requests_all_blocks_from_seed_unconditionally() {
     let mut c = chooser(3);
     add(&mut c, 0, traits(0, true));
     (0..3).for_each(|b| {
@@ -109,7 +109,7 @@ fn alone_with_the_seed_everything_is_asked_of_it_without_condition() {
 }
 
 #[test]
-fn rarest_first_and_each_block_once() {
+fn rarest_blocks_are_requested_first_and_each_only_once() {
     let mut c = chooser(6);
     for n in 0..3 {
         add(&mut c, n, traits(n, false));
@@ -138,7 +138,7 @@ fn rarest_first_and_each_block_once() {
 }
 
 #[test]
-fn another_rack_is_asked_only_for_what_the_own_has_not() {
+fn other_rack_is_asked_only_for_blocks_missing_from_own_rack() {
     let mut c = chooser(4);
     c.add_peer(
         0,
@@ -160,8 +160,8 @@ fn another_rack_is_asked_only_for_what_the_own_has_not() {
 }
 
 #[test]
-fn nodes_share_what_only_the_seed_has_among_them() {
-    // Three receivers that know each other: their first 60 choices at the seed are disjoint.
+fn receivers_request_disjoint_blocks_from_seed() {
+    // Three receivers know each other. The first 60 blocks that each requests from the seed must be disjoint.
     let names = ["x", "y", "z"];
     let mut seen = HashSet::new();
     for me in names {
@@ -190,7 +190,7 @@ fn nodes_share_what_only_the_seed_has_among_them() {
 }
 
 #[test]
-fn a_declined_block_is_asked_elsewhere_or_later() {
+fn declined_block_is_requested_from_another_peer_or_later() {
     let mut c = chooser(1);
     add(&mut c, 0, traits(0, true));
     add(&mut c, 1, traits(1, false));
@@ -219,14 +219,15 @@ fn a_declined_block_is_asked_elsewhere_or_later() {
 }
 
 #[test]
-fn who_waits_for_what_nobody_has_is_not_starved() {
+fn waiting_for_blocks_that_no_peer_has_is_not_starvation() {
     let mut c = chooser(2);
     add(&mut c, 0, traits(0, true));
     add(&mut c, 1, traits(1, false));
     for t in 0..10 {
         assert_eq!(c.next(t * STARVED_US), None);
     }
-    // The next block is asked for by the rules, not as a second copy at once.
+    // The earlier wait did not start the starvation timer, so the seed is not immediately asked for a block that the
+    // busy relay has too.
     c.announce(0, 0, 10 * STARVED_US);
     c.announce(1, 0, 10 * STARVED_US);
     c.peers.get_mut(&1).unwrap().busy_until_us = u64::MAX;
@@ -235,8 +236,8 @@ fn who_waits_for_what_nobody_has_is_not_starved() {
 }
 
 #[test]
-fn a_gateway_brings_in_its_share_and_before_all_else() {
-    // Three gateways of one rack and a relay elsewhere that has everything.
+fn gateway_imports_only_its_share_and_before_fetching_within_its_rack() {
+    // Three gateways share a rack, and a relay in another rack has every block.
     let names = ["x", "y", "z"];
     let mut imported = BTreeSet::new();
     for me in names {
@@ -257,7 +258,7 @@ fn a_gateway_brings_in_its_share_and_before_all_else() {
         (0..300).for_each(|b| {
             c.announce(9, b, 0);
         });
-        // What the rack has is not brought in again.
+        // The rack already has the first 30 blocks, so they must not be imported again.
         (0..30).for_each(|b| {
             c.announce(1, b, 0);
         });
@@ -285,7 +286,7 @@ fn a_gateway_brings_in_its_share_and_before_all_else() {
 }
 
 #[test]
-fn who_is_far_behind_leaves_first_copies_to_others() {
+fn node_far_behind_its_relays_stops_asking_seed_until_it_catches_up() {
     let (blocks, relays) = (16 * BEHIND_LEAST, 8);
     let mut c = chooser(blocks);
     for n in 0..=relays {
@@ -294,7 +295,7 @@ fn who_is_far_behind_leaves_first_copies_to_others() {
             c.announce(n, b, 0);
         });
     }
-    // Each peer gives a block in 50 ms: how many of so many rounds' were the seed's.
+    // In each round of 50 ms, peers 0 to `gives` deliver one block each. Returns how many blocks came from the seed.
     let mut now = SHARE_US;
     let mut firsts = |c: &mut Chooser, rounds: u32, gives: u32| {
         let mut firsts = 0;
@@ -317,7 +318,7 @@ fn who_is_far_behind_leaves_first_copies_to_others() {
         10,
         "three of nine senders are the seed: it is needed"
     );
-    // What was asked of it before still comes.
+    // Let the requests that are already outstanding at the seed complete.
     firsts(&mut c, 15, relays);
     assert_eq!(
         firsts(&mut c, 15, relays),
@@ -329,7 +330,7 @@ fn who_is_far_behind_leaves_first_copies_to_others() {
 }
 
 #[test]
-fn a_starved_node_may_have_a_second_copy() {
+fn starved_node_asks_seed_for_blocks_that_a_busy_relay_has() {
     let mut c = chooser(4);
     add(&mut c, 0, traits(0, true));
     add(&mut c, 1, traits(1, false));
@@ -344,7 +345,7 @@ fn a_starved_node_may_have_a_second_copy() {
         c.declined(1, p.block, Decline::Busy, 10);
     }
     assert_eq!(c.next(11), None, "1 is busy, the seed is not for second copies");
-    // Still busy (it declines again and again).
+    // The relay keeps declining every request as busy.
     let mut now = 11;
     while now < STARVED_US + 11 {
         now += BUSY_US;
@@ -360,7 +361,7 @@ fn a_starved_node_may_have_a_second_copy() {
 }
 
 #[test]
-fn a_stalled_peer_is_passed_over_until_it_delivers() {
+fn stalled_peer_is_skipped_until_it_delivers() {
     let mut c = chooser(2);
     add(&mut c, 0, traits(0, false));
     c.announce(0, 0, 0);
@@ -386,7 +387,7 @@ fn a_stalled_peer_is_passed_over_until_it_delivers() {
             unless_sent: false
         })
     );
-    // The stalled one delivers after all: the other is told.
+    // The stalled peer delivers after all, so the request to the other peer must be canceled.
     let d = c.delivered(0, 0, BS.into(), STALL_US * 3 + 1);
     assert_eq!(
         d,
@@ -396,7 +397,7 @@ fn a_stalled_peer_is_passed_over_until_it_delivers() {
         }
     );
     assert_eq!(c.holders[1].all, 1, "it counts again");
-    // The block that was canceled may arrive from 1, and is not wanted.
+    // The canceled block may still arrive from peer 1, and is then not wanted.
     assert!(!c.delivered(1, 0, BS.into(), STALL_US * 3 + 2).wanted);
 }
 
@@ -422,7 +423,8 @@ fn a_peer_that_stays_stalled_is_dropped() {
     assert_ne!(c.next(STALL_US + STALL_DROP_US).unwrap().peer, first.peer);
 }
 
-/// What a minute of ticks reports, while each peer has one request and sends at its rate.
+/// Returns the stalls, as `(peer, drop)`, that a minute of ticks reports while each peer has one request outstanding
+/// and sends at the given rate. With `is_shared`, every peer has every block.
 fn stalls_at_rates(bytes_per_second: &[u64], is_shared: bool) -> BTreeSet<(PeerIndex, bool)> {
     let peers = 0..bytes_per_second.len() as u32;
     let mut c = chooser(peers.end);
@@ -446,7 +448,7 @@ fn stalls_at_rates(bytes_per_second: &[u64], is_shared: bool) -> BTreeSet<(PeerI
 }
 
 #[test]
-fn peers_that_share_a_thin_link_are_not_stalled() {
+fn peers_that_share_a_slow_link_do_not_count_as_stalled() {
     assert_eq!(stalls_at_rates(&[1_000, 2_000, 8_000], true), [].into());
 }
 
@@ -460,15 +462,15 @@ fn far_slower_peer_is_replaced_unless_it_is_the_only_holder() {
     assert_eq!(stalls_at_rates(&[0, 8_000], false), [(0, true)].into());
 }
 
-/// It answers pings and no request: it would keep what it was asked for, and the budget for it, for ever.
+/// A peer that responds to pings but to no request would otherwise hold its requests, and their memory budget, forever.
 #[test]
-fn the_only_holder_is_dropped_too_when_it_answers_nothing() {
+fn only_holder_is_dropped_when_it_responds_to_no_request() {
     let mut c = chooser(2);
     add(&mut c, 0, traits(0, true));
     c.announce(0, 0, 0);
     c.announce(0, 1, 0);
     assert_eq!(drain(&mut c, 0).len(), 2);
-    // Any answer shows that it is there.
+    // Any response restarts the peer's silence timer.
     c.delivered(0, 0, BS.into(), 1000);
     c.obtained(0);
     assert_eq!(
@@ -483,7 +485,7 @@ fn the_only_holder_is_dropped_too_when_it_answers_nothing() {
         drop: true,
     };
     assert_eq!(stalls, [dropped]);
-    // Its next connection is asked anew.
+    // After the peer reconnects, the block is requested from it again.
     c.remove_peer(0);
     add(&mut c, 1, traits(0, true));
     c.announce(1, 1, SILENT_DROP_US);
@@ -492,19 +494,19 @@ fn the_only_holder_is_dropped_too_when_it_answers_nothing() {
 }
 
 #[test]
-fn a_request_whose_word_does_not_count_any_more_stands_in_nobodys_way() {
+fn retracted_block_is_requested_from_another_peer_immediately() {
     let mut c = chooser(1);
     for n in 0..2 {
         add(&mut c, n, traits(n, false));
     }
     c.announce(0, 0, 0);
     assert_eq!(c.next(0).map(|p| p.peer), Some(0));
-    // Another word counts: 1 has the right block, what 0 would send is of no use.
+    // The expected digest changes: peer 1 has the matching block, and the one from peer 0 would be useless.
     assert!(c.retract(0, 0), "the request is to be canceled");
     assert!(!c.retract(0, 0), "once");
     c.announce(1, 0, 0);
     assert_eq!(c.next(1).map(|p| p.peer), Some(1), "at once");
-    // It does not even answer the cancel: it is stalled, then dropped.
+    // Peer 0 does not even respond to the cancellation, so it is reported as stalled and then dropped.
     c.delivered(1, 0, BS.into(), 2);
     c.failed(0);
     let stall = |drop| Stall {
@@ -517,7 +519,7 @@ fn a_request_whose_word_does_not_count_any_more_stands_in_nobodys_way() {
 }
 
 #[test]
-fn endgame_asks_a_second_peer_for_late_blocks_only_and_rarely() {
+fn endgame_duplicates_only_late_requests_and_at_most_a_few() {
     let mut c = chooser(8);
     for n in 0..4 {
         add(&mut c, n, traits(n, false));
@@ -528,7 +530,7 @@ fn endgame_asks_a_second_peer_for_late_blocks_only_and_rarely() {
     let first = drain(&mut c, 0);
     assert_eq!(first.len(), 8);
     assert_eq!(c.next(ENDGAME_AGE_US - 1), None, "nothing is late yet");
-    // Two peers are done; the others are late.
+    // Two peers deliver their blocks, and the other two are late.
     let (fast, slow): (Vec<Pick>, Vec<Pick>) = first.iter().partition(|p| p.peer < 2);
     for p in &fast {
         c.delivered(p.peer, p.block, BS.into(), 1000);
@@ -542,7 +544,7 @@ fn endgame_asks_a_second_peer_for_late_blocks_only_and_rarely() {
     for p in &again {
         assert!(p.peer < 2 && slow.iter().any(|s| s.block == p.block));
     }
-    // The second wins: the first is told.
+    // The duplicate request completes first, so the original one must be canceled.
     let won = again[0];
     let lost = slow.iter().find(|s| s.block == won.block).unwrap();
     assert_eq!(
@@ -554,7 +556,7 @@ fn endgame_asks_a_second_peer_for_late_blocks_only_and_rarely() {
 }
 
 #[test]
-fn what_takes_as_long_as_everything_does_is_not_late() {
+fn request_is_not_late_while_within_the_usual_latency() {
     const USUAL_US: u64 = 400_000;
     let mut c = chooser(16);
     for n in 0..4 {
@@ -563,7 +565,7 @@ fn what_takes_as_long_as_everything_does_is_not_late() {
             c.announce(n, b, 0);
         });
     }
-    // A narrow link that all share: whatever is asked for takes so long.
+    // All peers share a slow link, so every request takes `USUAL_US`.
     let mut now_us = 0;
     let mut last = drain(&mut c, now_us);
     while c.missing() > 2 {
@@ -584,7 +586,7 @@ fn what_takes_as_long_as_everything_does_is_not_late() {
 }
 
 #[test]
-fn of_two_peers_the_slow_one_does_not_say_what_is_late() {
+fn slower_of_two_peers_does_not_raise_the_lateness_threshold() {
     const SLOW_US: u64 = 5_000_000;
     let mut c = chooser(3);
     for n in 0..2 {
@@ -605,8 +607,8 @@ fn of_two_peers_the_slow_one_does_not_say_what_is_late() {
 }
 
 #[test]
-fn a_costly_peer_is_asked_only_for_what_no_cheap_one_has() {
-    // A cheap seed or relay, and a costly relay that has one block more.
+fn peer_without_deltas_is_asked_only_for_blocks_that_no_delta_peer_has() {
+    // Peer 0 can send deltas. Peer 1 cannot, but has one more block. Both are seeds, or both are relays.
     for is_seed in [true, false] {
         let mut c = chooser(4);
         add(&mut c, 0, traits(0, is_seed));
@@ -632,7 +634,7 @@ fn urgent_blocks_are_requested_first() {
 }
 
 #[test]
-fn another_zone_is_asked_for_what_this_one_has_only_after_starving() {
+fn block_held_in_own_zone_is_requested_from_another_only_after_starvation() {
     let mut c = chooser(1);
     for peer in 0..2 {
         add(&mut c, peer, traits(peer, false));
@@ -666,7 +668,7 @@ fn relays_that_stop_receiving_are_bypassed() {
 }
 
 #[test]
-fn far_faster_peer_takes_over_every_last_block() {
+fn far_faster_peer_takes_over_all_remaining_blocks() {
     let mut c = chooser(12);
     for peer in 0..3 {
         add(&mut c, peer, traits(peer, false));

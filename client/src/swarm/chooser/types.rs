@@ -1,59 +1,59 @@
-//! What goes into the chooser and comes out of it.
+//! The input and output types of the chooser.
 
 use crate::swarm::announced::PeerIndex;
 
-/// What the chooser needs to know of a peer.
+/// The properties of a peer that the chooser needs.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerTraits {
-    /// [`hash_id`](super::hash_id) of its node id.
+    /// The [`hash_id`](super::hash_id) of the peer's node id.
     pub hash: u64,
-    /// Whether it is the seed.
+    /// Whether the peer is a seed, which downloads the model from its source.
     pub seed: bool,
-    /// Whether it is in this node's rack; all are where no racks are known.
+    /// Whether the peer is in this node's rack. True for every peer if no racks are known.
     pub near: bool,
 }
 
-/// The next request.
+/// The next request to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pick {
-    /// Of whom.
+    /// The peer to send the request to.
     pub peer: PeerIndex,
-    /// What.
+    /// The index of the block to request.
     pub block: u32,
-    /// To be declined if somebody else gets it from there.
+    /// Whether the peer should decline the request if it has sent the block to another node, or is sending it.
     pub unless_sent: bool,
 }
 
-/// Why a request brought no block.
+/// The reason why a request returned no block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Decline {
-    /// The peer does not have it (any more), or cannot read it.
+    /// The peer does not have the block, or cannot read it.
     NotHeld,
-    /// The peer has no slot.
+    /// The peer has no free upload slot.
     Busy,
-    /// `unless_sent` applied.
+    /// The request had `unless_sent` set, and the peer has sent the block to another node.
     SentElsewhere,
-    /// This node canceled it.
+    /// This node canceled the request.
     Canceled,
 }
 
-/// What came of a delivery.
+/// What the caller must do after a block was delivered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The block is wanted: verify it, then say [`obtained`](super::Chooser::obtained) or
-    /// [`failed`](super::Chooser::failed).
+    /// Whether the block is still needed. If so, the caller verifies it, and then calls
+    /// [`obtained`](super::Chooser::obtained) or [`failed`](super::Chooser::failed).
     pub wanted: bool,
-    /// Requests for the same block at other peers, to be canceled.
+    /// The other peers at which a request for the same block must be canceled.
     pub cancel: Vec<PeerIndex>,
 }
 
-/// A peer that does not deliver.
+/// A report that a peer's requests make no progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stall {
-    /// Which.
+    /// The stalled peer.
     pub peer: PeerIndex,
-    /// Requests to cancel: others have these blocks.
+    /// The blocks whose requests to this peer must be canceled, because they are available elsewhere.
     pub cancel: Vec<u32>,
-    /// Leave it altogether.
+    /// Whether the caller must disconnect from the peer.
     pub drop: bool,
 }

@@ -1,4 +1,4 @@
-//! A published model that deltas refer to. Reading it does not keep it from eviction.
+//! The base of a delta: a published model that both ends have. Reading a base does not protect it from eviction.
 
 use crate::store::LocalCopy;
 use mooncake_codec::{BaseIndex, Format, Location, Tensors};
@@ -13,9 +13,9 @@ const HEADER_BUFFER_BYTES: usize = 64 << 10;
 
 pub(in crate::swarm) struct Base {
     pub(in crate::swarm) artifact: Arc<LocalCopy>,
-    /// Its seal's root, by which peers agree on it.
+    /// The root digest of the base's seal. Peers compare it to confirm that they have the same base.
     pub(super) root: Digest,
-    /// Only a sender needs it.
+    /// The index of the base's tensors. It is built on first use, because only a sender needs it.
     index: OnceLock<BaseIndex>,
 }
 
@@ -40,24 +40,25 @@ impl Base {
         }
     }
 
-    /// False once it is known to be damaged or gone.
+    /// Returns `false` once the base is known to be damaged or removed.
     pub(in crate::swarm) fn is_usable(&self) -> bool {
         self.artifact.closed().is_none() && self.artifact.damage().is_none()
     }
 
-    /// Blocking.
+    /// Fills `bytes` from the base, starting at `at`, and returns whether that succeeded. Blocks the thread.
     pub(in crate::swarm) fn read(&self, at: Location, bytes: &mut [u8]) -> bool {
         self.blocks(at, bytes.len()).is_some() && self.artifact.read_at(at.file as usize, at.offset, bytes)
     }
 
-    /// The blocks that hold these bytes, if the base has them.
+    /// The blocks of the base that contain the `len` bytes at `at`, or `None` if that range is out of bounds.
     pub(in crate::swarm) fn blocks(&self, at: Location, len: usize) -> Option<Range<u32>> {
         let (file, end) = (at.file as usize, at.offset.checked_add(len as u64)?);
         (end <= self.artifact.manifest().files.get(file)?.size_bytes)
             .then(|| self.artifact.blocks().overlapping(file, at.offset..end))
     }
 
-    /// Blocking: the first call reads the header of every file.
+    /// Returns the index of the base's tensors. The first call blocks, because it reads the header of every weights
+    /// file.
     pub(super) fn index(&self) -> &BaseIndex {
         self.index.get_or_init(|| {
             let files = (0..).zip(&self.artifact.manifest().files);
@@ -82,7 +83,8 @@ pub(super) fn model_of(offer: &pb::Base) -> ModelRef {
     }
 }
 
-/// `read_at` fills the start of a buffer from an offset, and returns how much.
+/// Parses the header of a weights file. `read_at` reads from a file offset into a buffer, and returns the number of
+/// bytes read.
 pub(super) fn read_header(
     path: &str,
     size_bytes: u64,

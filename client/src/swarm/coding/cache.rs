@@ -1,14 +1,14 @@
-//! The encoded blocks that a node received last, of whatever model.
+//! A cache of the encoded blocks that this node received most recently, shared by all models.
 
 use mooncake_proto::digest::Digest;
 use parking_lot::Mutex;
 use prost::bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
 
-/// What an entry takes beside its bytes.
+/// The memory overhead of a cache entry, in addition to its encoded block.
 const ENTRY_BYTES: usize = 256;
 
-/// A block's digest, and the root of the base that it refers to.
+/// A block's digest and, if the block is encoded as a delta, the root digest of its base.
 type Key = (Digest, Option<Digest>);
 
 pub(super) struct Cache {
@@ -19,7 +19,7 @@ pub(super) struct Cache {
 #[derive(Default)]
 struct Entries {
     blocks: HashMap<Key, Bytes>,
-    /// Oldest first.
+    /// The keys in insertion order, oldest first.
     order: VecDeque<Key>,
     bytes: usize,
 }
@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_blocks_make_room_but_not_for_one_that_cannot_fit() {
+    fn oldest_blocks_are_evicted_and_an_oversized_block_is_not_cached() {
         let cache = Cache::new(2 * (100 + ENTRY_BYTES));
         let keys = [1, 2, 3, 4].map(|n| (Digest::sha256(&[n]), None));
         for (key, len) in keys.into_iter().zip([100, 100, 100, 1000]) {

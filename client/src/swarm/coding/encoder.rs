@@ -1,4 +1,4 @@
-//! Encodes the blocks of one model, or finds them among those that arrived encoded.
+//! Encodes the blocks of one model for sending, or reuses the encoded form in which they were received.
 
 use super::{Base, Cache, Pool, SMALL_DELTA_SHARE, base::read_header};
 use crate::{
@@ -17,24 +17,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A block is sent raw unless encoding saves this part of it.
+/// A block is sent raw unless encoding saves at least `1 / MIN_SAVING_DIVISOR` of its length.
 const MIN_SAVING_DIVISOR: usize = 32;
-/// After this many blocks in a row that did not pay, one more is skipped between attempts, up to the maximum.
+/// Each time this many consecutive blocks compress too little, one more block is skipped between attempts to encode, up
+/// to `MAX_SKIPPED`.
 const MISSES_PER_SKIP: u32 = 4;
 const MAX_SKIPPED: u32 = 32;
-/// For the tensor lists of one model: about 500,000 tensors.
+/// The memory limit for the parsed file headers of one model. It holds about 500,000 tensors.
 const MAX_HEADERS_BYTES: usize = 16 << 20;
-/// Longer than a pause between requests, and short against a transfer.
+/// How long after its last small delta a model still counts as being sent in small deltas. This is longer than a pause
+/// between requests, and short compared with a transfer.
 const SMALL_DELTAS_LAST: Duration = Duration::from_millis(500);
 
 pub(in crate::swarm) struct ModelEncoder {
-    /// Held while a header is parsed, so only on blocking threads.
+    /// The parsed file headers. The lock is held while a header is parsed, so only blocking threads may take it.
     headers: Mutex<Headers>,
     cache: Arc<Cache>,
-    /// Without a base, and with one.
+    /// The back-off state for encoding without a base (index 0) and with one (index 1).
     backoff: Mutex<[Backoff; 2]>,
     last_small_delta: Mutex<Option<Instant>>,
-    /// What went to receivers without the base while small deltas went to others.
+    /// The blocks sent to receivers that lack the base, while other receivers were getting small deltas.
     pub(in crate::swarm) whole_blocks: Arc<Mutex<SentLog>>,
 }
 
@@ -48,7 +50,7 @@ struct Headers {
 enum Header {
     Known(Arc<Tensors>),
     Unusable,
-    /// It needs this block, which has not arrived.
+    /// Parsing the header needs this block, which has not arrived yet.
     Awaits(u32),
 }
 
@@ -81,7 +83,7 @@ impl ModelEncoder {
         }
     }
 
-    /// Keeps a block that decoded to its digest, so that relaying it costs no encoding.
+    /// Caches the encoded form of a received and verified block, so that it can be relayed without encoding it again.
     pub(in crate::swarm) fn remember(&self, digest: Digest, base: Option<&Base>, encoded: &[u8]) {
         self.cache.insert((digest, base.map(|base| base.root)), encoded);
     }
@@ -90,17 +92,17 @@ impl ModelEncoder {
         self.cache.get((digest, base.map(|base| base.root)))
     }
 
-    /// False for most blocks while encoding has not been paying.
+    /// Whether to try encoding the next block. Returns `false` for most blocks while recent ones compressed too little.
     pub(in crate::swarm) fn should_try(&self, has_base: bool) -> bool {
         self.backoff.lock()[usize::from(has_base)].should_try()
     }
 
-    /// Whether the last block was worth encoding.
+    /// Whether the most recently encoded block compressed well enough to be sent encoded.
     pub(in crate::swarm) fn pays(&self, has_base: bool) -> bool {
         self.backoff.lock()[usize::from(has_base)].misses == 0
     }
 
-    /// Skips the next blocks, as if encoding had long stopped paying.
+    /// Sets the back-off to its maximum, so that the next blocks are sent without an attempt to encode them.
     pub(in crate::swarm) fn pause(&self, has_base: bool) {
         self.backoff.lock()[usize::from(has_base)].misses = MAX_SKIPPED * MISSES_PER_SKIP;
     }
@@ -117,7 +119,7 @@ impl ModelEncoder {
         last.is_some_and(|at| at.elapsed() < SMALL_DELTAS_LAST)
     }
 
-    /// Appends the encoded block. `None` if it is better sent raw. Blocking.
+    /// Appends the encoded block to `out`. Returns `None` if the block should be sent raw. Blocks the thread.
     pub(in crate::swarm) fn encode(
         &self,
         encoders: &Pool<Encoder>,
@@ -193,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_that_do_not_pay_are_rarely_tried_until_one_does() {
+    fn encoding_backs_off_on_incompressible_blocks_until_one_compresses() {
         let mut backoff = Backoff::default();
         let mut tries = |blocks: u32, paid: bool| {
             let mut attempt = || backoff.should_try().then(|| backoff.record(paid));

@@ -1,24 +1,25 @@
-//! Decides whether a transfer's link is faster than the codec. It is pure: the caller brings the clock.
+//! Decides whether a transfer's link is faster than the codec. Does no I/O, and the caller supplies the clock.
 //!
-//! A transfer's rate does not tell, because its source, disk or cores may limit it. So this also looks at how long
-//! each block takes from its first byte to its last. Small deltas arrive in one burst on any link, so a large transfer
-//! of them asks for a few whole blocks once.
+//! The transfer's overall rate is not enough to decide, because the source, the disk or the CPU may limit it. So this
+//! module also measures the time from each block's first byte to its last. Small deltas arrive in one burst on any
+//! link, so a large transfer of small deltas requests a few whole blocks once, as a probe.
 
 use super::are_small_deltas;
 
-/// What a core can spare for the codec, in bytes per microsecond on the wire: a part of its speed.
+/// The codec throughput assumed per core, in wire bytes per microsecond. It is below the codec's full speed, because
+/// the core has other work.
 const RATE_PER_CORE: f64 = 200.0;
-/// The share of the bytes that must arrive faster than the codec works.
+/// The link counts as fast if more than this share of the bytes arrives faster than the codec can process them.
 const FAST_SHARE: f64 = 0.5;
-/// Below this rate the link may be slow, so it takes a larger share: on busy cores, up to half of a slow link's blocks
-/// are complete before they are read, and so seem fast.
+/// Below this overall rate, in bytes per microsecond, the link may be slow, so `FAST_SHARE_AT_LOW_RATE` applies. On
+/// busy cores, up to half of a slow link's blocks arrive completely before they are read, and so seem fast.
 const LOW_RATE: f64 = 50.0;
 const FAST_SHARE_AT_LOW_RATE: f64 = 0.8;
-/// A shorter block can arrive in one burst on any link.
+/// The minimum size of a block that can count as fast. A shorter one can arrive in one burst on any link.
 const MIN_TIMED_BYTES: u64 = 32 << 10;
-/// Several times what a traffic shaper lets through at once.
+/// The bytes needed before a link can count as fast. This is several times the burst size of a traffic shaper.
 const MIN_SAMPLE_BYTES: u64 = 2 << 20;
-/// Up to this size, small deltas are kept on any link: the sample would be a large part of the transfer.
+/// Models up to this size use small deltas on any link, because the probe would be a large part of the transfer.
 const MAX_UNPROBED_BYTES: u64 = 256 * MIN_SAMPLE_BYTES;
 const HALF_LIFE_US: u64 = 500_000;
 
@@ -27,10 +28,11 @@ pub(in crate::swarm) struct LinkSpeed {
     codec_rate: f64,
     since_us: Option<u64>,
     bytes: u64,
-    /// Of these, in blocks that arrived faster than the codec works.
+    /// The part of `bytes` that came in blocks that arrived faster than the codec can process them.
     fast_bytes: u64,
     is_fast: bool,
-    /// What is still to be requested whole although deltas are small. `None` in a small transfer.
+    /// The bytes still to be requested uncompressed to probe the link, although deltas are small. `None` if the model
+    /// is too small to probe.
     probe_bytes: Option<u64>,
 }
 
@@ -69,8 +71,8 @@ impl LinkSpeed {
         }
     }
 
-    /// Whether to request the next block without compression. `delta_share` is what recent deltas took of their blocks'
-    /// length, if this block can be one.
+    /// Whether to request the next block without compression. If the block can be sent as a delta, `delta_share` is the
+    /// ratio of encoded size to block size of recent deltas.
     pub(in crate::swarm) fn prefers_raw(&mut self, delta_share: Option<f64>, block_bytes: u64) -> bool {
         if !are_small_deltas(delta_share) {
             return self.is_fast;
@@ -88,11 +90,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_link_that_outruns_the_codec_is_fast() {
+    fn link_counts_as_fast_only_if_it_is_faster_than_the_codec() {
         const BLOCK: u64 = 256 << 10;
         let (mut speed, mut now_us) = (LinkSpeed::new(2, 0), 0);
-        // Of every ten blocks, this many arrive in one burst. The rate is in bytes per microsecond. Each case follows
-        // the one before.
+        // `bursts` of every ten blocks arrive in one burst, and `rate` is in bytes per microsecond. Each case continues
+        // from the state that the previous one left.
         for (case, bytes, bursts, rate, is_fast) in [
             ("200 Mbit/s", BLOCK, 0, 25, false),
             ("a fast link and busy cores", BLOCK, 6, 150, true),
@@ -112,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_node_compresses_at_50_gbit_but_not_at_100() {
+    fn node_with_32_cores_compresses_at_50_gbit_but_not_at_100() {
         for (bytes_per_us, is_raw) in [(6_250, false), (12_500, true)] {
             let (mut speed, block) = (LinkSpeed::new(32, 0), 4 << 20);
             for number in 1..10_000 {
@@ -123,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn small_deltas_give_way_only_in_a_large_transfer_whose_probe_was_fast() {
+    fn raw_blocks_replace_small_deltas_only_in_a_large_transfer_on_a_fast_link() {
         const BLOCK: u64 = 1 << 20;
         // The rate is in bytes per microsecond.
         for (model_bytes, rate, raw_blocks) in [(1 << 30, 3000, 100), (1 << 30, 125, 2), (256 << 20, 3000, 0)]

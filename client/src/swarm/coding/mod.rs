@@ -1,7 +1,7 @@
 //! Compression of weights between nodes, alone or as a delta against a base model that both ends have.
 //!
-//! It exists only on the wire. The receiver decodes a block before it checks the digest, so a damaged base or a
-//! malformed block costs a second request and nothing else. The sender may always respond with the raw block.
+//! Blocks are compressed only on the wire. The receiver decodes a block before it checks the digest, so a damaged base
+//! or a malformed block costs only a second request. The sender may always respond with the raw block.
 
 mod base;
 mod cache;
@@ -27,14 +27,15 @@ use std::{
     },
 };
 
-/// The least memory for encoding, and for decoding: one block each.
+/// The minimum memory of the encoder pool and of the decoder pool: one block of the largest size each.
 const MIN_POOL_BYTES: usize = *BLOCK_SIZE_RANGE.end() as usize;
 /// A relay forwards most blocks within seconds, so a larger cache would hold nothing useful.
 const MAX_CACHE_BYTES: usize = 256 << 20;
-/// While deltas are at most this share of their blocks, nodes with the base and nodes without it get separate first
-/// copies: a second, small copy from the seed costs less than a whole block from a relay.
+/// A delta is small if its size is at most this share of its block's. While deltas are small, the seed sends each block
+/// separately to the nodes with the base and to those without it, because an extra delta from the seed costs less than
+/// a whole block from a relay.
 pub(super) const SMALL_DELTA_SHARE: f64 = 0.25;
-/// Transfers whose base the metrics show.
+/// The number of recent transfers whose base is shown in the metrics.
 const RECENT_BASES: usize = 16;
 
 /// The value of `--compression`.
@@ -57,38 +58,39 @@ pub(super) fn has_tensors(artifact: &LocalCopy, block: u32) -> bool {
     range.is_some_and(|range| Format::of(&artifact.manifest().files[range.file].path).is_some())
 }
 
-/// Whether recent deltas, if there were any, took at most [`SMALL_DELTA_SHARE`] of their blocks' length.
+/// Whether `share`, the ratio of encoded size to block size of recent deltas, is known and at most
+/// [`SMALL_DELTA_SHARE`].
 pub(super) fn are_small_deltas(share: Option<f64>) -> bool {
     share.is_some_and(|share| share <= SMALL_DELTA_SHARE)
 }
 
-/// One task's use of compression.
+/// The candidate bases of one task, and the bytes that compression has saved it.
 #[derive(Debug, Default)]
 pub(crate) struct Savings {
-    /// The versions that may serve as its base, the best first.
+    /// The model versions that may serve as the base for deltas, best first.
     pub(crate) candidates: Vec<ModelRef>,
-    /// The first base that a delta arrived for.
+    /// The base of the first delta that arrived.
     pub(crate) base: OnceLock<ModelRef>,
-    /// How much shorter the blocks were on the wire.
+    /// The bytes that compression has saved on the wire.
     pub(crate) bytes: AtomicU64,
 }
 
-/// What all transfers of a node share.
+/// The compression state that all transfers of a node share.
 pub(crate) struct Coding {
     pub(super) mode: Compression,
     store: Store,
     pub(super) encoders: Arc<Pool<Encoder>>,
     pub(super) decoders: Arc<Pool<Decoder>>,
-    /// Freed when no transfer uses it.
+    /// The cache of received encoded blocks. It is freed when no transfer uses it.
     cache: Mutex<Weak<Cache>>,
     cache_bytes: usize,
     bases: Shared<Base>,
     models: Shared<ModelEncoder>,
     pub(crate) sent_saved_bytes: AtomicU64,
     pub(crate) received_saved_bytes: AtomicU64,
-    /// Encoded blocks that did not give their digest.
+    /// The number of encoded blocks that did not decode to their expected digest.
     pub(crate) failures: AtomicU64,
-    /// Models and their bases, oldest first.
+    /// The model and the base of each recent delta transfer, oldest first.
     pub(crate) recent_bases: Mutex<VecDeque<(ModelRef, ModelRef)>>,
 }
 
@@ -112,14 +114,14 @@ impl Coding {
         }
     }
 
-    /// `None` unless the node has an intact copy.
+    /// Returns `model` as a base for deltas, or `None` if compression is off or this node has no intact copy.
     pub(super) fn base(&self, model: &ModelRef) -> Option<Arc<Base>> {
         let artifact = self.store.find(model).filter(|_| self.mode != Compression::Off)?;
         let root = artifact.is_published().then(|| artifact.seal_if_whole())??.root;
         Some(self.bases.get(artifact.id, || Base::new(artifact.clone(), root)))
     }
 
-    /// The first of a receiver's bases that this node has too, and its number from 1.
+    /// Returns the first of a receiver's offered bases that this node has too, with its 1-based position in the offer.
     pub(super) fn common_base(&self, offered: &[pb::Base]) -> Option<(u32, Arc<Base>)> {
         let mut offered = (1..).zip(offered).take(MAX_BASES);
         offered.find_map(|(number, offer)| {
@@ -164,7 +166,7 @@ impl Coding {
     }
 }
 
-/// One value for each artifact, by its id, for as long as a transfer uses it.
+/// One shared value per local copy, keyed by the copy's id. A value lives as long as a transfer uses it.
 struct Shared<T>(Mutex<HashMap<u64, Weak<T>>>);
 
 impl<T> Default for Shared<T> {

@@ -1,4 +1,4 @@
-//! Encoders or decoders, and the memory for them and their output.
+//! A pool of encoders or decoders, with a memory budget for them and their output.
 
 use super::MIN_POOL_BYTES;
 use mooncake_codec::SCRATCH_BYTES;
@@ -15,22 +15,23 @@ use tokio::{
     time::timeout,
 };
 
-/// An encoded block holds its memory until it is sent. Together with the wait for an upload slot, this stays within
-/// the time after which a receiver takes the sender for stalled.
+/// How long a sender waits for memory, which each encoded block holds until it is sent. This wait and the wait for an
+/// upload slot together stay below the time after which a receiver considers the sender stalled.
 const MEMORY_WAIT: Duration = Duration::from_secs(1);
 
 /// Why a sender got no memory.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::swarm) enum Shortage {
-    /// Other blocks got it in turn. The link is in use, so a raw block would only load it more.
+    /// Other blocks obtained memory during the wait. The link is in use, so sending the block raw would only add to its
+    /// load.
     Busy,
-    /// Receivers that take nothing hold it.
+    /// No block obtained memory during the wait, because it is held for receivers that are not reading.
     Stuck,
 }
 
 pub(in crate::swarm) struct Pool<T> {
     idle: Mutex<Vec<T>>,
-    /// One permit is one byte.
+    /// The memory budget, with one permit per byte.
     memory: Arc<Semaphore>,
     memory_bytes: usize,
     reservations: AtomicU64,
@@ -40,7 +41,7 @@ pub(in crate::swarm) struct Pool<T> {
 impl<T: Default> Pool<T> {
     pub(super) fn new(memory_bytes: usize) -> Arc<Self> {
         let cores = crate::budget::cores();
-        // More would only wait for a core.
+        // Cap the memory, because further concurrent blocks would only wait for a core.
         let memory_bytes = memory_bytes.min(4 * cores * (MIN_POOL_BYTES + SCRATCH_BYTES));
         Arc::new(Self {
             idle: Mutex::default(),
@@ -51,24 +52,26 @@ impl<T: Default> Pool<T> {
         })
     }
 
-    /// The memory to code a block of this length.
+    /// The bytes of memory needed to encode or decode a block of `len` bytes.
     pub(in crate::swarm) fn bytes_for(&self, len: u32) -> usize {
         (len.next_power_of_two() as usize + SCRATCH_BYTES).min(self.memory_bytes)
     }
 
-    /// Whether a block of this length would leave the memory for another.
+    /// Whether the pool could hold a block of `len` bytes and still encode or decode another of that length.
     pub(in crate::swarm) fn has_room_beside(&self, len: u32) -> bool {
         self.memory.available_permits() >= len as usize + self.bytes_for(len)
     }
 
-    /// Waits for at most [`Self::bytes_for`] a block.
+    /// Waits until `bytes` of memory are free, and reserves them. `bytes` must not exceed [`Self::bytes_for`] of a
+    /// block.
     pub(in crate::swarm) async fn reserve(&self, bytes: usize) -> OwnedSemaphorePermit {
         let permit = self.memory.clone().acquire_many_owned(bytes as u32).await;
         self.reservations.fetch_add(1, Ordering::Relaxed);
         permit.expect("never closed")
     }
 
-    /// The memory for a block that is not due yet, if that leaves half of the pool, and enough for the largest block.
+    /// Reserves memory to process a block ahead of need. Returns `None` unless half of the pool, and enough for the
+    /// largest block, would remain free.
     pub(in crate::swarm) fn reserve_spare(&self, len: u32) -> Option<OwnedSemaphorePermit> {
         let bytes = self.bytes_for(len);
         let left = self.memory.available_permits().checked_sub(bytes)?;
@@ -106,7 +109,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_link_is_told_from_a_receiver_that_takes_nothing() {
+    async fn memory_timeout_is_busy_for_a_slow_link_and_stuck_for_a_stalled_receiver() {
         let pool = Pool::<()>::new(MIN_POOL_BYTES);
         let send = async |took: Duration| {
             let _memory = pool.reserve_soon(MIN_POOL_BYTES).await?;
@@ -125,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_that_are_not_due_leave_memory_for_those_that_are() {
+    fn spare_reservations_leave_enough_memory_for_the_largest_block() {
         assert!(Pool::<()>::new(MIN_POOL_BYTES).reserve_spare(1).is_none());
         let pool = Pool::<()>::new(4 * MIN_POOL_BYTES);
         let early = Vec::from_iter(std::iter::from_fn(|| pool.reserve_spare(1 << 20)));
@@ -133,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_pool_has_room_beside_a_short_block_only() {
+    fn smallest_pool_fits_two_short_blocks_but_not_two_of_the_largest() {
         let pool = Pool::<()>::new(MIN_POOL_BYTES);
         assert!(pool.has_room_beside(1 << 20) && !pool.has_room_beside(4 << 20));
     }

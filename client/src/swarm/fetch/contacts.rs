@@ -28,7 +28,8 @@ const MAX_PEERS: usize = 64;
 const RETRY_MIN: Duration = Duration::from_millis(200);
 /// Longest wait before a peer is dialled again.
 const RETRY_MAX: Duration = Duration::from_secs(10);
-/// Verified blocks that cancel one strike. One corrupt block in this many costs less than losing the peer.
+/// The number of verified blocks that cancels one strike (a corrupt block) against a peer. One corrupt block in this
+/// many costs less than losing the peer.
 const FORGIVEN_AFTER: u32 = 256;
 /// Longest penalty for a peer that sent corrupt blocks.
 const PENALTY_MAX: Duration = Duration::from_secs(3600);
@@ -44,33 +45,33 @@ const ANNOUNCEMENTS_US: u64 = 150_000;
 enum Contact {
     Connected(PeerIndex),
     Dialling,
-    /// May be dialled from this time on.
+    /// The peer may be dialled from this time on.
     Waiting(Instant),
 }
 
-/// A peer on the list.
+/// The state of a peer on the fetch's peer list.
 pub(super) struct Listed {
     pub(super) address: PeerAddress,
     contact: Contact,
     /// Consecutive failed dials and lost connections.
     pub(super) failures: u32,
     pub(super) has_responded: bool,
-    /// Times it sent a corrupt block, minus those forgiven (see [`FORGIVEN_AFTER`]).
+    /// The number of times that the peer sent a corrupt block, minus those forgiven (see [`FORGIVEN_AFTER`]).
     strikes: u32,
-    /// At least one of its blocks was verified.
+    /// At least one block from the peer was verified.
     proved: bool,
-    /// It has used its one exemption (see [`Fetch::excuse`]).
+    /// A corrupt block from this peer has already been excused, which is allowed once (see [`Fetch::excuse`]).
     excused: bool,
     /// Blocks verified since the last strike was forgiven.
     verified: u32,
-    /// Why it is not connected.
+    /// The last failure with this peer, such as why it is not connected.
     pub(super) last_error: Option<(WaitReason, String)>,
 }
 
 impl Listed {
-    /// Whether the peer may be dialled now. One that sent only corrupt blocks must also be needed
-    /// ([`Chooser::needs_anyone`](crate::swarm::chooser::Chooser::needs_anyone)), or each of its neighbours would fetch
-    /// another corrupt block whenever its penalty expires. A seed is always needed.
+    /// Whether the peer may be dialled now. A peer that sent only corrupt blocks is dialled only as a last resort
+    /// ([`Chooser::needs_anyone`](crate::swarm::chooser::Chooser::needs_anyone)). Otherwise each of its neighbours
+    /// would fetch another corrupt block whenever its penalty expires. Seeds are exempt from this rule.
     fn is_due(&self, now: Instant, needs_anyone: bool) -> bool {
         matches!(self.contact, Contact::Waiting(from) if from <= now)
             && (self.strikes == 0 || self.proved || self.address.seed || needs_anyone)
@@ -164,7 +165,8 @@ impl Fetch {
             .and_modify(|session| session.distance = distance);
     }
 
-    /// At the start, a peer in another zone may respond before one in this zone that has the same blocks.
+    /// Defers requests to other zones at the start of a fetch, because a peer there may respond before a peer in this
+    /// zone that has the same blocks.
     pub(super) fn await_own_zone(&mut self) {
         let is_pending = |listed: &Listed| {
             !listed.has_responded
@@ -217,7 +219,7 @@ impl Fetch {
             return;
         };
         if listed.contact != Contact::Dialling || !eq_ignoring_seed(&listed.address, &address) {
-            return; // the list changed meanwhile
+            return; // The peer list changed during the dial.
         }
         let seed = listed.address.seed;
         let arrived = Arc::new(AtomicU64::new(0));
@@ -326,8 +328,8 @@ impl Fetch {
         true
     }
 
-    /// If a corrupt block arrived over RDMA, a device may be at fault: reports that, redials the peer over TCP without
-    /// a penalty, and returns `true`.
+    /// Handles a corrupt block that arrived over RDMA, where a device may be the cause: reports it, and redials the
+    /// peer over TCP without a penalty. Returns `false` if the link does not use RDMA.
     pub(super) fn fall_back(&mut self, peer: PeerIndex, reason: &str) -> bool {
         let session = self.sessions.get(&peer);
         let Some(session) = session.filter(|s| self.swarm.links.fall_back(&s.link, reason)) else {
@@ -350,7 +352,7 @@ impl Fetch {
         }
     }
 
-    /// The peer has lost a block that it announced, or could not read it.
+    /// Records that the peer has lost a block that it announced, or could not read it.
     pub(super) fn note_declined(&mut self, peer: PeerIndex) {
         let Some(session) = self.sessions.get_mut(&peer).filter(|s| s.declined_at.is_none()) else {
             return;
@@ -380,7 +382,7 @@ impl Fetch {
         }
     }
 
-    /// Whether a request has no response yet.
+    /// Whether any request is still waiting for its response.
     fn has_outstanding(&self) -> bool {
         self.sessions.values().any(|session| !session.requests.is_empty())
     }
@@ -417,7 +419,7 @@ impl Fetch {
         self.leave(peer, true);
     }
 
-    /// Records the peers that cannot be reached, and the peer that is the likeliest cause should no block arrive.
+    /// Records the peers that cannot be reached, and the peer that is the likeliest cause if no block arrives.
     pub(super) fn note_obstacle(&self) {
         let listed = self.listed.iter();
         let unreachable =
@@ -429,10 +431,10 @@ impl Fetch {
             .listed
             .values()
             .filter(|listed| listed.contact == Contact::Dialling || listed.last_error.is_some())
-            // What a connected peer declined no longer matters once every block is here.
+            // Once no block is missing, it no longer matters that a connected peer declined one.
             .filter(|listed| self.chooser.missing() > 0 || !matches!(listed.contact, Contact::Connected(_)));
         let absent = absent.min_by_key(|listed| (!listed.address.seed, listed.last_error.is_none()));
-        // While requests are outstanding at a connected peer, the absent ones are not the cause.
+        // While requests are outstanding at a connected peer, the disconnected peers are not the cause of the wait.
         let has_outstanding = self.has_outstanding();
         let Some(listed) = absent.filter(|_| {
             !has_outstanding && !self.swarm.config.download.is_reached() || self.sessions.is_empty()
@@ -456,8 +458,8 @@ impl Fetch {
     }
 }
 
-/// Once the seed and another node have every block, new peer lists no longer mark it as a seed. A running fetch still
-/// treats it as the origin of all copies, unless the list names another seed.
+/// Whether to treat a peer as a seed after a new peer list. Once the seed and another node have every block, new lists
+/// no longer mark the seed. A running fetch still treats it as one, unless the list names another seed.
 fn is_seed(is_marked: bool, was_seed: bool, list_names_a_seed: bool) -> bool {
     if list_names_a_seed { is_marked } else { was_seed }
 }
@@ -468,7 +470,8 @@ fn eq_ignoring_seed(known: &PeerAddress, now: &PeerAddress) -> bool {
     *known == PeerAddress { seed, ..now.clone() }
 }
 
-/// Waiting for half of the time without progress doubles the interval while a peer keeps declining.
+/// Whether to resubscribe to a peer that declined a block. The wait is half of `idle`, the time without progress, so
+/// the interval doubles while a peer keeps declining.
 fn should_resubscribe(since_declined: Duration, idle: Duration) -> bool {
     since_declined.min(idle) >= (idle / 2).clamp(RESUBSCRIBE_MIN, RESUBSCRIBE_MAX)
 }

@@ -1,7 +1,8 @@
 //! Requests compressed blocks, and decodes them.
 //!
-//! A block that does not decode to its digest is nobody's fault yet: either end's base may be damaged. Both check
-//! theirs, and the block is requested again without the base, and then raw. Only a raw block gets a peer blamed.
+//! No peer is blamed for a block that does not decode to its digest, because the base at either end may be damaged.
+//! Both ends check their base, and the block is requested again: first without the base, and then raw. Only a corrupt
+//! raw block gets a peer blamed.
 
 use super::{Done, Fetch, Inner, PeerIndex, Session, writes::Received};
 use crate::{
@@ -18,17 +19,18 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// After this many failures in one form, a peer is asked for the next simpler one.
+/// After this many decoding failures in one [`Form`], a peer is asked for the next simpler form.
 const MAX_FAILURES: u32 = 3;
-/// Blocks of the base that are checked after a failure. A block's tensors lie in few of them.
+/// The maximum number of base blocks that are checked after a decoding failure. The tensors of one block span only a
+/// few base blocks.
 pub(in crate::swarm) const MAX_SUSPECTED_BLOCKS: usize = 32;
-/// The start of a GGUF file that may be header, which includes the tokenizer.
+/// The number of bytes at the start of a GGUF file that are assumed to be header, which includes the tokenizer.
 const GGUF_HEADER_BYTES: u64 = 16 << 20;
 
-/// The weight of the latest block in the usual size of a delta.
+/// The weight of the latest block in the moving average of delta sizes.
 const SMOOTHING: f64 = 0.05;
 
-/// In what form a block may arrive, the simplest first.
+/// The encodings in which a block may arrive, simplest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Form {
     Raw,
@@ -36,30 +38,31 @@ enum Form {
     Delta,
 }
 
-/// One fetch's state.
+/// The decoding state of one fetch.
 pub(super) struct Decoding {
     savings: Arc<Savings>,
     bases: Vec<Arc<Base>>,
     pub(super) offers: Vec<pb::Base>,
-    /// Holds the blocks that this node relays.
+    /// Caches the encoded blocks that this node receives, so that it can relay them.
     encoder: Arc<ModelEncoder>,
     link_speed: LinkSpeed,
-    /// What recent blocks that were requested as deltas took on the wire, as a share of their length.
+    /// The moving average of wire size divided by block size, over the blocks that were requested as deltas.
     delta_share: Option<f64>,
-    /// The blocks that failed, and the form to try next.
+    /// The blocks that failed to decode, each with the form to request next.
     retries: HashMap<u32, Form>,
 }
 
-/// One session's state.
+/// The decoding state for one peer.
 #[derive(Default)]
 pub(super) struct PeerCoding {
     base: Option<Arc<Base>>,
-    /// Without a base, and with one.
+    /// The number of decoding failures without a base (index 0) and with one (index 1).
     failures: [u32; 2],
 }
 
 impl PeerCoding {
-    /// What a further connection offers: the agreed base alone, since its blocks are decoded against that.
+    /// The base to offer on an additional connection to this peer. Only the base already agreed on is offered, because
+    /// all of the peer's blocks are decoded against it.
     pub(super) fn offer(&self) -> Option<pb::Base> {
         self.base.as_deref().map(Base::offer)
     }
@@ -98,7 +101,8 @@ impl Decoding {
     }
 }
 
-/// The blocks without which a relay cannot encode the rest of their files, and the signature, which may refuse them all.
+/// The blocks to fetch first: file headers, which a relay needs in order to encode the rest of each file, and the
+/// signature file, which may cause the whole model to be rejected.
 pub(super) fn header_blocks(artifact: &LocalCopy) -> impl Iterator<Item = u32> {
     artifact
         .manifest()
@@ -116,7 +120,7 @@ pub(super) fn header_blocks(artifact: &LocalCopy) -> impl Iterator<Item = u32> {
 }
 
 impl Fetch {
-    /// The peer has this one of the offered bases, counted from 1.
+    /// Records which of the offered bases the peer has. `number` is its 1-based position in the offer, or 0 for none.
     pub(super) fn set_base(&mut self, peer: PeerIndex, number: u32) {
         let Some(session) = self.sessions.get_mut(&peer) else {
             return;
@@ -128,8 +132,8 @@ impl Fetch {
         self.avoid_costly_peers();
     }
 
-    /// While small deltas arrive, tells the chooser to avoid the peers that cannot send any. If a seed can, they do
-    /// not count as relays either, so that a block which only they have is still requested from that seed.
+    /// While small deltas arrive, tells the chooser to avoid the peers that cannot send deltas. If a seed can send
+    /// them, those peers do not count as relays either, so that their blocks are still requested from that seed.
     pub(super) fn avoid_costly_peers(&mut self) {
         let are_small = are_small_deltas(self.decoding.delta_share);
         let is_cheap = |session: &Session| session.coding.usable_base().is_some();
@@ -145,7 +149,7 @@ impl Fetch {
         }
     }
 
-    /// What to accept from the peer for this block, and against which base.
+    /// Chooses the encoding in which to request this block from the peer, and the base for a delta, if any.
     pub(super) fn encoding(&mut self, peer: PeerIndex, block: u32) -> (pb::Encoding, Option<Arc<Base>>) {
         let (session, mode) = (&self.sessions[&peer], self.swarm.coding.mode);
         let form = self
@@ -176,7 +180,8 @@ impl Fetch {
         )
     }
 
-    /// Counts what the block saved. The download limit was charged for its full length.
+    /// Updates the compression statistics for a received block, and refunds the saved bytes to the download limit,
+    /// which was charged for the block's full length.
     pub(super) fn count_arrival(&mut self, peer: PeerIndex, block: u32, bytes: &BlockBuffer) {
         let (wire_bytes, now_us) = (bytes.len() as u64, self.now_us());
         let saved_bytes = u64::from(self.block_len(block)).saturating_sub(wire_bytes);
@@ -289,7 +294,8 @@ impl Job {
                 base_blocks,
             }),
             Ok(outcome) => {
-                // A sender that has lost its base compresses without it, which must not pass for a delta here.
+                // A sender that has lost its base compresses without it. Such a block reads no base blocks, and must
+                // not be recorded as a delta.
                 let base = self.base.as_deref().filter(|_| !base_blocks.is_empty());
                 if let Some(relay) = self.relay.filter(|_| outcome.2.is_ok()) {
                     relay.remember(digest, base, encoded);

@@ -1,7 +1,7 @@
 //! Lanes: additional TCP connections to a peer that carry only blocks.
 //!
-//! To the peer a lane is an ordinary data connection. Losing a lane does not end the session: its
-//! requests are made again.
+//! To the peer, a lane is an ordinary data connection. Losing a lane does not end the session: its blocks are requested
+//! again.
 
 use super::{
     Done, Fetch, Request, Session,
@@ -19,9 +19,11 @@ use std::{
 
 /// How long no lane is opened to a peer after one was refused or lost.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
-/// Lanes being dialed to one peer, which handles a limited number of handshakes at a time.
+/// The maximum number of concurrent lane dials to one peer, because a peer handles a limited number of handshakes at a
+/// time.
 const MAX_DIALS: usize = 24;
-/// Lanes are opened ahead of demand, but not without any.
+/// The maximum number of lanes to open per outstanding request. Lanes are opened ahead of demand, but only in
+/// proportion to it.
 const MAX_LANES_PER_REQUEST: usize = 8;
 /// A lane that has had no request for this long is closed.
 const MAX_IDLE: Duration = Duration::from_secs(5);
@@ -32,7 +34,7 @@ struct Lane {
     busy_at: Instant,
 }
 
-/// The lanes of one session.
+/// The lanes (additional TCP connections) to one peer.
 #[derive(Default)]
 pub(super) struct Lanes {
     meter: Meter,
@@ -66,8 +68,8 @@ impl Lanes {
 }
 
 impl Session {
-    /// The connections that get requests. Beside several lanes, the first one carries only control messages, so that
-    /// announcements do not wait behind blocks.
+    /// The connections that get requests, with their subscriptions. Once two lanes are ready, the primary connection
+    /// carries only control messages, so that announcements do not wait behind blocks.
     fn routes(&self) -> impl Iterator<Item = (&Arc<Link>, u32)> {
         let lanes = self.lanes.open.iter().take(self.lanes.allowed);
         let ready = lanes.filter(|lane| lane.link.is_ready_lane());
@@ -97,12 +99,12 @@ impl Session {
         (link, subscription)
     }
 
-    /// Requests that wait behind another on their connection.
+    /// The number of requests that wait behind another request on their connection.
     fn backlog(&self) -> usize {
         self.requests.len().saturating_sub(self.busy())
     }
 
-    /// Connections that have requests.
+    /// The number of connections with outstanding requests.
     fn busy(&self) -> usize {
         let lanes = self
             .lanes
@@ -114,7 +116,8 @@ impl Session {
         lanes + usize::from(self.requests.values().any(is_first))
     }
 
-    /// The first connection has closed. Closes the lanes too, which still report the outcome of each of their requests.
+    /// Handles the loss of the primary connection. Closes the lanes too, which still report the outcome of each of
+    /// their requests.
     pub(super) fn close(&mut self) {
         self.is_closing = true;
         self.lanes.open.clear();
@@ -127,17 +130,17 @@ impl Session {
     }
 }
 
-/// One transfer's search for the right number of connections.
+/// The state with which one transfer tunes its number of connections per peer.
 #[derive(Default)]
 pub(super) struct Widening {
     pub(super) tuner: Tuner,
     lead: Option<PeerIndex>,
-    /// Received from peers that have left.
+    /// The bytes received from peers that have since disconnected.
     departed_bytes: u64,
 }
 
 impl Widening {
-    /// All that the transfer has received over TCP.
+    /// The total bytes that the transfer has received over TCP.
     pub(super) fn arrived_bytes(&self, sessions: &BTreeMap<PeerIndex, Session>) -> u64 {
         self.departed_bytes + sessions.values().map(Session::arrived_bytes).sum::<u64>()
     }
@@ -146,7 +149,9 @@ impl Widening {
         self.departed_bytes += session.arrived_bytes();
     }
 
-    /// A seed with a backlog, or else the busiest peer with one. It stays during a trial.
+    /// Chooses the lead, the peer on which the tuner tries more connections. Among the peers with queued requests, it
+    /// prefers a seed, then the current lead, then the one that has sent the most. The lead does not change during a
+    /// trial.
     fn choose_lead(&mut self, sessions: &BTreeMap<PeerIndex, Session>) {
         if !self.lead.is_some_and(|lead| sessions.contains_key(&lead)) {
             self.tuner.abort_trial();
@@ -180,7 +185,7 @@ impl Fetch {
             .iter_mut()
             .filter(|(_, s)| s.link.transport() == TCP && !s.is_closing)
         {
-            // The lead may take half of the node's lanes, and the others share the rest.
+            // The lead peer or a seed may take half of the node's lanes, and the other peers share the rest.
             let is_lead = Some(peer) == self.widening.lead;
             let max = max_in_window
                 .min(limits.lanes / 2 / if is_lead || session.seed { 1 } else { peers })
@@ -270,7 +275,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn block_from_a_lane_is_kept_although_the_first_connection_closed_before_it() {
+    async fn block_received_on_a_lane_is_kept_after_the_primary_connection_closes() {
         let (manifest, bytes, _) = model_of(1);
         let (holder, node) = (
             Node::start("a", &manifest).await,
@@ -290,7 +295,7 @@ mod tests {
         fetch.list_peers(std::slice::from_ref(&address));
         let dialed = fetch.tasks.join_next().await.unwrap().unwrap();
         fetch.done(dialed).unwrap();
-        // With two lanes, the first connection gets no request.
+        // With two lanes, the primary connection gets no request.
         let lanes = &mut fetch.sessions.get_mut(&0).unwrap().lanes;
         (lanes.allowed, lanes.dialing) = (2, 2);
         for _ in 0..2 {

@@ -1,64 +1,71 @@
-//! Chooses each peer's *width*: how many TCP connections may carry its blocks. It has no clock and does no I/O.
+//! Chooses each peer's *width*: the number of TCP connections that may carry its blocks. Does no I/O, and the caller
+//! supplies the clock.
 //!
 //! More connections help where the network caps each flow. On a saturated link they only delay each block.
 //!
-//! 1. A trial widens one peer, the *lead*, which is the seed if that has requests queued. It succeeds if the whole
-//!    transfer gets faster, since bandwidth taken from other flows is no gain. One of many peers adds too little for
-//!    that. So the trial also succeeds if blocks arrived at one steady rate before it, and each connection keeps that
-//!    rate. Either way, it has found a cap and its rate. A node that is late to its trial finds the seed saturated by
-//!    the others' connections. So if its peers have already widened, the trial widens all of them.
-//! 2. From then on, each peer's width follows its throughput. It grows while the connections run at the cap, and
-//!    shrinks when they run far below it.
+//! 1. A *trial* opens more connections to one peer, the *lead*, which is the seed if the seed has requests queued. The
+//!    trial succeeds if the whole transfer gets faster, since bandwidth taken from other flows is no gain. Among many
+//!    peers, one adds too little to show in the total. So the trial also succeeds if blocks arrived at a steady rate
+//!    before it, and each connection keeps that rate. Either way, the trial has found a per-flow *cap* and its rate. A
+//!    node that starts its trial late finds the seed saturated by the connections of other nodes. So if its peers
+//!    already use extra connections, its trial widens all peers.
+//! 2. After a successful trial, each peer's width follows its throughput. The width grows while the connections run at
+//!    the cap, and shrinks when they run far below it.
 
 use std::collections::VecDeque;
 
 /// A sample lasts at least this long, and until each connection has delivered about a block.
 const MIN_SAMPLE_US: u64 = 90_000;
 const MAX_SAMPLE_US: u64 = 3_000_000;
-/// Throughput, relative to that before a trial, at which it succeeds.
+/// A trial of more connections succeeds if it multiplies the throughput by at least this factor.
 const MIN_GAIN: f64 = 1.4;
-/// Connections that reach this share of the cap on average are limited by it.
+/// Connections count as limited by the per-flow cap if they reach this share of it on average.
 const AT_CAP: f64 = 0.85;
-/// Up to this multiple of one capped flow per peer, slow connections are closed again.
+/// Extra connections that run far below the cap are closed if the total throughput is below this multiple of what one
+/// capped flow per peer would deliver.
 const SINGLE_SUFFICES: f64 = 1.25;
-/// Connections for each that the throughput needs. Flows share paths, and pause between blocks.
+/// The ratio of connections opened to connections that the throughput needs. The extra ones make up for flows that
+/// share a path or pause between blocks.
 const HEADROOM: f64 = 1.4;
-/// The most connections, over all peers, that are opened before throughput shows a need for them.
+/// The maximum number of connections, over all peers, that are opened before throughput shows a need for them.
 const MAX_UNMEASURED: usize = 96;
-/// The pause after a failed trial quadruples between these bounds.
+/// The shortest and longest pause after a failed trial. The pause quadruples with each failure.
 const MIN_PAUSE_US: u64 = 2_000_000;
 const MAX_PAUSE_US: u64 = 60_000_000;
-/// A cap may be lifted, so it is measured again after the time of this many samples.
+/// How long a measured per-flow cap stays valid, in sample durations. It is then measured again, because it may have
+/// been lifted.
 const CAP_SAMPLES: u64 = 500;
-/// No trial starts this close to the end of a transfer.
+/// No trial starts if less than this time, or fewer than `MIN_REMAINING_BLOCKS` blocks, remain in the transfer.
 const MIN_REMAINING_US: f64 = 1_000_000.0;
 const MIN_REMAINING_BLOCKS: u32 = 128;
-/// With this many peers, blocks at unsteady rates count as a failed trial, until the pause is at its longest.
+/// With at least this many peers, a trial is skipped and counted as failed if blocks arrive at unsteady rates. That
+/// stops applying once the pause between trials is at its longest.
 const MANY_PEERS: usize = 8;
-/// Additional connections per peer, opened to this node, which show that the peers have found a cap.
+/// If peers have this many additional connections each open to this node, they are assumed to have found a per-flow
+/// cap.
 const WIDENED_LANES: usize = 3;
-/// Blocks whose rates are compared.
+/// The minimum and maximum number of recent blocks whose arrival rates are compared.
 const TIMED_BLOCKS: std::ops::Range<usize> = 4..32;
 
-/// One peer and its transfer at one tick. Amounts are in blocks, and partial ones count.
+/// The measurements of one peer and its transfer at one tick. Amounts are in blocks, including fractions of blocks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Observed {
     pub(super) now_us: u64,
     pub(super) is_lead: bool,
-    /// Received so far from this peer, and from all.
+    /// The blocks received so far from this peer. `total` counts those from all peers.
     pub(super) received: f64,
     pub(super) total: f64,
     pub(super) missing_blocks: u32,
     pub(super) peers: usize,
-    /// Additional connections that other nodes have open to this one.
+    /// The number of additional connections that other nodes have open to this node.
     pub(super) served_lanes: usize,
-    /// Connections that have requests.
+    /// The number of connections to this peer that have outstanding requests.
     pub(super) busy: usize,
-    /// Upper bound on the width.
+    /// The maximum number of connections to this peer.
     pub(super) max: usize,
-    /// Requests are queued at the peer. Otherwise the network is not the bottleneck.
+    /// Whether requests are queued at the peer. If not, the network is not the bottleneck.
     pub(super) backlog: bool,
-    /// Many of its connections are still being opened.
+    /// Whether many of the connections to this peer are still being opened.
     pub(super) settling: bool,
 }
 
@@ -69,7 +76,7 @@ impl Observed {
     }
 }
 
-/// Rates in blocks per microsecond: of all peers, of this one, and of one of its connections.
+/// One throughput measurement, in blocks per microsecond: from all peers, from this peer, and per connection to it.
 #[derive(Clone, Copy, Debug)]
 struct Sample {
     total: f64,
@@ -89,28 +96,30 @@ enum Phase {
     },
     Capped {
         cap: f64,
-        /// The least for every peer. One that had fewer connections than others would lose its share of busy links.
+        /// The minimum width of every peer. A peer with fewer connections than the others would lose its share of busy
+        /// links.
         width: usize,
         until_us: u64,
     },
 }
 
-/// What the tuner keeps for each peer.
+/// The tuner's state for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Meter {
-    /// The start of the current sample.
+    /// The observation at the start of the current sample.
     start: Option<Observed>,
-    /// Set only under a cap.
+    /// The peer's number of connections. Set only while a per-flow cap is known.
     width: Option<usize>,
 }
 
 impl Meter {
-    /// The peer's width under a cap that gives every peer at least `least`.
+    /// The peer's width while a per-flow cap is known, which is at least `least`.
     fn capped_width(&self, least: usize) -> usize {
         self.width.unwrap_or(least).max(least)
     }
 
-    /// Returns a sample whenever one is complete. One that is not `is_valid` throughout is discarded.
+    /// Returns a sample whenever one is complete. A sample is discarded unless `is_valid` was true for its whole
+    /// duration.
     fn sample(&mut self, seen: Observed, is_valid: bool) -> Option<Sample> {
         if !is_valid {
             self.start = None;
@@ -133,11 +142,11 @@ impl Meter {
     }
 }
 
-/// The state of one transfer.
+/// Tunes the number of connections per peer for one transfer.
 #[derive(Debug, Default)]
 pub(super) struct Tuner {
     phase: Phase,
-    /// The rates at which the latest blocks arrived.
+    /// The rates at which the latest blocks arrived, in blocks per microsecond, newest first.
     block_rates: VecDeque<f64>,
     pause_us: u64,
     next_trial_us: u64,
@@ -148,20 +157,20 @@ impl Tuner {
         matches!(self.phase, Phase::Trial { .. })
     }
 
-    /// Ends a trial whose lead has left.
+    /// Ends the current trial, if any. Called when the peer that it measures has disconnected.
     pub(super) fn abort_trial(&mut self) {
         if self.is_in_trial() {
             self.phase = Phase::Single;
         }
     }
 
-    /// A whole block took this long from its first byte to its last.
+    /// Records that a full-size block took `took_us` from its first byte to its last.
     pub(super) fn arrived(&mut self, took_us: u64) {
         self.block_rates.truncate(TIMED_BLOCKS.end - 1);
         self.block_rates.push_front(1.0 / took_us.max(1) as f64);
     }
 
-    /// Returns the peer's width.
+    /// Processes one observation of a peer, and returns the number of connections that the peer may use.
     pub(super) fn observe(&mut self, meter: &mut Meter, seen: Observed) -> usize {
         let is_measured = match self.phase {
             Phase::Single => seen.is_lead && seen.backlog && seen.busy == 1,
@@ -230,13 +239,13 @@ impl Tuner {
             return Phase::Single;
         }
         match is_steady(self.block_rates.iter().copied().collect()) {
-            // A few blocks may have one rate by chance.
+            // Wait for more blocks, because a few may have the same rate by chance.
             _ if needs_sign && self.block_rates.len() < MANY_PEERS => Phase::Single,
             Some(false) if needs_sign => self.pause(seen),
             was_steady => Phase::Trial {
                 before: now,
                 was_steady: was_steady == Some(true),
-                // Enough that flows which share a link slow down by a third.
+                // Add enough connections that, if all flows share one link, each slows down by a third.
                 width: (1 + seen.peers / 2).max(4).min(seen.max),
             },
         }
@@ -249,8 +258,8 @@ impl Tuner {
     }
 }
 
-/// Whether blocks arrive as under a cap: most at one rate, and none much faster. On a shared link their rates scatter.
-/// `None` if there are too few to tell.
+/// Whether the blocks' rates suggest a per-flow cap: most are close to the median, and none is much faster. On a shared
+/// link the rates scatter. Returns `None` if there are too few rates to tell.
 fn is_steady(mut rates: Vec<f64>) -> Option<bool> {
     (rates.len() >= TIMED_BLOCKS.start).then_some(())?;
     rates.sort_by(f64::total_cmp);
@@ -262,9 +271,9 @@ fn is_steady(mut rates: Vec<f64>) -> Option<bool> {
     Some(2 * near > rates.len() && rates[rates.len() - 1] < 1.5 * median)
 }
 
-/// A peer's next width under a known cap.
+/// Computes a peer's next number of connections from its throughput, given the per-flow `cap`.
 fn follow(cap: f64, width: usize, now: Sample, seen: Observed) -> usize {
-    // New connections start with a burst, which says nothing about the link.
+    // Count at most `width` flows, because new connections start with a burst that says nothing about the link.
     let needed = (HEADROOM * (now.peer / cap).min(width as f64)).ceil() as usize;
     let next = if now.flow >= AT_CAP * cap && 4 * width * seen.peers <= MAX_UNMEASURED {
         4 * width
@@ -281,8 +290,8 @@ fn follow(cap: f64, width: usize, now: Sample, seen: Observed) -> usize {
 mod tests {
     use super::*;
 
-    /// Runs 1,000 s in ticks of 50 ms, and returns the connections over all peers at each. One flow carries 2.4
-    /// blocks a second. `link` says how many flows fill the link at a tick.
+    /// Simulates 1,000 s in ticks of 50 ms, and returns the total number of connections at each tick. One flow carries
+    /// 2.4 blocks a second. `link` gives the number of flows that saturate the link at a tick.
     fn simulate(peers: usize, backlog: bool, link: impl Fn(u64) -> usize) -> Vec<usize> {
         let (mut tuner, mut total) = (Tuner::default(), 0.0);
         let mut all = Vec::from_iter((0..peers).map(|_| (Meter::default(), 1, 0.0)));
@@ -315,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn fills_a_link_whose_flows_are_capped_without_far_more_connections() {
+    fn capped_flows_get_enough_connections_to_fill_the_link_and_at_most_double() {
         for (peers, link) in [(1, 8), (1, 40), (1, 160), (3, 40), (8, 40), (24, 80)] {
             let counts = simulate(peers, true, |_| link);
             let within = counts[100..]
@@ -342,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn trial_widens_every_peer_once_they_have_widened() {
+    fn trial_widens_all_peers_if_they_already_use_extra_connections() {
         let before = Sample {
             total: 8e-6,
             peer: 1e-6,
@@ -376,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn measured_rates_tell_a_cap_from_a_shared_link() {
+    fn steady_block_rates_distinguish_a_flow_cap_from_a_shared_link() {
         assert_eq!(is_steady(vec![1.33, 1.3, 1.0, 1.35, 0.6, 1.31, 1.33]), Some(true));
         assert_eq!(is_steady(vec![1.5, 0.7, 1.0, 1.5, 1.0, 1.3]), Some(false));
         assert_eq!(is_steady(vec![1.1, 1.0, 1.0, 1.05, 4.5]), Some(false));

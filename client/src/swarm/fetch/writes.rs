@@ -11,10 +11,10 @@ use mooncake_proto::digest::Digest;
 use std::{sync::Arc, time::Instant};
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Bounds how long a batch delays cancellation and the next requests.
+/// The maximum number of blocks in a batch. It bounds how long a batch delays cancellation and the next requests.
 const MAX_BATCH_BLOCKS: usize = 64;
 
-/// A block that is not written yet.
+/// A block that has been received but not yet written.
 pub(super) struct Received {
     pub(super) peer: PeerIndex,
     pub(super) block: u32,
@@ -34,7 +34,7 @@ impl Received {
     }
 }
 
-/// Short blocks collect here while earlier ones are written. The peer window bounds their bytes.
+/// Collects short blocks while earlier ones are being written. The node's request window bounds their total size.
 #[derive(Default)]
 pub(super) struct Batch {
     queued: Vec<(Received, Payload<'static>)>,
@@ -56,7 +56,7 @@ impl Fetch {
 
     pub(super) fn write(&mut self, received: Received, bytes: BlockBuffer) {
         if bytes.len() <= BATCHED_BLOCK_BYTES as usize {
-            // A short block must not keep a whole slab of registered memory.
+            // Copy the bytes out, so that a short block does not hold a whole slab of RDMA-registered memory.
             let owned = bytes.consume(|bytes| bytes.into_owned(&self.swarm.resources.buffers));
             self.batch.queued.push((received, owned));
         } else {

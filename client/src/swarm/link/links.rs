@@ -31,8 +31,8 @@ pub(in crate::swarm) struct Links {
     lanes: Arc<Semaphore>,
     rdma: Option<Arc<Fabric>>,
     buffers: Pool,
-    /// By node id and address. The outer lock covers only the lookup. An entry's lock is held across a dial, so that
-    /// concurrent fetches from one peer share the connection.
+    /// The links by node id and address. The outer lock covers only the lookup. An entry's lock is held across a dial,
+    /// so that concurrent fetches from one peer share the connection.
     entries: Mutex<HashMap<(String, String), SharedLink>>,
     open: Arc<Semaphore>,
     received: Arc<Received>,
@@ -96,7 +96,7 @@ impl Links {
         let rest = || self.rdma.as_ref()?.rests_until(&peer.node_id);
         let before = rest();
         let connection = match self.dial(peer).await {
-            // RDMA failed, not the peer. During the RDMA back-off, a second dial uses TCP.
+            // A new RDMA back-off means that RDMA failed, not the peer. Dial again, which now uses TCP.
             Err(_) if rest() > before => self.dial(peer).await?,
             dialled => dialled?,
         };
@@ -116,7 +116,7 @@ impl Links {
         Ok(link)
     }
 
-    /// The right to open a lane, unless the node has too many.
+    /// A permit to open a lane, or `None` if the node has reached its limit on lanes.
     pub(in crate::swarm) fn lane_permit(&self) -> Option<OwnedSemaphorePermit> {
         self.lanes.clone().try_acquire_owned().ok()
     }
@@ -141,8 +141,8 @@ impl Links {
     }
 }
 
-/// Looks for a faster link to a peer: RDMA instead of TCP, or more rails. It dials in the background while the current
-/// link stays in use, and ends when that link closes or no better one is expected.
+/// Looks for a faster link to a peer: RDMA instead of TCP, or more rails (pairs of RDMA ports). It dials in the
+/// background while the current link stays in use, and ends when that link closes or no better one is expected.
 struct Search {
     links: Arc<Links>,
     rdma: Arc<Fabric>,
@@ -191,7 +191,8 @@ impl Search {
         true
     }
 
-    /// Dials until an RDMA connection is faster than `mbps`, which is `None` for TCP, or until none is expected.
+    /// Dials until it gets an RDMA connection faster than `mbps`, the current link's speed (`None` for TCP). Returns
+    /// `None` once no faster connection is expected.
     async fn find(&self, mut from: Instant, mbps: Option<u64>) -> Option<(Connection, OwnedSemaphorePermit)> {
         let mut pause = UPGRADE_INTERVAL;
         loop {

@@ -4,7 +4,7 @@ use futures_util::{FutureExt, future::BoxFuture};
 use mooncake_proto::hello::{PeerInfo, Purpose};
 use tokio::sync::Semaphore;
 
-/// Discards what is sent.
+/// A sender that discards every control message.
 struct Sink;
 
 impl FrameSender for Sink {
@@ -24,7 +24,7 @@ impl FrameReceiver for mpsc::Receiver<Frame> {
 }
 
 #[tokio::test]
-async fn block_reaches_a_busy_fetch_although_its_lane_closes() {
+async fn block_reaches_a_fetch_with_a_full_inbox_although_its_lane_closes() {
     let permit = || Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
     let (frames, receiver) = mpsc::channel(1);
     let connection = Connection {

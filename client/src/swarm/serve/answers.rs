@@ -11,7 +11,7 @@ use prost::bytes::Bytes;
 use std::{collections::VecDeque, io, sync::Arc, time::Duration};
 use tokio::sync::Semaphore;
 
-/// Minimum interval between announcements of one artifact on one connection. It bounds the message rate however fast
+/// Minimum interval between announcements for one model on one connection. It bounds the message rate however fast
 /// blocks arrive, and is short compared with a block's propagation through the swarm.
 pub const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -103,7 +103,7 @@ impl Peer {
         Some(out.into())
     }
 
-    /// Announces the artifact's blocks and state until its handle is closed.
+    /// Announces the copy's blocks and state until its handle is closed.
     pub(super) async fn announce_artifact(
         &self,
         subscription: u32,

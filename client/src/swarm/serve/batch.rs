@@ -13,13 +13,15 @@ use crate::{
 };
 use std::{io, sync::Arc};
 
-/// A batch holds its slot no longer than a full block of the smallest size would.
+/// The maximum size of a batch. It ensures that a batch holds its upload slot no longer than one full block of the
+/// smallest block size would.
 const MAX_BYTES: u32 = 256 << 10;
-/// Bounds the disk seeks before the first block leaves.
+/// The maximum number of blocks in a batch. It bounds the disk seeks before the first block is sent.
 const MAX_BLOCKS: usize = 32;
 
 impl Server {
-    /// Batching is off under `--upload-limit`, which is enforced block by block.
+    /// Whether the block can be sent in a batch. Batching is off under `--upload-limit`, which is enforced block by
+    /// block.
     pub(super) fn can_batch(&self, peer: &Peer, next: &Queued) -> bool {
         next.len() <= BATCHED_BLOCK_BYTES && !peer.by_rdma && !self.rate.is_limited()
     }
@@ -62,7 +64,8 @@ fn gather(peer: &Peer, first: Queued) -> Vec<Queued> {
     requests
 }
 
-/// Appends the block and returns `true`, or declines the request. Blocking.
+/// Appends the block to `batch` and returns `true`, or appends a decline if the block cannot be read. Blocks the
+/// thread.
 fn respond(queued: &Queued, batch: &mut Batch) -> bool {
     let &Queued {
         request,

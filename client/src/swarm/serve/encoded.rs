@@ -1,4 +1,4 @@
-//! Responds to a request with a compressed block, if the receiver accepts one and it pays.
+//! Responds to a request with a compressed block, if the receiver accepts one and compression saves enough bytes.
 
 use super::{
     Peer, READ_AHEAD_BLOCKS, Served, Server,
@@ -25,17 +25,18 @@ use tokio::{
 pub(super) struct Encoding {
     encoder: Arc<ModelEncoder>,
     base: Option<Arc<Base>>,
-    /// Set if it began before the request's turn.
+    /// The encoding task, if it was started while the request was still queued.
     work: Option<Work>,
 }
 
-/// Gives a frame and the length of its block, unless the block is better sent raw.
+/// An encoding task. It yields the frame and the encoded length, or `None` if the block should be sent raw, along with
+/// its memory permit.
 type Work = JoinHandle<(Option<(Batch, usize)>, OwnedSemaphorePermit)>;
 
-/// Why a request gets no compressed block.
+/// What to do with a request whose block cannot be sent compressed.
 pub(super) enum Fallback {
     Raw,
-    /// It is declined, and made again.
+    /// Decline the request as busy, so that the receiver retries it.
     Busy,
 }
 
@@ -47,7 +48,8 @@ pub(super) struct Encoded {
 }
 
 impl Served {
-    /// The log in which this receiver's request counts, if that is not the usual one. See `SMALL_DELTA_SHARE`.
+    /// The upload log for receivers without the base, if this request belongs there instead of in the usual log. That
+    /// is the case while other receivers get small deltas. See `SMALL_DELTA_SHARE`.
     pub(super) fn separate_log(&self, encoding: Option<&Encoding>) -> Option<Arc<Mutex<SentLog>>> {
         let (encoder, has_base) = (
             self.encoder.as_ref()?,
@@ -58,7 +60,7 @@ impl Served {
 }
 
 impl Server {
-    /// How to encode the block. `None`: it goes raw.
+    /// Decides how to encode the requested block. Returns `None` if the block is to be sent raw.
     pub(super) fn encoding(
         &self,
         served: &mut Served,
@@ -84,7 +86,7 @@ impl Server {
         })
     }
 
-    /// Starts on a connection's next blocks, so that they are encoded while one is sent. It takes only spare memory.
+    /// Starts encoding a connection's next queued blocks while the current one is being sent. Uses only spare memory.
     pub(super) fn encode_ahead(&self, peer: &Peer) {
         for next in peer.queue.lock().iter_mut().take(READ_AHEAD_BLOCKS) {
             let work = match (&next.encoding, next.expected) {
@@ -127,7 +129,7 @@ impl Server {
         })
     }
 
-    /// The memory to encode a block now, or to send the `cached` one.
+    /// Reserves the memory to encode a block now, or to send its `cached` encoding.
     async fn reserve(
         &self,
         next: &Queued,
@@ -135,7 +137,8 @@ impl Server {
         cached: Option<&Bytes>,
     ) -> Result<OwnedSemaphorePermit, Fallback> {
         let encoders = &self.coding.encoders;
-        // A whole block on its way to a slow receiver must not keep the others' deltas from being encoded.
+        // A whole block on its way to a slow receiver must not hold the memory needed to encode deltas for other
+        // receivers.
         let delays_deltas =
             base.is_none() && encoder.sends_small_deltas() && !encoders.has_room_beside(next.len());
         if delays_deltas || !(cached.is_some() || encoder.should_try(base.is_some())) {
@@ -178,7 +181,8 @@ impl Server {
             }
         };
         let (encoded, mut memory) = done.map_err(|_| Fallback::Raw)?;
-        // A relay may have a block before its file's header.
+        // A relay that lacks the file's header cannot encode the block, but it can forward an encoding that it
+        // received.
         let encoded = encoded.or_else(|| encoder.cached(expected, None).map(frame_of));
         let (frame, len) = encoded.ok_or(Fallback::Raw)?;
         if base.is_some() {

@@ -34,7 +34,7 @@ impl Server {
                 .encoding(served, &artifact, request)
                 .filter(|_| !peer.by_rdma);
             let separate = served.separate_log(encoding.as_ref());
-            // Peers are never disconnected from a separate log, but their reservations still expire.
+            // Nothing removes a peer from the separate log on disconnect, but its reservations there still expire.
             separate.iter().for_each(|log| log.lock().connect(peer.id));
             let is_separate = separate.is_some();
             (
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unsent_block_does_not_count_as_a_copy() {
+    fn block_that_was_queued_but_never_sent_keeps_first_copy_rank() {
         let log = Arc::new(Mutex::new(SentLog::default()));
         let ask = |who, at| Reservation::new(log.clone(), (who, 7), false, at);
         (1..=3).for_each(|who| log.lock().connect(who));

@@ -1,7 +1,8 @@
 //! Lets tasks wait for upload slots, in the order that [`UploadSlots`] decides.
 //!
-//! Few slots make blocks leave one after the other, so that each reaches the next node sooner. But a peer keeps a lane
-//! only if parallel flows are faster, so each lane adds a slot, up to a maximum. So does each slow upload.
+//! With few slots, blocks are sent one after another, so that each reaches the next node sooner. But a peer keeps a
+//! lane (an additional connection) only if parallel flows are faster, so each lane adds a slot, up to a maximum. Each
+//! slow upload adds one too.
 
 use crate::swarm::slots::{Rank, UploadSlots};
 use parking_lot::Mutex;
@@ -22,20 +23,20 @@ struct State {
 
 /// The upload slots of one node.
 pub(super) struct SlotQueue {
-    /// Without lanes.
+    /// The number of slots when there are no lanes and no slow uploads.
     base: usize,
     max: usize,
-    /// A [`UploadSlot`] is never dropped under this lock.
+    /// An [`UploadSlot`] must never be dropped under this lock, because dropping it takes the lock.
     state: Mutex<State>,
 }
 
-/// An upload slot, until it is dropped.
+/// An upload slot, which is released on drop.
 pub(super) struct UploadSlot {
     queue: Arc<SlotQueue>,
     ticket: Ticket,
 }
 
-/// Adds a slot until it is dropped.
+/// A guard that raises the number of upload slots by one until it is dropped.
 pub(super) struct ExtraUploadSlot(Arc<SlotQueue>);
 
 impl SlotQueue {
@@ -78,7 +79,7 @@ impl SlotQueue {
         ExtraUploadSlot(self.clone())
     }
 
-    /// Waits for an upload that holds a slot, and adds another slot while it is slow.
+    /// Awaits an upload that holds a slot. If it takes longer than [`SLOW_UPLOAD`], adds another slot until it ends.
     pub(super) async fn watch<T>(self: &Arc<Self>, upload: impl Future<Output = T>) -> T {
         let mut upload = pin!(upload);
         if let Ok(result) = tokio::time::timeout(SLOW_UPLOAD, &mut upload).await {
@@ -96,7 +97,7 @@ impl SlotQueue {
         });
     }
 
-    /// Wakes the waiter that `change` admits.
+    /// Applies `change` to the state, and hands a slot to the waiter whose ticket it returns, if any.
     fn grant(self: &Arc<Self>, change: impl FnOnce(&mut State) -> Option<Ticket>) {
         let mut state = self.state.lock();
         let Some(ticket) = change(&mut state) else { return };
@@ -108,7 +109,7 @@ impl SlotQueue {
     }
 }
 
-/// Leaves the queue when dropped.
+/// A guard that removes a waiter from the queue on drop.
 struct Waiting<'a> {
     queue: &'a SlotQueue,
     ticket: Ticket,
@@ -170,7 +171,7 @@ mod tests {
         drop(third);
         let fourth = fourth.as_mut().now_or_never().expect("the only one left");
         assert_eq!(queue.state.lock().slots.taken(), 1);
-        // A first copy overtakes.
+        // A request for a block's first upload overtakes earlier requests for repeat uploads.
         let mut fifth = Box::pin(queue.clone().take(5, Rank::Again));
         let mut sixth = Box::pin(queue.clone().take(6, Rank::Again));
         let mut seventh = Box::pin(queue.clone().take(7, Rank::First));

@@ -1,4 +1,5 @@
-//! Waits before an upload: for transport capacity, a slot and the rate limit. Control messages flow during each.
+//! The waits that precede an upload: for transport capacity, for a slot and for the rate limit. Control messages are
+//! still sent during each wait.
 
 use super::{BUSY_AFTER, Peer, Server, UploadSlot, decline};
 use crate::{

@@ -173,7 +173,7 @@ async fn nothing_is_written_after_a_fetch_has_returned() {
     assert_eq!(b.artifact.have_count(), held);
 }
 
-/// As above, but the blocked write outlasts the drain timeout.
+/// The fetch is canceled while a write waits for the journal, and the write stays blocked beyond the drain timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_that_outlasts_the_drain_timeout_is_not_recorded() {
     let (m, bytes, seal) = model_of(12);
@@ -220,7 +220,7 @@ async fn write_that_outlasts_the_drain_timeout_is_not_recorded() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stalled_disk_stops_requests_but_not_another_models_messages() {
+async fn stalled_disk_stops_block_requests_but_does_not_block_the_shared_connection() {
     let ((large, bytes, seal), (small, small_bytes, small_seal)) = (model_of(200), small_model());
     let (a, b) = (Node::start("a", &large).await, Node::start("b", &large).await);
     a.fill(&bytes, a.all());

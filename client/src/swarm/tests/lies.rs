@@ -1,9 +1,9 @@
-//! Peers that send or say what is not so.
+//! Tests with peers that send corrupt blocks or announce wrong digests.
 
 use super::*;
 
-/// One corrupt peer and one good one, neither the seed. Gives the receiver when it has everything, the corrupt
-/// peer, what it should have, and how the fetch ended.
+/// Runs a fetch from one corrupt peer and one good peer, neither of which is a seed. Once the receiver has every block,
+/// returns the receiver, the corrupt peer, the expected bytes and the fetch's result (`None` with `trust_anything`).
 async fn with_a_corrupt_peer(
     trust_anything: bool,
 ) -> (Node, Node, Vec<Vec<u8>>, Option<Result<(), TaskFailure>>) {
@@ -21,10 +21,11 @@ async fn with_a_corrupt_peer(
     };
     let b = Node::start_with("b", &m, options).await;
     let (peers_tx, peers) = watch::channel(vec![bad.peer(false)]);
-    // Without verification and with a seal, the repair would heal the damage (and fetch it again, for ever).
+    // Withhold the seal when verification is off. Otherwise the check against the seal would discard the damaged blocks
+    // and fetch them again, forever.
     let (_s, seal_rx) = sealed((!trust_anything).then_some(seal));
     let (task, _) = b.fetch(&peers, &seal_rx);
-    // First the bad one alone, so that it is surely asked.
+    // Only the corrupt peer is listed at first, so that it is certain to be asked.
     let seen = async {
         while b.bad.lock().is_empty() && b.artifact.have_count() == 0 {
             tokio::task::yield_now().await;
@@ -43,7 +44,7 @@ async fn with_a_corrupt_peer(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_corrupt_peer_is_reported_and_left() {
+async fn corrupt_peer_is_reported_and_disconnected() {
     let (b, bad, bytes, outcome) = with_a_corrupt_peer(false).await;
     outcome.expect("it ends").unwrap();
     b.assert_equals(&bytes);
@@ -51,7 +52,7 @@ async fn a_corrupt_peer_is_reported_and_left() {
     assert_eq!(reports.len(), 1, "{reports:?}");
     assert_eq!(reports[0].node_id, bad.node_id);
     assert!(reports[0].reason.contains("announced"), "{reports:?}");
-    // A peer of which nothing was verified yet gets one block to prove itself.
+    // A peer with no verified block gets only one request at a time, so only one corrupt block was fetched.
     let (fetched, refetched) = b.counters.load();
     assert_eq!(refetched, u64::from(BLOCK), "what was damaged came again");
     assert_eq!(
@@ -61,9 +62,9 @@ async fn a_corrupt_peer_is_reported_and_left() {
     );
 }
 
-/// The checks of the test above are able to fail: without verification the damage gets in.
+/// Shows that the corrupt-peer test can fail: with verification disabled, the damaged blocks are stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_verification_the_corrupt_peer_gets_through() {
+async fn corrupt_blocks_are_stored_if_verification_is_disabled() {
     let (b, bad, bytes, _) = with_a_corrupt_peer(true).await;
     assert!(
         !b.bad.lock().iter().any(|r| r.node_id == bad.node_id),
@@ -83,7 +84,7 @@ async fn without_verification_the_corrupt_peer_gets_through() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lies_before_the_seal_are_repaired_at_the_seal() {
+async fn blocks_with_wrong_announced_digests_are_replaced_once_the_seal_arrives() {
     let (m, bytes, seal) = model_of(12);
     let lies = model_bytes(&m, 99);
     let (liar, good, b) = (
@@ -91,7 +92,7 @@ async fn lies_before_the_seal_are_repaired_at_the_seal() {
         Node::start("good", &m).await,
         Node::start("b", &m).await,
     );
-    // The liar is consistent: it has other content, with matching digests.
+    // The bad peer is self-consistent: its content is wrong, but matches the digests that it announces.
     liar.fill(&lies, [0, 3, 4, 11]);
     good.fill(&bytes, good.all());
     let (peers_tx, peers) = watch::channel(vec![liar.peer(false)]);
@@ -113,7 +114,7 @@ async fn lies_before_the_seal_are_repaired_at_the_seal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_seeds_word_beats_a_liar() {
+async fn digests_from_the_seed_override_wrong_ones_from_another_peer() {
     let (m, bytes, seal) = model_of(6);
     let lies = model_bytes(&m, 99);
     let (liar, seed, b) = (
@@ -123,7 +124,7 @@ async fn the_seeds_word_beats_a_liar() {
     );
     liar.fill(&lies, liar.all());
     seed.fill(&bytes, seed.all());
-    // The seed is known from the start, but has nothing to say yet where it is not connected: so connect it first.
+    // Connect to the seed first, because its digests take precedence only once it has announced them.
     let (peers_tx, peers) = watch::channel(vec![seed.peer(true)]);
     let (_s, seal_rx) = sealed(None);
     let (task, cancel) = b.fetch(&peers, &seal_rx);
@@ -137,7 +138,7 @@ async fn the_seeds_word_beats_a_liar() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_list_that_does_not_reproduce_the_seal_is_refused_until_a_right_one_comes() {
+async fn fetch_with_wrong_blocks_completes_only_once_a_peer_matches_the_seal() {
     let (m, bytes, seal) = model_of(5);
     let lies = model_bytes(&m, 99);
     let (liar, good, b) = (
@@ -157,9 +158,9 @@ async fn a_list_that_does_not_reproduce_the_seal_is_refused_until_a_right_one_co
     b.assert_equals(&bytes);
 }
 
-/// A block that was found corrupt and read again while a request for the old one was on its way.
+/// This happens when a seed finds a block corrupt and downloads it again while a request for the old one is in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_another_block_by_now_is_declined() {
+async fn request_with_an_outdated_digest_is_declined() {
     let (m, bytes, _) = model_of(2);
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());
@@ -170,7 +171,7 @@ async fn what_is_another_block_by_now_is_declined() {
         .unwrap();
     let budget = Arc::new(Semaphore::new(2));
     let mut ask = async |expected: &Digest| {
-        // It is served from when it has been announced.
+        // The server declines requests until it has set up the subscription, so the first call is retried below.
         let permit = budget.clone().acquire_owned().await.unwrap();
         link.request(
             subscription,
@@ -211,8 +212,9 @@ impl crate::transport::BlockSource for PartOfFile {
     }
 }
 
-/// Announces every block of `good` and serves it, except for the first one that it is ever asked for: that is `bad`. Tells of
-/// each connection. If a compressed block is accepted, it sends a malformed one instead, and no `bad` one.
+/// Runs a fake peer that announces and serves every block of `good`, but responds to the very first request with
+/// corrupt bytes. It reports each accepted connection on `connected`. Requests that accept compression get a malformed
+/// block instead, and after such a request no raw block is corrupt.
 async fn wrong_once(
     listener: TcpListener,
     hello: Arc<HelloConfig>,
@@ -304,7 +306,7 @@ fn soon_forgiven() -> Options {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_was_wrong_from_the_start_is_asked_again_only_when_nobody_else_brings_anything() {
+async fn peer_with_only_corrupt_blocks_is_retried_only_when_no_other_delivers() {
     let (m, bytes, seal) = model_of(4);
     let b = Node::start_with("b", &m, soon_forgiven()).await;
     let other = Node::start("other", &m).await;
@@ -330,7 +332,7 @@ async fn who_was_wrong_from_the_start_is_asked_again_only_when_nobody_else_bring
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seed_may_be_wrong_once_before_the_seal_and_nobody_else() {
+async fn corrupt_block_goes_unreported_only_from_a_seed_before_the_seal() {
     for (seed, known, reports) in [(true, false, 0), (false, false, 1), (true, true, 1)] {
         let (m, bytes, seal) = model_of(4);
         let b = Node::start_with("b", &m, soon_forgiven()).await;

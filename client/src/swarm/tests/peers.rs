@@ -1,10 +1,10 @@
-//! Peers that go, come back, have nothing to say, or are strangers.
+//! Tests with peers that disconnect, reconnect, do not respond, or fail the handshake.
 
 use super::*;
 use crate::transport::Transport;
 
-/// Greets one puller, says that it holds all of `seal`, answers pings and nothing else; tells when it was asked
-/// for its digest list.
+/// Runs a fake peer that accepts one connection, claims a complete copy with the root of `seal`, and then responds only
+/// to pings. It notifies `asked` when its digest list is requested.
 async fn mute(listener: &TcpListener, hello: Arc<HelloConfig>, seal: Seal, asked: Arc<tokio::sync::Notify>) {
     use crate::transport::{Frame, NoBlocks};
     use mooncake_proto::pb::peer::{self as pb, peer_message::Body};
@@ -35,7 +35,7 @@ async fn mute(listener: &TcpListener, hello: Arc<HelloConfig>, seal: Seal, asked
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_never_gives_its_list_is_passed_over() {
+async fn digest_list_is_fetched_from_another_peer_if_the_first_never_responds() {
     let (m, bytes, seal) = model_of(5);
     let lies = model_bytes(&m, 99);
     let options = Options {
@@ -50,7 +50,7 @@ async fn a_peer_that_never_gives_its_list_is_passed_over() {
         Node::start_with("b", &m, options).await,
     );
     good.fill(&bytes, good.all());
-    // Whole, and wrong: only the list says where.
+    // The node has every block, but with wrong content. It needs the digest list to find out which blocks are wrong.
     b.fill(&lies, b.all());
     let (listener, silent, hello) = b.impostor("mute", false).await;
     let asked = Arc::new(tokio::sync::Notify::new());
@@ -69,7 +69,7 @@ async fn a_peer_that_never_gives_its_list_is_passed_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_killed_in_the_middle_is_replaced() {
+async fn fetch_continues_from_another_peer_when_one_is_killed() {
     let (m, bytes, seal) = model_of(60);
     let (mut a, c, b) = (
         Node::start("a", &m).await,
@@ -114,7 +114,7 @@ async fn the_only_holder_is_asked_again_for_a_block_that_it_could_not_read() {
     let bytes = model_bytes(&m, 1);
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());
-    // A flush that missed the file would close the artifact.
+    // Flush before moving the file away, because a flush that cannot find the file would close the copy.
     a.artifact.flush().unwrap();
     let (_seal, seal) = sealed(a.artifact.seal_if_whole());
     let (path, away) = (a.staging_file("config.json"), a.dir.path().join("away"));
@@ -132,7 +132,8 @@ async fn the_only_holder_is_asked_again_for_a_block_that_it_could_not_read() {
     assert!(b.bad.lock().is_empty());
 }
 
-/// Fetches ten blocks from the seed `a`. Then `next` makes a new list of `a` and `c`, which each have half of the rest.
+/// Fetches ten blocks from the seed `a`, and then switches to the peer list that `next` builds from `a` and `c`. Each
+/// of them has half of the remaining blocks.
 async fn change_seed_during_fetch(next: impl Fn(PeerAddress, PeerAddress) -> Vec<PeerAddress>) {
     let (m, bytes, seal) = model_of(60);
     let (a, b, c) = (
@@ -170,7 +171,7 @@ async fn a_replaced_seed_keeps_its_connection() {
     change_seed_during_fetch(|a, c| vec![a, PeerAddress { seed: true, ..c }]).await;
 }
 
-/// Of two that have all one is lost.
+/// Two peers have the same blocks. One leaves the peer list, and the other is then marked as the seed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_becomes_the_seed_keeps_its_connection() {
     let (m, bytes, seal) = model_of(40);
@@ -193,7 +194,7 @@ async fn a_peer_that_becomes_the_seed_keeps_its_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn strangers_are_refused() {
+async fn connection_is_refused_for_wrong_secret_cluster_or_node_id() {
     let (m, bytes, _) = model_of(2);
     let a = Node::start("a", &m).await;
     a.fill(&bytes, a.all());
@@ -222,7 +223,7 @@ async fn strangers_are_refused() {
     })
     .await;
     assert!(e.contains("wrong_cluster"), "{e}");
-    // Another node than the one named, and oneself under another name.
+    // Dialling also fails if the address belongs to a different node than expected, or to this node itself.
     let b = Node::start("b", &m).await;
     let tcp = Tcp::new(b.swarm.inner.hello.clone());
     let stale = PeerAddress {
@@ -243,9 +244,9 @@ async fn strangers_are_refused() {
     assert!(e.contains("b:25001"), "{e}");
 }
 
-/// It answers pings, so that the connection lives, and no request.
+/// The peer keeps the connection alive by responding to pings, but responds to no request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_abandoned_link_owed_is_free_and_nobody_gets_it_again() {
+async fn abandoned_link_releases_its_budget_notifies_subscribers_and_is_not_reused() {
     let (m, _, seal) = model_of(2);
     let b = Node::start("b", &m).await;
     let (listener, silent, hello) = b.impostor("mute", false).await;
@@ -290,9 +291,9 @@ async fn what_an_abandoned_link_owed_is_free_and_nobody_gets_it_again() {
     assert_eq!(down, [1, 2]);
 }
 
-/// Both have the library and no device.
+/// Both ends have the RDMA library, but neither has a device.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_is_shared_for_as_long_as_no_better_one_can_be_had() {
+async fn tcp_link_stays_in_use_while_rdma_is_unavailable() {
     use crate::transport::{rdma, tcp};
     let (m, _, _) = model_of(1);
     let node = Node::start("b", &m).await;
@@ -364,7 +365,7 @@ async fn the_last_block_of_a_closed_connection_is_kept() {
         batch
     };
 
-    // Serves the first request, and keeps the next two open.
+    // Serve the first request, and leave the next two outstanding.
     let serve = async {
         let (stream, _) = listener.accept().await.unwrap();
         let accepted = crate::transport::tcp::accept(stream, &hello, Default::default(), None).await;

@@ -1,4 +1,4 @@
-//! From TCP to RDMA, between nodes whose devices are in this process.
+//! Tests of switching between TCP and RDMA, with fake devices in this process.
 
 use super::*;
 use crate::{
@@ -23,7 +23,7 @@ fn blames_the_peer(node: &Node) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_is_left_only_for_one_by_rdma() {
+async fn tcp_link_is_superseded_only_once_an_rdma_link_exists() {
     let (m, _, _) = model_of(1);
     let (ours, theirs) = (FakeDevice::new(), FakeDevice::new());
     theirs.plug(false);
@@ -32,7 +32,7 @@ async fn a_link_is_left_only_for_one_by_rdma() {
     let links = &b.swarm.inner.links;
     let link = links.get(&a.peer(true)).await.unwrap();
     assert_eq!(link.transport(), TCP);
-    // It is asked again, by another connection; this one stays what it is.
+    // RDMA is retried on a separate connection, while the TCP link stays in use.
     eventually("RDMA is tried again", async || {
         Ok(a.swarm.inner.server.connections_ever() >= 2)
     })
@@ -46,12 +46,12 @@ async fn a_link_is_left_only_for_one_by_rdma() {
         .unwrap();
     let better = links.get(&a.peer(true)).await.unwrap();
     assert_eq!(better.transport(), RDMA);
-    // What went by it goes on until it is left.
+    // The superseded link keeps working until its users drop it.
     assert!(link.alive());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_link_is_replaced_when_the_search_finds_more_rails() {
+async fn rdma_link_is_replaced_when_one_with_more_rails_is_found() {
     let (m, _, _) = model_of(1);
     let [ours, theirs] = [[0, 1, 2], [0, 2, 1]].map(|networks| {
         networks.map(|network| {
@@ -78,7 +78,7 @@ async fn a_link_is_replaced_when_the_search_finds_more_rails() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transfer_goes_over_to_rdma_once_it_can_be_had() {
+async fn transfer_switches_to_rdma_once_it_becomes_available() {
     let (m, bytes, seal) = model_of(200);
     let (ours, theirs) = (FakeDevice::new(), FakeDevice::new());
     theirs.plug(false);
@@ -100,18 +100,18 @@ async fn a_transfer_goes_over_to_rdma_once_it_can_be_had() {
         by(&received.tcp_bytes) > 0 && by(&received.rdma_bytes) > 0,
         "{received:?}"
     );
-    // What was under way when the connection was left may come twice.
+    // A block that was in flight when the TCP connection was dropped may arrive twice.
     let (once, twice) = b.counters.load();
     assert_eq!(once, m.total_size_bytes);
     assert!(twice <= u64::from(BLOCK), "{twice} bytes came twice");
-    // What comes after the connection was left, only the sender counts.
+    // Blocks sent after the TCP connection was dropped show only in the sender's counter.
     let again = by(&a.swarm.stats().uploaded_bytes).saturating_sub(once);
     assert!(again <= 4 * u64::from(BLOCK), "{again} bytes were sent again");
     assert!(b.bad.lock().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_device_that_fails_for_good_does_not_stop_a_transfer() {
+async fn permanent_device_failure_does_not_stop_a_transfer() {
     let faults = [FakeDevice::deafen, FakeDevice::damage_reads];
     for (fault, is_reported) in faults.into_iter().zip([false, true]) {
         let (m, bytes, seal) = model_of(20);

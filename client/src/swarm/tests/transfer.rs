@@ -1,9 +1,9 @@
-//! Whole transfers: from the seed, through relays, before the seal.
+//! Tests of complete transfers: from the seed, through relays, and before the seal is known.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_nodes_whole_transfer() {
+async fn model_is_transferred_once_between_two_nodes_and_served_after_publishing() {
     let (m, bytes, seal) = small_model();
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
     a.fill(&bytes, a.all());
@@ -13,7 +13,7 @@ async fn two_nodes_whole_transfer() {
     b.assert_equals(&bytes);
     assert_eq!(b.artifact.seal_if_whole(), Some(seal));
     assert_eq!(b.counters.load(), (m.total_size_bytes, 0), "each byte came once");
-    // A block is counted when the sender is told that it went out, which may be after it arrived.
+    // The sender counts a block when its send completes, which may be after the block has arrived.
     let uploaded = || a.swarm.stats().uploaded_bytes.load(Ordering::Relaxed);
     let counted = async {
         while uploaded() < m.total_size_bytes {
@@ -26,7 +26,7 @@ async fn two_nodes_whole_transfer() {
     // A second fetch finds nothing to do.
     finish(b.fetch(&peers, &seal_rx).0).await.unwrap();
     assert_eq!(b.counters.load().0, m.total_size_bytes);
-    // Published, it is served as well.
+    // The copy is still served after it has been published.
     let (artifact, to_publish) = (b.artifact.clone(), seal);
     tokio::task::spawn_blocking(move || artifact.publish(&to_publish).unwrap())
         .await
@@ -39,7 +39,7 @@ async fn two_nodes_whole_transfer() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn relay_to_a_node_that_never_sees_the_seed() {
+async fn blocks_are_relayed_to_a_node_that_is_not_connected_to_the_seed() {
     let (m, bytes, seal) = small_model();
     let (a, b, c) = (
         Node::start("a", &m).await,
@@ -67,7 +67,7 @@ async fn relay_to_a_node_that_never_sees_the_seed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replication_goes_on_while_the_seed_receives_and_waits_for_the_seal() {
+async fn replication_runs_during_the_download_and_finishes_only_with_the_seal() {
     let (m, bytes, seal) = model_of(40);
     let a = Node::start("a", &m).await;
     let (b, c) = (Node::start("b", &m).await, Node::start("c", &m).await);
@@ -85,7 +85,7 @@ async fn replication_goes_on_while_the_seed_receives_and_waits_for_the_seal() {
     }
     b.wait_for("everything", |x| x.have_count() == 40).await;
     c.wait_for("everything", |x| x.have_count() == 40).await;
-    // Whole, but nothing is proven before the seal.
+    // Both nodes have every block, but cannot finish before the seal arrives.
     assert!(!at_b.is_finished() && !at_c.is_finished());
     seal_tx.send_replace(Some(seal));
     finish(at_b).await.unwrap();
@@ -93,7 +93,8 @@ async fn replication_goes_on_while_the_seed_receives_and_waits_for_the_seal() {
     b.assert_equals(&bytes);
     c.assert_equals(&bytes);
     let out = a.swarm.stats().uploaded_blocks.load(Ordering::Relaxed);
-    // The simulator counts copies, in virtual time; here a node that stands still may cost some.
+    // The bound is loose because, in real time, a node that pauses can cause extra uploads. The simulator checks the
+    // count in virtual time.
     assert!(
         out <= 60,
         "{out} blocks left the seed, 40 are needed, 80 are two copies"
@@ -101,7 +102,7 @@ async fn replication_goes_on_while_the_seed_receives_and_waits_for_the_seal() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn six_nodes_and_one_copy_out_of_the_seed() {
+async fn seed_uploads_at_most_two_copies_for_six_receivers() {
     let (m, bytes, seal) = model_of(100);
     let a = Node::start("a", &m).await;
     a.fill(&bytes, a.all());
@@ -121,7 +122,7 @@ async fn six_nodes_and_one_copy_out_of_the_seed() {
     for n in &nodes {
         n.assert_equals(&bytes);
         let (fetched, refetched) = n.counters.load();
-        // What the end of a transfer asks for twice was not lost.
+        // Duplicate requests at the end of a transfer count as duplicates, not as refetched bytes.
         assert_eq!(refetched, 0, "{}", n.node_id);
         assert_eq!(fetched - n.counters.duplicate(), m.total_size_bytes);
     }
@@ -133,10 +134,10 @@ async fn six_nodes_and_one_copy_out_of_the_seed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_may_get_its_order_before_its_peer_does() {
+async fn fetch_succeeds_if_it_starts_before_the_peer_has_the_model() {
     let (m, bytes, seal) = model_of(4);
     let (a, b) = (Node::start("a", &m).await, Node::start("b", &m).await);
-    // The peer has not heard of the model yet.
+    // The peer has no copy of the model yet.
     let (store, model) = (a.store.clone(), m.model.clone());
     tokio::task::spawn_blocking(move || store.remove_staging(&model).unwrap())
         .await

@@ -1,4 +1,4 @@
-//! Any order of events.
+//! A property test that feeds the chooser random sequences of events.
 
 use super::*;
 use proptest::prelude::*;
@@ -36,10 +36,10 @@ fn op() -> impl Strategy<Value = Op> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// Whatever happens, in any order: only sensible requests, consistent counts, and in the end everything
-    /// that somebody has is fetched.
+    /// For any sequence of events, the chooser makes only valid requests, keeps its counts consistent, and eventually
+    /// fetches every block that some peer has.
     #[test]
-    fn any_history(blocks in 1u32..150, ops in prop::collection::vec(op(), 0..400)) {
+    fn random_events_keep_invariants_and_all_available_blocks_are_fetched(blocks in 1u32..150, ops in prop::collection::vec(op(), 0..400)) {
         let mut c = chooser(blocks);
         let mut peers: BTreeMap<u32, (PeerTraits, BTreeSet<u32>)> = BTreeMap::new();
         let mut open: Vec<Pick> = Vec::new();
@@ -143,7 +143,7 @@ proptest! {
             }
             prop_assert_eq!(c.receivers, peers.values().filter(|(t, _)| !t.seed).count());
         }
-        // From here everybody behaves: it ends, with all that anybody has.
+        // From here on every peer delivers, so the fetch must obtain every block that some peer has.
         let reachable: BTreeSet<u32> =
             peers.values().flat_map(|(_, has)| has.iter().copied()).chain(c.have.iter()).collect();
         for _ in 0..20_000 {

@@ -1,16 +1,16 @@
-//! Seeds that help out beside slow relays, and leave it to the others where those suffice.
+//! Tests that a seed assists when the relays are slow, and is left to other nodes when they are fast enough.
 
 use super::*;
 use std::collections::BTreeSet as Queue;
 
-/// A fetch in virtual time: how long it took, and how many blocks that relays had came from seeds.
+/// The result of a simulated fetch: its duration, and how many blocks came from seeds although a relay had them.
 struct Fetch {
     took_us: u64,
     second_copies: u32,
 }
 
-/// Peers with what they have and what a block takes each of them; seeds are those that have all. At this node a block
-/// takes `down_us`.
+/// Simulates a fetch. Each entry of `peers` gives a peer's blocks and the microseconds that it needs to send one. Peers
+/// with all blocks are seeds. This node needs `down_us` to receive a block.
 fn fetch(blocks: u32, peers: &[(std::ops::Range<u32>, u64)], down_us: u64) -> Fetch {
     let mut c = chooser(blocks);
     let seed = |peer: u32| peers[peer as usize].0 == (0..blocks);
@@ -51,11 +51,11 @@ fn fetch(blocks: u32, peers: &[(std::ops::Range<u32>, u64)], down_us: u64) -> Fe
 }
 
 #[test]
-fn an_idle_seed_helps_out_beside_a_slow_relay() {
+fn idle_seed_assists_when_relay_is_slow() {
     const BLOCKS: u32 = 4000;
     let alone = u64::from(BLOCKS) * 2_000;
-    // The relay has nearly all, or all but one; from it alone it would take ten times as long, a hundred, or a thousand, and then
-    // it takes longer to see that it is slow.
+    // The relay has most of the blocks, and is 10, 100 or 1,000 times slower than the seed. The slowest case gets a
+    // higher time limit, because detecting the slowness takes longer.
     for (relayed, takes_us, times) in [
         (BLOCKS * 9 / 10, 200_000, 3),
         (BLOCKS * 9 / 10, 2_000_000, 5),
@@ -72,9 +72,10 @@ fn an_idle_seed_helps_out_beside_a_slow_relay() {
     }
 }
 
-/// What it sends crosses from rack to rack: so does what a far relay sends, but not what a near one does.
+/// Blocks from a seed in another rack cross racks. So do those from a relay in another rack, but not those from a relay
+/// in this one.
 #[test]
-fn a_far_seed_is_probed_beside_far_relays_only() {
+fn seed_in_another_rack_is_probed_only_if_the_relays_are_in_another_rack_too() {
     for near_relay in [true, false] {
         let far = |peer, seed| PeerTraits {
             near: false,
@@ -97,7 +98,7 @@ fn a_far_seed_is_probed_beside_far_relays_only() {
         }
         let mut now = SHARE_US;
         let mut from_seed = 0;
-        // The relay brings four blocks in a second, one of them in a quarter of it.
+        // The relay delivers one block every 250 ms.
         for _ in 0..40 {
             for pick in drain(&mut c, now) {
                 from_seed += usize::from(pick.peer == 0);
@@ -113,9 +114,10 @@ fn a_far_seed_is_probed_beside_far_relays_only() {
 }
 
 #[test]
-fn a_seed_is_idle_while_relays_suffice() {
+fn seed_stays_nearly_idle_while_relays_saturate_the_link() {
     const BLOCKS: u32 = 4000;
-    // The link carries a block in 10 ms, which seven relays fill; the seed alone could fill it five times.
+    // This node's link carries a block in 10 ms, and seven relays saturate it. The seed alone is five times as fast as
+    // the link.
     for relayed in [BLOCKS * 6 / 10, BLOCKS - 1] {
         let mut peers = vec![(0..relayed, 50_000); 7];
         peers.push((0..BLOCKS, 2_000));
@@ -125,7 +127,7 @@ fn a_seed_is_idle_while_relays_suffice() {
             "{} us",
             fetched.took_us
         );
-        // To know its rate a few are asked of it.
+        // A few blocks are requested from the seed to measure its rate.
         assert!(
             fetched.second_copies <= 16,
             "{} second copies",
@@ -135,7 +137,7 @@ fn a_seed_is_idle_while_relays_suffice() {
 }
 
 #[test]
-fn a_peer_that_becomes_a_seed_keeps_what_it_has_and_owes() {
+fn peer_that_becomes_a_seed_keeps_its_blocks_and_outstanding_requests() {
     let mut c = chooser(20);
     add(&mut c, 0, traits(0, false));
     add(&mut c, 1, traits(1, false));

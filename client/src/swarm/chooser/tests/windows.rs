@@ -1,9 +1,9 @@
-//! How much is asked of one peer.
+//! Tests of the window: the number of requests outstanding at one peer.
 
 use super::*;
 
 #[test]
-fn a_new_peer_gets_one_block_to_prove_itself() {
+fn new_peer_gets_one_request_at_a_time_until_a_block_is_verified() {
     let mut c = chooser(20);
     c.add_peer(1, traits(1, false));
     (0..20).for_each(|b| {
@@ -35,7 +35,7 @@ fn the_window_covers_every_connection_within_the_budget() {
 }
 
 #[test]
-fn the_window_follows_the_path() {
+fn window_follows_the_bandwidth_delay_product() {
     let mut c = chooser(4000);
     add(&mut c, 0, traits(0, false));
     (0..4000).for_each(|b| {
@@ -61,9 +61,9 @@ fn the_window_follows_the_path() {
     assert!(now < ideal * 11 / 10, "took {now} us, the wire alone {ideal}");
 }
 
-/// On one host, or in one rack, a block is there sooner than the task that waits for it gets a core, mostly.
+/// Within one host or rack, a block usually arrives before the task that waits for it is scheduled on a core.
 #[test]
-fn a_short_path_is_kept_busy_by_a_busy_node() {
+fn window_keeps_a_low_latency_path_busy_despite_scheduling_delays() {
     const WAITS_US: u64 = 2_000;
     let mut c = chooser(8000);
     add(&mut c, 0, traits(0, false));
