@@ -11,10 +11,10 @@ use mooncake_state::{
     log::{Entry, JobRequest, Mutation},
 };
 
-/// Jobs that one log entry confirms or fails.
+/// The maximum number of jobs that one log entry confirms or fails.
 const MAX_JOBS_PER_ENTRY: usize = 1024;
 
-/// Each lane runs one action at a time.
+/// The key under which actions are serialized: only one action runs in each lane at a time.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ActionLane {
     Call(NodeId, Call, ModelRef),
@@ -24,7 +24,7 @@ pub(super) enum ActionLane {
     /// The search for suppliers for a model's isolated targets.
     Network(ModelRef),
     Pin(String),
-    /// The search for a node that can connect to this one.
+    /// The search for a node that can connect to the given node.
     Reach(NodeId),
     Space(NodeId),
 }
@@ -51,7 +51,7 @@ pub(super) enum Action {
     Commit(Vec<Entry>),
     Start(Vec<NewJob>),
     Supply(Supply),
-    /// Asks the receivers to connect to the holder, up to the first that can.
+    /// Asks the receivers to connect to the holder, the node that has the copy. Stops at the first receiver that can.
     Reach {
         holder: NodeId,
         receivers: Vec<NodeId>,
@@ -75,7 +75,7 @@ pub(super) enum Outcome {
     Downloads(NodeId),
     /// The receivers of an [`Action::Reach`], each with whether it can connect.
     Reached(Vec<(NodeId, bool)>),
-    /// The node disconnected, or the state had moved on.
+    /// The node disconnected, or the state changed so that the action no longer applies.
     Interrupted,
     Failed(String),
 }
@@ -84,12 +84,12 @@ pub(super) enum Outcome {
 pub(super) struct Check {
     pub copy: ReportId,
     pub reread: bool,
-    /// The jobs that wait for it. Empty if the planner itself relies on the copy.
+    /// The jobs that wait for this check. Empty if the planner itself relies on the copy.
     pub jobs: Vec<JobId>,
 }
 
 impl Check {
-    /// What the node's response means. The outcome holds if the operations take effect.
+    /// Turns the node's response into the mutations to commit, and the outcome to report if they take effect.
     pub fn conclude(self, result: Result<(), CallError>) -> (Vec<Mutation>, Outcome) {
         let Self { copy, jobs, .. } = self;
         let confirm = |jobs| Mutation::ConfirmCopy {
@@ -124,7 +124,7 @@ pub(super) struct Purge {
 }
 
 impl Purge {
-    /// Removes the tombstone.
+    /// The mutation that removes the tombstone.
     pub fn confirmation(self) -> Mutation {
         Mutation::ConfirmDeletion {
             node: self.node,
@@ -175,7 +175,7 @@ pub(super) struct NewJob {
     pub priority: i8,
     pub options: JobOptions,
     pub candidates: Candidates,
-    /// The seed in `create` stays, and the candidates only become its spares.
+    /// Whether to keep the seed named in `create`. The candidates then only become spare seeds.
     pub keep_seed: bool,
 }
 
@@ -187,7 +187,7 @@ pub(super) enum Owner {
 }
 
 impl NewJob {
-    /// The source to ask the candidates about.
+    /// The source that the candidate seeds must be able to read.
     pub fn source(&self, state: &State) -> Option<String> {
         match &self.create.sources {
             BlobRef::Stored(digest) => state.first_source(digest),
@@ -195,7 +195,8 @@ impl NewJob {
         }
     }
 
-    /// `seeds` are the candidates that have access. With none, a download fails and records the reason.
+    /// Builds the log entry that creates the job. `seeds` are the candidates that may read the source. If there are
+    /// none, the job is still created, so that its download fails and records the reason.
     pub fn command(mut self, seeds: Vec<NodeId>) -> Entry {
         let mut seeds = self.candidates.arrange(seeds);
         if !self.keep_seed && !seeds.is_empty() {

@@ -1,7 +1,7 @@
-//! Chooses the nodes of a pin with a count, and releases the nodes that a pin has left.
+//! Chooses the nodes of a pin that has a node count, and releases the nodes that a pin no longer selects.
 //!
-//! A node that is no longer selected is *leaving*. All leaving nodes keep their links until a selected node has one, and
-//! then as many as there are selected nodes that lack one.
+//! A node that is no longer selected is *leaving*. All leaving nodes keep their links until one selected node has a
+//! link. After that, one leaving node keeps its link for each selected node that still lacks one.
 
 use super::{
     Round, has_fault,
@@ -23,26 +23,27 @@ use std::collections::BTreeSet;
 const UNFIT_AFTER_FAILURES: u32 = 2;
 /// How long a node that was replaced because of a failure stays unfit.
 const UNFIT_MS: u64 = 600_000;
-/// With this many such nodes the version is probably at fault, and no further node is tried for now.
+/// Once this many nodes have been replaced because of failures, the version is the likely cause, and no further node is
+/// tried for now.
 const MAX_REPLACED: usize = 8;
 /// The time that a node is given to create a link once it has the model and the policy.
 const LINK_MS: u64 = 500;
-/// A drain is reported as blocked once every replacement has failed this often.
+/// A drain is reported as blocked once every replacement node has had this many consecutive failed jobs.
 const BLOCKED_AFTER_FAILURES: u32 = 3;
 
 /// How well a node can serve a pin, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Fitness {
     Fit,
-    /// It cannot get the latest version: it is full, cordoned or failing.
+    /// The node cannot get the latest version, because it is full, cordoned or failing.
     Unfit,
     Draining,
     Gone,
-    /// It has just returned, and the node that it would replace may be about to as well.
+    /// The node has just reconnected, and the node that it would replace may be about to reconnect too.
     Early,
 }
 
-/// Sorts the best nodes first.
+/// A sort key for a pin's candidate nodes. The best node has the lowest key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Tier {
     is_unused: bool,
@@ -53,7 +54,7 @@ struct Tier {
 
 enum Choice {
     Stays,
-    /// It waits for nodes that are reconnecting or booting.
+    /// The choice waits for nodes that are reconnecting or booting.
     Undecided,
     Changes(BTreeSet<NodeId>),
 }
@@ -61,7 +62,7 @@ enum Choice {
 /// The result of [`Round::place`].
 pub(super) struct Placing {
     pub change: Option<Entry>,
-    /// Neither sessions nor the time can change the pin's nodes.
+    /// Whether the pin's nodes are settled: neither a change of sessions nor the passing of time can change them.
     pub is_settled: bool,
 }
 
@@ -280,7 +281,7 @@ impl<'a> Round<'a> {
             && !has_fault!(self, FailingChoicesStay)
     }
 
-    /// Whether the node registered within the grace period, with copies from before.
+    /// Whether the node registered within the last grace period, and has copies from before that registration.
     fn has_just_returned(&mut self, id: &NodeId, node: &Node) -> bool {
         let state = self.state;
         let mut placements = state
@@ -290,7 +291,7 @@ impl<'a> Round<'a> {
             && !self.has_passed(node.since_ms.saturating_add(self.memory.config.grace_ms))
     }
 
-    /// The leaving nodes whose links are no longer needed.
+    /// Returns the leaving nodes whose links are no longer needed.
     fn release(
         &mut self,
         name: &str,
@@ -301,7 +302,7 @@ impl<'a> Round<'a> {
         if rollout.leaving.is_empty() {
             return BTreeSet::new();
         }
-        // For each selected node without a link: why it keeps failing, if it does.
+        // `errors` has one entry for each selected node without a link: its error if it keeps failing, or else `None`.
         let (mut errors, mut linked) = (Vec::new(), 0);
         for (id, node) in selected.filter_map(|id| Some((id, state.node(id)?))) {
             let report = self.reports.ready(id);
@@ -313,7 +314,7 @@ impl<'a> Round<'a> {
                     linked += 1
                 }
                 Progress::Staged => {
-                    // Sessions do not wake the planner when they send a policy.
+                    // Ask for a wake-up, because sessions do not wake the planner when they send a policy.
                     self.has_passed(self.now_ms + LINK_MS);
                     errors.push(None);
                 }
@@ -327,7 +328,8 @@ impl<'a> Round<'a> {
                 Progress::Failed { .. } | Progress::Missing => errors.push(None),
             }
         }
-        // Links also stay for nodes that the pin wants and does not have, but a drain cannot wait for those.
+        // Leaving nodes also keep their links while the pin has fewer nodes than it wants. A drain does not wait for
+        // those missing nodes, only for the `awaited` ones.
         let wanted = match pin.settings.count {
             _ if linked == 0 => usize::MAX,
             Some(count) => count as usize,

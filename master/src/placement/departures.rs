@@ -1,4 +1,5 @@
-//! Drains and node removal: makes sure that every model on a departing node has a keeper elsewhere, and every pin a link.
+//! Drains and node removal: makes sure that every model on a departing node has a keeper on another node, and that
+//! every pin keeps a link.
 
 use super::{
     Round,
@@ -19,18 +20,20 @@ use mooncake_proto::{
 };
 use std::{cmp::Reverse, collections::BTreeMap};
 
-/// Unfinished jobs per draining node, and in the whole cluster. Limits on callers' jobs do not apply to them.
+/// The limits on the planner's unfinished jobs: per draining node, and (below) in the whole cluster. The limits on
+/// callers' jobs do not apply to these jobs.
 const MAX_JOBS_PER_NODE: usize = 16;
 pub(super) const MAX_PLANNER_JOBS: usize = 1_000;
-/// Nodes that are tried for one model without a pause in between.
+/// The number of receivers that are tried for one model before retries are delayed.
 pub(super) const IMMEDIATE_TRIES: u32 = 3;
 const FIRST_RETRY_MS: u64 = 2_000;
 const MAX_RETRY_MS: u64 = 60_000;
 
-/// How long the results of a holder's search count after the latest one.
+/// How long the connection results for a holder stay valid after the latest of them.
 const REACH_VALID_MS: u64 = 60_000;
 
-/// By holder: when nodes were last asked to connect to it, and which of them could.
+/// By holder (a node whose copies must be replicated): when other nodes were last asked to connect to it, and which of
+/// them could.
 #[derive(Default)]
 pub(super) struct Reach(BTreeMap<NodeId, (u64, BTreeMap<NodeId, bool>)>);
 
@@ -63,7 +66,7 @@ impl<'a> Round<'a> {
         for (node, record) in state.nodes() {
             let evacuates = record.status == NodeStatus::Up && state.is_draining(node);
             let (first_asked_ms, since_ms) = match reports.departures.get(node) {
-                // It may have more than the state knows.
+                // Wait for the node's inventory, because it may have copies that the state does not record.
                 _ if record.status == NodeStatus::Up && reports.ready(node).is_none() => continue,
                 Some(inquiry) => (inquiry.first_ms, inquiry.since_ms),
                 None if evacuates => (reports.leader_since_ms, reports.leader_since_ms),
@@ -83,7 +86,7 @@ impl<'a> Round<'a> {
                 .remove(node)
                 .filter(|_| evacuates)
                 .unwrap_or_default();
-            // The copies should go where their pins go.
+            // Wait until the pins have chosen their new nodes, so that a pinned model is replicated to those nodes.
             let is_choosing = |model| {
                 handovers.iter().any(|handover| handover.stage == Stage::Choosing)
                     && state.pins_of(model).next().is_some()
@@ -149,7 +152,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Adds the node's intact copies that the state does not record yet.
+    /// Makes the departure wait for the node's intact copies that the state does not record yet.
     fn await_records(&self, node: &NodeId, departure: &mut Departure) {
         let (state, Some(report)) = (self.state, self.reports.ready(node)) else {
             return;
@@ -172,7 +175,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Adds the protected models of which the node has the only copy, a damaged one. Most of its files are still good.
+    /// Makes the departure wait for each protected model whose only copy is a damaged one on this node. Such a copy is
+    /// worth keeping, because most of its files are still good.
     fn await_repairs(&self, node: &NodeId, departure: &mut Departure) {
         let state = self.state;
         for (model, damage) in self
@@ -205,7 +209,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether other transfers take all of the node's `--max-transfers`.
+    /// Whether a transfer of the model would have to queue, because other transfers use up the node's
+    /// `--max-transfers`.
     pub(super) fn would_queue(&self, model: &ModelRef, node: &NodeId) -> bool {
         let state = self.state;
         let limit = self
@@ -269,12 +274,13 @@ impl<'a> Round<'a> {
         let last_tried = |id: &NodeId| failure.as_ref().and_then(|failure| failure.tried.get(id));
         let receivers = state.nodes().map(|(id, _)| id);
         let receivers = receivers.filter(|id| state.takes_new_work(id) && !state.is_staged(model, id));
-        // A copy on a node that accepts no connections is no keeper, though better than no second copy of a push.
+        // A copy on a node that accepts no connections cannot be a keeper, so drains skip such nodes. For a pushed
+        // version, it is still better than no second copy.
         let is_closed = |id: &NodeId| self.reports.inbound(id) == Inbound::Closed;
         let receivers = receivers.filter(|id| !is_closed(id) || !matches!(subject, Subject::Drain(_)));
         let mut receivers = Vec::from_iter(receivers);
         let pins = Vec::from_iter(state.pins_of(model).map(|(_, pin)| pin));
-        // Each failure moves a node to the back.
+        // A node on which a job has failed moves to the back of the ranking.
         let rank = |id: &&NodeId| {
             let is_selected = pins.iter().any(|pin| state.is_selected(pin, id));
             let is_in_pool = state.node(id).is_some_and(|node| {
@@ -290,7 +296,7 @@ impl<'a> Round<'a> {
                 !is_selected,
                 !is_preferred,
                 !self.reports.nodes.contains_key(*id),
-                // A second copy is no safer for being near the first.
+                // Only a drain prefers nearby nodes: a second copy is no safer for being near the first.
                 matches!(subject, Subject::Drain(_)).then(|| Reverse(proximity(state, node, id).0)),
                 self.ranking.as_receiver(model, size_bytes, id),
             )
@@ -299,7 +305,7 @@ impl<'a> Round<'a> {
             receivers.sort_by_cached_key(rank);
         }
         let Some(target) = keeper.or(receivers.first().copied()) else {
-            // Such a node is a receiver as soon as its damage is committed.
+            // A node whose copy is damaged becomes a possible receiver as soon as the damage is committed.
             let is_damaged = |id| {
                 self.reports
                     .ready(id)

@@ -36,20 +36,23 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The pause after a plan is this multiple of its duration, within these bounds. It limits the planner's share of a
-/// core on a large fleet, and lets concurrent jobs share a check and nodes that join together share a job.
+/// The pause after a plan is this multiple of the plan's duration, between `MIN_PAUSE` and `MAX_PAUSE`. The pause
+/// limits the planner's CPU use on a large fleet. It also batches work: concurrent jobs share a check, and nodes that
+/// join together share a job.
 const PAUSE_FACTOR: u32 = 9;
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
-/// Concurrent proposals: far below what consensus takes, which leaves the rest to callers.
+/// The maximum number of concurrent proposals. It is far below the consensus layer's limit, which leaves the rest to
+/// API callers.
 const MAX_PROPOSALS: usize = 64;
-/// Concurrent searches for a seed. A node serves a limited number of requests.
+/// The maximum number of concurrent searches for a seed, because a node serves a limited number of requests.
 const MAX_SEARCHES: usize = 4;
-/// A keeper that takes longer than this to check its metadata is passed over.
+/// A keeper that takes longer than this to check its metadata is skipped.
 const KEEPER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Also the shortest interval between two searches for one target.
+/// The minimum time that a target must be isolated before the planner searches for a supplier. It is also the shortest
+/// interval between two searches for one target.
 const MIN_ISOLATION: Duration = Duration::from_millis(500);
-/// If `--no-progress-s` is off.
+/// How long the partial data of an unfinished push is kept if `--no-progress-s` is off.
 const KEEP_PARTIAL_PUSH_MS: u64 = 600_000;
 
 struct Driver {
@@ -69,7 +72,7 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
         config: Config {
             grace_ms: ctx.options.node_grace.as_millis() as u64,
             reconnect_window_ms: ctx.options.reconnect_window.as_millis() as u64,
-            // The target's attempt must not fail first.
+            // Stay below the no-progress timeout, so that the target's attempt does not fail before the search starts.
             isolation_ms: match ctx.options.no_progress {
                 Duration::ZERO => ctx.options.node_grace,
                 no_progress => ctx.options.node_grace.min(no_progress / 2),
@@ -96,7 +99,8 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
             cancels.remove(&lane);
             planner.finish(lane, outcome, ctx.now_ms());
         }
-        // In this order: the reports are at least as new as the state, and the time as every request in them.
+        // Read the state, then the reports, then the time. The reports are then at least as new as the state, and no
+        // request in them is later than `now_ms`.
         let (started, state) = (Instant::now(), ctx.consensus.state().state);
         let reports = {
             let facts = ctx.sessions.facts();
@@ -163,7 +167,8 @@ pub(crate) async fn run(ctx: &Arc<MasterContext>) {
     }
 }
 
-/// Passes a panic on, which stops the master. `None` if the runtime is shutting down.
+/// Unwraps a task's result. Resumes the task's panic, which stops the master. Returns `None` if the runtime is shutting
+/// down.
 fn joined<T>(result: Result<T, JoinError>) -> Option<T> {
     result
         .map_err(|error| error.try_into_panic().map(resume_unwind))
@@ -171,7 +176,7 @@ fn joined<T>(result: Result<T, JoinError>) -> Option<T> {
 }
 
 impl Driver {
-    /// `state` is the one that the action was planned from.
+    /// Carries out the action. `state` is the state from which it was planned.
     async fn perform(&self, state: State, action: Action) -> Outcome {
         let mut done = true;
         match action {
@@ -236,7 +241,7 @@ impl Driver {
             for_job: !check.reread && !check.jobs.is_empty(),
             origin: state.origin_for_trust(model, node),
         });
-        // A reread can take hours, during which an old state would keep its memory.
+        // A reread can take hours, so do not keep the memory of this old state alive meanwhile.
         drop(state);
         let call = ctx.sessions.call(node, request);
         let result = if check.reread || !check.jobs.is_empty() {
@@ -336,7 +341,7 @@ impl Driver {
             return Ok(Err(Obstacle::SourceChanged));
         }
         let mut readers = sessions.with_access(candidates, source).await.0;
-        // That list is limited, and may have only nodes of other networks.
+        // `with_access` returns a limited number of nodes, which may all be in other networks, so ask the target too.
         if candidates.contains(target) && !readers.contains(target) {
             readers.extend(sessions.with_access(std::slice::from_ref(target), source).await.0);
         }
@@ -346,7 +351,8 @@ impl Driver {
             .ok_or(Obstacle::NoReader))
     }
 
-    /// The first of `nodes` that `target` is or can connect to. Fails if the target does not try.
+    /// Returns the first of `nodes` that is `target` itself or that `target` can connect to. Fails if the target cannot
+    /// make the attempt.
     async fn first_reached(
         &self,
         state: &State,

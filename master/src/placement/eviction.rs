@@ -1,4 +1,5 @@
-//! Requests for space: decides what a node may remove, and responds once it is gone or nothing can go.
+//! Handles nodes' requests for disk space: decides which copies a node may remove, and responds once they are gone or
+//! nothing can be removed.
 
 use super::{
     Round,
@@ -18,7 +19,7 @@ use mooncake_state::{
 };
 use std::collections::BTreeMap;
 
-/// Last copies that a refusal names.
+/// The maximum number of last copies that a refusal lists.
 const MAX_NAMED: usize = 3;
 /// The time that a node is given to withdraw the request of a download that was stopped.
 const WITHDRAWAL_MS: u64 = 2_000;
@@ -30,19 +31,20 @@ pub(super) struct Evicting {
     staging: Vec<ModelRef>,
 }
 
-/// How one candidate can go.
+/// Whether and how one eviction candidate can be removed.
 enum Removal<'a> {
     Staging,
     Expendable(u64),
-    /// With its generation and cover.
+    /// The copy needs a keeper. Holds the model's generation and the keeper's status.
     Covered(u64, Cover<'a>),
-    /// It may become removable without anyone's intervention.
+    /// The copy may become removable later, without anyone's intervention.
     Later,
-    /// It stays until someone deletes it or puts it on another node.
+    /// The copy stays until someone deletes the model or puts it on another node.
     LastCopy,
 }
 
-/// A request can outlast its transfer, until the node hears that it was stopped.
+/// Whether the request for space still matters. A request can outlast its transfer, until the node learns that the
+/// transfer was stopped.
 fn is_wanted(state: &State, node: &NodeId, request: &SpaceRequest) -> bool {
     let mut placements = state
         .models_on(node)
@@ -83,7 +85,7 @@ impl<'a> Round<'a> {
         let mut commands = BTreeMap::new();
         for (node, request) in requests {
             if deleting.binary_search(&node).is_ok() {
-                // They may free enough. If they do not, the node asks again.
+                // The node's pending deletions may free enough space. If they do not, the node asks again.
                 self.memory.evicting.entry(node.clone()).or_insert(Evicting {
                     id: request.id,
                     models: Vec::new(),
@@ -110,8 +112,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// A node that only stands in as a seed gives up no model for a source that has failed another node. Returns whether
-    /// it had such a download.
+    /// Fails a download for which the node should not evict anything: the node is only a substitute seed, and the
+    /// source has already failed on another node. Returns whether the node had such a download.
     fn stop_doomed_download(&mut self, node: &NodeId, request: &SpaceRequest) -> bool {
         let state = self.state;
         let doomed = state.live_jobs_on(node).find_map(|(id, job)| {
@@ -153,7 +155,8 @@ impl<'a> Round<'a> {
         true
     }
 
-    /// Takes candidates in the node's order until they cover its need. Takes none if all of them would not.
+    /// Evicts candidates, in the node's order, until they free the requested space. Evicts none if all of them together
+    /// would not free enough, unless the request is best-effort.
     fn free_space(
         &mut self,
         node: &'a NodeId,
@@ -236,7 +239,7 @@ impl<'a> Round<'a> {
             .insert(node.clone(), Evicting { id, models, staging });
     }
 
-    /// `None` if the candidate must stay.
+    /// Decides how the candidate can be removed. Returns `None` if it must stay.
     fn removal(
         &mut self,
         node: &NodeId,
@@ -256,7 +259,7 @@ impl<'a> Round<'a> {
             let adoptable = held.is_some_and(|held| state.can_adopt(model, held.manifest));
             return (adoptable && !self.failed_to_adopt(node, model)).then_some(Removal::Later);
         };
-        // No keeper has the same bytes as a copy with other content.
+        // A copy whose content differs from the sealed version has no keeper, because no other copy has the same bytes.
         if held.is_some_and(|held| holds_other_content(artifact, held)) {
             return None;
         }
@@ -278,7 +281,7 @@ impl<'a> Round<'a> {
             finished_ms: self.now_ms.saturating_sub(CHECK_VALID_MS),
         };
         match self.cover(model, node, recency) {
-            // An intact copy that is not recorded yet is about to be, and may be on several nodes.
+            // Some node has an intact copy that is about to be recorded, and may then serve as the keeper.
             Cover::Missing(_) if self.awaits_record(model) => Some(Removal::Later),
             Cover::Missing(_) => Some(Removal::LastCopy),
             Cover::Unknown => Some(Removal::Later),

@@ -9,8 +9,8 @@ use mooncake_proto::{
 use mooncake_state::{Pin, Provenance, Purpose, State};
 use std::collections::BTreeMap;
 
-/// One entry per placement. `local` has what the nodes said about their own copies. Those on `outbound_only` nodes
-/// cannot replace another.
+/// Returns one entry per placement of the model. `local` has each node's own reasons for keeping its copy. A copy on
+/// one of the `outbound_only` nodes cannot serve as a keeper.
 pub(crate) fn copies(
     state: &State,
     model: &ModelRef,

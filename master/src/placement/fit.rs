@@ -1,7 +1,7 @@
-//! Says for a dry run whether a version fits on its nodes, and what they would evict for it.
+//! Computes, for a dry run, whether a version fits on its nodes and what they would evict for it.
 //!
-//! Each node computes the request for space that it would send. The leader then takes the candidates that the planner would
-//! grant if every check of another copy passed.
+//! Each node computes the request for space that it would send. The leader then selects the candidates that the planner
+//! would evict if every keeper's check passed.
 
 use super::{job_on, loads};
 use crate::{caller::Access, context::MasterContext};
@@ -22,17 +22,17 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct Wanted<'a> {
     pub model: &'a ModelRef,
     pub size_bytes: u64,
-    /// The best first.
+    /// The candidate nodes, best first.
     pub nodes: Vec<&'a NodeId>,
     /// How many of `nodes` get the version, if enough of them have space.
     pub copies: usize,
-    /// The request fails if fewer than this do.
+    /// The request fails if fewer than this many nodes have space.
     pub required: usize,
-    /// What other requests will take first, by node.
+    /// By node id: the bytes that other requests will take first.
     pub planned_bytes: &'a BTreeMap<String, u64>,
 }
 
-/// `after` is the state that the request would leave.
+/// Asks the nodes whether the version fits. `after` is the state as it would be after the request.
 pub(crate) async fn check(ctx: &MasterContext, access: &Access, after: &State, wanted: Wanted<'_>) -> Fit {
     let (state, deadline) = (ctx.consensus.state().state, tokio::time::Instant::now() + TIMEOUT);
     let queued = loads(&state);
@@ -100,7 +100,7 @@ fn judge(state: &State, access: &Access, wanted: &Wanted<'_>, requests: Vec<Opti
     }
     fit.nodes = wanted.copies as u64;
     fit.fits = fit.fitting_nodes as usize + fit.unknown_nodes.len() >= wanted.required;
-    // Where the cluster chooses the nodes, the others do not matter once enough have space.
+    // Once enough nodes have space, the other candidates do not matter.
     if fit.fitting_nodes == fit.nodes {
         (fit.short_nodes, fit.unknown_nodes) = Default::default();
     }
@@ -116,7 +116,7 @@ fn judge(state: &State, access: &Access, wanted: &Wanted<'_>, requests: Vec<Opti
     fit
 }
 
-/// `gone` of the other copies are evicted too.
+/// Whether the node's copy may be evicted, if `gone` of the model's other copies are evicted too.
 fn may_evict(state: &State, model: &ModelRef, node: &NodeId, gone: usize) -> bool {
     let Some(artifact) = state.artifact(model) else {
         return false;

@@ -1,8 +1,8 @@
 //! The one rule for giving up a copy: another copy, its keeper, must be known to be good.
 //!
-//! A keeper is staged on a node in service that accepts connections, is not leaving, and was checked after the request. That check reads only
-//! file metadata, which does not show rot. So when few other copies remain, the keeper is also reread in full, unless
-//! that was done recently and its node has not reconnected since.
+//! A keeper is staged on a node that is in service, accepts connections and is not leaving, and it was checked after
+//! the request. That check reads only file metadata, which does not show bit rot. So when few other copies remain, the
+//! keeper is also reread in full, unless that was done recently and its node has not reconnected since.
 
 use super::{
     Round, Started,
@@ -21,11 +21,11 @@ use std::{
 
 /// With at most this many other copies, the keeper is reread.
 pub(super) const FEW_COPIES: usize = 2;
-/// How long before a request a reread still counts.
+/// A reread still counts for a request that is made up to this long after it.
 pub(super) const REREAD_VALID_MS: u64 = 3_600_000;
 /// A keeper is checked again if an eviction had to wait longer than this for something else.
 pub(super) const CHECK_VALID_MS: u64 = 30_000;
-/// How long a copy that could not be checked is passed over.
+/// How long a copy that could not be checked is excluded as a keeper.
 const FAILED_CHECK_MS: u64 = 60_000;
 
 /// The latest checks, by model and node.
@@ -39,7 +39,7 @@ struct Checked {
     finished_ms: u64,
     /// When the last reread finished.
     reread_ms: Option<u64>,
-    /// Why the node could not check.
+    /// Why the node could not check its copy.
     error: Option<String>,
 }
 
@@ -82,24 +82,24 @@ impl Checks {
 
 /// The copies of one model that a round can rely on.
 pub(super) struct Keepers<'a> {
-    /// Best first. Copies that this round evicts are removed.
+    /// The possible keepers, best first. Copies that this round evicts are removed from the list.
     staying: Vec<&'a NodeId>,
-    /// Those that this round relies on, which therefore cannot be evicted.
+    /// The keepers that this round relies on, which therefore cannot be evicted.
     relied_on: BTreeSet<&'a NodeId>,
-    /// A suspected node has a copy, and is either back or down within the grace period.
+    /// Whether a suspected node has a copy. Such a node either returns or is declared down within the grace period.
     may_return: bool,
     /// Why a copy that exists cannot be relied on.
     error: Option<String>,
 }
 
-/// Which checks count for a request.
+/// How recent a keeper's checks must be to count for a request.
 #[derive(Clone, Copy)]
 pub(super) struct Recency {
     /// A reread counts from [`REREAD_VALID_MS`] before this time.
     pub first_asked_ms: u64,
-    /// The latest check must not have started earlier.
+    /// The latest check must have started at or after this time.
     pub started_ms: u64,
-    /// Nor have finished earlier.
+    /// The latest check must have finished at or after this time.
     pub finished_ms: u64,
 }
 
@@ -111,14 +111,14 @@ pub(super) enum Cover<'a> {
         keeper: &'a NodeId,
         reread: bool,
     },
-    /// The answer depends on a node that is reconnecting, or on evictions that are being committed.
+    /// The result depends on a node that is reconnecting, or on evictions that are being committed.
     Unknown,
-    /// There is no other copy, or this is why it cannot be used.
+    /// No other copy is usable. Holds the reason if one exists but its check failed.
     Missing(Option<String>),
 }
 
 impl<'a> Round<'a> {
-    /// The cover for the copy on `node`.
+    /// Finds the keeper that would let `node` give up its copy, and whether that keeper still needs a check.
     pub(super) fn cover(&mut self, model: &'a ModelRef, node: &NodeId, recency: Recency) -> Cover<'a> {
         if self.is_busy(&ActionLane::Model(model.clone())) {
             return Cover::Unknown;
@@ -164,7 +164,7 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Keeps the copy from being evicted in this round.
+    /// Marks the copy as a keeper, so that this round does not evict it.
     pub(super) fn rely_on(&mut self, model: &'a ModelRef, keeper: &'a NodeId) {
         self.keepers(model).relied_on.insert(keeper);
     }
@@ -175,7 +175,7 @@ impl<'a> Round<'a> {
             .is_some_and(|keepers| keepers.relied_on.contains(node))
     }
 
-    /// Keeps this round from relying on the copy.
+    /// Marks the copy as being evicted, so that this round does not use it as a keeper.
     pub(super) fn give_up(&mut self, model: &'a ModelRef, node: &NodeId) {
         self.keepers(model).staying.retain(|other| *other != node);
     }

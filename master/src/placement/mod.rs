@@ -60,7 +60,7 @@ use std::{
 
 /// Concurrent calls of one kind per node. Long rereads therefore never delay the checks that new jobs wait for.
 const MAX_CALLS_PER_KIND: usize = MAX_NODE_REQUESTS / 8;
-/// How often models without copies, and the planner's own records, are looked through.
+/// The interval between sweeps, which forget models without copies and drop the planner's outdated records.
 const SWEEP_INTERVAL_MS: u64 = 10_000;
 
 /// Whether a unit test has injected this bug. In any other build it is the constant `false`.
@@ -84,18 +84,18 @@ struct Config {
     reconnect_window_ms: u64,
     /// How long a target must reach no supplier before its network gets a download of its own.
     isolation_ms: u64,
-    /// How long the bytes of a push that has ended unfinished wait for another.
+    /// How long the partial data of an unfinished push is kept, so that another push can resume it.
     keep_partial_push_ms: u64,
-    /// For new models.
+    /// The digest algorithm for new model versions.
     algorithm: Algorithm,
 }
 
-/// See the module. One planner lives for one term of leadership.
+/// The planner and what it remembers between rounds (see the module comment). It lives for one term of leadership.
 #[derive(Default)]
 struct Planner {
     config: Config,
     running: BTreeMap<ActionLane, Started>,
-    /// Lanes whose last action failed, and when they resume.
+    /// Lanes whose last action failed, with the time at which each may run another.
     paused: BTreeMap<ActionLane, u64>,
     checks: keepers::Checks,
     retries: upkeep::Retries,
@@ -106,25 +106,25 @@ struct Planner {
     full: BTreeSet<NodeId>,
     settled_pins: pins::Settled,
     wanted: WantedNames,
-    /// By pin: since when some of its leaving nodes have not been needed.
+    /// By pin name: the time since which some of the pin's leaving nodes have no longer been needed.
     replaced_since_ms: BTreeMap<String, u64>,
     next_sweep_ms: u64,
     #[cfg(test)]
     fault: Option<tests::Fault>,
 }
 
-/// An action that has no outcome yet.
+/// A running action, whose outcome has not been reported yet.
 struct Started {
     at_ms: u64,
-    /// The session of the node that is called.
+    /// The session number of the called node, if the action is a call to a node.
     session: Option<u64>,
-    /// It checks a copy for jobs, and is pointless once they have ended.
+    /// Whether the action checks a copy only for jobs, and so can be canceled once those jobs have ended.
     for_jobs: bool,
-    /// The targets of the jobs that it creates.
+    /// The total number of targets in the jobs that the action creates.
     targets: usize,
 }
 
-/// What to do now.
+/// The result of one planning round.
 #[derive(Default)]
 struct Plan {
     actions: Vec<(ActionLane, Action)>,
@@ -132,7 +132,7 @@ struct Plan {
     cancel: Vec<ActionLane>,
     departures: BTreeMap<NodeId, Departure>,
     fallbacks: Fallbacks,
-    /// Until then, the same inputs need no further actions, apart from the sweep.
+    /// Until this time, the same inputs need no further actions, apart from the sweep.
     valid_until_ms: u64,
 }
 
@@ -143,9 +143,9 @@ struct Round<'a> {
     now_ms: u64,
     memory: &'a mut Planner,
     ranking: Ranking<'a>,
-    /// Running calls by node and kind.
+    /// The number of running calls, by node and kind of call.
     calls: BTreeMap<(NodeId, Call), usize>,
-    /// For each model that something wants to leave: the copies that it can rely on.
+    /// For each model of which a copy is to be given up: the copies that can serve as its keeper.
     keepers: BTreeMap<&'a ModelRef, keepers::Keepers<'a>>,
     updates: Option<updates::Updates<'a>>,
     /// The draining nodes that pins still need.
@@ -154,7 +154,8 @@ struct Round<'a> {
 }
 
 impl Planner {
-    /// Every action must be followed by [`Planner::finish`], and `state` must include what finished actions committed.
+    /// Plans one round. The caller must report the outcome of every action with [`Planner::finish`], and `state` must
+    /// include what the finished actions committed.
     fn plan(&mut self, state: &State, reports: &Reports, now_ms: u64) -> Plan {
         self.paused.retain(|_, until_ms| *until_ms > now_ms);
         self.reach.expire(now_ms);
@@ -184,7 +185,8 @@ impl Planner {
         round.record_unknown_copies();
         round.repair();
         round.supply_networks();
-        // Departures wait for the nodes that pins choose, and evictions must leave the copies that departures rely on.
+        // The order matters: departures wait for the nodes that pins choose, and evictions must not remove the copies
+        // that departures rely on.
         round.pins();
         round.depart();
         round.pushes();
@@ -205,7 +207,7 @@ impl Planner {
             self.checks
                 .record(model, node, &started, reread, &outcome, now_ms);
         }
-        // A pruned model is forgotten as soon as its last copy is gone.
+        // Sweep now, so that a pruned model is forgotten as soon as its last copy is gone.
         if let (ActionLane::Call(_, Call::Purge, _), Outcome::Done) = (&lane, &outcome) {
             self.next_sweep_ms = now_ms;
         }
@@ -231,7 +233,8 @@ impl Round<'_> {
         self.memory.running.contains_key(lane) || self.memory.paused.contains_key(lane)
     }
 
-    /// Adds the action to the plan, unless its lane is busy or its node has enough calls of that kind.
+    /// Adds the action to the plan, unless its lane is busy, or the called node is not ready or already runs the
+    /// maximum number of calls of that kind.
     fn start(&mut self, lane: ActionLane, action: Action) {
         if self.is_busy(&lane) {
             return;
@@ -258,7 +261,8 @@ impl Round<'_> {
         self.plan.actions.push((lane, action));
     }
 
-    /// Whether a new leader has yet to hear from some nodes. The first ones back would otherwise get every model.
+    /// Whether this leader is new and some nodes in service have not reconnected yet. Choosing nodes now would put
+    /// every model on those that reconnected first.
     fn awaits_reconnects(&mut self) -> bool {
         let (state, reports) = (self.state, self.reports);
         !self.has_passed(reports.leader_since_ms + self.memory.config.reconnect_window_ms)
@@ -273,7 +277,7 @@ impl Round<'_> {
             && self.has_passed(node.since_ms.saturating_add(self.memory.config.grace_ms))
     }
 
-    /// If the time is still ahead, the plan expires then.
+    /// Whether `time_ms` has passed. If it has not, the plan expires at that time, so that the planner runs again.
     fn has_passed(&mut self, time_ms: u64) -> bool {
         if time_ms > self.now_ms {
             self.plan.valid_until_ms = self.plan.valid_until_ms.min(time_ms);
@@ -289,7 +293,7 @@ pub(crate) fn is_available(state: &State, model: &ModelRef) -> bool {
         .is_some_and(|artifact| state.is_available(artifact))
 }
 
-/// An unfinished job for the model that has the node as its seed or a target.
+/// Returns an unfinished job for the model that has the node as its seed or as a target.
 fn job_on<'a>(state: &'a State, model: &'a ModelRef, node: &NodeId) -> Option<&'a JobId> {
     let mut jobs = state.live_jobs_of(model);
     jobs.find_map(|(id, job)| job.position(node).map(|_| id))

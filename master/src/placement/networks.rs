@@ -1,8 +1,8 @@
-//! Supplies targets that reach no node with their model: through a supplier that they do reach, or else with one more
-//! download from the source.
+//! Supplies isolated targets, which reach no node that has their model. Such a target gets a supplier that it does
+//! reach, or else its network gets another download from the source.
 //!
-//! A model's targets are handled one at a time, and each first tries the downloads that are already running. So a network
-//! gets one download, although the leader never learns which nodes form it.
+//! A model's targets are handled one at a time, and each first tries the downloads that are already running. So a
+//! network gets one download, although the leader never learns which nodes form it.
 
 use super::{
     Download, Round,
@@ -25,9 +25,9 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// The nodes that a target is asked to connect to concurrently.
+/// The maximum number of nodes that a target is asked to connect to concurrently.
 pub(super) const MAX_DIALS: usize = 32;
-/// The downloads that one node may start for one job.
+/// The maximum number of downloads that one node may start for one job.
 const MAX_DOWNLOADS: u32 = 3;
 
 /// What the planner remembers about the isolated targets of each model.
@@ -37,28 +37,29 @@ pub(super) struct Networks {
     since_ms: BTreeMap<ModelRef, BTreeMap<NodeId, u64>>,
     /// The target and the job of each model's running action.
     handling: BTreeMap<ModelRef, (NodeId, JobId)>,
-    /// For each live job.
+    /// The results of the searches so far, for each live job.
     searches: BTreeMap<JobId, Searches>,
 }
 
 /// The results of the searches for a node that can read one job's source.
 #[derive(Default)]
 struct Searches {
-    /// How many started no download.
+    /// The number of searches that started no download.
     fruitless: u32,
-    /// The nodes that have started one.
+    /// The nodes that have started a download.
     readers: BTreeMap<NodeId, Reader>,
 }
 
 #[derive(Default)]
 struct Reader {
     downloads: u32,
-    /// The source has given it content that differs from the seal.
+    /// Whether the source has given this node content that differs from the seal.
     got_other_content: bool,
 }
 
 impl Networks {
-    /// Jobs take turns by this count, because a network may be able to read only one job's source.
+    /// The number of the job's searches that started no download. The job with the fewest is tried next, because a
+    /// network may be able to read only one job's source.
     fn fruitless_searches(&self, job: &JobId) -> u32 {
         self.searches.get(job).map_or(0, |searches| searches.fruitless)
     }
@@ -72,7 +73,7 @@ impl Networks {
             Outcome::Downloads(node) => searches.readers.entry(node.clone()).or_default().downloads += 1,
             _ => searches.fruitless += 1,
         }
-        // Whatever the outcome, the other targets are next.
+        // Whatever the outcome, restart this target's wait, so that the other targets are handled next.
         let since_ms = self
             .since_ms
             .get_mut(model)
@@ -88,15 +89,16 @@ impl Networks {
 pub(super) struct Supply {
     pub model: ModelRef,
     pub target: NodeId,
-    /// Of the target's replication.
+    /// The fencing token of the target's replication.
     pub fence: Fence,
     pub job: JobId,
     /// Nodes that have or are getting the model, best first. The first that the target reaches becomes its peer.
     pub suppliers: Vec<NodeId>,
-    /// Nodes to which the source has given other content. If the target reaches or is one, its network would get that too.
+    /// Nodes to which the source gave content that differs from the seal. If the target is or reaches one of them,
+    /// another download in its network would get the same wrong content.
     pub misled: Vec<NodeId>,
-    /// Failing that, the first of these nodes downloads the model, of those that may read this source and that the target
-    /// reaches or is.
+    /// The source, and the candidates to download it if the target reaches no supplier. The first candidate is chosen
+    /// that may read the source, and that is the target or is reachable from it.
     pub readers: Result<(String, Vec<NodeId>), Obstacle>,
 }
 
@@ -124,7 +126,7 @@ fn replication(artifact: &ModelVersion, node: &NodeId) -> Option<Fence> {
         .then_some(placement.fence)
 }
 
-/// How likely two nodes are to share a network: their distance, and how far their addresses agree.
+/// How likely two nodes are to share a network: their distance, then the length of their addresses' common prefix.
 pub(super) fn proximity(state: &State, a: &NodeId, b: &NodeId) -> (Reverse<Distance>, usize) {
     let Some((a, b)) = state
         .node(a)
@@ -206,7 +208,7 @@ impl Round<'_> {
             .keys()
             .filter(|node| is_supplier(node) && reports.ready(node).is_some());
         let mut suppliers = Vec::from_iter(suppliers.cloned());
-        // Whoever read the source did so for a network of its own, which may be the target's.
+        // Prefer nodes that downloaded from the source: each did so for its own network, which may be the target's.
         suppliers.sort_by_cached_key(|node| {
             let has_downloaded = artifact.placements[node].kind == TaskKind::Acquire;
             Reverse((has_downloaded, proximity(state, target, node)))
@@ -267,7 +269,8 @@ impl Round<'_> {
             };
             let mut readers = self.ranking.seeds(&download).nodes;
             readers.retain(is_reader);
-            // A node that is no target keeps an extra copy, but that beats a download on each target behind NAT.
+            // Downloading on a node that is not a target leaves an extra copy, but that is better than one download on
+            // each target behind NAT.
             readers.sort_by_cached_key(|node| {
                 let serves_only_itself = reports.inbound(node) == Inbound::Closed && isolated.len() > 1;
                 (

@@ -18,10 +18,12 @@ use mooncake_state::{
 };
 use std::{cmp::Reverse, collections::BTreeSet};
 
-/// Targets that always fit into one log entry, with the spare seeds. Any others get the next job.
+/// The number of targets that always fits into one log entry, together with the spare seeds. Further targets get the
+/// next job.
 const MAX_JOB_TARGETS: usize = MAX_TARGETS_BYTES / MAX_NODE_ID_BYTES;
 
-/// The priority of a job for a version that is needed now, or else is only kept for a rollback.
+/// The priority of a pin's job: the pin's own if the version is needed now, or the lowest if it is only kept for a
+/// rollback.
 pub(super) fn priority(pin: &Pin, is_urgent: bool) -> i8 {
     match is_urgent {
         true => pin.settings.priority,
@@ -29,7 +31,8 @@ pub(super) fn priority(pin: &Pin, is_urgent: bool) -> i8 {
     }
 }
 
-/// The changes that make the version's running jobs follow the pin. `urgent` are those that some node needs now.
+/// Returns the changes that bring the version's running jobs in line with the pin. `urgent` lists the jobs that some
+/// node needs now.
 pub(super) fn amendments(
     state: &State,
     name: &str,
@@ -61,7 +64,7 @@ pub(super) fn amendments(
         let is_wanted =
             |node: &&NodeId| !is_outdated && state.is_selected(pin, node) && !state.is_draining(node);
         let mut released = BTreeSet::from_iter(open.clone().filter(|node| !is_wanted(node)).cloned());
-        // The other targets need its download.
+        // Keep the seed in the job, because the other targets need its download.
         if is_downloading && open.clone().any(|node| is_wanted(&node)) {
             released.remove(&job.seed);
         }
@@ -82,7 +85,7 @@ pub(super) fn amendments(
     changes
 }
 
-/// A named seed that has left does not stop the pin.
+/// The seed that the pin names, if it can take new work. Otherwise it is ignored, so that it does not block the pin.
 fn named_seed<'a>(state: &State, pin: &'a Pin) -> Option<&'a NodeId> {
     let seed = pin.settings.seed.as_ref();
     seed.filter(|seed| state.takes_new_work(seed))
@@ -98,7 +101,7 @@ fn earlier_seed<'a>(state: &'a State, content: &PinContent) -> Option<&'a NodeId
 }
 
 impl Round<'_> {
-    /// The node with the best base, unless every choice is as good.
+    /// Returns the node that has the best base version for deltas, or `None` if all nodes are equally good.
     fn seed_with_base<'n>(&self, content: &'n PinContent, targets: &'n [NodeId]) -> Option<&'n NodeId> {
         let (state, model) = (self.state, &content.model);
         if content.listed_by.is_some() && is_path(&state.first_source(&content.sources)?) {
@@ -162,7 +165,7 @@ impl Round<'_> {
                 failed_jobs,
                 pool: Some(settings),
             });
-            // The source is at fault, so there is no reason to start outside the pool.
+            // The source caused the earlier failure, so start with a target rather than with a node outside the pool.
             if state.source_fault(&content.model, &content.sources).is_some()
                 && let Some(at) = candidates
                     .nodes
@@ -171,7 +174,7 @@ impl Round<'_> {
             {
                 candidates.nodes[..=at].rotate_right(1);
             }
-            // Another seed would only stage what the targets refuse.
+            // The targets refuse the version's signature, so a seed that is not a target would stage it for nothing.
             if is_refused {
                 candidates.nodes.retain(|node| targets.contains(node));
             }

@@ -16,15 +16,16 @@ use mooncake_state::{Node, Pin, PinSettings, PinTerms, PinVersion, State};
 /// The delay after a failed job doubles from the first value up to the second.
 const FIRST_RETRY_MS: u64 = 2_000;
 const MAX_RETRY_MS: u64 = 300_000;
-/// The same for a source that has given the wrong content twice, which costs a whole download each time.
+/// The first and the maximum retry delay after a source has served the wrong content twice. They are longer because
+/// each retry costs a whole download.
 const FIRST_WRONG_CONTENT_RETRY_MS: u64 = 600_000;
 const MAX_WRONG_CONTENT_RETRY_MS: u64 = 86_400_000;
-/// An update can give way to the queued one once this many consecutive jobs have failed on a node.
+/// A pending update can be skipped for the queued one once this many consecutive jobs have failed on a node.
 const GIVE_WAY_AFTER_FAILURES: u32 = 2;
-/// Jobs and failures listed per version.
+/// The maximum number of jobs, and of failures, that are listed per version.
 const MAX_LISTED: usize = 10;
 
-/// One version of a pin on one node.
+/// The progress of one version of a pin on one node.
 pub(super) enum Progress<'a> {
     Staged,
     Running(&'a JobId),
@@ -38,8 +39,8 @@ pub(super) enum Progress<'a> {
     },
 }
 
-/// The selected nodes that are in service, and the others. A cordoned node is in service if it has the latest version,
-/// or lacks one that its engines need.
+/// Splits the pin's selected nodes into those that are in service and the others. A cordoned node counts as in service
+/// if it has the latest version, or lacks a version that its engines need.
 pub(crate) fn selected<'a>(state: &'a State, name: &str, pin: &Pin) -> (Vec<&'a NodeId>, Vec<&'a NodeId>) {
     let in_use = &state.rollout(name).in_use;
     let (mut targets, mut unavailable) = (Vec::new(), Vec::new());
@@ -67,7 +68,7 @@ pub(super) fn progress<'a>(
     node: &NodeId,
 ) -> Progress<'a> {
     let (content, own) = (&version.content, progress_of_job(state, pin, version, node));
-    // Whichever node asks, the source would give the same bytes.
+    // A source that keeps serving wrong content delays every node, because each would get the same bytes.
     match state.source_fault(&content.model, &content.sources) {
         Some(fault)
             if fault.wrong_content > 1
@@ -90,7 +91,7 @@ pub(super) fn progress<'a>(
                 } => Progress::Failed {
                     job,
                     error,
-                    // Its own count stops growing while it waits for the retry.
+                    // The node's own failure count stops growing while it waits for the retry.
                     failures: failures.max(fault.wrong_content),
                     retry_ms: retry_ms.max(own_ms),
                 },
@@ -125,7 +126,8 @@ fn progress_of_job<'a>(state: &'a State, pin: &Pin, version: &'a PinVersion, nod
         };
     };
     let failed_ms = view.finished_ms.or(job.finished_ms()).unwrap_or_default();
-    // A copy that the failed job only checked may be from before the node's keys, and needs another check.
+    // A staged copy does not count if the failed job only checked it: the copy may predate the node's trusted keys, and
+    // needs another check.
     let placement = state
         .artifact(model)
         .and_then(|artifact| artifact.placements.get(node));
@@ -146,7 +148,7 @@ fn progress_of_job<'a>(state: &'a State, pin: &Pin, version: &'a PinVersion, nod
     Progress::Failed {
         job: &last.id,
         error: match (view.last_error.as_deref(), job.last_error.as_deref()) {
-            // After a deadline, only the job's error goes on to the cause.
+            // After a deadline, the job's error extends the node's error with the cause, so prefer it.
             (Some(own), Some(longer)) if longer.starts_with(own) => longer,
             (own, of_job) => own.or(of_job).unwrap_or_default(),
         },
@@ -155,7 +157,8 @@ fn progress_of_job<'a>(state: &'a State, pin: &Pin, version: &'a PinVersion, nod
     }
 }
 
-/// The consecutive jobs that have failed to bring the version to the node, also while the next one runs.
+/// The number of consecutive jobs that have failed to bring the version to the node. The count is kept while the next
+/// job runs.
 pub(super) fn failures(progress: &Progress<'_>, pin: &Pin, version: &PinVersion, node: &NodeId) -> u32 {
     match progress {
         Progress::Staged => 0,
@@ -169,7 +172,8 @@ pub(super) fn failures(progress: &Progress<'_>, pin: &Pin, version: &PinVersion,
     }
 }
 
-/// Whether the update has failed on a node that had the pin before it. A restart does not change that.
+/// Whether the update has failed on a node that already had the pin before the update. Restarting the node does not
+/// reset this.
 pub(super) fn has_failed(state: &State, pin: &Pin, pending: &PinVersion, node: &NodeId) -> bool {
     let Some(last) = pending.job_on(node) else {
         return false;
@@ -181,11 +185,12 @@ pub(super) fn has_failed(state: &State, pin: &Pin, pending: &PinVersion, node: &
         && state.had_pin(pin, node)
 }
 
-/// The nodes that an update waits for: those that had the pin before it. If none of them is left, any one node proves it.
+/// The nodes that an update waits for: those that had the pin before the update. If none of them is left, it is enough
+/// that any one node stages the update.
 pub(super) struct Quorum {
     needed: u64,
     staged: u64,
-    /// More nodes keep failing than it can do without.
+    /// Whether so many nodes keep failing that the quorum cannot be met.
     pub has_failed: bool,
 }
 
@@ -222,7 +227,8 @@ impl Quorum {
     }
 }
 
-/// How many nodes in service link the pin's current version, and how many should. A pool at zero wants none.
+/// Returns how many nodes in service link the pin's current version, and how many should. For a pool that is scaled to
+/// zero, none should.
 pub(crate) fn availability(state: &State, name: &str, pin: &Pin) -> (usize, usize) {
     let (targets, _) = selected(state, name, pin);
     let wanted = match pin.settings.count {
@@ -261,7 +267,7 @@ pub(crate) fn view(state: &State, access: &Access, name: &str, pin: &Pin) -> Pin
     preview(state, access, name, pin, state.rollout(name).terms)
 }
 
-/// Stands in for the planner in a dry run: gives a pin with a count as many of the matching nodes as it would get.
+/// Replaces the planner in a dry run: if the pin has a node count, chooses as many matching nodes as the planner would.
 pub(crate) fn assume_placed(state: &State, pin: &mut Pin) {
     let Some(count) = pin.settings.count else { return };
     let model = &pin.latest().content.model;
@@ -284,7 +290,7 @@ pub(crate) fn assume_placed(state: &State, pin: &mut Pin) {
     pin.chosen = nodes.into_iter().take(count as usize).cloned().collect();
 }
 
-/// The [`view`] of a pin and terms that need not be committed.
+/// Like [`view`], for a pin and terms that may not be committed.
 pub(crate) fn preview(state: &State, access: &Access, name: &str, pin: &Pin, terms: PinTerms) -> PinView {
     let (targets, unavailable) = selected(state, name, pin);
     let describe = |version| version_view(state, access, pin, version, &targets);
@@ -317,13 +323,13 @@ pub(crate) fn preview(state: &State, access: &Access, name: &str, pin: &Pin, ter
     }
 }
 
-/// What the API shows beyond `view`.
+/// The rollout details that the API shows in addition to `view`.
 pub(crate) fn rollout(state: &State, access: &Access, pin: &Pin, view: &PinView) -> PinRollout {
     let (rollout, mut shown) = (state.rollout(&view.name), PinRollout::default());
     (shown.min_ready, shown.held) = (rollout.terms.min_ready, rollout.terms.hold);
     let reloads = state.reloads(&view.name);
     shown.max_reloading = reloads.limit;
-    // After a hand-over, the text can name another team's versions.
+    // After the pin has moved to another team, the failure text can name versions that the caller may not see.
     let sees_all = pin.versions().all(|version| access.sees(&version.content.model));
     shown.reloads_stopped = reloads
         .failure
@@ -345,7 +351,7 @@ pub(crate) fn rollout(state: &State, access: &Access, pin: &Pin, view: &PinView)
         nodes: nodes.iter().cloned().collect(),
     });
     shown.in_use.extend(uses);
-    // The same for every caller, so it leaves out the text of errors.
+    // `shown.version` must be the same for every caller, so the hash leaves out the text of errors.
     let versions = [&view.current]
         .into_iter()
         .chain(&view.pending)
@@ -354,7 +360,7 @@ pub(crate) fn rollout(state: &State, access: &Access, pin: &Pin, view: &PinView)
     let progress =
         Vec::from_iter(versions.map(|version| (version.staged_nodes, version.failed_nodes, &version.jobs)));
     let counts = (view.generation, view.status, view.nodes, view.unavailable_nodes);
-    // JavaScript's numbers have 53 bits.
+    // The hash is cut to 53 bits, so that a JavaScript number holds it exactly.
     shown.version = hash_id(&format!(
         "{:?}",
         (counts, progress, &rollout.leaving, &rollout.in_use)

@@ -22,17 +22,20 @@ use std::{
     ptr,
 };
 
-/// Pins that no engine awaits queue while this many jobs are unfinished, which leaves half of the cluster's capacity to other callers.
+/// While this many jobs are unfinished, pins that no engine waits for start no jobs. That leaves half of the cluster's
+/// job capacity to other callers.
 const MAX_LIVE_JOBS: usize = 5_000;
-/// They also queue while this many targets of recent jobs are unfinished, so that a large update reaches the leader in
-/// portions. Older jobs do not count, so a slow download delays other pins by at most the window.
+/// Pins that no engine waits for also start no jobs while this many targets of recent jobs are unfinished, so that a
+/// large update reaches the leader in batches. Older jobs do not count, so a slow download delays other pins by at most
+/// `RECENT_MS`.
 const MAX_RECENT_TARGETS: usize = 2_000;
 const RECENT_MS: u64 = 30_000;
 
-/// The pins that needed nothing in the last round, so that an idle or queued pin costs no look at its nodes.
+/// The pins that needed nothing in the last round. The next round skips the nodes of such an idle or queued pin.
 #[derive(Default)]
 pub(super) struct Settled {
-    /// While this copy lives, a pin or artifact that changes gets a new address.
+    /// The state of the last round. While this clone is alive, a pin or model version that changes gets a new memory
+    /// address, so comparing pointers detects changes.
     state: State,
     names: BTreeMap<String, Rest>,
 }
@@ -42,7 +45,7 @@ pub(super) struct Settled {
 enum Rest {
     /// Every node has every version.
     Complete,
-    /// It only waits until pins may start jobs again.
+    /// The pin is only waiting until pins may start jobs again.
     Queued,
 }
 
@@ -103,7 +106,7 @@ impl<'a> Round<'a> {
         self.memory.settled_pins = Settled { state, names };
     }
 
-    /// Includes the jobs that are about to be created.
+    /// Counts the unfinished targets of recent pin jobs, including the jobs that are about to be created.
     fn recent_targets(&mut self) -> usize {
         let state = self.state;
         let mut targets = self.memory.running.values().map(|started| started.targets).sum();
@@ -170,7 +173,8 @@ impl<'a> Round<'a> {
         None
     }
 
-    /// The scheduler gives out space among the jobs that exist. So where not all fit, the highest level gets its job first.
+    /// Starts the jobs that are due. The scheduler assigns disk space only among the jobs that exist, so on a node
+    /// where not all versions fit, the version with the highest rank level gets its job first.
     fn start_pin_jobs(&mut self, ranks: &Ranks<'_>, due: Vec<DueJob<'a>>) {
         let level =
             |job: &DueJob<'_>, node: &NodeId| ranks.level(&job.version.content.model, node, job.priority);
@@ -190,7 +194,8 @@ impl<'a> Round<'a> {
             for job in of_pin {
                 let may_start = |node: &&NodeId| {
                     let (levels, bytes) = &claims[node];
-                    // A node names what its engines wait for before its inventory.
+                    // A node reports what its engines wait for before its inventory, so its ranks are known once it is
+                    // ready.
                     let is_first =
                         levels.last() == Some(&level(job, node)) && self.reports.ready(node).is_some();
                     is_first || levels.len() == 1 || *bytes <= self.ranking.free_bytes(node)
@@ -244,7 +249,8 @@ impl<'a> Round<'a> {
             .at(now_ms)
         };
         let Some(pending) = &pin.pending else {
-            // A version was kept beyond `--keep 1` as a fallback. A switch drops it.
+            // A previous version may have been kept beyond `--keep 1` as a fallback. Switching to the current version
+            // again drops it.
             let is_unused = |old: &PinVersion| {
                 let model = &old.content.model;
                 !rollout.in_use.contains_key(model) && !state.reloads(&name).keeps(model)
@@ -253,7 +259,7 @@ impl<'a> Round<'a> {
             return (keeps_extra && is_available(state, &pin.current.content.model))
                 .then(|| switch_to(&pin.current));
         };
-        // An update from a backup may have been abandoned since.
+        // An update that was restored from a backup may have been abandoned after the backup was taken.
         if state.is_unconfirmed_version(&name, &pending.content.model) {
             return pin
                 .queued()
@@ -283,7 +289,8 @@ impl<'a> Round<'a> {
         gives_way.then(|| Mutation::SkipUpdate { name, generation }.at(now_ms))
     }
 
-    /// Also records the links of nodes that fall back to an earlier version.
+    /// Computes the jobs that the pin's nodes need. Also records the links of nodes that fall back to an earlier
+    /// version.
     fn needs(&mut self, name: &str, pin: &'a Pin, targets: &[&NodeId]) -> Needs<'a> {
         let (state, rollout) = (self.state, self.state.rollout(name));
         let versions = [&pin.current]
@@ -307,7 +314,8 @@ impl<'a> Round<'a> {
                     Standing::of(state, pin, version, node, available),
                 );
                 standing.is_used = rollout.is_used(model, node) || good == Some(model);
-                // The copy passed its check under other keys. Another check records the refusal.
+                // The copy passed its check under earlier trusted keys, and the node now refuses it. Treat it as
+                // missing, so that another check records the refusal.
                 let refused = report.and_then(|report| report.refused_pins.get(model));
                 if matches!(standing.progress, Progress::Staged)
                     && refused.is_some_and(|pins| pins.iter().any(|pin| pin == name))
@@ -345,7 +353,7 @@ impl<'a> Round<'a> {
                         needs.urgent_jobs.extend(is_urgent.then_some(job));
                         false
                     }
-                    // A node without a link would serve such a version by its name.
+                    // Do not stage an unconfirmed version: a node without a link would serve it by its name.
                     _ if is_frozen && state.is_unconfirmed_version(name, &version.content.model) => continue,
                     _ if !standing[at].is_used && !state.admits(&version.content.model, node) => continue,
                     Progress::Missing => true,
@@ -380,11 +388,11 @@ type Due<'a> = (&'a PinVersion, Vec<NodeId>);
 /// What a pin's nodes in service need.
 #[derive(Default)]
 struct Needs<'a> {
-    /// By urgency and the version's index.
+    /// The jobs to start, keyed by urgency and by the version's index.
     due: BTreeMap<(Reverse<bool>, usize), Due<'a>>,
     /// Running jobs that deserve the pin's priority.
     urgent_jobs: BTreeSet<&'a JobId>,
-    /// Nothing else will be needed until the pin, one of its models or a node changes.
+    /// Whether nothing else will be needed until the pin, one of its models or a node changes.
     is_quiet: bool,
 }
 

@@ -15,27 +15,29 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-/// The nodes that are asked in one probe. Half are the nearest, and the others differ from probe to probe.
+/// The number of witnesses: nodes that are asked to connect in one probe. Half are the nearest nodes, and the others
+/// differ from probe to probe.
 const MAX_WITNESSES: usize = 8;
-/// The nodes among which they are chosen.
+/// The maximum number of nodes among which the witnesses are chosen.
 const MAX_COMPARED: usize = 128;
 const MAX_CONCURRENT_PROBES: usize = 64;
-/// How long the nearest node tries alone, and then how long all try before the node counts as [`Inbound::Silent`].
+/// How long the nearest witness tries alone. All witnesses then try for `ALL_WITNESSES` before the node counts as
+/// [`Inbound::Silent`].
 const FIRST_WITNESS: Duration = Duration::from_millis(250);
 const ALL_WITNESSES: Duration = Duration::from_millis(750);
 const FIRST_RETRY_MS: u64 = 1_000;
 const MAX_RETRY_MS: u64 = 30_000;
-/// Between two looks at the sessions.
+/// The minimum pause between two scans of the sessions.
 const MIN_PAUSE: Duration = Duration::from_millis(10);
 
 /// The latest probe of a node.
 struct Probe {
-    /// The [`crate::scheduler::Session::opened_ms`] that it applies to.
+    /// The [`crate::scheduler::Session::opened_ms`] of the session that was probed.
     session_ms: u64,
-    /// `u64::MAX` while it runs.
+    /// The earliest time of the next probe, or `u64::MAX` while this one runs.
     next_ms: u64,
     is_open: bool,
-    /// Consecutive probes that failed, or that could ask nobody.
+    /// The number of consecutive probes that failed, or in which no witness could try.
     failures: u32,
 }
 
@@ -125,9 +127,10 @@ pub(crate) async fn run(ctx: &MasterContext) {
     }
 }
 
-/// The nodes to ask, nearest first. `dialers` is sorted.
+/// Returns the nodes that are asked to connect to `node`, nearest first. `dialers` must be sorted.
 fn witnesses(state: &State, node: &NodeId, dialers: &[NodeId], round: u32) -> Vec<NodeId> {
-    // Similar ids are likeliest to share a network. Comparing all would take quadratic time after a failover.
+    // Compare only nodes with similar ids, which are the likeliest to share a network. Comparing all nodes would take
+    // quadratic time after a failover.
     let at = dialers.partition_point(|other| other < node);
     let similar = dialers
         .iter()
@@ -145,7 +148,7 @@ fn witnesses(state: &State, node: &NodeId, dialers: &[NodeId], round: u32) -> Ve
     others.into_iter().take(MAX_WITNESSES).cloned().collect()
 }
 
-/// Records the result in the node's session. Returns whether a witness connected.
+/// Probes the node, and records the result in its session. Returns whether a witness connected.
 async fn probe(
     ctx: &MasterContext,
     state: &State,
@@ -185,10 +188,10 @@ async fn probe(
         while let Some(result) = attempts.next().await {
             match result {
                 Ok(()) => return Some(Inbound::Open),
-                // A refused handshake still took a connection.
+                // A refused handshake still proves that the node accepts connections.
                 Err(error) if error.is(Code::PeerRefused) => return Some(Inbound::Open),
                 Err(error) if error.is(Code::PeerUnreachable) => verdict = Some(Inbound::Closed),
-                // The witness did not get as far as trying.
+                // The witness did not attempt the connection, so this says nothing about the node.
                 Err(_) => {}
             }
         }

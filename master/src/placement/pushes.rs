@@ -1,4 +1,5 @@
-//! Pushed versions have no source to return to, so each gets a second copy. What an abandoned push leaves is deleted.
+//! Gives each pushed version a second copy, because it cannot be downloaded again. Also deletes the partial data of
+//! abandoned pushes.
 
 use super::{
     Round,
@@ -15,7 +16,7 @@ use mooncake_state::{DeleteScope, Job, State, log::Mutation};
 
 /// How far a push is from having enough copies.
 pub(crate) struct Copies<'a> {
-    /// On nodes in service.
+    /// The number of staged copies on nodes in service.
     pub staged: usize,
     pub wanted: usize,
     /// The latest of several jobs that have failed to make the second copy.
@@ -27,7 +28,7 @@ pub(crate) fn copies<'a>(state: &'a State, push: &Job) -> Copies<'a> {
     let nodes = || state.nodes().map(|(id, _)| id);
     let has_it = |id: &&_| state.is_staged(model, id) && state.is_in_service(id);
     let able = nodes().filter(|id| has_it(id) || state.takes_new_work(id));
-    // A later version has replaced it, so the planner makes no second copy.
+    // A pushed version that a later one has replaced is expendable, and the planner makes no second copy of it.
     let is_given_up = state.is_expendable(model) && state.live_jobs_of(model).next().is_none();
     let wanted = match state.is_pushed(model) && !is_given_up {
         true => able.take(PUSHED_COPIES).count().max(1),

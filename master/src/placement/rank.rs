@@ -14,11 +14,12 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// The nodes of a pool beyond these rank behind others as seeds, so that a large pool cannot crowd out a gateway.
+/// Only this many nodes of a pool rank ahead of other nodes as seeds, so that a large pool cannot crowd out a gateway.
 const MAX_TARGET_SEEDS: usize = 24;
-/// Fewer than the seeds that a job tries when each fails slowly, so that a retry also reaches a new node.
+/// The maximum number of proven seeds, which have recently completed a download. It is less than the number of seeds
+/// that a job tries when each fails slowly, so that a retry also reaches a new node.
 const MAX_PROVEN_SEEDS: usize = 3;
-/// The newest jobs that are searched for them.
+/// How many of the newest jobs are searched for proven seeds.
 const MAX_REMEMBERED_JOBS: usize = 1_000;
 
 pub(crate) struct Ranking<'a> {
@@ -30,7 +31,7 @@ pub(crate) struct Ranking<'a> {
     downloads: OnceCell<Vec<&'a Job>>,
 }
 
-/// What a seed is needed for.
+/// The download for which a seed is being chosen.
 #[derive(Default)]
 pub(crate) struct Download<'a> {
     /// `None` until the source is listed.
@@ -39,7 +40,7 @@ pub(crate) struct Download<'a> {
     pub targets: &'a [NodeId],
     /// Nodes to try first, such as one that has listed the source.
     pub preferred: &'a [NodeId],
-    /// Consecutive jobs whose seeds have failed at it: see [`seed_failures`].
+    /// The number of consecutive jobs whose seeds failed at this download. See [`seed_failures`].
     pub failed_jobs: u32,
     /// The nodes that these settings match come before others.
     pub pool: Option<&'a PinSettings>,
@@ -48,15 +49,15 @@ pub(crate) struct Download<'a> {
 /// The nodes to ask whether they may read a source.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Candidates {
-    /// Best first.
+    /// The candidate seeds, best first.
     pub nodes: Vec<NodeId>,
     proven: BTreeSet<NodeId>,
-    /// Those that accept no connections, so that their download would serve no other node.
+    /// The candidates that accept no connections, so that their download would serve no other node.
     outbound_only: BTreeSet<NodeId>,
 }
 
 impl Candidates {
-    /// Orders those that may. If the best one fails, the proven ones are next.
+    /// Orders the candidates that may read the source. The best stays first, and the proven seeds are its first spares.
     pub fn arrange(&self, mut allowed: Vec<NodeId>) -> Vec<NodeId> {
         if let Some((_, spares)) = allowed.split_first_mut() {
             spares.sort_by_key(|node| (self.outbound_only.contains(node), !self.proven.contains(node)));
@@ -65,11 +66,11 @@ impl Candidates {
     }
 }
 
-/// What unfinished jobs will still ask of a node.
+/// The work that unfinished jobs still have for a node.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Load {
     pub bytes: u64,
-    /// The model versions that it is fetching, or is queued for.
+    /// The number of model versions that the node is fetching or is queued for.
     pub transfers: u32,
     downloads: usize,
 }
@@ -93,7 +94,8 @@ impl<'a> Ranking<'a> {
         })
     }
 
-    /// Sorts connected nodes first, then those that have the model, those that can make space, and those with the most.
+    /// A sort key for receivers. Connected nodes come first, then nodes that have the model, then nodes that can make
+    /// space for it, then nodes with the most free space.
     pub fn as_receiver(
         &self,
         model: &ModelRef,
@@ -118,7 +120,8 @@ impl<'a> Ranking<'a> {
         }
     }
 
-    /// Whether eviction could give the node `needed_bytes` of free space. The leader does not consider what is in use.
+    /// Whether eviction could give the node `needed_bytes` of free space. This estimate ignores which copies are in
+    /// use.
     pub(super) fn can_free(&self, node: &NodeId, free_bytes: u64, needed_bytes: u64) -> bool {
         free_bytes >= needed_bytes || {
             let evictable = self.evictable.get_or_init(|| evictable_bytes(self.state));
@@ -128,11 +131,12 @@ impl<'a> Ranking<'a> {
         }
     }
 
-    /// Every usable node: the preferred ones, then targets, then the pool, and among equals those with space and few
-    /// downloads. A cordoned node must be a target, and one that accepts no connections comes last.
+    /// Ranks every usable node as a seed: the preferred nodes, then the targets, then the pool, and among equals the
+    /// nodes with space and few downloads. A cordoned node is included only if it is a target. A node that accepts no
+    /// connections comes last.
     ///
-    /// A job tries only the first few, and a node's configuration does not tell whether it has credentials or a route.
-    /// So proven nodes are always among them.
+    /// A job tries only the first few seeds, and a node's configuration does not tell whether it has credentials or a
+    /// route. So the proven seeds are always among those few.
     pub fn seeds(&self, download: &Download<'_>) -> Candidates {
         let targets = BTreeSet::from_iter(download.targets);
         let nodes = self.usable().map(|(id, _)| id);
@@ -176,7 +180,8 @@ impl<'a> Ranking<'a> {
         self.reports.inbound(node) >= Inbound::Silent && targets != std::slice::from_ref(node)
     }
 
-    /// The most preferred node, and the latest to complete a download, ideally of another version of the model.
+    /// Returns the proven seeds: the most preferred node, and the nodes that most recently completed a download.
+    /// Downloads of another version of the same model count first.
     fn proven_seeds(&self, download: &Download<'_>) -> BTreeSet<NodeId> {
         let state = self.state;
         let downloads = self.downloads.get_or_init(|| {
@@ -214,7 +219,7 @@ impl<'a> Ranking<'a> {
         }
     }
 
-    /// As last reported, less what queued transfers will take.
+    /// The node's free space as last reported, minus what its queued transfers will take.
     pub(super) fn free_bytes(&self, node: &NodeId) -> u64 {
         self.reported_free_bytes(node)
             .saturating_sub(self.load(node).bytes)
@@ -231,13 +236,15 @@ impl<'a> Ranking<'a> {
     }
 }
 
-/// Another node may have other files at a path, so a better base is no reason to replace the node that listed it.
+/// Whether the source is a local path. Another node may have different files at that path, so the node that listed it
+/// stays the seed even if another has a better base.
 pub(crate) fn is_path(source: &str) -> bool {
     Scheme::of(source) == Some(Scheme::File)
 }
 
-/// How many of the model's last `unsuccessful_jobs` ended because a seed failed. Only those are a reason to try another
-/// seed: a cancellation or a deadline says nothing against it. A job that is no longer stored counts.
+/// Counts how many of the model's last `unsuccessful_jobs` jobs ended because a seed failed. Only those are a reason to
+/// try another seed, unlike a cancellation or a missed deadline. A job that is no longer stored counts as a seed
+/// failure.
 pub(super) fn seed_failures(state: &State, model: &ModelRef, unsuccessful_jobs: u32) -> u32 {
     let ended = state.jobs_of(model).rev().filter(|(_, job)| !job.is_live());
     let blameless = ended.take(unsuccessful_jobs as usize).filter(|(_, job)| {

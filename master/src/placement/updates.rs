@@ -1,8 +1,8 @@
-//! Makes the updates of different pins take turns on a node that cannot hold them together.
+//! Makes the updates of different pins run one after another on a node that has no space for all of them.
 //!
 //! A pending version is never evicted, and a pin switches only when all its nodes have it. Updates that took the last
-//! space on different nodes would therefore wait for each other forever. Turns make that rare. They cannot rule it out,
-//! because space is an estimate and the order can change, so a deadlock is also detected and ended.
+//! space on different nodes would therefore wait for each other forever. Ordering the updates makes that rare. It
+//! cannot rule it out, because space is an estimate and the order can change, so a deadlock is also detected and ended.
 
 use super::{
     Round,
@@ -20,7 +20,7 @@ const YIELD_AFTER_FAILURES: u32 = 3;
 pub(super) struct Updates<'a> {
     oldest_first: Vec<Update<'a>>,
     total_bytes: u64,
-    /// See [`Round::ends_deadlock`].
+    /// The pin that must switch early to end a deadlock, if any. See [`Round::ends_deadlock`].
     deadlocked: OnceCell<Option<&'a Pin>>,
 }
 
@@ -86,7 +86,8 @@ impl Update<'_> {
 /// By update, and for each node that it waits for: the other updates that have taken the space there.
 type Waits = BTreeMap<usize, Vec<Vec<usize>>>;
 
-/// The oldest update that waits only for updates which cannot finish either, and that one of them waits for.
+/// Returns the oldest update in a deadlock: it waits only for updates that cannot finish either, and one of those waits
+/// for it.
 fn oldest_in_cycle(mut waits: Waits) -> Option<usize> {
     loop {
         let is_in_cycle = |update: &usize| {
@@ -102,8 +103,9 @@ fn oldest_in_cycle(mut waits: Waits) -> Option<usize> {
 }
 
 impl<'a> Round<'a> {
-    /// Whether the pin must switch before all its nodes have the update. That releases its oldest version, and the space
-    /// lets the other updates finish. Nodes keep their link until they have the new version.
+    /// Whether the pin must switch before all its nodes have the update, to end a deadlock. Switching releases the
+    /// pin's oldest version, whose space lets the other updates finish. Nodes keep their link until they have the new
+    /// version.
     pub(super) fn ends_deadlock(&mut self, pin: &Pin) -> bool {
         if self.memory.full.is_empty() {
             return false;
@@ -119,7 +121,7 @@ impl<'a> Round<'a> {
         deadlocked.is_some_and(|deadlocked| ptr::eq(deadlocked, pin))
     }
 
-    /// The update's entry in [`Waits`]. `None` if it waits for nothing, or also for something else.
+    /// Returns the update's entry in [`Waits`], or `None` if it waits for nothing, or for anything besides space.
     fn waits_for_space(&self, update: &Update<'_>, all: &[Update<'_>]) -> Option<Vec<Vec<usize>>> {
         let (state, content) = (self.state, &update.version.content);
         let holders_on = |node: &NodeId| {
@@ -144,7 +146,8 @@ impl<'a> Round<'a> {
         (!waits.is_empty()).then_some(waits)
     }
 
-    /// Whether the node has no space for this pin's update beside older ones. One that keeps failing delays no other.
+    /// Whether this pin's update must wait because the node has no space for both it and the older updates of other
+    /// pins. An update that keeps failing delays no other.
     pub(super) fn awaits_earlier_update(&mut self, pin: &Pin, node: &NodeId) -> bool {
         let state = self.state;
         let updates = self.updates.get_or_insert_with(|| Updates::of(state));
@@ -155,7 +158,8 @@ impl<'a> Round<'a> {
         if free_bytes >= updates.total_bytes.saturating_add(own.content.total_size_bytes) {
             return false;
         }
-        // The free space accounts for transfers that began before this time, unless one is still asking for space.
+        // The reported free space already accounts for transfers that began before `reported_ms`, unless one of them is
+        // still asking for space.
         let report = self
             .reports
             .ready(node)

@@ -23,12 +23,13 @@ use mooncake_proto::{
 use mooncake_state::{ModelVersion, Purpose, State, Tombstone, log::Mutation};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The delay after a failed repair doubles from the first value up to the second, which also follows a cancellation.
+/// The delay after a failed repair doubles from the first value up to the second. A canceled repair waits for the
+/// second value.
 const FIRST_REPAIR_RETRY_MS: u64 = 10_000;
 const MAX_REPAIR_RETRY_MS: u64 = 3_600_000;
-/// Manifests that are fetched from nodes concurrently. Each can be as large as a request body.
+/// The maximum number of manifests that are fetched from nodes concurrently. Each can be as large as a request body.
 const MAX_ADOPTIONS: usize = 4;
-/// Of the ids of jobs that give a pushed version its second copy.
+/// The id prefix of the jobs that give a pushed version its second copy.
 pub(super) const SECOND_COPY_PREFIX: &str = "second-copy";
 
 /// What one of the planner's own jobs is for.
@@ -47,7 +48,8 @@ struct Attempt {
     job: JobId,
     /// Consecutive jobs that failed before this one.
     failures: u32,
-    /// The registered targets of those jobs and of this one, with the number of failures before each one's latest job.
+    /// The targets of this job and of the failed jobs before it, if they are still registered. Each has the number of
+    /// failures that preceded its latest job.
     tried: BTreeMap<NodeId, u32>,
 }
 
@@ -65,7 +67,7 @@ impl Retries {
         let attempt = self.0.get(subject)?;
         let job = state.job(&attempt.job)?;
         let mut error = format!("job {}: {}", attempt.job, job.last_error.as_ref()?);
-        // Only drains and node removals show it, and scoped tokens can call neither.
+        // Disclose the whole cause: only drains and node removals show this error, and scoped tokens can call neither.
         Access::default().disclose(&mut error, state.cause(&attempt.job, None));
         Some(Failure {
             error,
@@ -77,7 +79,7 @@ impl Retries {
     }
 }
 
-/// The artifact that a damaged copy can be restored to: one that is sealed, and has the copy's content.
+/// The model version to which a damaged copy can be restored: it must be sealed, and have the same content as the copy.
 pub(super) fn repairable<'a>(state: &'a State, model: &ModelRef, held: &Held) -> Option<&'a ModelVersion> {
     let artifact = state.artifact(model);
     artifact.filter(|artifact| artifact.seal.is_some() && !holds_other_content(artifact, held))
@@ -89,8 +91,8 @@ pub(super) fn needs_keeper(state: &State, model: &ModelRef, tombstone: &Tombston
 }
 
 impl Round<'_> {
-    /// One check serves all jobs that wait for a copy. Rounds get longer with the backlog, so a limit per round would
-    /// never catch up with it.
+    /// Starts the checks of existing copies that jobs wait for. One check serves all jobs that wait for a copy. There
+    /// is no limit per round: rounds get longer with the backlog, so a fixed limit would never catch up with it.
     pub(super) fn check_for_jobs(&mut self) {
         let state = self.state;
         let mut due = BTreeMap::<_, Vec<JobId>>::new();
@@ -119,8 +121,9 @@ impl Round<'_> {
         }
     }
 
-    /// An eviction can wait for its node for days, so its keeper is checked again. Without one it is withdrawn, and the
-    /// copy is recorded again from the node's inventory.
+    /// Tells nodes to carry out their committed deletions. An eviction can wait for its node for days, so its keeper is
+    /// checked again first. If there is no keeper, the eviction is withdrawn, and the copy is recorded again from the
+    /// node's inventory.
     pub(super) fn delete(&mut self) {
         let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
         for (node, model, tombstone) in state.tombstones() {
@@ -138,7 +141,8 @@ impl Round<'_> {
                 model: model.clone(),
                 tombstone: *tombstone,
             };
-            // A lease can delay a deletion indefinitely. That must not hold up a pin that wants these very bytes.
+            // A lease can delay a deletion indefinitely. If a pin wants the same content on the node again, withdraw
+            // the deletion, so that it does not block the pin.
             let undeletable = report
                 .unsettled
                 .get(model)
@@ -277,7 +281,8 @@ impl Round<'_> {
         }
     }
 
-    /// One of the planner's own jobs, which go ahead of all others. `None` while there are too many.
+    /// Builds one of the planner's own jobs, which have the highest priority. Returns `None` while too many of them are
+    /// unfinished.
     pub(super) fn derive_job(&mut self, subject: Subject, target: &NodeId) -> Option<NewJob> {
         let state = self.state;
         let attempts = self.memory.retries.0.values();
@@ -336,7 +341,7 @@ impl Round<'_> {
     /// Forgets models that no node has, and the planner's records that no longer matter.
     pub(super) fn sweep(&mut self) {
         let (state, reports, now_ms) = (self.state, self.reports, self.now_ms);
-        // A drain relies on its checks for as long as the node stays.
+        // Keep the checks that a drain relies on for as long as its node is departing.
         let departing = self.plan.departures.values().map(|departure| departure.since_ms);
         let departing = departing.chain(reports.departures.values().map(|inquiry| inquiry.first_ms));
         let oldest_ms = departing.fold(now_ms, u64::min).saturating_sub(REREAD_VALID_MS);
@@ -357,13 +362,14 @@ impl Round<'_> {
                 None => is_starting,
             });
         for (model, artifact) in state.artifacts().filter(|(_, artifact)| artifact.seal.is_some()) {
-            // A damaged copy is recorded like an empty placement. Only its node can tell them apart.
+            // In the state, a damaged copy looks like a placement without data. Only the node's report tells them
+            // apart.
             let is_empty = |node| {
                 reports
                     .ready(node)
                     .is_some_and(|report| !report.unsettled.contains_key(model))
             };
-            // Until its last job expires, that job can be retried.
+            // Keep the model until its last job expires, because that job can still be retried.
             let expired = |since_ms: u64| since_ms.saturating_add(state.limits().job_ttl_ms) <= now_ms;
             if state.can_forget(model)
                 && artifact.placements.keys().all(is_empty)

@@ -7,15 +7,15 @@ use mooncake_state::{Pin, PinVersion, State};
 /// A node falls back to an earlier version once this many consecutive jobs for the current one have failed on it.
 const FALLBACK_AFTER_FAILURES: u32 = 2;
 
-/// One version on one node.
+/// The status of one version of a pin on one node.
 pub(super) struct Standing<'a> {
     pub progress: Progress<'a>,
     /// Consecutive failed jobs.
     failures: u32,
     pub on_disk: bool,
-    /// Peers can supply it.
+    /// Whether peers can supply the version.
     available: bool,
-    /// An engine on the node uses it, or would start with it.
+    /// Whether an engine on the node uses the version, or would start with it.
     pub is_used: bool,
 }
 
@@ -24,7 +24,7 @@ impl<'a> Standing<'a> {
         let progress = progress(state, pin, version, node);
         let failures = failures(&progress, pin, version, node);
         Self {
-            // A staged copy has failures only if the node's keys refuse it, or while it is checked again.
+            // A staged copy has failures only if the node's trusted keys refuse it, or while it is checked again.
             on_disk: failures == 0 && state.is_staged(&version.content.model, node),
             failures,
             progress,
@@ -37,7 +37,7 @@ impl<'a> Standing<'a> {
 /// What a node should have now. Versions are indexes: the current one, any pending one, then the previous ones.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Wants {
-    /// Each with whether it gets the pin's priority rather than the lowest.
+    /// The wanted versions. The flag says whether a version gets the pin's priority rather than the lowest.
     pub versions: Vec<(usize, bool)>,
     /// The version to link instead of the current one.
     pub link: Option<usize>,
@@ -48,7 +48,7 @@ pub(super) struct Wants {
 pub(super) enum Update {
     None,
     Due,
-    /// It is not about to become current, so the current version comes first.
+    /// The update is on hold and will not become current soon, so the current version comes first.
     Held,
     /// Another pin's update needs the space first.
     AwaitsTurn,
@@ -84,7 +84,8 @@ pub(super) fn wants(standing: &[Standing<'_>], update: Update) -> Wants {
             .find(|(_, version)| version.on_disk)
             .map(|(at, _)| at);
         if wants.link.is_none() {
-            // Peers are the surest supply. Without them, each version whose download keeps failing adds the next.
+            // Prefer a version that peers can supply. Otherwise download the previous versions, and add the next older
+            // one whenever a download keeps failing.
             let is_promising =
                 |(_, version): &(usize, &Standing<'_>)| version.failures < FALLBACK_AFTER_FAILURES;
             let on_peers = previous

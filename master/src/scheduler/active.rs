@@ -1,7 +1,8 @@
 //! Tracks the placements that the scheduler has to examine, so that its cost does not grow with nodes times models.
 //!
 //! A placement is active unless the state and the node's inventory agree that it is staged, or that it does not exist.
-//! That can change only with the artifact or the node's session, so only those are examined again.
+//! That can change only when the model version or the node's session changes, so only those placements are examined
+//! again.
 
 use super::{
     observed::{HeldState, Observed, Session},
@@ -21,7 +22,7 @@ pub(super) struct ActivePlacements {
 }
 
 impl ActivePlacements {
-    /// `previous` is the state of the last update.
+    /// Examines the placements that may have changed since `previous`, the state of the last update.
     pub(super) fn update(&mut self, state: &State, previous: &State, observed: &Observed) {
         let changed = Vec::from_iter(state.changed_models(previous));
         if !self.nodes.keys().eq(observed.sessions.keys()) {
@@ -58,7 +59,7 @@ impl ActivePlacements {
         }
     }
 
-    /// The connected nodes that have active placements, each with their models.
+    /// The connected nodes that have active placements, each with the models of those placements.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&NodeId, &BTreeSet<ModelRef>)> {
         self.nodes
             .iter()

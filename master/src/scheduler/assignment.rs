@@ -68,14 +68,14 @@ pub(crate) enum OrderBody {
 pub(crate) struct Peer {
     /// The node's id.
     pub node: NodeId,
-    /// The address of its data port.
+    /// The address of the node's data port.
     pub data_address: String,
-    /// The transports that it offers: `tcp` or `rdma`.
+    /// The transports that the node offers: `tcp` or `rdma`.
     pub transports: Vec<String>,
-    /// Its zone and rack.
+    /// The node's zone and rack labels.
     pub labels: BTreeMap<String, String>,
-    /// It downloads the model, or has the only whole copy. The digests that it announces take precedence, and it sends every
-    /// block once before it sends any twice.
+    /// Whether the peer downloads the model from the source, or has the only whole copy. The digests that a seed
+    /// announces take precedence, and it sends every block once before it sends any twice.
     pub seed: bool,
 }
 
@@ -85,7 +85,7 @@ impl Peer {
             node: id.clone(),
             data_address: node.about.data_address.clone(),
             transports: node.about.transports.clone(),
-            // All labels of 64 peers would not fit into a frame.
+            // Send only the location labels, because all labels of 64 peers would not fit into a frame.
             labels: Location::of(&node.about.labels).into_labels(),
             seed,
         }
@@ -93,7 +93,7 @@ impl Peer {
 }
 
 impl Order {
-    /// The blobs that must precede it.
+    /// The digests of the blobs that the node must receive before this message.
     pub fn blobs(&self) -> Vec<Digest> {
         match &self.body {
             OrderBody::Acquire(payload) => vec![payload.manifest, payload.sources],
@@ -105,7 +105,7 @@ impl Order {
         }
     }
 
-    /// The frame's body, from the leader of `term`.
+    /// Converts the message to its wire form, as sent by the leader of `term`.
     pub fn to_wire(&self, term: u64, require_checksums: bool) -> pb::Order {
         let bytes = |d: &Digest| d.as_bytes().to_vec().into();
         let algorithm = |a: Algorithm| pb::DigestAlgorithm::from(a) as i32;
@@ -116,7 +116,8 @@ impl Order {
                 block_size_bytes: p.block_size_bytes,
                 algorithm: algorithm(p.algorithm),
                 expected_seal: p.expected_seal.map(Into::into),
-                // The seal proves a repair, also of a model that was accepted without checksums.
+                // A repair is verified against the seal, so it needs no checksums. The model may have been accepted
+                // without any.
                 require_checksums: require_checksums && p.expected_seal.is_none(),
             }),
             OrderBody::Replicate {

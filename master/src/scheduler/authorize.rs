@@ -13,7 +13,7 @@ impl<'a> Round<'a> {
         let state = self.state;
         // By model: the next attempt number, and the replications that start.
         let mut replications = BTreeMap::new();
-        // An entry without a node is the model's download. None of its replications ranks before it.
+        // A queue entry without a node stands for the model's download, which never ranks behind its replications.
         let firsts = self
             .backlog
             .queues()
@@ -60,17 +60,18 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The entry for the model's download, if it has a live job.
+    /// The queue entry for the model's download, if the model has a live job.
     fn download(&self, model: &'a ModelRef) -> Option<(Rank, &'a ModelRef, Option<&'a NodeId>)> {
         Some((self.ranks.of_model(self.state, model)?, model, None))
     }
 
-    /// An awaited model may rank above its place in the backlog, so it is examined separately.
+    /// Returns the first of `models` that no engine waits for. An awaited model may rank above its position in the
+    /// backlog, so it is examined separately.
     fn first_unawaited(&self, mut models: impl Iterator<Item = &'a ModelRef>) -> Option<&'a ModelRef> {
         models.find(|model| self.ranks.waiting_node(model).is_none())
     }
 
-    /// The model behind this one in its seed's backlog, unless the seed has no slot even for this one.
+    /// Returns the model behind this one in its seed's backlog, or `None` if the seed has no slot even for this one.
     fn next_in_backlog(
         &self,
         model: &'a ModelRef,
@@ -96,8 +97,8 @@ impl<'a> Round<'a> {
                 }))
     }
 
-    /// Whether a node may yet report a copy: it has not reconnected to this leader, or is still sending its inventory. Either
-    /// may take one reconnect window.
+    /// Whether some node may still report a copy, because it has not reconnected to this leader or is still sending its
+    /// inventory. Each of the two is awaited for at most one reconnect window.
     fn awaits_inventories(&self) -> bool {
         let window_ms = self.observed.config.reconnect_window_ms;
         let mut nodes = self
@@ -131,7 +132,8 @@ impl<'a> Round<'a> {
         })
     }
 
-    /// Starts the download of the job that is next, and returns its seed. If that is between two attempts, all jobs wait for it.
+    /// Starts the download of the model's next job, and returns its seed. If that seed is waiting out a retry delay, no
+    /// other job's download starts either.
     fn start_download(
         &mut self,
         model: &'a ModelRef,
@@ -177,7 +179,7 @@ impl<'a> Round<'a> {
             && !self.state.is_deleting(model, node)
             && self.ready(node).is_some_and(|(_, session)| {
                 let held = session.holdings.get(model);
-                // `reconcile_inventories` records such a copy.
+                // A published copy needs no replication: `reconcile_inventories` records it as staged.
                 !held.is_some_and(|held| held.state == HeldState::Staged && holds_sealed(artifact, held))
             })
     }

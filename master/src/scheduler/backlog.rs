@@ -13,13 +13,13 @@ use std::{
 
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
-    /// The ranks are those of the jobs alone, as if no engine were waiting.
+    /// The queued versions of each seed. Their ranks come from the jobs alone, as if no engine were waiting.
     queues: BTreeMap<NodeId, BTreeSet<(Rank, ModelRef)>>,
     unqueued: BTreeSet<ModelRef>,
 }
 
 impl Backlog {
-    /// `previous` is the state of the last update.
+    /// Updates the queues for what has changed since `previous`, the state of the last update.
     pub fn update(&mut self, state: &State, previous: &State) {
         let of_jobs = state.changed_jobs(previous).map(|job| &job.model);
         for model in BTreeSet::from_iter(state.changed_models(previous).chain(of_jobs)) {

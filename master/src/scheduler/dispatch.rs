@@ -14,14 +14,14 @@ use mooncake_state::{Fence, ModelVersion, Placement, TaskKind, rules::download_p
 use std::collections::{BTreeMap, BTreeSet};
 
 impl<'a> Round<'a> {
-    /// Sends each running attempt its task, its peers and the seal. Only the `graphs` that are in use are kept.
+    /// Sends each running attempt its task, its peers and the seal. Drops the `graphs` that are no longer in use.
     pub(super) fn assign_tasks(&mut self, graphs: &mut BTreeMap<ModelRef, Graph>) {
         let mut earlier = std::mem::take(graphs);
         for model in self.running_models() {
             let Some(artifact) = self.state.artifact(model) else {
                 continue;
             };
-            // A model that only waits needs no graph.
+            // A model without a running transfer needs no peer graph.
             let acquiring = |p: &Placement| p.state == PlacementState::Acquiring;
             if !artifact.placements.values().any(acquiring) {
                 continue;
@@ -56,7 +56,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The models that live jobs want and that are past the backlog, and those that a seed is still publishing.
+    /// The models that have a live job and are not queued in the backlog, and the models that a seed is still
+    /// publishing.
     fn running_models(&self) -> BTreeSet<&'a ModelRef> {
         let mut models: BTreeSet<_> = self.backlog.unqueued().collect();
         for (id, active) in self.active.iter() {
@@ -68,7 +69,7 @@ impl<'a> Round<'a> {
         models
     }
 
-    /// What the node has not been told about its running attempt.
+    /// The messages about its running attempt that the node has not been sent yet.
     fn missing_messages(
         &self,
         model: &ModelRef,
@@ -186,7 +187,7 @@ impl<'a> Round<'a> {
         match sent {
             Some(sent) if sent.running.is_some() => Some((sent.fence, OrderBody::Revoke { reason })),
             Some(_) => None,
-            // An earlier leader assigned it, and it may still be running.
+            // This session was sent no task, but an earlier leader may have assigned one that is still running.
             None => {
                 let fence = held?.fence.max(known.unwrap_or_default());
                 (fence != Fence::default()).then_some((fence, OrderBody::Revoke { reason }))

@@ -7,7 +7,7 @@ use std::{
 
 /// The rate is averaged over about this time.
 const WINDOW: Duration = Duration::from_secs(5);
-/// Samples kept: reports come about once a second.
+/// The maximum number of samples. Reports come about once a second.
 const MAX_SAMPLES: usize = 16;
 
 /// A windowed meter over a running total.

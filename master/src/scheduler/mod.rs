@@ -45,7 +45,7 @@ use mooncake_state::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The scheduler. What it keeps between two rounds saves work, and changes no decision.
+/// The task scheduler. What it keeps between rounds only saves work, and never changes a decision.
 #[derive(Debug, Default)]
 pub(crate) struct Scheduler {
     /// The peer graphs of the models that are being replicated.
@@ -53,16 +53,16 @@ pub(crate) struct Scheduler {
     active: active::ActivePlacements,
     backlog: backlog::Backlog,
     wanted: WantedNames,
-    /// The state of the last round.
+    /// The replicated state as of the last round.
     state: State,
 }
 
 /// The decisions of one round.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Schedule {
-    /// To be proposed to the log.
+    /// The changes to propose to the log.
     pub mutations: Vec<Mutation>,
-    /// To be sent in this order, each after the blobs that it names.
+    /// The messages to send to nodes, in this order. Each must follow the blobs that it names.
     pub assignments: Vec<(NodeId, Order)>,
     pub levels: Levels,
 }
@@ -108,7 +108,7 @@ impl Scheduler {
         round.schedule
     }
 
-    /// The published copies that were not recorded as staged in the last round.
+    /// By node: the published copies that, as of the last round, the state does not record as staged.
     pub(crate) fn unrecorded(&self, observed: &Observed) -> BTreeMap<NodeId, BTreeSet<ModelRef>> {
         let nodes = self.active.iter().filter_map(|(id, models)| {
             let inventory = &observed.sessions.get(id)?.holdings;

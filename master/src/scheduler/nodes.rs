@@ -15,7 +15,7 @@ pub(crate) const OTHER_CONTENT: &str =
     "the node has other content under this name. Delete it with `models delete --from`";
 
 impl<'a> Round<'a> {
-    /// The session of a node that runs as the incarnation which the state knows.
+    /// The node's session, if it belongs to the incarnation that the state records.
     pub(super) fn session(&self, id: &NodeId, node: &Node) -> Option<&'a Session> {
         self.observed
             .sessions
@@ -23,14 +23,14 @@ impl<'a> Round<'a> {
             .filter(|s| s.incarnation == node.incarnation)
     }
 
-    /// The session of a node to which tasks can be given.
+    /// The node's record and session, if the node is up and connected and so can be given tasks.
     pub(super) fn ready(&self, id: &NodeId) -> Option<(&'a Node, &'a Session)> {
         let node = self.state.node(id).filter(|n| n.status == NodeStatus::Up)?;
         Some((node, self.session(id, node)?))
     }
 
-    /// A node without a session is suspected once it has had time to find this leader. It is down when its grace period ends,
-    /// even if that began under an earlier leader.
+    /// Proposes changes of the nodes' statuses. A node without a session is suspected once it has had time to find this
+    /// leader. It is down when its grace period ends, even if that period began under an earlier leader.
     pub(super) fn update_node_statuses(&mut self) {
         let now_ms = self.now_ms;
         let grace_ms = self.observed.config.grace_ms;
@@ -60,7 +60,7 @@ impl<'a> Round<'a> {
                     (NodeStatus::Down, reason)
                 }
                 NodeStatus::Suspected | NodeStatus::Down if connected => {
-                    // The change of status was committed after its registration.
+                    // The node was marked suspected or down after its registration was committed, so register it again.
                     self.propose(Mutation::RegisterNode {
                         node: id.clone(),
                         store_id: node.store_id.clone(),
@@ -81,8 +81,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// A node's inventory overrides the state. A copy that it lacks is lost, and a published one with the right seal is staged,
-    /// whoever assigned it.
+    /// Corrects the state from the nodes' inventories. A copy that an inventory lacks is lost. A published copy with
+    /// the right seal is staged, whichever leader assigned it.
     pub(super) fn reconcile_inventories(&mut self) {
         for (id, models) in self.active.iter() {
             let session = &self.observed.sessions[id];
@@ -142,7 +142,8 @@ impl<'a> Round<'a> {
             return None;
         }
         let gone = match session.holdings.get(model) {
-            // A task's report can precede its entry in the inventory, so the node must say that the copy is absent.
+            // A task's report can arrive before the copy's inventory entry, so a missing entry is not enough: the node
+            // must have reported the copy as absent.
             None if session
                 .sent
                 .get(model)
@@ -159,12 +160,13 @@ impl<'a> Round<'a> {
             }
             // A seed has restarted before it published. Its task is assigned again, and fetches whatever is missing.
             Some(held) if held.rehashing && placement.state == PlacementState::Acquiring => false,
-            // An inventory update from before the last block can arrive after the report that the copy is sealed or staged.
-            // But once a sealed download has failed, its missing blocks may be nowhere except in the source.
+            // An inventory update from before the last block can arrive after the report that the copy is sealed or
+            // staged, so such an update proves no loss. It does count once a sealed download has failed, because only
+            // the source may have the missing blocks.
             Some(held) => {
                 let may_be_late = placement.state == PlacementState::Staged
                     || (placement.state == PlacementState::Acquiring && placement.kind == TaskKind::Acquire);
-                // A copy is also partial while it is closed or being read again.
+                // A copy is also reported as partial while it is closed or being reread, so compare the bytes.
                 let lacks_blocks = !held.rehashing && held.verified_bytes < artifact.total_size_bytes;
                 held.state == HeldState::Partial && (held.from_inventory || (lacks_blocks && !may_be_late))
             }

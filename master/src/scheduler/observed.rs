@@ -26,7 +26,7 @@ use std::{
 /// The leader's view of the nodes.
 #[derive(Clone, Debug)]
 pub(crate) struct Observed {
-    /// When this master became leader, or noticed that it had been frozen. No timeout counts earlier time.
+    /// When this master became leader, or noticed that it had been frozen. Earlier time counts toward no timeout.
     pub leader_since_ms: u64,
     /// The timeouts.
     pub config: SchedulerConfig,
@@ -34,11 +34,11 @@ pub(crate) struct Observed {
     pub sessions: BTreeMap<NodeId, Session>,
     /// The nodes whose session ended since [`Observed::leader_since_ms`]. They get no reconnect window.
     lost: BTreeSet<NodeId>,
-    /// The nodes that are connected, and whose registration may be committed before their session opens.
+    /// The nodes that are connected but have no open session yet. Their registration may already be committed.
     pub registering: BTreeSet<NodeId>,
-    /// The nodes that do not reach this leader, each with the id of a master that it does reach.
+    /// The nodes that cannot reach this leader, each with the id of a master that it does reach.
     pub cut_off: BTreeMap<NodeId, u64>,
-    /// Leadership is about to move to a master that those nodes reach.
+    /// Whether leadership is about to move to a master that the `cut_off` nodes reach.
     pub is_bypassed: bool,
 }
 
@@ -68,14 +68,14 @@ impl Default for SchedulerConfig {
 pub(crate) struct Session {
     /// The incarnation that the node registered as.
     pub incarnation: u64,
-    /// When it was opened.
+    /// When the session was opened.
     pub opened_ms: u64,
-    /// The node has sent its whole inventory.
+    /// Whether the node has sent its whole inventory.
     pub inventory_complete: bool,
     pub summary: Summary,
-    /// Its inventory.
+    /// The node's local inventory.
     pub holdings: BTreeMap<ModelRef, Held>,
-    /// The models that it has reported as absent in this session.
+    /// The models that the node has reported as absent in this session.
     pub absent: BTreeSet<ModelRef>,
     /// The models that a task reported as whole before the inventory was complete.
     pub reported: BTreeSet<ModelRef>,
@@ -83,25 +83,26 @@ pub(crate) struct Session {
     pub sent: BTreeMap<ModelRef, Sent>,
     /// The traffic of each model's latest replication. A node reports it again in each session, until it restarts.
     pub carried: BTreeMap<ModelRef, Carried>,
-    /// For each of these: the bytes that compression saved, and the base of its deltas.
+    /// For each replication in `carried`: the bytes that compression saved, and the base version of its deltas.
     pub savings: BTreeMap<ModelRef, (u64, Option<ModelRef>)>,
     /// The routes of the running replications that have trouble connecting.
     pub routes: BTreeMap<ModelRef, Route>,
     /// The tasks that the node has reported as running.
     pub tasks: BTreeMap<ModelRef, Task>,
-    /// Its transports, if they have changed since it registered.
+    /// The node's transports, if they have changed since it registered.
     pub transports: Option<NodeTransports>,
     pub engines: Vec<EngineReport>,
     /// See [`mooncake_proto::names::NodeCatalog::passed_over`].
     pub passed_over: Vec<ModelRef>,
     /// Changes whenever a method updates `holdings` or `sent`. Unique across sessions, and never 0.
     pub revision: u64,
-    /// The models of the latest revisions, oldest first. It is complete from `recent_since` on.
+    /// The latest revisions, each with the model that changed, oldest first. It has every change after the revision
+    /// `recent_since`.
     recent: VecDeque<(u64, ModelRef)>,
     recent_since: u64,
 }
 
-/// Changes that a session remembers, so that the scheduler need not look at its whole inventory again.
+/// The number of changes that a session remembers, so that the scheduler need not scan its whole inventory again.
 const MAX_RECENT: usize = 32;
 
 /// The progress that a node has reported for the latest attempt of a task.
@@ -119,9 +120,9 @@ pub(crate) struct Task {
 /// What a node found wrong with a published copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Damage {
-    /// Names the first damaged file.
+    /// A description that names the first damaged file.
     pub reason: String,
-    /// Differs each time an intact copy becomes damaged.
+    /// An id that changes each time an intact copy becomes damaged.
     pub id: u64,
 }
 
@@ -155,7 +156,7 @@ impl Carried {
 pub(crate) struct Space {
     /// Size of the filesystem.
     pub capacity_bytes: u64,
-    /// Its free space.
+    /// The free space on the filesystem.
     pub free_bytes: u64,
     /// When the report arrived.
     pub measured_ms: u64,
@@ -172,37 +173,37 @@ pub(crate) struct Held {
     pub state: HeldState,
     /// The bytes that matched their digests.
     pub verified_bytes: u64,
-    /// What its own digest list reproduces, once whole.
+    /// The seal that the copy's own digest list reproduces, once the copy is whole.
     pub seal: Option<Seal>,
     /// The final directory, once staged.
     pub local_path: String,
     /// The highest fencing token that the node has obeyed for this model.
     pub fence: Fence,
-    /// The node is still rereading its blocks after a restart, so it may have more than it reports.
+    /// Whether the node is still rereading its blocks after a restart, so that it may have more than it reports.
     pub rehashing: bool,
-    /// The entry is from the session's first inventory, and has not changed since. [`Session::hold`] sets it.
+    /// Whether the entry is from the session's first inventory, and has not changed since. [`Session::hold`] sets it.
     pub from_inventory: bool,
-    /// How a published copy is used, once the node has said so.
+    /// The usage of a published copy, once the node has reported it.
     pub usage: Option<mooncake_proto::pb::session::Usage>,
 }
 
 /// How complete a copy is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum HeldState {
-    /// Some verified blocks.
+    /// The copy has only some of its blocks.
     Partial,
-    /// Every block, not published.
+    /// The copy has every block, but is not published.
     Whole,
-    /// Published.
+    /// The copy is published in its final directory.
     Staged,
 }
 
 /// The last assignment of one model to a node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sent {
-    /// Its fencing token.
+    /// The assignment's fencing token.
     pub fence: Fence,
-    /// The kind of its task. `None` once that was revoked or has reported its end.
+    /// The kind of the running task. `None` once the task was revoked or has reported its end.
     pub running: Option<TaskKind>,
     /// The seal that the node was sent.
     pub seal: Option<Seal>,
@@ -210,7 +211,7 @@ pub(crate) struct Sent {
     pub peers: Vec<Peer>,
     /// When the task last made progress.
     pub standstill: StallTimer,
-    /// The node was told to delete its partial copy, which is sent once per session.
+    /// Whether the node was told to delete its partial copy. That message is sent once per session.
     pub deleted: bool,
 }
 
@@ -249,7 +250,7 @@ impl Observed {
         self.sessions.get_mut(&node).expect("just inserted")
     }
 
-    /// The session ended.
+    /// Records that the node's session has ended.
     pub fn close(&mut self, node: &NodeId) {
         self.registering.remove(node);
         if self.sessions.remove(node).is_some() {
@@ -257,7 +258,7 @@ impl Observed {
         }
     }
 
-    /// When a node without a session may be suspected.
+    /// The earliest time at which the node may be suspected if it has no session.
     pub(super) fn silence_counts_from_ms(&self, node: &NodeId) -> u64 {
         match self.lost.contains(node) {
             true => self.leader_since_ms,
@@ -265,12 +266,12 @@ impl Observed {
         }
     }
 
-    /// The timer of the model's last task on the node.
+    /// The stall timer of the model's last task on the node.
     pub(super) fn timer(&self, model: &ModelRef, node: &NodeId) -> Option<&StallTimer> {
         Some(&self.sessions.get(node)?.sent.get(model)?.standstill)
     }
 
-    /// The latest time at which the node's transfer of the model was yielding its link.
+    /// The latest time at which the node's transfer of the model was yielding its bandwidth to a higher rank.
     pub(super) fn yielded_ms(&self, model: &ModelRef, node: &NodeId, now_ms: u64) -> Option<u64> {
         self.timer(model, node)?.yielded_ms(now_ms)
     }
@@ -299,7 +300,7 @@ impl Session {
         self.recent.push_back((self.revision, model.clone()));
     }
 
-    /// `None` if the revision is too old, or from another session.
+    /// The models that changed after `revision`. Returns `None` if the revision is too old, or from another session.
     pub(super) fn changes_since(&self, revision: u64) -> Option<impl Iterator<Item = &ModelRef>> {
         let changes = self.recent.iter().rev().take_while(move |(at, _)| *at > revision);
         (revision >= self.recent_since).then(|| changes.map(|(_, model)| model))
@@ -328,7 +329,8 @@ impl Session {
         }
     }
 
-    /// A task has reported its end. Call this before the report is proposed, so that the inventory never lags behind the state.
+    /// Records that a task has reported its end. Call this before the report is proposed, so that the inventory never
+    /// lags behind the state.
     pub fn task_ended(&mut self, model: &ModelRef, fence: Fence, staged: Option<StagedReport>) {
         self.note_change(model);
         if let Some(sent) = self.sent_mut(model, fence) {
@@ -355,14 +357,15 @@ impl Session {
         }
     }
 
-    /// A task's report overrides a part of the first inventory that was made before it, but arrives later.
+    /// Notes that a task has reported on the model. That report overrides an entry of the first inventory that was made
+    /// before it but arrives later.
     fn reported(&mut self, model: &ModelRef) {
         if !self.inventory_complete {
             self.reported.insert(model.clone());
         }
     }
 
-    /// The download has every byte. Call this before the seal is proposed, like [`Session::task_ended`].
+    /// Records that the download has every byte. Call this before the seal is proposed, like [`Session::task_ended`].
     pub fn acquired(&mut self, model: &ModelRef, seal: Seal) {
         self.note_change(model);
         self.absent.remove(model);
@@ -393,7 +396,7 @@ impl Session {
                 deleted: true,
                 ..begun
             },
-            // These start no task, so they must not make one look assigned.
+            // These messages start no task, so they must not make one look assigned.
             OrderBody::PeersChanged { .. } | OrderBody::Sealed { .. } => {
                 if let Some(sent) = self.sent_mut(&order.model, order.fence) {
                     match &order.body {
@@ -427,14 +430,14 @@ impl Session {
         }
     }
 
-    /// More bytes have arrived for the running attempt.
+    /// Records that more bytes have arrived for the running attempt.
     pub(crate) fn fetched(&mut self, model: &ModelRef, fence: Fence, now_ms: u64) {
         if let Some(sent) = self.sent_mut(model, fence) {
             sent.standstill.fetched_ms = now_ms;
         }
     }
 
-    /// The node said what the running attempt waits for.
+    /// Records the node's report of what the running attempt waits for.
     pub(crate) fn set_wait(
         &mut self,
         model: &ModelRef,
@@ -447,7 +450,7 @@ impl Session {
         }
     }
 
-    /// Records which listed peers the attempt cannot connect to. Returns whether that is news.
+    /// Records which of its listed peers the attempt cannot connect to. Returns whether that set has changed.
     pub(crate) fn set_unreachable(&mut self, model: &ModelRef, fence: Fence, peers: &[String]) -> bool {
         let Some(sent) = self.sent.get(model).filter(|sent| sent.fence == fence) else {
             return false;
@@ -464,7 +467,8 @@ impl Session {
         is_news
     }
 
-    /// `None` unless this attempt is a running replication.
+    /// Returns the attempt's route, creating it if necessary. Returns `None` unless the attempt is a running
+    /// replication.
     pub(crate) fn route(&mut self, model: &ModelRef, fence: Fence) -> Option<&mut Route> {
         self.sent_mut(model, fence)
             .filter(|sent| sent.running == Some(TaskKind::Replicate))?;
@@ -479,7 +483,8 @@ impl Session {
         }
     }
 
-    /// An attempt downloads the model, so the traffic of an earlier replication no longer applies.
+    /// Records that an attempt downloads the model from its source, so that the traffic of an earlier replication no
+    /// longer applies.
     pub fn read_from_source(&mut self, model: &ModelRef, fence: Fence) {
         if self.carried.get(model).is_some_and(|known| known.fence < fence) {
             self.carried.remove(model);
@@ -497,7 +502,7 @@ pub(crate) struct StagedReport {
     pub manifest: Digest,
     /// The model's size.
     pub total_size_bytes: u64,
-    /// What the node's digest list reproduces.
+    /// The seal that the node's digest list reproduces.
     pub seal: Seal,
     /// The final directory.
     pub local_path: String,

@@ -1,7 +1,7 @@
 //! Chooses a node's peers: its neighbors in the [`Mesh`] of all nodes that have or fetch the model.
 //!
-//! A model's graph is rebuilt only when a member comes or goes. Each round compares every running replication's list, whose length
-//! the mesh bounds, with the one that it was sent.
+//! A model's graph is rebuilt only when a member joins or leaves. Each round compares the peer list of every running
+//! replication with the list that its node was last sent. The mesh bounds the length of those lists.
 
 use super::{
     assignment::Peer,
@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Role {
-    /// It downloads the model, or has the only whole copy.
+    /// The node downloads the model, or has the only whole copy.
     Seed,
     Holder,
     Receiver,
@@ -27,7 +27,7 @@ enum Role {
 /// The mesh of one model, as adjacency lists.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
-    /// Each member's hash and location, and whether it has a seed's position.
+    /// Each member's id hash and location, and whether the mesh places it as a seed.
     members: Vec<(u64, Location, bool)>,
     /// Each member's neighbors, as indexes into `members`.
     neighbours: Vec<Vec<usize>>,
@@ -49,12 +49,12 @@ impl Graph {
 
 /// All nodes that have or fetch one model.
 pub(super) struct Candidates<'a> {
-    /// Ascending by id, as the graph's members are.
+    /// The nodes, sorted by id like the graph's members.
     peers: Vec<Peer>,
     graph: &'a Graph,
-    /// The positions of the peers that have or download all of it.
+    /// The indexes in `peers` of the nodes that have the whole model or download it.
     suppliers: Vec<usize>,
-    /// See [`Self::bypass_yielding_relays`].
+    /// The extra peer of some nodes, both as indexes in `peers`. See [`Self::bypass_yielding_relays`].
     bypasses: BTreeMap<usize, usize>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn holds_other_content(artifact: &ModelVersion, held: &Held) -> bool 
 }
 
 impl<'a> Candidates<'a> {
-    /// Updates `graph` if its members have changed.
+    /// Collects the model's candidate peers, and rebuilds `graph` if its members have changed.
     pub(super) fn new(
         state: &State,
         observed: &Observed,
@@ -121,14 +121,16 @@ impl<'a> Candidates<'a> {
         });
         let holders = roles.values().filter(|r| **r == Role::Holder).count();
         if holders == 1 && !roles.values().any(|r| *r == Role::Seed) {
-            // All copies start from it, so it should send every block once before it sends any twice.
+            // All copies start from the only holder, so treat it as a seed, which sends every block once before it
+            // sends any twice.
             let only = roles.values_mut().filter(|r| **r == Role::Holder);
             only.for_each(|role| *role = Role::Seed);
         }
         let peer = |(id, role)| {
             let mut peer = Peer::new(id, state.node(id)?, role == Role::Seed);
-            // A changed entry is dialed immediately. This lifts the penalty of a holder that sent a corrupt block and
-            // is now repairing its copy from the source.
+            // Label a repeated download with its attempt, because nodes immediately redial a peer whose entry changed.
+            // This lifts the penalty of a holder that sent a corrupt block and is now repairing its copy from the
+            // source.
             let downloads_again = |p: &&Placement| p.kind == TaskKind::Acquire && p.fence.attempt > 1;
             if let Some(placement) = artifact.placements.get(id).filter(downloads_again) {
                 peer.labels
@@ -150,7 +152,8 @@ impl<'a> Candidates<'a> {
             (hash_id(&peer.node.0), Location::of(&peer.labels), seed)
         });
         let mut members = Vec::from_iter(members);
-        // A zone's gateways know its seeds. They must know of one holder too, or they would import what the zone has.
+        // A zone's gateways are connected to its seeds. In a zone without a seed, place one holder as a seed, or the
+        // gateways would fetch from other zones what this zone already has.
         if members
             .iter()
             .any(|(_, location, _)| location.zone != members[0].1.zone)
@@ -175,8 +178,9 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// Where relays put other models first, the nodes of a zone that need this one urgently get one more peer each. That
-    /// joins them in a tree below the nearest supplier. Parents go by hash, so that most stay when other nodes finish.
+    /// Routes around relays that put other models first: each node that needs this model urgently gets one extra peer.
+    /// The extra peers join a zone's urgent nodes in a tree below the nearest supplier. Parents are chosen by hash, so
+    /// that most of them stay the same when other nodes finish.
     pub(super) fn bypass_yielding_relays(
         &mut self,
         is_urgent: impl Fn(&NodeId) -> bool,
@@ -218,7 +222,8 @@ impl<'a> Candidates<'a> {
         }
     }
 
-    /// The neighbors of `node`, and `extra` if that has or gets the artifact. `None` if the list `before` is still right.
+    /// Returns the neighbors of `node`, plus `extra` if that node has or fetches the model version. Returns `None` if
+    /// the list `before` is still right.
     pub(super) fn list(
         &self,
         node: &NodeId,
@@ -239,7 +244,8 @@ impl<'a> Candidates<'a> {
     }
 }
 
-/// Whether a node that was sent `before` needs no update. It need not learn that a seed has finished.
+/// Whether a node that was sent the entry `before` needs no update for `now`. It need not learn that a seed has
+/// finished.
 fn is_equivalent(before: &Peer, now: &Peer) -> bool {
     before == now
         || (before.seed

@@ -1,5 +1,6 @@
-//! The rank of a model version on a node: first a drain's only copy, then what an engine there waits for, then priority,
-//! then age. It decides who gets the node's link, its transfer slots and its free space.
+//! The rank of a model version on a node. A version that only draining nodes have comes first, then one that an engine
+//! on the node waits for, then the higher priority, then the older job. The rank decides which transfer gets the node's
+//! bandwidth, transfer slots and free space.
 
 use super::wanted::WantedNames;
 use mooncake_model_files::awaited::{Key, Waiter};
@@ -14,13 +15,13 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// A rank without its age. Higher goes first, and transfers at one level share the link.
+/// A rank without the job's age. Higher levels go first, and transfers at the same level share the bandwidth.
 pub(crate) type Level = i8;
-/// Added to the priority. Each exceeds the span of all that comes after it.
+/// Bonuses that are added to a job's priority. Each exceeds the whole range of the criteria that rank below it.
 const AWAITED: Level = 32;
 const ONLY_COPY: Level = 64;
 
-/// Sorts the first rank first.
+/// A transfer's rank. The best rank sorts first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Rank {
     level: Reverse<Level>,
@@ -32,18 +33,18 @@ impl Rank {
         self.level.0
     }
 
-    /// Whether a drain or an engine waits for it.
+    /// Whether a drain or an engine waits for the transfer.
     pub fn is_urgent(self) -> bool {
         self.level() > *PRIORITY_RANGE.end()
     }
 }
 
-/// What raises ranks above their priority, at one instant.
+/// A snapshot of the conditions that raise a version's rank above its job's priority.
 #[derive(Default)]
 pub(crate) struct Ranks<'a> {
     /// The versions that only draining nodes have.
     only_copies: BTreeSet<&'a ModelRef>,
-    /// By version and node: whether only scoped tokens wait.
+    /// The versions that engines wait for. For each waiting node: whether all of its waiters have scoped tokens.
     awaited: BTreeMap<&'a ModelRef, BTreeMap<&'a NodeId, bool>>,
 }
 
@@ -69,7 +70,8 @@ impl<'a> Ranks<'a> {
             }
         }
         for (node, mut waiters) in waiters.filter(|(_, waiters)| !waiters.is_empty()) {
-            // A waiter also announces the models of its pin's name, but gets the pin's version.
+            // A waiter for a pin also reports the models that have the pin's name. It will get the pin's version, so
+            // ignore those models.
             let mut shadowed = BTreeSet::new();
             for waiter in &waiters {
                 if let Some((name, pin)) = pins.get(&waiter.key) {
@@ -101,7 +103,7 @@ impl<'a> Ranks<'a> {
         self.awaited.keys().copied()
     }
 
-    /// A node on which an engine waits for the version, preferably without a scoped token.
+    /// Returns a node on which an engine waits for the version, preferably one whose waiter has no scoped token.
     pub fn waiting_node(&self, model: &ModelRef) -> Option<&'a NodeId> {
         let nodes = self.awaited.get(model)?;
         let (node, _) = nodes
@@ -114,7 +116,7 @@ impl<'a> Ranks<'a> {
     pub fn level(&self, model: &ModelRef, node: &NodeId, priority: i8) -> Level {
         let level = match self.awaited.get(model).and_then(|nodes| nodes.get(node)) {
             None => priority,
-            // A scoped token gains only what it could ask for in a job.
+            // A waiter with a scoped token gets only the highest priority that it could request in a job.
             Some(true) => *PRIORITY_RANGE.end(),
             Some(false) => AWAITED + priority,
         };
@@ -180,7 +182,8 @@ fn is_only_on_draining_nodes(state: &State, model: &ModelRef) -> bool {
         && !state.is_expendable(model)
 }
 
-/// The version that will give the node a link for the pin. That is an update or a fallback, if it gets one instead.
+/// The version that the node will link next for the pin: the current one, or an update or a fallback if the node gets
+/// that instead.
 fn next_link<'a>(state: &State, name: &str, pin: &'a Pin, node: &NodeId) -> &'a ModelRef {
     let current = &state.linked_version(name, pin).content.model;
     let others = pin

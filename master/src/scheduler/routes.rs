@@ -1,4 +1,4 @@
-//! What the leader knows of the network between nodes, and which targets it cuts off from a model.
+//! What the leader knows of the network between nodes, and which targets are cut off from a model.
 
 use super::observed::{HeldState, Observed};
 use mooncake_proto::ids::{ModelRef, NodeId};
@@ -8,18 +8,18 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Whether other nodes can connect to a node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Inbound {
-    /// One has connected, or none can be asked to try.
+    /// Another node has connected, or there is no node that could be asked to try.
     #[default]
     Open,
-    /// The first attempts are running.
+    /// The first connection attempts are running.
     Probing,
-    /// They take so long that a firewall is probably dropping them.
+    /// The connection attempts take so long that a firewall is probably dropping them.
     Silent,
     /// Every attempt failed.
     Closed,
 }
 
-/// The connections of one replication that has trouble with them. It lasts for one attempt.
+/// The connection problems of one replication, and their remedy. The record lasts for one attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Route {
     /// The peers that the node reports as unreachable.
@@ -67,8 +67,9 @@ impl Obstacle {
 }
 
 impl Observed {
-    /// By model: the targets from which no chain of connections leads to a node that has or downloads it. A model without
-    /// such a connected node is left out, because its seed downloads it again if they do not return.
+    /// By model: the targets from which no chain of connections leads to a node that has or downloads it. A model is
+    /// left out if no connected node has or downloads it, because its seed downloads it again if its holders do not
+    /// return.
     pub(crate) fn isolated_targets(&self) -> BTreeMap<ModelRef, BTreeSet<NodeId>> {
         let routes = self.sessions.values().flat_map(|session| session.routes.keys());
         let isolated = BTreeSet::from_iter(routes)

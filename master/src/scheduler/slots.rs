@@ -1,10 +1,12 @@
 //! Each node's transfer slots: its `--max-transfers`, and its [`MAX_ACQUISITIONS`] downloads.
 //!
-//! Slots go to the highest ranks that can proceed, except that a transfer that cannot resume never yields. A blocked transfer
-//! holds none, but keeps running, so that its node notices when it can proceed and the lowest rank is stopped for it.
+//! Slots go to the best-ranked transfers that can proceed, except that a transfer that cannot resume never yields its
+//! slot. A blocked transfer holds no slot but keeps running, so that its node notices when it can proceed. The
+//! lowest-ranked transfer is then stopped for it.
 //!
-//! A blocked download still counts as one of the node's downloads, because it can have a connection and a buffer. Only one with
-//! a long pause makes way, because the leader knows when to start that again.
+//! A blocked download still counts as one of the node's downloads, because it can hold a connection and a buffer. It
+//! gives way to another download only if its source has asked for a long pause, because the leader then knows when to
+//! restart it.
 
 use super::{
     Observed, REPORT_LAG_MS, Session,
@@ -21,7 +23,7 @@ use mooncake_proto::{
 use mooncake_state::{ModelVersion, Placement, State, TaskKind, Transfers};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// By node: the levels other than 0 of its transfers.
+/// By node: the rank levels of its transfers, omitting those at level 0.
 pub(crate) type Levels = BTreeMap<NodeId, Vec<(Key, Level)>>;
 
 /// A new session takes this long to show which of its running transfers are blocked, and which are repairs.
@@ -32,19 +34,20 @@ const RECONNECT_MS: u64 = IDLE_MS + 1_000;
 pub(super) struct Transfer<'a> {
     pub model: &'a ModelRef,
     pub rank: Rank,
-    /// It lacks some bytes, and is neither blocked nor between two attempts.
+    /// Whether the transfer lacks some bytes, and is neither blocked nor between two attempts.
     pub needs_slot: bool,
     pub is_download: bool,
     pub can_yield: bool,
-    /// Its node has not reported on it yet, so it may turn out to be able to yield.
+    /// Whether the node has not reported on the transfer yet, so that it may still turn out to be able to yield.
     pub is_new: bool,
-    /// It can yield, and its source has asked for a long pause.
+    /// Whether the transfer can yield, and its source has asked for a long pause.
     pub is_paused: bool,
-    /// Some node has the model or downloads it, so the transfer ends without waiting for another to start.
+    /// Whether some node has the model or downloads it, so that the transfer can finish without another one starting
+    /// first.
     pub is_supplied: bool,
-    /// It is about to take its space.
+    /// Whether the transfer is about to allocate its disk space.
     pub needs_space: bool,
-    /// The space that it takes, if the node's last measurement may not include that.
+    /// The transfer's size if the node's last measurement of free space may not include it, or else 0.
     pub unreported_bytes: u64,
 }
 
@@ -98,11 +101,13 @@ impl<'a> TransferSlots<'a> {
                 let is_known = placement.authorised_ms >= session.opened_ms
                     || now_ms >= session.opened_ms + RECONNECT_MS;
                 let is_repair = session.summary.damaged.contains_key(model);
-                // The placement planner starts a network's own download only a few times.
+                // Never preempt the extra download of an isolated network, because the placement planner starts it only
+                // a few times.
                 let can_resume = !is_download || (!is_available && can_resume(state, placement, timer));
                 let can_yield = is_fetching && is_known && can_resume && !is_repair;
                 let is_blocked = timer.is_some_and(|timer| timer.is_blocked(seed, now_ms));
-                // Without a supplier, it could otherwise keep the slot from the download that it waits for.
+                // A blocked transfer without a supplier holds no slot even if it cannot yield. It could otherwise keep
+                // the slot from the very download that it waits for.
                 let needs_slot = is_fetching && !(is_blocked && (can_yield || !is_supplied));
                 let is_recent = placement.authorised_ms + REPORT_LAG_MS > now_ms;
                 transfers.entry(node).or_default().push(Transfer {
@@ -129,12 +134,12 @@ impl<'a> TransferSlots<'a> {
         }
     }
 
-    /// Best rank first.
+    /// The node's transfers, best rank first.
     pub fn on(&self, node: &NodeId) -> &[Transfer<'a>] {
         self.transfers.get(node).map_or(&[], Vec::as_slice)
     }
 
-    /// The transfer replaces any other of its model on the node, and goes behind those of equal rank.
+    /// Adds the transfer behind those of equal rank. It replaces any other transfer of its model on the node.
     pub fn add(&mut self, node: &'a NodeId, transfer: Transfer<'a>) {
         let transfers = self.transfers.entry(node).or_default();
         transfers.retain(|other| other.model != transfer.model);
@@ -156,7 +161,8 @@ impl<'a> TransferSlots<'a> {
             || self.observed.sessions[node].summary.damaged.contains_key(model)
     }
 
-    /// Whether a transfer would get its slots. One that has begun and has the best rank never waits for lower ranks.
+    /// Whether the queued transfer would get a slot, and a download slot too if it needs one. A transfer that has begun
+    /// and has the best rank never waits for lower ranks.
     pub fn has_slot(&self, node: &NodeId, queued: &Transfer<'_>) -> bool {
         let others = || self.on(node).iter().filter(|other| other.model != queued.model);
         let is_ahead = |other: &&Transfer<'_>| other.rank <= queued.rank;
@@ -177,7 +183,8 @@ impl<'a> TransferSlots<'a> {
         let others = || self.on(node).iter().filter(|other| other.model != queued.model);
         let overtakes = others().filter(|other| other.is_supplied).count() >= limit
             || (queued.is_download && others().filter(|other| other.is_download).count() >= MAX_ACQUISITIONS);
-        // A transfer that is overtaken keeps its space, which only its completion can make evictable.
+        // A transfer may overtake others only if it fits beside them: they keep their space, which becomes evictable
+        // only when they complete.
         let fits = || {
             let needed_bytes = others().fold(queued.unreported_bytes, |sum, it| {
                 sum.saturating_add(it.unreported_bytes)
@@ -202,7 +209,7 @@ impl<'a> TransferSlots<'a> {
         stops.collect()
     }
 
-    /// Leaves out the nodes whose transfers are all at one level.
+    /// The levels to send to the nodes. Nodes whose transfers are all at one level are left out.
     pub fn levels(&self) -> Levels {
         let level = |transfer: &Transfer<'_>| transfer.rank.level();
         let nodes = self.transfers.iter();
@@ -218,7 +225,7 @@ impl<'a> TransferSlots<'a> {
 
 /// Chooses which of one node's transfers to stop. They are sorted by rank, best first.
 fn over_limit<'a>(transfers: &[Transfer<'a>], limit: usize) -> BTreeSet<&'a ModelRef> {
-    // The best rank always runs, even beside lower ones that took its slot and cannot yield.
+    // The best rank is never stopped. It runs even beside lower ranks that took its slot and cannot yield.
     let lowest = |running: &[&Transfer<'a>], limit: usize| {
         let candidates = running.iter().skip(1).rev().filter(|it| it.can_yield);
         Vec::from_iter(
@@ -239,7 +246,7 @@ fn over_limit<'a>(transfers: &[Transfer<'a>], limit: usize) -> BTreeSet<&'a Mode
     stopped.extend(lowest(&holders, limit));
     holders.retain(|it| !stopped.contains(it.model));
 
-    // A blocked transfer that would not get a slot has nothing to wait for.
+    // Stop a blocked transfer that would not get a slot once it is unblocked.
     for blocked in transfers
         .iter()
         .skip(1)
@@ -283,7 +290,8 @@ impl Observed {
         (state.node(node)?.incarnation == session.incarnation).then_some(limit)
     }
 
-    /// The limit of a node that has one, and its unfinished transfers, including blocked ones.
+    /// Returns the node's transfer limit and its number of unfinished transfers, including blocked ones. `None` if it
+    /// has no limit.
     pub fn transfers(&self, state: &State, node: &NodeId) -> Option<Transfers> {
         let most = self.max_transfers(state, node)?;
         let lacks_bytes = |model: &&ModelRef| {

@@ -9,17 +9,17 @@ pub(crate) const REPORT_LAG_MS: u64 = 4_000;
 
 /// The claims on one node's space.
 pub(super) struct Claims {
-    /// The highest level that has yet to take its space.
+    /// The highest level among the transfers that have yet to allocate their space.
     level: Option<Level>,
-    /// The size of all that jobs want on the node, once it was needed.
+    /// The total size of the live jobs on the node, computed when it is first needed.
     wanted_bytes: Option<u64>,
-    /// What this round has reserved.
+    /// The bytes that this round has reserved.
     reserved_bytes: u64,
 }
 
 impl<'a> Round<'a> {
-    /// The space to reserve for a new transfer. `None` if a better rank must take its own first, or a newer measurement must
-    /// be committed.
+    /// Returns the bytes to reserve for a new transfer. Returns `None` if the transfer must wait, because a better rank
+    /// must allocate its space first, or a newer measurement of free space must be committed.
     pub(super) fn reserve(
         &mut self,
         id: &'a NodeId,
@@ -37,7 +37,7 @@ impl<'a> Round<'a> {
             wanted_bytes: None,
             reserved_bytes: 0,
         });
-        // A partial copy is preallocated.
+        // A partial copy is preallocated, so it needs no more space.
         let held = session.holdings.get(transfer.model);
         if held
             .is_some_and(|held| held.generation == artifact.generation && held.manifest == artifact.manifest)
@@ -73,7 +73,8 @@ impl<'a> Round<'a> {
             .space
             .filter(|space| space.measured_ms > node.free_at_ms)
         else {
-            // The state machine fails the attempt, and gives the figures.
+            // The model does not fit. Reserve it anyway, so that the state machine fails the attempt with the sizes in
+            // its error.
             return Some(bytes);
         };
         self.propose(Mutation::SetNodeFree {

@@ -1,4 +1,4 @@
-//! Ends the attempts that get nowhere although their node is connected.
+//! Ends the attempts that make no progress although their node is connected.
 //!
 //! An attempt fails when its [`StallTimer`] has run for `--no-progress-s`. These events restart the timer:
 //!
@@ -8,11 +8,11 @@
 //! | The verified bytes fall, because some were wrong | [`MAX_FALLS`] times |
 //! | The attempt gets a new peer | [`MAX_NEW_PEERS`] times |
 //! | It has no bytes yet, and its node waits for the leader to free space | Always |
-//! | It yields its link to a higher rank, or may depend on a relay that does | Always |
+//! | It yields its bandwidth to a higher rank, or may depend on a relay that does | Always |
 //! | It gets the seal | Once |
 //!
-//! The bounds end an attempt that keeps losing and regaining the same bytes, or gets nothing from new peers. Time does not count
-//! while this master was not leading or was itself frozen, because it may have missed reports.
+//! The bounds end an attempt that keeps losing and regaining the same bytes, or gets nothing from new peers. Time does
+//! not count while this master was not leading or was itself frozen, because it may have missed reports.
 
 use super::{Round, assignment::Peer, observed::Sent, routes::Obstacle};
 use mooncake_proto::{
@@ -26,16 +26,18 @@ use mooncake_state::{
     log::{Mutation, StopReason},
 };
 
-/// Each file of a download can prove wrong once, a few at a time, and a replication drops corrupt blocks at the seal.
+/// How often a drop in the verified bytes restarts the stall timer. Several drops are normal: each file of a download
+/// can fail its checksum once, a few at a time, and a replication discards corrupt blocks at the seal.
 const MAX_FALLS: u32 = 16;
-/// Peer lists change whenever any node of a large job comes or goes.
+/// How often a new peer restarts the stall timer. It is limited because peer lists change whenever any node of a large
+/// job joins or leaves.
 const MAX_NEW_PEERS: u32 = 3;
 /// The most peers that an error names.
 const NAMED_PEERS: usize = 4;
 /// A replication is blocked if neither it nor the model's download has received anything for this long.
 pub(super) const IDLE_MS: u64 = 5_000;
-/// A stalled download does not move to a job whose own have failed or stalled this often. Moving spends no attempt, so jobs
-/// whose sources are all down would otherwise never fail.
+/// A stalled download does not move to a job whose own downloads have failed or stalled this many times. Moving uses up
+/// no attempt, so jobs whose sources are all down would otherwise never fail.
 const MAX_FRUITLESS_DOWNLOADS: u32 = 3;
 
 /// When a running attempt last made progress, and what it waits for.
@@ -44,14 +46,14 @@ pub(crate) struct StallTimer {
     since_ms: u64,
     /// When bytes last arrived, even if they completed no block.
     pub(super) fetched_ms: u64,
-    /// As last reported. After [`MAX_FALLS`], the highest report.
+    /// The verified bytes as last reported. After [`MAX_FALLS`] drops, only higher values are recorded.
     verified_bytes: u64,
     checked_bytes: u64,
     falls: u32,
     new_peers: u32,
-    /// When it last stopped yielding its link.
+    /// When the attempt last stopped yielding its bandwidth to a higher rank.
     resumed_ms: Option<u64>,
-    /// `None` until the node has reported.
+    /// What the attempt waits for. `None` until the node has reported that.
     pub wait: Option<ReportedWait>,
 }
 
@@ -63,7 +65,7 @@ pub(crate) struct ReportedWait {
     pub peer: Option<NodeId>,
     /// The end of a pause that the source has asked for.
     pub pause_end_ms: u64,
-    /// A stopped download would continue where it was.
+    /// Whether the download would continue where it left off if it were stopped.
     pub can_resume: bool,
 }
 
@@ -116,17 +118,18 @@ impl StallTimer {
         self.reason() == Some(WaitReason::Queued)
     }
 
-    /// The latest time at which the attempt was yielding its link.
+    /// The latest time at which the attempt was yielding its bandwidth to a higher rank.
     pub(super) fn yielded_ms(&self, now_ms: u64) -> Option<u64> {
         self.is_yielding().then_some(now_ms).or(self.resumed_ms)
     }
 
-    /// The node was sent the seal.
+    /// Restarts the timer, because the node was sent the seal.
     pub(super) fn sealed(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
     }
 
-    /// The node has asked for space, which any of its attempts that has not begun may be waiting for.
+    /// Restarts the timer if the attempt has no bytes yet, because it may be waiting for the space that its node has
+    /// requested.
     pub(crate) fn waits_for_space(&mut self, now_ms: u64) {
         if self.verified_bytes == 0 {
             self.since_ms = now_ms;
@@ -138,7 +141,7 @@ impl StallTimer {
         self.since_ms
     }
 
-    /// Whether it has run for `limit_ms`, of which none was before `leader_since_ms`.
+    /// Whether the timer has run for `limit_ms`. Time before `leader_since_ms` does not count.
     fn has_expired(&self, limit_ms: u64, leader_since_ms: u64, now_ms: u64) -> bool {
         let since_ms = self.since_ms.max(self.yielded_ms(now_ms).unwrap_or(0));
         now_ms >= since_ms.max(leader_since_ms).saturating_add(limit_ms)
@@ -169,7 +172,8 @@ impl StallTimer {
         self.source_pause_ms(now_ms) > 0 && self.is_source_stalled(0, now_ms)
     }
 
-    /// Whether the download's requests are failing, and it goes without a byte for as long as one takes to time out.
+    /// Whether the download's requests are failing, and it will have received nothing for a whole request timeout by
+    /// the time of its next retry.
     fn is_source_stalled(&self, leader_since_ms: u64, now_ms: u64) -> bool {
         let (timeout_ms, retry_ms) = (
             SOURCE_TIMEOUT.as_millis() as u64,
@@ -243,7 +247,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether the replication lacks blocks from its peers, and some node has recently yielded instead of fetching them.
+    /// Whether the replication may be waiting for a relay: it lacks blocks from its peers, and some node has recently
+    /// yielded to a higher rank instead of fetching them.
     fn may_await_relay(&self, model: &ModelRef, artifact: &ModelVersion, timer: &StallTimer) -> bool {
         let nodes = artifact.placements.keys();
         let mut yields = nodes.filter_map(|node| self.observed.yielded_ms(model, node, self.now_ms));
@@ -263,7 +268,7 @@ impl<'a> Round<'a> {
     ) -> bool {
         let state = self.state;
         if state.is_available(artifact) {
-            // A download for a separate network runs because its nodes cannot reach the others.
+            // Do not stop the download of an isolated network: it runs because its nodes cannot reach the holders.
             let mut warnings = state.live_jobs_of(model).flat_map(|(_, job)| &job.warnings);
             return download.sources.is_some() && !warnings.any(|it| it.is(WarningCode::NetworkDownload));
         }
@@ -341,9 +346,9 @@ mod tests {
 
     #[derive(Clone, Copy)]
     enum Event {
-        /// (verified, checked)
+        /// The node reports these verified bytes and checked bytes.
         Reports(u64, u64),
-        /// The whole new list, by number.
+        /// The node gets this complete new list of peers, given by their numbers.
         Peers(&'static [u8]),
         Seal,
     }
@@ -390,7 +395,7 @@ mod tests {
             .unwrap()
     }
 
-    /// A description, the events with their times, since when this master leads, and the expected expiry.
+    /// A description, the events with their times, the time since which this master leads, and the expected expiry.
     type Case<'a> = (&'a str, &'a [(u64, Event)], u64, u64);
 
     #[test]
@@ -457,7 +462,7 @@ mod tests {
         }
     }
 
-    /// The last bytes arrived at second 1.
+    /// A timer with this wait, whose last bytes arrived at second 1.
     fn waiting(reason: WaitReason, pause_end_ms: u64) -> StallTimer {
         StallTimer {
             wait: Some(ReportedWait {
@@ -473,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn source_stalls_after_a_timeout_or_with_a_pause_that_is_as_long() {
+    fn source_is_stalled_after_the_request_timeout_or_if_its_pause_is_that_long() {
         for (reason, pause_end_ms, from_s) in [
             (WaitReason::Source, 0, None),
             (WaitReason::Disk, 0, None),

@@ -5,35 +5,35 @@ use mooncake_model_files::awaited::Waiter;
 use mooncake_proto::ids::ModelRef;
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc};
 
-/// The placement planner runs without a lock on the sessions, so it gets a clone of this for each plan.
+/// The placement planner runs without a lock on the sessions, so it gets a clone of this summary for each plan.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Summary {
     /// A node's later sessions have higher numbers.
     pub session_number: u64,
-    /// The scheduler has compared the node's whole inventory with the state.
+    /// Whether the scheduler has compared the node's whole inventory with the state.
     pub is_ready: bool,
     pub capabilities: Capabilities,
-    /// The certificate with which it has connected, unless it uses plaintext.
+    /// The certificate with which the node connected, or `None` if it uses plaintext.
     pub certificate: Option<Arc<mooncake_tls::Certificate>>,
-    /// The `changed_ms` of the latest revocations that it has stored.
+    /// The `changed_ms` of the latest revocation list that the node has stored.
     pub revocations_stored_ms: u64,
     /// Whether other nodes can connect to the node.
     pub inbound: Inbound,
-    /// The last measurement of its disk.
+    /// The last measurement of the node's disk.
     pub space: Option<Space>,
-    /// Its open request for space.
+    /// The node's open request for space.
     pub space_request: Option<Arc<SpaceRequest>>,
     /// Published copies that need repair.
     pub damaged: BTreeMap<ModelRef, Damage>,
     /// By copy: the pins that the node does not link to it, because its trusted keys refuse the copy.
     pub refused_pins: BTreeMap<ModelRef, Vec<String>>,
-    /// What it links for each pin whose version is unconfirmed after a restore.
+    /// By pin name: the version that the node links, for each pin whose version is unconfirmed after a restore.
     pub unconfirmed_links: BTreeMap<String, ModelRef>,
-    /// Why it could not carry out a pending deletion.
+    /// By model: why the node could not carry out a pending deletion.
     pub deletion_errors: BTreeMap<ModelRef, String>,
-    /// The names that its engines wait for.
+    /// The names that the node's engines wait for.
     pub waiters: Vec<Waiter>,
-    /// The versions that its hub endpoint waits for, by the id of the pull.
+    /// The versions that the node's hub endpoint waits for, by the id of the pull.
     pub pulls: BTreeMap<u64, Waiter>,
 }
 
@@ -46,19 +46,19 @@ impl Summary {
 /// The settings with which a node registered. They hold for the whole session.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Capabilities {
-    /// The node can send deltas.
+    /// Whether the node can send deltas.
     pub compresses: bool,
-    /// The node has trusted keys.
+    /// Whether the node has trusted keys, and so accepts only signed models.
     pub requires_signatures: bool,
-    /// Its `--max-transfers`, if it has a limit.
+    /// The node's `--max-transfers`, if it has a limit.
     pub max_transfers: Option<NonZeroU32>,
-    /// Its `--upload-limit` in bytes per second, or 0.
+    /// The node's `--upload-limit` in bytes per second, or 0 if it has none.
     pub upload_limit: u64,
-    /// It runs without `--evict`.
+    /// Whether the node runs without `--evict`.
     pub never_evicts: bool,
-    /// It runs 0.7.0, which cannot verify the hub's SHA-256 and Xet formats.
+    /// Whether the node runs release 0.7.0, which cannot verify the hub's SHA-256 and Xet formats.
     pub lacks_new_formats: bool,
-    /// It refuses revoked keys, and plaintext.
+    /// Whether the node refuses revoked keys and plaintext connections.
     pub enforces_revocations: bool,
 }
 
@@ -68,14 +68,14 @@ pub(crate) struct SpaceRequest {
     pub id: u64,
     pub received_ms: u64,
     pub needed_bytes: u64,
-    /// Less than `needed_bytes` is useful too.
+    /// Whether freeing less than `needed_bytes` is useful too.
     pub best_effort: bool,
     /// What the node would give up, in its order of preference: the model, its size, and whether it is published.
     pub candidates: Vec<(ModelRef, u64, bool)>,
 }
 
 impl SpaceRequest {
-    /// Why its transfer waits. A node without `--evict` offers no published model.
+    /// Explains why the requesting transfer waits. A node without `--evict` offers no published model.
     pub fn explanation(&self) -> &'static str {
         match self.candidates.iter().any(|(.., is_published)| *is_published) {
             true => "waiting for space: other models are being checked and evicted",
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_node_that_offers_a_published_model_is_said_to_evict() {
+    fn explanation_mentions_eviction_only_if_a_published_model_is_offered() {
         for is_published in [false, true] {
             let model = ModelRef::from(mooncake_proto::pb::session::ModelRef::default());
             let request = SpaceRequest {

@@ -90,21 +90,21 @@ struct Fake {
     disk: BTreeMap<ModelRef, Held>,
     /// The running tasks.
     tasks: BTreeMap<ModelRef, (Fence, TaskKind)>,
-    /// The peers that it was sent.
+    /// The peers that the node was sent, by model.
     peers: BTreeMap<ModelRef, Vec<NodeId>>,
     sealed: BTreeMap<ModelRef, Seal>,
     highest: BTreeMap<ModelRef, Fence>,
-    /// The next download fails like this.
+    /// The failure with which the next download ends.
     fails: Option<Failure>,
-    /// What it reports for a model's task, which makes no progress meanwhile.
+    /// The wait that the node reports for a model's task. That task makes no progress meanwhile.
     waits: BTreeMap<ModelRef, ReportedWait>,
-    /// Its tasks make no progress, like very slow ones.
+    /// Whether the node's tasks make no progress, like very slow ones.
     paused: bool,
     downloads: u32,
     orders: Vec<&'static str>,
-    /// The model of each task that it was assigned, in order.
+    /// The model of each task that the node was assigned, in order.
     began: Vec<ModelRef>,
-    /// Takes effect when it registers.
+    /// The node's `--max-transfers`. It takes effect when the node registers.
     max_transfers: Option<std::num::NonZeroU32>,
     rack: Option<String>,
 }
@@ -142,7 +142,7 @@ impl Sim {
             sim.fakes.insert(node(i), fake);
             sim.connect(i);
         }
-        // Beyond the first reconnect window.
+        // Advance past the first reconnect window.
         sim.now += 10_000;
         sim
     }
@@ -364,7 +364,7 @@ impl Sim {
         }
     }
 
-    /// One step of work on every connected node; reports go into the log as the session does it.
+    /// Does one step of work on every connected node, and commits its reports as a real session would.
     fn work(&mut self) {
         let ids: Vec<NodeId> = self.fakes.keys().cloned().collect();
         for id in ids {
@@ -382,7 +382,7 @@ impl Sim {
                 let session = self.observed.sessions.get_mut(&id).unwrap();
                 session.set_wait(&model, fence, reported, self.now);
             }
-            // The placement planner would have it check its existing copies.
+            // Confirm the node's existing copies, as the placement planner's checks would.
             let jobs = self.state.live_jobs_on(&id);
             let checks = jobs.filter(|(_, job)| self.state.pending_checks(job).any(|(node, _)| *node == id));
             for (job, model) in Vec::from_iter(checks.map(|(id, job)| (id.clone(), job.model.clone()))) {
@@ -516,7 +516,7 @@ impl Sim {
         }
     }
 
-    /// The states of a job's views.
+    /// The states of the job's placements on its nodes.
     fn views(&self, job: usize) -> Vec<PlacementState> {
         self.job(job).views.iter().map(|v| v.state).collect()
     }

@@ -15,11 +15,11 @@ pub(crate) struct WantedNames {
     /// The same versions by [`State::commit_of`], because a commit can get a name while no job changes.
     by_commit: BTreeMap<(String, String), BTreeSet<ModelRef>>,
     entries: BTreeMap<ModelRef, Entries>,
-    /// The state of the last update.
+    /// The replicated state as of the last update.
     state: State,
 }
 
-/// Where the two indexes have a version.
+/// The keys under which a version appears in the two indexes.
 #[derive(Debug)]
 struct Entries {
     names: Vec<(Key, Match)>,
@@ -30,7 +30,7 @@ struct Entries {
 enum Match {
     /// The version has this name.
     Named,
-    /// The key is that of the model's `main`. Any version stands in for it, unless one has that name.
+    /// The key is that of the model's `main` branch. Any version of the model matches it, unless one has that name.
     StandIn,
 }
 

@@ -30,10 +30,10 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const MODEL_BYTES: u64 = 1 << 20;
 pub const MINUTE_MS: u64 = 60_000;
 pub const HOUR_MS: u64 = 60 * MINUTE_MS;
-/// The time that one step takes while anything is happening.
+/// The virtual time that one step takes while the cluster is busy.
 const STEP_MS: u64 = 500;
 
-/// A way to break the cluster on purpose, which the simulation must notice.
+/// A bug that can be injected into the cluster, and that the simulation must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
     KeepersAreNotReread,
@@ -70,42 +70,42 @@ pub struct Sim {
     pub missing: BTreeSet<ModelRef>,
     /// Models whose downloads fail partway, with this code.
     pub broken: BTreeMap<ModelRef, &'static str>,
-    /// The node on which each of them last failed.
+    /// The node on which each `broken` model last failed.
     pub broken_on: BTreeMap<ModelRef, NodeId>,
-    /// For the next updates of pins.
+    /// The terms that the next pin updates use.
     pub terms: PinTerms,
-    /// The directory of the next jobs' sources.
+    /// The directory under which the sources of the next jobs lie.
     pub source_dir: &'static str,
-    /// The node that lists the sources of pins. Without one, pins have manifests.
+    /// The node that lists the sources of pins. If it is `None`, pins are created from manifests.
     pub lister: Option<NodeId>,
     /// When each model last lost a copy together with its node.
     accidents: BTreeMap<ModelRef, u64>,
-    /// The first broken invariant.
+    /// The first violated invariant.
     pub violation: Option<String>,
     /// The model of each download from a source.
     pub downloads: Vec<ModelRef>,
-    /// Downloads by a node that could reach an intact copy.
+    /// The number of downloads by a node that could have reached an intact copy.
     pub redundant_downloads: usize,
     pub evictions: usize,
     pub rereads: usize,
     pub steps: usize,
     leader: Leader,
-    /// The source of log indexes, sessions and ids.
+    /// The counter from which log indexes, session numbers and ids are taken.
     counter: u64,
 }
 
-/// What is lost in a failover.
+/// The leader's memory, which is lost in a failover.
 #[derive(Default)]
 struct Leader {
     jobs: scheduler::Scheduler,
     placement: Planner,
-    /// With the session of the node that is called.
+    /// The actions that have not been performed yet, each with the session number of the called node.
     queue: Vec<(ActionLane, Action, Option<u64>)>,
     asked: BTreeMap<NodeId, Inquiry>,
     departures: BTreeMap<NodeId, Departure>,
-    /// When the planner last asked to be woken.
+    /// The time at which the latest plan asked to be woken.
     wake_ms: u64,
-    /// The counter at the last plan, unless anything else has changed since.
+    /// The value of `Sim::counter` at the last plan, or `None` if anything else has changed since.
     planned_at: Option<u64>,
 }
 
@@ -146,7 +146,7 @@ fn manifest(model: &ModelRef) -> Vec<u8> {
     manifest.encode()
 }
 
-/// A pin on every node of the pool that keeps one earlier version.
+/// The settings of a pin that selects every node of the pool and keeps one earlier version.
 pub fn on_pool(pool: &str) -> PinSettings {
     PinSettings {
         selector: [("pool".into(), pool.into())].into(),
@@ -210,7 +210,7 @@ impl Sim {
             Mutation::PlacePin { name, .. } => Some(name.clone()),
             _ => None,
         };
-        // While a clone lives, each change copies what it touches.
+        // Clone the state only when needed: while a clone is alive, each change copies what it touches.
         let (index, before) = (self.next_number(), placed.map(|name| (self.state.clone(), name)));
         let reply = self.state.apply_entry(index, entry).reply;
         if let Some((before, name)) = before {
@@ -268,7 +268,7 @@ impl Sim {
                 .iter()
                 .map(|pin| Waiter::new(Key::of_pin(pin), false)),
         );
-        // An empty disk still reports its space.
+        // Announce at least one model, so that a node with an empty disk still reports its space.
         models.push(model("absent", 0));
         models.iter().for_each(|model| self.announce(id, model));
         self.observed.sessions.get_mut(id).unwrap().inventory_complete = true;
@@ -282,7 +282,7 @@ impl Sim {
         node.space = None;
     }
 
-    /// Stops the node's process after it has said goodbye, so that it is down without a grace period.
+    /// Stops the node's process gracefully, so that it is marked down without a grace period.
     pub fn stop_cleanly(&mut self, id: &NodeId) {
         self.disconnect(id);
         let node = self.state.node(id).unwrap();
@@ -304,7 +304,7 @@ impl Sim {
         self.accidents.extend(lost.map(|model| (model, now_ms)));
     }
 
-    /// Elects a leader that knows only the replicated state. The connected nodes find it at once.
+    /// Elects a leader that knows only the replicated state. The connected nodes reconnect to it immediately.
     pub fn fail_over(&mut self) {
         let config = self.observed.config;
         let earlier = std::mem::replace(&mut self.observed, Observed::new(self.now_ms, config));
@@ -378,7 +378,8 @@ impl Sim {
         job
     }
 
-    /// The revision that the node serves as `main`, and whether that is a fallback. Its copies are in order of last use.
+    /// Returns the revision that the node serves as `main`, and whether that is a fallback. The node's catalog lists
+    /// its copies in order of last use.
     pub fn main_on(&self, id: &NodeId, model_id: &str) -> Option<(String, bool)> {
         let (node, mut catalog) = (&self.nodes[id], NodeCatalog::default());
         let mut copies = Vec::from_iter(
@@ -451,8 +452,9 @@ impl Sim {
             .collect()
     }
 
-    /// The main invariant. It looks at the disks, not at what the planner believes. No planner can foresee that a
-    /// node dies between the check of its copy and the removal of another.
+    /// Checks the main invariant: removing this copy must not remove the last intact copy of a protected model. It
+    /// looks at the disks, not at what the planner believes. A model that has just lost a node is exempt, because no
+    /// planner can foresee that a keeper dies right after its check.
     pub fn expect_survivor(&mut self, id: &NodeId, model: &ModelRef, cause: &str) {
         let is_protected = self.protected.contains(model) || self.state.pins_of(model).next().is_some();
         let just_lost_one = self
@@ -467,7 +469,7 @@ impl Sim {
         }
     }
 
-    /// No change of a pin's nodes by the planner takes a link away while the pin has too few.
+    /// Checks that a change of the pin's nodes by the planner did not remove a link while the pin has too few.
     fn expect_links(&mut self, before: &State, name: &str) {
         let linked = |state: &State| {
             let pin = state.pin(name)?;
@@ -538,7 +540,7 @@ impl Sim {
         }
 
         let plan = self.leader.placement.plan(&self.state, &reports, now_ms);
-        // The driver would be asleep, apart from the sweep.
+        // Work that appears while the real driver would be asleep is a missed wake-up. Only the sweep is exempt.
         let is_asleep =
             !is_busy && self.leader.planned_at == Some(self.counter) && now_ms < self.leader.wake_ms;
         let is_sweep = |action: &Action| matches!(action, Action::Commit(all) if all[0].mutation.name() == "forget_model");
@@ -733,7 +735,7 @@ impl Sim {
         Some(job.command(seeds))
     }
 
-    /// Whether the fault keeps this switch of a pin from happening.
+    /// Whether the injected bug keeps this switch of a pin from happening.
     fn withholds(&self, entry: &log::Entry) -> bool {
         let Mutation::SwitchPin { name, model, .. } = &entry.mutation else {
             return false;

@@ -21,9 +21,9 @@ use std::{collections::BTreeMap, sync::Arc};
 pub enum Access {
     #[default]
     Real,
-    /// Its configuration allows the source, but the source refuses it.
+    /// The node's configuration allows the source, but the source refuses the node.
     Claimed,
-    /// Its configuration allows the source, but it has no route.
+    /// The node's configuration allows the source, but the node has no route to it.
     Unreachable,
     None,
 }
@@ -32,17 +32,17 @@ pub enum Access {
 pub struct Node {
     pub store_id: String,
     pub pool: String,
-    /// These two apply from its next session on.
+    /// A change of `zone` or `awaited_pin` takes effect with the node's next session.
     pub zone: u64,
     pub awaited_pin: Option<String>,
     pub capacity: usize,
     pub access: Access,
-    /// It downloads for its network only from below this directory.
+    /// The node downloads for its network only from sources below this directory.
     pub allowed_dir: &'static str,
     /// Nodes connect only within their network.
     pub network: usize,
     pub is_behind_nat: bool,
-    /// Its transfers make no progress.
+    /// Whether the node's transfers make no progress.
     pub is_stuck: bool,
     /// Each transfer takes at least this long.
     pub transfer_ms: u64,
@@ -52,7 +52,7 @@ pub struct Node {
     pub session: u64,
     pub disk: BTreeMap<ModelRef, Copy>,
     pub tasks: BTreeMap<ModelRef, Task>,
-    /// By pin name.
+    /// The linked version of each pin, by pin name.
     pub links: BTreeMap<String, ModelRef>,
     /// The open request for space, and the model that needs it.
     pub space: Option<(Arc<SpaceRequest>, ModelRef)>,
@@ -61,11 +61,11 @@ pub struct Node {
 pub struct Copy {
     pub held: Held,
     pub published: bool,
-    /// A byte is wrong. Only a full read shows it.
+    /// Whether a byte of the copy is wrong. Only a full read detects that.
     pub rotten: bool,
     pub damage: Option<Damage>,
     pub used_ms: u64,
-    /// An engine has its files open until then.
+    /// An engine has the copy's files open until this time.
     pub open_until_ms: u64,
     pub reread_ms: u64,
 }
@@ -75,7 +75,7 @@ pub struct Task {
     fence: Fence,
     generation: u64,
     manifest: Digest,
-    /// `None` for a download.
+    /// The peers to replicate from, or `None` for a download from the source.
     peers: Option<Vec<NodeId>>,
     is_sealed: bool,
 }
@@ -99,7 +99,7 @@ impl Sim {
         peer.is_some_and(|peer| !peer.is_behind_nat && peer.network == self.nodes[from].network)
     }
 
-    /// Tells the leader what the node has of the model.
+    /// Reports the node's copy of the model, and its free space, to the leader.
     pub fn announce(&mut self, id: &NodeId, model: &ModelRef) {
         let (node, Some(session)) = (&self.nodes[id], self.observed.sessions.get_mut(id)) else {
             return;
@@ -328,14 +328,14 @@ impl Sim {
         }
     }
 
-    /// Whether the peer supplies the model. Serving a rotten copy reveals the damage.
+    /// Whether the peer can supply the model. Serving a corrupt copy reveals the damage.
     fn serve(&mut self, peer: &NodeId, model: &ModelRef) -> bool {
         let copy = self.nodes.get(peer).and_then(|node| node.disk.get(model));
         let is_whole = copy.is_some_and(|copy| copy.held.state > HeldState::Partial);
         is_whole && self.reread(peer, model)
     }
 
-    /// Returns whether the copy is intact.
+    /// Reads the whole copy, and reports any damage. Returns whether the copy is intact.
     pub fn reread(&mut self, id: &NodeId, model: &ModelRef) -> bool {
         let now_ms = self.now_ms;
         let copy = self.node(id).disk.get_mut(model).unwrap();
@@ -384,7 +384,7 @@ impl Sim {
         self.announce(id, model);
     }
 
-    /// An eviction serves a copy that someone wants on the node, or a download that can succeed.
+    /// Checks that an eviction makes space for a copy that is wanted on the node, or for a download that can succeed.
     fn expect_purpose(&mut self, id: &NodeId) {
         let Some((_, model)) = self.nodes[id].space.clone() else {
             return;
@@ -400,7 +400,7 @@ impl Sim {
         });
     }
 
-    /// A link moves once the node has the version that the leader names.
+    /// Updates the node's pin links. A link moves once the node has the version that the leader names.
     pub fn update_links(&mut self, id: &NodeId) {
         let node = self.nodes.get_mut(id).unwrap();
         let mut earlier = std::mem::take(&mut node.links);

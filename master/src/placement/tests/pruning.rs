@@ -76,7 +76,7 @@ impl Sim {
         doomed
     }
 
-    /// What a connected node would report.
+    /// The usage of its copy that the node would report. `None` if it is disconnected or has no published copy.
     fn usage(&self, model: &ModelRef, id: &NodeId) -> Option<Usage> {
         let node = self
             .nodes

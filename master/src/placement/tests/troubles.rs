@@ -1,4 +1,5 @@
-//! What goes wrong in a pool during the simulated year. Each trouble has a pin of its own, which must get through it.
+//! Failure scenarios that hit a pool during the simulated year. Each scenario creates its own pin, which must converge
+//! despite the failure.
 
 use super::{
     cluster::{MINUTE_MS, Sim, model, on_pool},
@@ -23,12 +24,12 @@ pub struct Trouble<'a> {
     sim: &'a mut Sim,
     pool: &'a str,
     nodes: Vec<NodeId>,
-    /// Its versions so far.
+    /// The versions that the scenario's pin has had so far.
     versions: Vec<ModelRef>,
 }
 
 impl<'a> Trouble<'a> {
-    /// Leaves neither the pin nor its models behind.
+    /// Runs one scenario on the pool, and then deletes its pin and models.
     pub fn run(sim: &'a mut Sim, pool: &'a str, trouble: fn(&mut Trouble<'_>)) {
         let nodes = sim.nodes.iter().filter(|(_, node)| node.pool == pool);
         let mut nodes = Vec::from_iter(nodes.map(|(id, _)| id.clone()));
@@ -98,7 +99,7 @@ impl<'a> Trouble<'a> {
             .clone()
     }
 
-    /// Every pin that can advance does: it links this version on as many nodes as it wants.
+    /// Lets time pass, and then requires that the pin links this version on as many nodes as it wants.
     fn settle(&mut self, model: &ModelRef) {
         self.sim.run(10 * MINUTE_MS);
         self.nodes.iter().for_each(|id| self.sim.update_links(id));
@@ -203,7 +204,8 @@ fn broken_source(t: &mut Trouble<'_>) {
         .for_each(|(node, access)| node.access = access);
 }
 
-/// The pool is cut off from the other nodes and falls into two networks, each with a node behind NAT, while the leader changes.
+/// The pool is cut off from the other nodes and splits into two networks, each with one node behind NAT. The leader
+/// changes meanwhile.
 fn separate_networks(t: &mut Trouble<'_>) {
     let mut access = Vec::new();
     for (at, id) in t.nodes.iter().enumerate() {

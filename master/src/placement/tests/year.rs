@@ -1,4 +1,4 @@
-//! A year in the life of a fleet. `MOONCAKE_YEAR=full` selects the full size, and `MOONCAKE_SEED` the seeds.
+//! Simulates a fleet for one year. `MOONCAKE_YEAR=full` selects the full size, and `MOONCAKE_SEED` the random seeds.
 
 use super::{
     cluster::{Fault, HOUR_MS, MINUTE_MS, Sim, model, on_pool},
@@ -12,12 +12,12 @@ use rand::{RngExt, seq::IndexedRandom};
 
 /// The last pool scales to zero every week.
 const POOLS: [&str; 3] = ["chat", "embed", "batch"];
-/// Nodes that can read the source. They are the first ones.
+/// The number of nodes that can read the source. They occupy the first slots.
 const GATEWAYS: usize = 2;
 const DAILY_CHURN: f64 = 0.05;
 const BACKUP_DAY: usize = 65;
 const RESTORE_DAY: usize = 68;
-/// How many versions the nightly prune keeps. A caller distributes one of the model `archive` each day.
+/// How many versions the nightly prune keeps. A caller distributes a new version of the model `archive` each day.
 const ARCHIVE_DAYS: usize = 6;
 const MAX_GROWTH: f64 = 1.2;
 
@@ -60,7 +60,7 @@ impl Year {
             }
             year.live_day();
             let (sim, month) = (&mut year.sim, day * 12 / 365 + 1);
-            // The same weekday, since the fleet's size follows the week.
+            // Always measure on the same weekday, because the fleet's size varies over the week.
             if day % 7 == 3 {
                 invariants::check(&sim.state).unwrap();
                 monthly_bytes[month] = monthly_bytes[month].max(sim.state.encode_snapshot().len());
@@ -114,7 +114,7 @@ impl Year {
         self.check_names();
 
         if self.day % 7 == 1 {
-            // Each trouble comes to every pool in turn.
+            // Rotate, so that every scenario eventually runs on every pool.
             let week = self.day / 7;
             let (round, trouble) = (week / troubles::ALL.len(), week % troubles::ALL.len());
             let pool = POOLS[(round + trouble) % POOLS.len()];
@@ -153,7 +153,7 @@ impl Year {
         }
         self.sim.connect(&restarted);
 
-        // A node that joins and gets nowhere must not hold up its pool.
+        // A node that joins and makes no progress must not hold up the updates of its pool.
         let joiner = self.new_id();
         self.sim.join(&joiner, POOLS[0], self.capacity(), Access::None);
         self.sim.node(&joiner).is_stuck = true;
@@ -177,7 +177,7 @@ impl Year {
         self.sim.commit(remove);
     }
 
-    /// Drains the slots' nodes together. Nobody polls until the work should be over.
+    /// Drains the nodes in these slots together. The drain is not polled until it should be finished.
     fn drain(&mut self, slots: &[usize]) {
         let nodes: Vec<_> = slots.iter().filter_map(|slot| self.slots[*slot].take()).collect();
         if nodes.is_empty() {
@@ -197,7 +197,8 @@ impl Year {
         self.drains += done.len();
     }
 
-    /// A caller puts a model on two nodes, and deletes the older ones that were found on nodes, which a prune leaves.
+    /// Distributes the day's `archive` version to two nodes, as a caller would. Also deletes the older versions that
+    /// were adopted from nodes, which a prune does not remove.
     fn archive(&mut self) {
         let mut targets = vec![self.any_node(), self.any_node()];
         targets.dedup();
@@ -207,7 +208,7 @@ impl Year {
             let is_adopted = matches!(sim.state.provenance(model), Some(Provenance::Adopted(_)));
             let day: usize = model.revision[1..].parse().unwrap();
             let is_expired = day + ARCHIVE_DAYS <= self.day;
-            // These are protected, and the disks have no room for all of them beside the pins.
+            // Adopted versions are protected, and the disks cannot hold all of them in addition to the pins.
             let is_open = |node: &Node| {
                 node.disk
                     .get(model)
@@ -227,8 +228,9 @@ impl Year {
         }
     }
 
-    /// The nightly prune. In turn, the archive that is due is in use, comes into use just after the decision, or has a copy
-    /// on a node that is down and returns with or without an engine. Every four weeks only one version of each model is kept.
+    /// Runs the nightly prune. Depending on the day, the `archive` version that is due for deletion is in use, comes
+    /// into use just after the decision, or has a copy on a node that is down and returns with or without an engine.
+    /// Every four weeks, only one version of each model is kept.
     fn prune(&mut self) {
         let (sim, day) = (&mut self.sim, self.day);
         let due = model("archive", day.saturating_sub(ARCHIVE_DAYS));
@@ -263,7 +265,8 @@ impl Year {
         self.pruned += pruned.len();
     }
 
-    /// Scrubs find old rot once a week. New rot prefers models with few copies, where it matters.
+    /// Corrupts some copies, preferring models with few copies, where it matters most. Once a week, a scrub finds the
+    /// earlier corruption.
     fn rot(&mut self) {
         let sim = &mut self.sim;
         let copies = sim
@@ -271,7 +274,7 @@ impl Year {
             .iter()
             .flat_map(|(id, node)| node.disk.iter().map(move |(model, copy)| (id, model, copy)));
         let (mut rotten, mut all, mut rare) = (Vec::new(), Vec::new(), Vec::new());
-        // The planner trusts a reread for an hour.
+        // Skip copies that were reread recently, because the planner trusts a reread for an hour.
         for (id, model, copy) in
             copies.filter(|(.., copy)| copy.published && copy.reread_ms + 2 * HOUR_MS < sim.now_ms)
         {
@@ -286,7 +289,7 @@ impl Year {
             .into_iter()
             .flatten()
         {
-            // The planner does not expect three copies of one model to rot unnoticed.
+            // Corrupt at most two copies of a model, because the planner does not expect three to be corrupt unnoticed.
             if rotten.iter().filter(|(_, other)| other == model).count() < 2 {
                 sim.node(id).disk.get_mut(model).unwrap().rotten = true;
             }
@@ -296,7 +299,7 @@ impl Year {
         }
     }
 
-    /// Models that the backup does not know must survive until an operator deletes them.
+    /// Restores the backup. Models that the backup does not know must survive until an operator deletes them.
     fn restore(&mut self, backup: &[u8]) {
         let sim = &mut self.sim;
         sim.restore(backup);
@@ -325,7 +328,7 @@ impl Year {
         sim.require(unlisted.is_none(), || unlisted.unwrap_or_default());
     }
 
-    /// Every selected node links the current version.
+    /// Checks that every selected node links the current version.
     fn check_convergence(&mut self) {
         let (state, sim) = (self.sim.state.clone(), &mut self.sim);
         for id in self.slots.iter().flatten() {
@@ -354,7 +357,8 @@ impl Year {
         }
     }
 
-    /// Every node that has the latest version of a model serves it as `main`, and no other node believes that it does.
+    /// Checks that every node with the latest version of a model serves it as `main`, and that other nodes serve `main`
+    /// only as a fallback.
     fn check_names(&mut self) {
         let sim = &mut self.sim;
         let state = sim.state.clone();
@@ -364,7 +368,7 @@ impl Year {
         let archive = archives
             .map(|(model, _)| model)
             .max_by_key(|model| model.revision[1..].parse::<usize>().unwrap());
-        // One pin a day, because a node's names take time to build.
+        // Check only one pin a day, because building a node's names is slow.
         let pin = state
             .pin(&pin_name(self.day % self.size.pins))
             .map(|pin| &pin.current.content.model);
@@ -394,7 +398,8 @@ impl Year {
         }
     }
 
-    /// Half of the day's churn is sudden, and half is drained.
+    /// Picks half of a day's churn at random. It is called once for nodes that die suddenly, and once for nodes that
+    /// are drained.
     fn churned(&mut self, slots: &[usize]) -> Vec<usize> {
         slots
             .iter()
@@ -403,7 +408,7 @@ impl Year {
             .collect()
     }
 
-    /// Room for three versions of each of the pool's pins, and a few other models.
+    /// The disk capacity of a node, in models: three versions of each of the pool's pins, and a few others.
     fn capacity(&self) -> usize {
         3 * self.size.pins.div_ceil(POOLS.len()) + 4
     }
@@ -470,7 +475,7 @@ fn a_fleet_runs_for_a_year() {
 }
 
 #[test]
-fn the_year_catches_faults() {
+fn simulated_year_detects_every_injected_bug() {
     let faults = [
         (Fault::KeepersAreNotReread, "removed the last intact copy"),
         // Full disks make some pin fall behind or lose a link.

@@ -72,7 +72,7 @@ fn transient_failure_is_retried_after_a_delay() {
 }
 
 #[test]
-fn the_second_seed_takes_over() {
+fn second_jobs_seed_takes_over_when_the_first_seed_fails() {
     let mut sim = Sim::new(4);
     sim.fake(0).fails = Some(failure(false));
     sim.create(0, 0, 0, &[0, 2]);
@@ -103,7 +103,7 @@ fn jobs_with_different_seeds_share_one_download() {
 }
 
 #[test]
-fn cancel_stops_what_no_other_job_wants() {
+fn cancel_stops_only_the_tasks_that_no_other_job_needs() {
     let mut sim = Sim::new(3);
     for i in 0..3 {
         sim.fake(i).paused = true;
@@ -155,7 +155,7 @@ fn seed_that_lost_its_copy_replicates_from_a_holder() {
 }
 
 #[test]
-fn deadlines_and_retention_are_proposed() {
+fn prune_is_proposed_once_a_finished_job_has_expired() {
     let mut sim = Sim::new(1);
     assert!(plan(&sim.state, &sim.observed, sim.now).is_empty());
     sim.create(0, 0, 0, &[0]);
@@ -167,7 +167,7 @@ fn deadlines_and_retention_are_proposed() {
 }
 
 #[test]
-fn restart_between_seal_and_publication_is_no_loss() {
+fn seed_restart_between_seal_and_publication_does_not_lose_the_copy() {
     for rehashing in [true, false] {
         let mut sim = Sim::new(2);
         sim.create(0, 0, 0, &[0, 1]);
@@ -190,7 +190,7 @@ fn restart_between_seal_and_publication_is_no_loss() {
             extra_digests: None,
         });
         sim.kill(0);
-        // It has to reread its blocks.
+        // After the restart, the seed has to reread its blocks.
         let held = sim.fake(0).disk.get_mut(&model(0)).unwrap();
         (held.verified_bytes, held.rehashing) = (4096, rehashing);
         sim.restart(0);
@@ -207,7 +207,7 @@ fn restart_between_seal_and_publication_is_no_loss() {
                     "the same attempt"
                 );
             }
-            // It has reread them, and some are missing.
+            // The seed has reread its blocks, and some are missing.
             false => assert_ne!(sim.job(0).views[0].last_error, None),
         }
         for i in 0..2 {
@@ -223,7 +223,7 @@ fn downloads_beyond_a_seeds_limit_queue_by_age() {
     const MOST: usize = mooncake_proto::MAX_ACQUISITIONS;
     let mut sim = Sim::new(2);
     sim.fake(0).paused = true;
-    // By name the youngest comes first.
+    // The newest job's model sorts first by name, so that ordering by name would fail the test.
     for job in 0..MOST + 2 {
         sim.now += 1;
         sim.create(job, MOST + 2 - job, 0, &[0, 1]);

@@ -1,4 +1,4 @@
-//! What a new leader takes over, and what it waits for.
+//! What a new leader takes over, and which reports it waits for.
 
 use super::*;
 
@@ -138,7 +138,7 @@ fn grace_period_continues_under_a_new_leader() {
         NodeStatus::Down,
         "30 s in all, not 30 s more"
     );
-    // After the grace period, a new leader still allows one reconnect window.
+    // Even if the grace period has ended, a new leader still allows one reconnect window.
     let mut sim = Sim::new(2);
     sim.kill(1);
     sim.settle();

@@ -207,7 +207,7 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
         NODES - 1,
         "the swarm is connected without the seed"
     );
-    // Another staged copy changes no list.
+    // When another node stages its copy, no peer list changes.
     let report = |i: usize, sim: &Sim| ReportId {
         model: model(0),
         generation: 1,
@@ -279,7 +279,7 @@ fn peer_lists_stay_short_with_a_thousand_nodes() {
 }
 
 #[test]
-fn a_late_inventory_does_not_take_back_what_was_reported() {
+fn late_inventory_does_not_override_a_sealed_or_staged_report() {
     for sealed_only in [false, true] {
         let mut sim = Sim::new(2);
         sim.create(0, 0, 0, &[0, 1]);
@@ -287,7 +287,7 @@ fn a_late_inventory_does_not_take_back_what_was_reported() {
         sim.fake(1).paused = true;
         sim.settle();
         let late = sim.fakes[&node(0)].disk[&model(0)].clone();
-        // Another session: the inventory is on its way while the download ends.
+        // In a new session, the download ends while the first inventory is still in transit.
         let session = sim.observed.open(node(0), 1, sim.now);
         let report = |sim: &Sim| ReportId {
             model: model(0),

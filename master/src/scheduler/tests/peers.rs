@@ -27,11 +27,11 @@ fn only_holder_is_listed_as_the_seed() {
     (1..5).for_each(|i| sim.fake(i).paused = true);
     let of = |peers, seeds: &[usize]| (peers, seeds.iter().map(|i| node(*i)).collect::<Vec<_>>());
 
-    // Its download ended long ago.
+    // Node 0 is listed as the seed, although its download has already ended.
     sim.create(1, 0, 0, &[1, 2]);
     let expected = BTreeMap::from([(node(1), of(2, &[0])), (node(2), of(2, &[0]))]);
     assert_eq!(sent_lists(&mut sim), expected);
-    // A target that joins later does not change that.
+    // It stays the seed when another target joins later.
     sim.create(2, 0, 0, &[3]);
     let expected = (1..=3).map(|i| (node(i), of(3, &[0]))).collect();
     assert_eq!(sent_lists(&mut sim), expected);
@@ -110,9 +110,9 @@ fn seed_keeps_its_neighbors_when_another_node_finishes() {
             .collect()
     };
     let before = know_it(&sim);
-    // Its neighbors on the rack's rings would keep it in any case.
+    // The seed has more neighbors than the gateways. Those on the rack's rings would keep it as a peer in any case.
     assert!(before.len() > GATEWAYS, "{before:?}");
-    // Another node in its rack finishes.
+    // Another node in the seed's rack finishes.
     sim.fake(RACKS).paused = false;
     for _ in 0..5 {
         sim.work();

@@ -1,4 +1,4 @@
-//! Which transfer gets a node's link, slots and space.
+//! Which transfer gets a node's bandwidth, slots and space.
 
 use super::*;
 use mooncake_model_files::awaited::{Key, Waiter};
@@ -23,7 +23,7 @@ fn wait_for(sim: &mut Sim, i: usize, m: usize, is_scoped: bool) {
     sim.settle();
 }
 
-/// The node's task for the model makes no progress for this reason, or else continues.
+/// Makes the node's task for the model wait for this reason, or continue if the reason is `None`.
 fn report(sim: &mut Sim, i: usize, m: usize, reason: Option<WaitReason>) {
     match reason {
         Some(reason) => sim.fake(i).waits.insert(model(m), wait(reason)),
@@ -33,7 +33,7 @@ fn report(sim: &mut Sim, i: usize, m: usize, reason: Option<WaitReason>) {
 }
 
 #[test]
-fn slot_goes_to_a_drain_then_a_waiter_then_priority_and_costs_no_attempt() {
+fn slot_goes_to_drain_then_waiter_then_priority_and_preemption_is_no_failure() {
     let mut sim = with_holder(3);
     sim.fake(2).paused = false;
     sim.create(102, 2, 2, &[2]);
@@ -64,7 +64,7 @@ fn slot_goes_to_a_drain_then_a_waiter_then_priority_and_costs_no_attempt() {
 }
 
 #[test]
-fn awaited_name_follows_jobs_and_names_that_change_later() {
+fn awaited_name_index_tracks_later_changes_of_jobs_and_names() {
     let mut sim = Sim::new(2);
     let commit = |job: usize| ModelRef {
         revision: job.to_string().repeat(40),
@@ -108,7 +108,7 @@ fn awaited_name_follows_jobs_and_names_that_change_later() {
     assert_eq!(awaited(&sim, 0, "main"), [commit(1), commit(2)]);
     assert_eq!(awaited(&sim, 0, "v1"), []);
 
-    // This changes no job. The second commit has had no record of names so far.
+    // Resolving a name changes no job. The commit of job 4 has had no recorded names so far.
     for (job, tag, i) in [(2, "v1", 0), (4, "v2", 1)] {
         sim.commit(Mutation::ResolveName {
             model_id: "m0".into(),
@@ -163,7 +163,7 @@ fn yielding_stops_the_stall_timers_of_a_relay_and_of_the_nodes_behind_it() {
 }
 
 #[test]
-fn waiter_among_yielding_neighbors_gets_a_holder() {
+fn waiting_node_gets_a_holder_as_peer_when_its_neighbors_yield() {
     let mut sim = with_holder(70);
     sim.create(0, 0, 0, &Vec::from_iter(1..70));
     sim.settle();
@@ -177,7 +177,7 @@ fn waiter_among_yielding_neighbors_gets_a_holder() {
 }
 
 #[test]
-fn blocked_transfer_holds_no_slot_and_takes_one_back_immediately() {
+fn blocked_transfer_frees_its_slot_and_regains_it_when_unblocked() {
     // Models 0 and 1 are replicated, and 2 and 3 downloaded.
     for (high, reason) in [
         (0, WaitReason::PeerConnection),
@@ -204,7 +204,7 @@ fn blocked_transfer_holds_no_slot_and_takes_one_back_immediately() {
 }
 
 #[test]
-fn new_leader_stops_no_transfer_for_a_blocked_one() {
+fn new_leader_does_not_preempt_a_running_transfer_for_a_blocked_one() {
     let mut sim = with_holder(2);
     sim.limit(1, 1);
     (0..2).for_each(|m| sim.create_with(m, m, 0, &[1], 0));
@@ -218,7 +218,7 @@ fn new_leader_stops_no_transfer_for_a_blocked_one() {
 }
 
 #[test]
-fn blocked_transfer_queues_again_behind_one_that_can_proceed() {
+fn blocked_transfer_is_stopped_when_a_better_ranked_one_is_unblocked() {
     let mut sim = with_holder(2);
     sim.limit(1, 1);
     for m in 0..2 {
@@ -233,7 +233,7 @@ fn blocked_transfer_queues_again_behind_one_that_can_proceed() {
 }
 
 #[test]
-fn only_the_best_blocked_transfer_stays_beside_one_that_cannot_resume() {
+fn only_the_best_blocked_transfer_keeps_running_beside_an_unresumable_one() {
     let mut sim = with_holder(2);
     sim.limit(1, 1);
     for m in 0..2 {
@@ -261,13 +261,14 @@ fn blocked_transfer_that_cannot_yield_keeps_its_slot() {
 }
 
 #[test]
-fn repair_waits_for_no_lower_rank() {
+fn repair_does_not_wait_for_lower_ranked_transfers() {
     let replicate = |sim: &mut Sim| sim.create_with(1, 1, 0, &[1], -10);
     assert_eq!(running_with_repair(replicate), [model(0)]);
     assert_eq!(running_with_repair(start_unresumable), [model(0), model(3)]);
 }
 
-/// Model 0 is damaged on node 1, after `occupy` has taken its only slot.
+/// Lets `occupy` take node 1's only slot, then damages model 0 there and starts its repair. Returns the models whose
+/// tasks run on the node.
 fn running_with_repair(occupy: fn(&mut Sim)) -> Vec<ModelRef> {
     let mut sim = with_holder(2);
     sim.fake(1).paused = false;
@@ -291,7 +292,8 @@ fn running_with_repair(occupy: fn(&mut Sim)) -> Vec<ModelRef> {
     sim.running(1)
 }
 
-/// Node 1 has one slot, and is downloading model 3 at the lowest priority, from a source without ranges.
+/// Makes node 1 download model 3 at the lowest priority, from a source that supports no ranges and so cannot be
+/// resumed.
 fn start_unresumable(sim: &mut Sim) {
     let streaming = ReportedWait {
         can_resume: false,
@@ -316,7 +318,7 @@ fn transfer_that_cannot_resume_keeps_its_slot_even_under_a_new_leader() {
 }
 
 #[test]
-fn best_rank_continues_beside_a_transfer_that_took_its_slot_and_cannot_resume() {
+fn best_ranked_transfer_resumes_beside_an_unresumable_one_that_took_its_slot() {
     for has_failed in [false, true] {
         let mut sim = with_holder(2);
         sim.limit(1, 1);
@@ -336,7 +338,7 @@ fn best_rank_continues_beside_a_transfer_that_took_its_slot_and_cannot_resume() 
 }
 
 #[test]
-fn paused_download_makes_way_for_a_ninth_until_its_pause_ends() {
+fn paused_download_gives_its_slot_to_a_queued_one_until_the_pause_ends() {
     let (mut sim, most) = (with_holder(2), mooncake_proto::MAX_ACQUISITIONS);
     (0..=most).for_each(|job| sim.create_with(job, 10 + job, 1, &[1], 0));
     sim.settle();
@@ -355,7 +357,7 @@ fn paused_download_makes_way_for_a_ninth_until_its_pause_ends() {
 }
 
 #[test]
-fn awaited_download_takes_the_slot_of_one_other() {
+fn awaited_download_preempts_exactly_one_other_download() {
     let (mut sim, most) = (with_holder(2), mooncake_proto::MAX_ACQUISITIONS);
     (0..=most).for_each(|job| sim.create_with(job, 10 + job, 1, &[1], 0));
     sim.settle();
@@ -372,7 +374,7 @@ fn awaited_download_takes_the_slot_of_one_other() {
 }
 
 #[test]
-fn slot_is_kept_against_a_model_that_does_not_fit_beside_it() {
+fn transfer_is_not_preempted_by_a_model_that_does_not_fit_beside_it() {
     let mut sim = with_holder(2);
     sim.limit(1, 1);
     session(&mut sim, 1).summary.space = Some(Space {
@@ -388,7 +390,7 @@ fn slot_is_kept_against_a_model_that_does_not_fit_beside_it() {
 }
 
 #[test]
-fn two_blocked_transfers_both_end() {
+fn two_blocked_transfers_on_one_slot_both_time_out() {
     let mut sim = with_holder(2);
     sim.observed.config.no_progress_ms = 60_000;
     sim.limit(1, 1);
@@ -400,7 +402,7 @@ fn two_blocked_transfers_both_end() {
 }
 
 #[test]
-fn backlog_is_read_past_downloads_that_cannot_start_and_the_rest_stays_queued() {
+fn backlog_skips_downloads_that_cannot_start_and_keeps_them_queued() {
     let (mut sim, most) = (with_holder(2), mooncake_proto::MAX_ACQUISITIONS);
     sim.limit(1, 1);
     sim.create(0, 0, 0, &[1]);
@@ -410,7 +412,8 @@ fn backlog_is_read_past_downloads_that_cannot_start_and_the_rest_stays_queued() 
         free_bytes: 0,
         measured_ms: sim.now,
     });
-    // These outrank the running transfer, but do not fit beside it. Only the last has its space already.
+    // These jobs outrank the running transfer, but do not fit beside it. The last one later gets a partial copy, which
+    // already has its space.
     let last = 3 * most;
     (1..=last).for_each(|job| sim.create_with(job, 10 + job, 1, &[1], 1));
     sim.settle();

@@ -14,7 +14,7 @@ impl Live for Leader<'_> {
 }
 
 impl Sim {
-    /// The node registers again, with this limit.
+    /// Registers the node again, with this `--max-transfers`. 0 means no limit.
     pub(super) fn limit(&mut self, i: usize, most: u32) {
         self.fake(i).max_transfers = NonZeroU32::new(most);
         self.connect(i);
@@ -64,7 +64,7 @@ fn transfers_beyond_the_limit_queue_by_age() {
     sim.fake(1).paused = true;
     for job in 0..3 {
         sim.now += 1;
-        // By name the youngest comes first.
+        // The newest job's model sorts first by name, so that ordering by name would fail the test.
         sim.create(job, 2 - job, 0, &[0, 1, 2]);
     }
     sim.settle();
@@ -83,7 +83,7 @@ fn transfers_beyond_the_limit_queue_by_age() {
             "{why}"
         );
     }
-    // A follower does not know the limit.
+    // A Raft follower has no reported state, so it does not know the limit.
     let id = JobId("job-1".into());
     assert_eq!(sim.state.job_snapshot(&id, &()).unwrap().waiting_for, None);
     // A queued transfer does not stall, however long it waits.
@@ -139,7 +139,7 @@ fn higher_priority_asks_for_space_first_if_both_do_not_fit() {
         measured_ms: sim.now,
     };
     sim.commit(free);
-    // By name, the lower priority comes first.
+    // The lower priority's model sorts first by name, so that ordering by name would fail the test.
     sim.create_with(2, 0, 0, &[1], 0);
     sim.create_with(3, 1, 0, &[1], 1);
     sim.settle();
@@ -212,7 +212,7 @@ fn higher_priority_takes_the_download_slot_of_the_lowest_rank() {
 }
 
 #[test]
-fn seed_of_the_higher_priority_downloads() {
+fn seed_of_the_higher_priority_job_does_the_download() {
     let mut sim = Sim::new(2);
     sim.create_with(0, 0, 0, &[0, 1], 0);
     sim.create_with(1, 0, 1, &[0, 1], 1);
@@ -244,7 +244,7 @@ fn copy_that_only_needs_publishing_takes_no_slot() {
         models(&[0, 1]),
         "it starts although the node is full"
     );
-    // It keeps no other transfer waiting.
+    // The copy that only needs publishing keeps no other transfer waiting.
     sim.cancel(2);
     sim.settle();
     sim.create(4, 1, 0, &[1]);
@@ -329,7 +329,8 @@ fn seed_keeps_no_slot_after_its_download_has_moved() {
     assert!((0..2).all(|job| sim.status(job) == JobStatus::Completed));
 }
 
-/// Each of two nodes has one slot, and replicates in it what the other would have to download.
+/// Each of two nodes has one slot, and uses it to replicate the model that the other node would have to download once
+/// the only holder is lost.
 #[test]
 fn nodes_do_not_deadlock_after_losing_the_holder() {
     let mut sim = Sim::new(3);
@@ -376,7 +377,7 @@ fn nodes_do_not_deadlock_after_losing_the_holder() {
     }
 }
 
-/// A generator that gives the same numbers in every run.
+/// A pseudo-random number generator that gives the same numbers in every run.
 struct Dice(u64);
 
 impl Dice {
@@ -386,7 +387,7 @@ impl Dice {
     }
 }
 
-/// Random jobs, obstacles, failures and deaths.
+/// Runs random histories of jobs, blocked transfers, failures and node deaths.
 #[test]
 fn slots_follow_ranks_and_every_job_ends() {
     const NODES: usize = 5;
@@ -499,8 +500,8 @@ fn slots_follow_ranks_and_every_job_ends() {
     );
 }
 
-/// The transfers that can proceed are within each node's limit, and no replication that could proceed waits behind a lower
-/// priority or a free slot.
+/// Checks that the transfers that can proceed are within each node's limit, and that no replication waits while a slot
+/// is free or held by a lower priority.
 fn check_slots(sim: &Sim, seed: u64, round: usize) {
     for (id, fake) in sim.fakes.iter().filter(|(_, fake)| fake.alive) {
         let limit = fake

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Each job has node 2 as its target, and a seed and a source by number. Sources 0 and 100 differ only in their
-/// signature. The first job's download is running.
+/// Creates one job for each pair of seed number and source number, all with node 2 as their target. Sources 0 and 100
+/// differ only in their URL signature. On return, the first job's download is running.
 fn with_jobs(jobs: &[(usize, usize)]) -> Sim {
     let mut sim = Sim::new(3);
     (0..2).for_each(|i| sim.fake(i).paused = true);
@@ -27,7 +27,8 @@ fn downloading(sim: &Sim) -> Option<usize> {
     job.0.strip_prefix("job-")?.parse().ok()
 }
 
-/// Node 0 reports that a request has failed, and that the source has asked for this pause. Its next task has no obstacle.
+/// Makes node 0 report that a request has failed, and that the source has asked for this pause. The node's next task is
+/// not affected.
 fn back_off(sim: &mut Sim, pause_ms: u64) {
     let backoff = ReportedWait {
         pause_end_ms: sim.now + pause_ms,
@@ -73,7 +74,7 @@ fn download_moves_to_another_source_or_seed_when_it_ends_fails_or_times_out() {
 }
 
 #[test]
-fn stalled_download_gives_way_to_a_node_that_returns_with_the_model() {
+fn stalled_download_becomes_a_replication_when_a_holder_returns() {
     let mut sim = Sim::new(2);
     sim.create(0, 0, 1, &[1]);
     sim.settle();

@@ -11,7 +11,8 @@ fn with_paused_seed() -> Sim {
     sim
 }
 
-/// An attempt that made progress does not count as a failure, so only the placement shows its end.
+/// Whether this attempt is still running. An attempt that made progress does not count as a failure, so only the
+/// placement shows its end.
 fn is_running(sim: &Sim, on: usize, fence: Fence) -> bool {
     let placement = &sim.state.artifact(&model(0)).unwrap().placements[&node(on)];
     placement.fence == fence && placement.state == PlacementState::Acquiring
@@ -39,7 +40,7 @@ fn checking_existing_bytes_is_progress() {
 }
 
 #[test]
-fn time_in_which_the_leader_was_frozen_does_not_count() {
+fn stall_timer_ignores_time_while_the_leader_was_frozen() {
     let mut sim = with_paused_seed();
     sim.now += 700_000;
     sim.observed.begin_again(sim.now);
@@ -96,7 +97,7 @@ fn stalled_replication_fails_and_names_its_peers() {
 }
 
 #[test]
-fn a_node_that_has_every_byte_and_does_not_publish_fails_too() {
+fn attempt_fails_if_the_node_has_every_byte_but_never_publishes() {
     let mut sim = Sim::new(3);
     sim.observed.config.no_progress_ms = 600_000;
     sim.create(0, 0, 0, &[0, 1]);
@@ -122,7 +123,7 @@ fn a_node_that_has_every_byte_and_does_not_publish_fails_too() {
 }
 
 #[test]
-fn updates_do_not_make_a_task_look_assigned() {
+fn seal_and_peer_updates_do_not_mark_a_task_as_assigned() {
     let mut sim = Sim::new(1);
     let fence = Fence {
         recovery_epoch: 0,

@@ -16,7 +16,7 @@ fn two_nodes_that_drain_together_do_not_rely_on_each_other() {
 }
 
 #[test]
-fn a_drain_repairs_a_rotten_keeper_and_replaces_a_vanished_one() {
+fn drain_repairs_a_corrupt_keeper_and_replaces_a_missing_one() {
     on_fleet::<2>(2, |sim, nodes| {
         let models = [model("m", 1), model("m", 2)];
         models
@@ -34,7 +34,7 @@ fn a_drain_repairs_a_rotten_keeper_and_replaces_a_vanished_one() {
 }
 
 #[test]
-fn a_drain_is_blocked_until_some_node_has_room() {
+fn drain_is_blocked_until_another_node_has_space() {
     on_fleet::<2>(1, |sim, nodes| {
         put(sim, &model("m", 1), &nodes[..1]);
         put(sim, &model("m", 2), &nodes[1..]);
@@ -49,7 +49,7 @@ fn a_drain_is_blocked_until_some_node_has_room() {
 }
 
 #[test]
-fn a_stopped_node_cannot_leave_while_the_other_copy_is_rotten() {
+fn stopped_node_cannot_be_removed_while_the_other_copy_is_corrupt() {
     on_fleet::<2>(1, |sim, nodes| {
         put(sim, &model("m", 1), nodes);
         rot(sim, &nodes[1], &model("m", 1));
@@ -61,16 +61,16 @@ fn a_stopped_node_cannot_leave_while_the_other_copy_is_rotten() {
 }
 
 #[test]
-fn a_drain_reaches_the_only_node_that_can_make_room() {
+fn drain_finds_the_only_node_that_can_free_space() {
     on_fleet::<70>(1, |sim, nodes| {
         for (i, id) in nodes.iter().enumerate() {
             sim.distribute(&model("own", i), id, std::slice::from_ref(id));
         }
-        // The last in the ranking, and its copy is not the only one.
+        // This node ranks last as a receiver, but can evict its copy because another node has the model too.
         let (leaving, last) = (&nodes[0], NodeId("z".into()));
         sim.join(&last, "gpu", 1, Access::Real);
         put(sim, &model("own", 1), std::slice::from_ref(&last));
-        // Keeps the other holder from making room instead.
+        // Keep the other node with that model from evicting its copy instead.
         sim.node(&nodes[1]).rejects = Some(model("own", 0));
         sim.set_draining(leaving, true);
         sim.run(3 * HOUR_MS);
@@ -79,7 +79,7 @@ fn a_drain_reaches_the_only_node_that_can_make_room() {
 }
 
 #[test]
-fn a_new_disk_under_a_drained_id_is_in_service() {
+fn drained_node_id_is_in_service_again_when_it_rejoins_with_a_new_disk() {
     on_fleet::<2>(3, |sim, nodes| {
         update(sim, 1);
         sim.set_draining(&nodes[0], true);

@@ -19,7 +19,7 @@ fn simultaneous_evictions_leave_exactly_one_copy() {
 }
 
 #[test]
-fn an_eviction_does_not_rely_on_a_rotten_copy() {
+fn eviction_does_not_rely_on_a_corrupt_copy() {
     on_fleet::<3>(1, |sim, nodes| {
         let old = model("m", 1);
         put(sim, &old, nodes);
@@ -44,7 +44,7 @@ fn a_keeper_is_reread_only_when_copies_are_few_and_only_once_an_hour() {
     on_fleet::<5>(1, |sim, nodes| {
         put(sim, &model("m", 0), nodes);
         for (i, rereads) in [0, 0, 1, 1].into_iter().enumerate() {
-            // The keeper's own job would fail.
+            // Evict from a node that is not the keeper: a job on the keeper would fail, because it has the last copy.
             let is_keeper = |id: &NodeId| sim.nodes[id].disk.get(&model("m", 0)).map(|copy| copy.reread_ms);
             let oldest = nodes
                 .iter()
@@ -61,7 +61,8 @@ fn a_keeper_is_reread_only_when_copies_are_few_and_only_once_an_hour() {
     });
 }
 
-/// Both nodes get the model, and the first crashes before it hears of its eviction. The source is gone.
+/// Stages a model on both nodes and removes its source. Then commits an eviction on the first node, which has crashed
+/// and does not learn of it.
 fn delay_eviction(sim: &mut Sim, nodes: &[NodeId; 2]) -> ModelRef {
     let (old, [node, keeper]) = (model("m", 1), nodes.clone());
     put(sim, &old, nodes);
@@ -78,7 +79,7 @@ fn delay_eviction(sim: &mut Sim, nodes: &[NodeId; 2]) -> ModelRef {
 }
 
 #[test]
-fn a_delayed_eviction_is_withdrawn_if_the_keeper_is_gone_or_rotten() {
+fn delayed_eviction_is_withdrawn_if_the_keeper_is_gone_or_corrupt() {
     for is_gone in [true, false] {
         on_fleet::<2>(1, |sim, nodes| {
             let old = delay_eviction(sim, nodes);
@@ -95,7 +96,7 @@ fn a_delayed_eviction_is_withdrawn_if_the_keeper_is_gone_or_rotten() {
 }
 
 #[test]
-fn a_node_cannot_leave_with_an_evicted_copy_that_became_the_last() {
+fn node_cannot_be_removed_if_its_pending_eviction_became_the_last_copy() {
     on_fleet::<2>(1, |sim, nodes| {
         let old = delay_eviction(sim, nodes);
         assert_eq!(sim.can_leave(&nodes[..1]), nodes[..1]);

@@ -1,4 +1,4 @@
-//! One meeting of features per test, each under many orders of events.
+//! Scenarios in which features interact. Each test runs under many random orders of events.
 
 mod drains;
 mod eviction;
@@ -37,7 +37,7 @@ fn on_fleet<const N: usize>(capacity: usize, test: impl Fn(&mut Sim, &[NodeId; N
     }
 }
 
-/// Returns how the job ended.
+/// Distributes the model to the targets with a job, and returns the job's status five minutes later.
 fn put(sim: &mut Sim, model: &ModelRef, targets: &[NodeId]) -> JobStatus {
     let job = sim.distribute(model, &targets[0], targets);
     sim.run(5 * MINUTE_MS);

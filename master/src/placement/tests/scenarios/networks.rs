@@ -3,7 +3,7 @@
 use super::*;
 use crate::scheduler::Obstacle;
 
-/// Puts each run of `size` nodes in a network of its own.
+/// Puts each group of `size` consecutive nodes in a network of its own.
 fn split(sim: &mut Sim, nodes: &[NodeId], size: usize) {
     for (at, id) in nodes.iter().enumerate() {
         sim.node(id).network = at / size;
@@ -50,7 +50,7 @@ fn a_small_network_in_a_large_fleet_downloads_once_although_its_nodes_are_not_ne
 }
 
 #[test]
-fn a_brief_outage_costs_no_download() {
+fn brief_network_partition_causes_no_extra_download() {
     on_fleet::<4>(3, |sim, nodes| {
         split(sim, nodes, 2);
         sim.pin("chat", &model("chat", 1), on_pool("gpu"), false);
@@ -107,7 +107,7 @@ fn a_network_whose_downloads_fail_stops_trying_and_says_why() {
 }
 
 #[test]
-fn a_network_that_may_read_only_the_last_jobs_source_completes_every_job() {
+fn all_jobs_complete_if_a_network_may_read_only_the_last_jobs_source() {
     on_fleet::<2>(3, |sim, nodes| {
         split(sim, nodes, 1);
         sim.node(&nodes[1]).allowed_dir = "/mirror";
@@ -138,7 +138,7 @@ fn the_only_copy_in_a_network_is_repaired_from_the_source() {
 }
 
 #[test]
-fn a_download_for_one_network_outlives_the_holders_in_the_other() {
+fn network_download_finishes_after_the_holders_in_the_other_network_are_lost() {
     on_fleet::<4>(3, |sim, nodes| {
         split(sim, nodes, 2);
         nodes[2..]
@@ -154,7 +154,7 @@ fn a_download_for_one_network_outlives_the_holders_in_the_other() {
 }
 
 #[test]
-fn a_copy_behind_nat_lets_no_other_go() {
+fn copy_behind_nat_is_not_a_keeper_for_evictions_or_drains() {
     on_fleet::<2>(1, |sim, nodes| {
         let only = model("m", 1);
         sim.node(&nodes[1]).is_behind_nat = true;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn old_versions_of_a_pin_make_room_and_are_forgotten() {
+fn old_pin_versions_are_evicted_and_then_forgotten() {
     on_fleet::<2>(3, |sim, nodes| {
         (1..=10).for_each(|revision| update(sim, revision));
         assert_eq!(link(sim, &nodes[1]).as_deref(), Some("r10"));
@@ -15,7 +15,7 @@ fn old_versions_of_a_pin_make_room_and_are_forgotten() {
 }
 
 #[test]
-fn an_old_version_stays_protected_if_the_pin_opts_out_or_a_job_asked_for_it() {
+fn old_version_stays_protected_by_keep_last_copy_or_by_a_callers_job() {
     for by_job in [false, true] {
         on_fleet::<1>(3, |sim, nodes| {
             for revision in 1..=4 {
@@ -44,7 +44,7 @@ fn the_versions_of_a_deleted_pin_stay_protected() {
 }
 
 #[test]
-fn an_update_waits_for_old_nodes_but_not_for_joiners() {
+fn update_waits_for_existing_nodes_but_not_for_newly_joined_ones() {
     on_fleet::<2>(3, |sim, nodes| {
         update(sim, 1);
         sim.node(&nodes[1]).is_stuck = true;
@@ -95,7 +95,7 @@ fn a_pool_that_returns_from_zero_falls_back_if_the_update_cannot_be_downloaded()
 }
 
 #[test]
-fn an_abandoned_update_to_a_kept_version_leaves_it_kept() {
+fn previous_version_stays_protected_after_an_update_to_it_is_abandoned() {
     on_fleet::<2>(3, |sim, nodes| {
         (1..=2).for_each(|revision| update(sim, revision));
         let revisions = |sim: &Sim| {
@@ -171,7 +171,7 @@ fn updates_that_took_the_last_space_on_different_nodes_both_finish() {
 }
 
 #[test]
-fn a_slow_update_delays_no_other_that_fits_beside_it() {
+fn slow_update_does_not_delay_another_pins_update_if_both_fit() {
     on_fleet::<1>(4, |sim, [node]| {
         sim.pin("slow", &model("slow", 0), on_pool("gpu"), false);
         update(sim, 0);
@@ -186,7 +186,7 @@ fn a_slow_update_delays_no_other_that_fits_beside_it() {
 }
 
 #[test]
-fn a_joiner_gets_the_current_version_while_its_update_waits_for_space() {
+fn new_node_gets_the_current_version_while_the_update_waits_for_space() {
     on_fleet::<2>(9, |sim, nodes| {
         sim.pin("slow", &model("slow", 0), on_pool("gpu"), false);
         update(sim, 0);
@@ -202,7 +202,7 @@ fn a_joiner_gets_the_current_version_while_its_update_waits_for_space() {
 }
 
 #[test]
-fn a_failing_update_does_not_keep_the_space_from_later_ones() {
+fn failing_update_does_not_reserve_space_against_later_updates() {
     on_fleet::<2>(3, |sim, nodes| {
         sim.pin("broken", &model("broken", 0), on_pool("gpu"), false);
         update(sim, 0);
@@ -214,7 +214,7 @@ fn a_failing_update_does_not_keep_the_space_from_later_ones() {
 }
 
 #[test]
-fn keep_one_retains_its_version_until_an_update_without_nodes_has_arrived() {
+fn keep_1_retains_old_version_until_an_update_made_without_nodes_is_staged() {
     on_fleet::<1>(3, |sim, [holder]| {
         let settings = PinSettings {
             keep: 1,
@@ -241,7 +241,7 @@ fn keep_one_retains_its_version_until_an_update_without_nodes_has_arrived() {
 }
 
 #[test]
-fn a_count_prefers_a_node_that_can_evict_to_one_that_is_too_small() {
+fn pin_with_count_prefers_a_node_that_can_evict_to_one_that_is_too_small() {
     on_fleet::<2>(1, |sim, nodes| {
         put(sim, &model("m", 1), nodes);
         sim.join(&NodeId("a-tiny".into()), "gpu", 0, Access::Real);
@@ -301,7 +301,7 @@ fn a_node_falls_back_past_versions_whose_source_is_gone() {
 }
 
 #[test]
-fn a_large_update_starts_in_portions_and_a_stalled_portion_blocks_nothing() {
+fn large_update_starts_in_batches_and_a_stalled_batch_does_not_block_the_next() {
     let mut sim = Sim::new(0, None);
     for id in (0..100).map(|i| NodeId(format!("n{i}"))) {
         sim.join(&id, "gpu", 30, Access::Real);
@@ -317,7 +317,7 @@ fn a_large_update_starts_in_portions_and_a_stalled_portion_blocks_nothing() {
 }
 
 #[test]
-fn old_versions_are_released_by_opting_in_again_but_not_by_deleting_the_pin() {
+fn old_versions_are_released_by_clearing_keep_last_copy_not_by_deleting_the_pin() {
     on_fleet::<1>(3, |sim, _| {
         for revision in 1..=3 {
             sim.pin("chat", &model("chat", revision), on_pool("gpu"), true);
@@ -342,7 +342,7 @@ fn old_versions_are_released_by_opting_in_again_but_not_by_deleting_the_pin() {
 }
 
 #[test]
-fn main_moves_when_an_update_becomes_current_and_back_with_a_rollback() {
+fn main_branch_follows_the_pins_switch_and_rollback() {
     on_fleet::<2>(3, |sim, nodes| {
         let main = |sim: &Sim| sim.main_on(&nodes[0], "chat").unwrap().0;
         update(sim, 1);

@@ -77,7 +77,7 @@ fn a_draining_node_keeps_its_link_if_its_replacement_dies_or_fails() {
 }
 
 #[test]
-fn a_returning_holder_takes_its_place_back_and_the_transfer_stops() {
+fn returning_node_is_chosen_again_and_the_transfer_to_its_replacement_stops() {
     on_fleet::<2>(3, |sim, nodes @ [old, new]| {
         counted(sim, "chat", 1, 1);
         sim.node(new).is_stuck = true;
@@ -109,7 +109,7 @@ fn a_pool_that_boots_node_by_node_moves_no_pin() {
 }
 
 #[test]
-fn a_count_leaves_nodes_that_cannot_write_and_spreads_over_racks() {
+fn pin_with_count_avoids_read_only_nodes_and_spreads_over_racks() {
     on_fleet::<5>(3, |sim, nodes| {
         for (id, rack) in nodes.iter().zip(["a", "a", "a", "b", "b"]) {
             label(sim, id, "rack", rack);
@@ -127,7 +127,7 @@ fn a_count_leaves_nodes_that_cannot_write_and_spreads_over_racks() {
 }
 
 #[test]
-fn the_newest_of_many_quick_updates_follows_one_that_finishes() {
+fn rapid_updates_let_some_finish_and_end_at_the_newest() {
     on_fleet::<2>(4, |sim, [quick, slow]| {
         update(sim, 0);
         sim.node(slow).transfer_ms = 20_000;
@@ -142,7 +142,7 @@ fn the_newest_of_many_quick_updates_follows_one_that_finishes() {
 }
 
 #[test]
-fn a_failing_update_gives_way_to_the_queued_one() {
+fn failing_update_is_skipped_for_the_queued_one() {
     on_fleet::<1>(4, |sim, [node]| {
         update(sim, 0);
         sim.node(node).transfer_ms = 20_000;
@@ -175,7 +175,7 @@ fn min_ready_switches_without_a_straggler_which_keeps_its_link() {
 }
 
 #[test]
-fn a_restart_of_the_node_on_which_an_update_fails_does_not_promote_it() {
+fn restarting_the_node_where_an_update_fails_does_not_switch_the_pin() {
     on_fleet::<2>(3, |sim, [good, bad]| {
         update(sim, 1);
         sim.node(bad).is_read_only = true;
@@ -196,7 +196,7 @@ fn a_restart_of_the_node_on_which_an_update_fails_does_not_promote_it() {
 }
 
 #[test]
-fn a_held_update_survives_a_pool_at_zero_and_a_joiner_gets_the_current_version_first() {
+fn held_update_stays_pending_without_nodes_and_new_node_gets_current_version_first() {
     on_fleet::<1>(3, |sim, [node]| {
         update(sim, 1);
         sim.stop_cleanly(node);
@@ -260,7 +260,7 @@ fn nodes_that_use_a_version_get_it_beyond_the_count() {
 }
 
 #[test]
-fn a_version_in_use_outlasts_keep_until_the_next_update_after_its_use() {
+fn used_version_is_kept_beyond_keep_until_the_first_update_after_its_use_ends() {
     on_fleet::<2>(5, |sim, nodes| {
         let set_use = |sim: &mut Sim, revision| {
             let (name, in_use) = (
@@ -278,7 +278,7 @@ fn a_version_in_use_outlasts_keep_until_the_next_update_after_its_use() {
         set_use(sim, 1);
         update(sim, 3);
         assert_eq!(kept(sim), "r3r2r1");
-        // As between the deletion of a pod and the start of its replacement.
+        // The use of r1 ends, as it does between the deletion of a pod and the start of its replacement.
         set_use(sim, 3);
         sim.run(5 * MINUTE_MS);
         assert_eq!(kept(sim), "r3r2r1");
@@ -288,7 +288,7 @@ fn a_version_in_use_outlasts_keep_until_the_next_update_after_its_use() {
 }
 
 #[test]
-fn a_source_with_the_wrong_content_is_read_ever_more_rarely_even_as_nodes_join() {
+fn source_with_wrong_content_is_retried_with_backoff_even_as_nodes_join() {
     on_fleet::<2>(3, |sim, _| {
         sim.broken.insert(model("chat", 1), "checksum_mismatch");
         update(sim, 1);
@@ -301,7 +301,7 @@ fn a_source_with_the_wrong_content_is_read_ever_more_rarely_even_as_nodes_join()
 }
 
 #[test]
-fn a_pin_that_moves_to_a_node_that_is_not_there_yet_keeps_its_link_and_its_copy() {
+fn old_node_keeps_link_and_copy_until_the_pins_new_node_has_joined_and_staged() {
     on_fleet::<1>(3, |sim, [old]| {
         let (new, only) = (NodeId("new".into()), model("chat", 1));
         update(sim, 1);
@@ -342,7 +342,7 @@ fn a_node_that_was_down_during_an_update_does_not_delay_it_on_its_return() {
 }
 
 #[test]
-fn a_restart_does_not_drop_the_update_that_another_is_queued_behind() {
+fn node_restart_does_not_skip_a_pending_update_for_the_queued_one() {
     on_fleet::<1>(4, |sim, [node]| {
         update(sim, 0);
         sim.node(node).is_stuck = true;
@@ -354,7 +354,7 @@ fn a_restart_does_not_drop_the_update_that_another_is_queued_behind() {
 }
 
 #[test]
-fn a_straggler_counts_towards_the_next_update() {
+fn next_update_waits_for_a_node_that_missed_the_previous_one() {
     on_fleet::<2>(3, |sim, [quick, straggler]| {
         update(sim, 1);
         sim.node(straggler).is_read_only = true;

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_one_node_with_real_access_seeds_even_outside_a_large_pool() {
+fn only_node_with_source_access_becomes_seed_even_outside_a_large_pool() {
     on_fleet::<50>(3, |sim, nodes| {
         nodes.iter().for_each(|id| sim.node(id).access = Access::Claimed);
         sim.join(&NodeId("z-gateway".into()), "cpu", 3, Access::Real);
@@ -58,7 +58,7 @@ fn the_node_that_listed_the_source_is_tried_again_after_an_outage() {
 }
 
 #[test]
-fn after_a_failure_the_node_that_listed_the_source_comes_before_those_with_the_base() {
+fn after_a_failure_the_listing_node_is_tried_before_nodes_with_the_base() {
     on_fleet::<40>(3, |sim, nodes| {
         update(sim, 1);
         nodes
@@ -88,7 +88,7 @@ fn a_damaged_last_copy_is_repaired_through_another_node() {
 }
 
 #[test]
-fn a_repair_finds_the_one_node_with_real_access_in_a_large_fleet() {
+fn repair_finds_the_only_node_with_source_access_in_a_large_fleet() {
     on_fleet::<100>(1, |sim, nodes| {
         let only = model("m", 1);
         put(sim, &only, &nodes[..1]);

@@ -76,7 +76,7 @@ fn forget_node_and_its_versions(sim: &mut Sim, nodes: &[NodeId; 2]) {
 }
 
 #[test]
-fn old_versions_of_a_pin_that_return_on_a_forgotten_node_are_evictable() {
+fn old_pin_versions_on_a_removed_node_are_evictable_when_it_rejoins() {
     on_fleet::<2>(3, |sim, nodes| {
         forget_node_and_its_versions(sim, nodes);
         sim.connect(&nodes[1]);
@@ -88,7 +88,7 @@ fn old_versions_of_a_pin_that_return_on_a_forgotten_node_are_evictable() {
 }
 
 #[test]
-fn a_returning_version_is_protected_if_a_job_asked_for_it_meanwhile() {
+fn version_on_a_rejoining_node_is_protected_if_a_job_requested_it_meanwhile() {
     on_fleet::<2>(3, |sim, nodes| {
         forget_node_and_its_versions(sim, nodes);
         let spot = NodeId("spot".into());
