@@ -1,10 +1,11 @@
-//! Tracks where the other masters are reached.
+//! Tracks the current addresses of the other masters.
 //!
 //! openraft keeps the address that a replication stream started with, so callers look up the current one here.
 //!
 //! Normally that is the address in the membership. Changing it needs a quorum, which is lost when most masters move
-//! together. So if a member responds at its `--initial-cluster` address and not at its stored one, this master uses
-//! the former. A wrong address cannot split the cluster: every Raft call names its target's id and disk id.
+//! together. So if a member responds at its `--initial-cluster` address and not at its stored one, this master uses the
+//! `--initial-cluster` address. A wrong address cannot split the cluster: every Raft call names its target's id and
+//! disk id.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +29,7 @@ pub(super) async fn track(handle: Handle) {
         let membership = metrics.borrow_watched().membership_config.clone();
         let stored: BTreeMap<_, _> = membership.nodes().map(|(id, node)| (*id, node.clone())).collect();
         inner.shared.addresses.send_modify(|addresses| {
-            // Unchanged members keep their fallback: committing this membership may depend on it.
+            // Unchanged members keep their fallback address, because committing this membership may depend on it.
             addresses.retain(|id, _| stored.get(id) == previous.get(id));
             for (id, node) in &stored {
                 addresses.entry(*id).or_insert_with(|| node.clone());
@@ -36,7 +37,8 @@ pub(super) async fn track(handle: Handle) {
         });
         let probing = async {
             loop {
-                // A follower needs the others' names only once the leader has failed.
+                // A follower needs the other masters' IP addresses only once the leader has failed, so resolve their
+                // names in advance.
                 let addresses = stored
                     .values()
                     .flat_map(|node| [&node.rpc_address, &node.http_address]);

@@ -6,7 +6,8 @@
 //! exists: it would be a wiped master under its old id. A master waiting to be added or to bootstrap is also refused
 //! once a leader addresses it by its former disk id.
 //!
-//! Not guaranteed: detecting that a *single* master, or *all* masters together, were wiped: none is left to report it.
+//! Not guaranteed: detecting that a *single* master, or *all* masters together, were wiped: no master is left that
+//! could report it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,13 +28,13 @@ const RETRY: Duration = Duration::from_millis(250);
 pub(crate) const REMAKE: &str = "If no master of this cluster ever led (each of them says that its data folder is empty, \
      or has a vote but no log), stop them all, delete their data folders and start them again with --bootstrap";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often the missing masters are logged.
+/// The interval between log messages about missing masters.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
 /// Why this master cannot join its configured cluster. Retrying does not help.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BootstrapError {
-    /// The others' cluster knows this id with another disk.
+    /// The existing cluster has this master's id with a different disk id.
     #[error(
         "master {by} (disk {by_disk}) says that this cluster exists and that master {id} has disk {known}, but this data \
          folder holds the new disk {found}. A wiped master must come back as a new id: remove master {id} from the cluster, \
@@ -41,29 +42,29 @@ pub enum BootstrapError {
          is left over from before a restore or a recovery, stop that one instead and delete its data folder)"
     )]
     Wiped {
-        /// This master.
+        /// This master's id.
         id: NodeId,
         /// The disk id in the membership.
         known: String,
         /// The local disk id.
         found: String,
-        /// The reporting master.
+        /// The id of the master that reported the mismatch.
         by: NodeId,
-        /// That master's disk id.
+        /// The disk id of the reporting master.
         by_disk: String,
     },
-    /// The others' cluster does not know this id.
+    /// The other masters belong to a cluster that has no member with this master's id.
     #[error(
         "master {by} belongs to a cluster that does not have master {id}: --bootstrap makes new clusters only. Start \
          this master without --bootstrap and add it to that cluster"
     )]
     NotAMember {
-        /// This master.
+        /// This master's id.
         id: NodeId,
-        /// The reporting master.
+        /// The id of the master that reported its cluster's membership.
         by: NodeId,
     },
-    /// An `--initial-cluster` address has the wrong master.
+    /// A master with an unexpected id responded at an `--initial-cluster` address.
     #[error(
         "--initial-cluster says that master {wanted} is at {address}, but master {found} responds there: correct the addresses"
     )]
@@ -86,9 +87,9 @@ pub enum BootstrapError {
 /// The result of one round of probes.
 #[derive(Debug, PartialEq, Eq)]
 enum Judgement {
-    /// Ask again.
+    /// Not all masters are ready, so probe again. Holds the reason, for logging.
     Wait(String),
-    /// All these members responded and are empty.
+    /// All these members responded and have empty disks.
     Ready(BTreeMap<NodeId, Node>),
 }
 
@@ -97,7 +98,7 @@ pub(super) fn knows_a_cluster(membership: &StoredMembership) -> bool {
     membership.nodes().next().is_some()
 }
 
-/// Runs until this master knows a membership.
+/// Probes the other masters and bootstraps the cluster. Returns once this master has a membership.
 pub(crate) async fn run(
     raft: &MasterRaft,
     peers: &Peers,
@@ -115,7 +116,7 @@ pub(crate) async fn run(
             tracing::info!("this master is a member of the cluster now");
             return Ok(());
         }
-        // The only way to detect this if no --initial-cluster master is still a member.
+        // If no `--initial-cluster` master is still a member, only a leader's call can reveal a wiped disk.
         wiped(shared, &mut taken_for)?;
         let others = members.iter().filter(|(other, _)| **other != id);
         let probes =
@@ -210,7 +211,7 @@ fn judge(
     own_list: &[pb::Node],
     probes: &[Probe<'_>],
 ) -> Result<Judgement, BootstrapError> {
-    // This comes first, because --initial-cluster is often out of date by the time that a disk is lost.
+    // Check for a wiped disk first, because `--initial-cluster` is often out of date by the time a disk is lost.
     for answer in probes.iter().filter_map(|(_, _, answer)| answer.as_ref().ok()) {
         if let Some(known) = member(answer, me.node_id).filter(|known| known.disk_id != me.disk_id) {
             return Err(BootstrapError::Wiped {
@@ -275,7 +276,7 @@ fn judge(
     })
 }
 
-/// Master `id` as the responding master's cluster knows it.
+/// The entry for master `id` in the membership that the probed master reported.
 fn member(answer: &pb::ProbeResponse, id: NodeId) -> Option<&pb::Node> {
     let membership = answer.membership.as_ref().filter(|_| answer.initialised)?;
     membership.nodes.iter().find(|node| node.id == id)
@@ -401,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wiped_disk_is_refused_even_if_others_do_not_answer() {
+    fn wiped_disk_is_refused_even_if_another_master_does_not_respond() {
         let known = initialised(3, &[(1, "old"), (2, "d2"), (3, "d3")]);
         let refused = judged([Err("down".into()), Ok(known)]).unwrap_err();
         std::assert_matches!(refused, BootstrapError::Wiped { .. });

@@ -25,17 +25,17 @@ use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 /// The target queueing delay: a small part of an election timeout, but above the delayed-ACK time (40 ms), which would
 /// be mistaken for queueing.
 const LATE: Duration = Duration::from_millis(60);
-/// The send buffer initially and on short paths: 40 MB/s at a 0.2 ms round trip. The kernel doubles it for bookkeeping,
-/// so up to twice as much is in flight. Twice this size deposed leaders on 1 Mbit/s links that allow an initial burst:
-/// the delay was 262 ms, plus a heartbeat interval and other traffic.
+/// The send buffer's size at the start and on low-latency paths. It allows 40 MB/s at a 0.2 ms round trip. The kernel
+/// doubles it for bookkeeping, so up to twice as much is in flight. Twice this size deposed leaders on 1 Mbit/s links
+/// that allow an initial burst: the delay was 262 ms, plus a heartbeat interval and other traffic.
 const START_BYTES: usize = 8 << 10;
-/// One to three TCP segments.
+/// The smallest send buffer: one to three TCP segments.
 const LEAST_BYTES: usize = 4 << 10;
 const MOST_BYTES: usize = 4 << 20;
-/// On long paths with empty queues, the buffer grows to sustain this rate, in bytes per second.
+/// On high-latency paths with empty queues, the buffer grows to sustain this rate, in bytes per second.
 const FASTEST: u64 = 64 << 20;
 
-/// See the module docs.
+/// A stream that resizes its send buffer to limit queueing delay. See the module docs.
 pub(crate) struct Considerate {
     inner: Stream,
     buffer_bytes: usize,
@@ -61,7 +61,7 @@ impl Considerate {
             Some(&Timespec::default()),
         ) {
             Ok(0) => Err(io::ErrorKind::WouldBlock.into()),
-            // The write reports any error.
+            // The socket is writable, or `poll` failed. The write that follows reports any socket error.
             _ => Ok(()),
         };
         loop {
@@ -89,14 +89,14 @@ impl Considerate {
     }
 }
 
-/// The kernel's view of one connection's round trips.
+/// The kernel's current and minimum round-trip times for one connection.
 #[derive(Clone, Copy, Debug)]
 struct RoundTrip {
     now: Duration,
     least: Duration,
 }
 
-/// The next buffer size, given the current one.
+/// Returns the next send buffer size, given the current size in `bytes` and the measured round-trip times.
 fn fit(bytes: usize, trip: RoundTrip) -> usize {
     let queued = trip.now.saturating_sub(trip.least);
     let full = u64::try_from(trip.least.as_micros()).unwrap_or(u64::MAX);
@@ -109,7 +109,8 @@ fn fit(bytes: usize, trip: RoundTrip) -> usize {
     }
 }
 
-/// Offsets in the kernel's `struct tcp_info`, which only ever grows at its end.
+/// Byte offsets of `tcpi_rtt` and `tcpi_min_rtt` in the kernel's `struct tcp_info`. They are stable, because new fields
+/// are only appended.
 const TCP_INFO_RTT: usize = 68;
 const TCP_INFO_MIN_RTT: usize = 148;
 
@@ -117,7 +118,8 @@ impl RoundTrip {
     fn of(socket: RawFd) -> Option<Self> {
         let mut info = [0u8; 256];
         let mut len = info.len() as libc::socklen_t;
-        // SAFETY: the kernel writes at most `len` bytes into `info`, and says how many.
+        // SAFETY: `info` and `len` are locals that outlive the call and are not otherwise borrowed. `len` is the size
+        // of `info`, so the kernel writes within it, and then stores the number of bytes written in `len`.
         let result = unsafe {
             libc::getsockopt(
                 socket,
@@ -133,7 +135,7 @@ impl RoundTrip {
         let known = info.get(..len as usize)?;
         let micros = |at: usize| {
             let bytes = known.get(at..at + 4)?.try_into().ok()?;
-            // Zero and all ones: nothing was measured yet.
+            // The values 0 and `u32::MAX` mean that nothing has been measured yet.
             let micros = u32::from_ne_bytes(bytes);
             (micros != 0 && micros != u32::MAX).then(|| Duration::from_micros(micros.into()))
         };
@@ -219,7 +221,7 @@ mod tests {
         let socket = tokio::net::TcpStream::connect(listener.local_addr()?).await?;
         let (receiver, _) = listener.accept().await?;
         let (mut sender, bytes) = (Considerate::new(socket.into())?, vec![0; 1 << 20]);
-        // Keeps the buffer at its first size.
+        // Postpone resizing, so that the buffer keeps its initial size.
         sender.changed += Duration::from_secs(3600);
         let mut written = 0;
         while let Ok(len) = tokio::time::timeout(Duration::from_millis(200), sender.write(&bytes)).await {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Omits the members that do not respond in time.
+/// Asks every member for its state digest. Omits the members that do not respond in time.
 pub(crate) async fn member_digests(handle: &Handle) -> Vec<MemberDigest> {
     let members = handle.inner.shared.addresses.borrow().clone();
     let digests = members.into_iter().map(|(id, node)| async move {

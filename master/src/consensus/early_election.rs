@@ -2,14 +2,14 @@
 //!
 //! A follower is a **witness** of that in any of these cases:
 //! - The leader's connections have closed and its host refuses new ones, as after a kill.
-//! - Its heartbeats have stopped and it ignores a health check, although it responded promptly to all recent ones, as after
-//!   a freeze or partition. A distant or overloaded leader fails the last condition, and one that only waits for its disk
-//!   responds to the check, so both keep their full timeout.
-//! - It responds that it has resigned.
+//! - The leader's heartbeats have stopped and it ignores a health check, although it responded promptly to all recent
+//!   ones, as after a freeze or partition. A distant or overloaded leader was not prompt, and one that only waits for
+//!   its disk responds to the check, so both keep their full timeout.
+//! - The leader responds that it has resigned.
 //!
-//! The witness with the longest log, or the lowest id among equals, becomes the candidate. Its vote requests are marked as
-//! a leadership transfer (Raft dissertation, section 4.2.3), so voters ignore the leader's lease. If a query is lost or the
-//! candidate fails, the timeouts still apply.
+//! The witness with the longest log, or the lowest id among equals, becomes the candidate. Its vote requests are marked
+//! as a leadership transfer (Raft dissertation, section 4.2.3), so voters ignore the leader's lease. If a query is lost
+//! or the candidate fails, the timeouts still apply.
 //!
 //! This is safe because Raft allows an election at any time, and reads use ReadIndex instead of the lease. The timeout,
 //! lease and pre-vote only keep a healthy leader from being disrupted, and so does the need for a quorum of witnesses:
@@ -35,9 +35,9 @@ use super::{Handle, MasterRaft, Timers, health::exchange, wire};
 
 /// How long the leader's host may take to refuse a connection.
 const REFUSE_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long a voter that is asked waits for its own connections from the leader to close.
+/// How long a voter that is asked about the leader waits for the leader's connections to it to close.
 const NOTICE_TIMEOUT: Duration = Duration::from_millis(30);
-/// Covers both timeouts above and the round trip.
+/// The timeout for asking a voter whether the leader is gone. It covers both timeouts above and the round trip.
 const ASK_TIMEOUT: Duration = Duration::from_millis(200);
 /// The delays between queries while there are too few witnesses.
 const BACKOFF: [Duration; 3] = [
@@ -46,16 +46,17 @@ const BACKOFF: [Duration; 3] = [
     Duration::from_millis(180),
 ];
 
-/// A leader is checked after three missed heartbeats, and has the time of two more to respond.
+/// A follower sends the leader a health check after three missed heartbeats, and waits two more heartbeat intervals for
+/// the response.
 const SILENCE: Duration = Duration::from_millis(3 * Timers::DEFAULT.heartbeat_ms);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(2 * Timers::DEFAULT.heartbeat_ms);
-/// One slow response disables silence detection for this long.
+/// After one slow response from a leader, a silent leader causes no early election for this long.
 const PROMPT_FOR: Duration = Duration::from_secs(60);
 
 /// A voter that has seen that the leader is gone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Witness {
-    /// The end of its log.
+    /// The id of the last durable entry in the voter's log.
     pub(crate) last_log_id: Option<LogId>,
 }
 
@@ -88,12 +89,13 @@ pub(crate) struct LeaderMonitor {
     pub(crate) inbound: Inbound,
     pub(crate) shared: Arc<Shared>,
     pub(crate) me: NodeId,
-    /// When the leader was last heard before it ignored a health check.
+    /// Set when the leader has ignored a health check or resigned: the time of the last contact with it before that.
     pub(crate) silent_since: watch::Sender<Option<Instant>>,
 }
 
 impl LeaderMonitor {
-    /// The leader that this master follows as a voter, by its vote.
+    /// The vote of the leader that this master follows, and the membership. `None` unless this master is a voter that
+    /// follows a leader.
     fn followed(&self) -> Option<(Vote, Arc<Membership>)> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
@@ -105,7 +107,7 @@ impl LeaderMonitor {
         (follows && votes).then(|| (vote, Arc::new(membership.clone())))
     }
 
-    /// Checks that the leader elected by `vote` appears dead from here. An error says why not.
+    /// Checks that the leader elected by `vote` appears dead to this master. An error gives the reason why it does not.
     pub(crate) async fn witness(&self, vote: &Vote) -> Result<Witness, &'static str> {
         let (followed, membership) = self.followed().ok_or("follows no leader as a voter")?;
         if followed != *vote {
@@ -145,7 +147,7 @@ impl LeaderMonitor {
         }
     }
 
-    /// Asks the other voters what they see.
+    /// Asks the other voters whether the leader is gone, and returns those that confirm it.
     async fn ask(&self, peers: &Peers, vote: &Vote, membership: &Membership) -> BTreeMap<NodeId, Witness> {
         let leader = vote.leader_id.voted_for;
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
@@ -209,7 +211,7 @@ impl LeaderMonitor {
     }
 }
 
-/// The result of one attempt.
+/// The result of one attempt to start an early election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     /// There are too few witnesses. The attempt is retried a few times.
@@ -218,12 +220,12 @@ enum Outcome {
     Started,
 }
 
-/// Limits the attempts against one leader and term, which its vote identifies.
+/// Limits the early election attempts against each leader and term, which the leader's vote identifies.
 #[derive(Debug, Default)]
 struct Attempts {
-    /// No further attempt until that leader has connected again.
+    /// The leader against which no further attempt is made until it has reconnected.
     paused: Option<Vote>,
-    /// No further attempt at all, because this master has been the candidate.
+    /// The leader against which no further attempt is made at all, because this master has already been the candidate.
     started: Option<Vote>,
 }
 
@@ -239,7 +241,7 @@ impl Attempts {
         }
     }
 
-    /// The leader has connected again, and may still die in this term.
+    /// Allows attempts again, because the leader has reconnected and may still die in this term.
     fn reconnected(&mut self, leader: &Vote) {
         if self.paused.as_ref() == Some(leader) {
             self.paused = None;
@@ -247,7 +249,7 @@ impl Attempts {
     }
 }
 
-/// Looks for a leader that has died, until Raft shuts down.
+/// Spawns a task that attempts an early election when the leader's connections close. It runs until Raft shuts down.
 pub(crate) fn spawn(monitor: LeaderMonitor, peers: Arc<Peers>) {
     tokio::spawn(async move {
         let mut metrics = monitor.raft.metrics();
@@ -282,7 +284,7 @@ pub(crate) fn spawn(monitor: LeaderMonitor, peers: Arc<Peers>) {
     });
 }
 
-/// Looks for a leader that has become unresponsive.
+/// Attempts an early election when the leader becomes unresponsive or resigns.
 pub(crate) async fn watch_silence(monitor: LeaderMonitor, handle: Handle) {
     let last_heard = || *monitor.shared.leader_heard.lock();
     let mut checked = None;
@@ -305,7 +307,7 @@ pub(crate) async fn watch_silence(monitor: LeaderMonitor, handle: Handle) {
         let is_gone =
             match tokio::time::timeout_at(deadline, exchange::ask(&handle, term, leader, node)).await {
                 Ok(response) => response.is_some_and(|response| response.get_ref().has_resigned),
-                // If the timer was late, this master has stalled itself.
+                // If the timeout fired late, this master was stalled itself, so the leader is not to blame.
                 Err(_) => was_prompt && deadline.elapsed() <= NOTICE_TIMEOUT,
             };
         if !is_gone {

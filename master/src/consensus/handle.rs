@@ -33,14 +33,15 @@ pub const READ_DEADLINE: Duration = Duration::from_secs(3);
 /// A follower this many entries behind what it knows to be committed is not ready.
 pub const MAX_READY_LAG: u64 = mooncake_proto::api::MAX_READY_LAG;
 /// A leader without quorum confirmation for this long is not ready. A follower may wait much longer, because it holds
-/// requests and forwards them to the next leader. A partitioned leader learns of its successor last, so requests to it
-/// waste the caller's time. The value exceeds a machine freeze or overload, and is about as long as the others need to
-/// elect a replacement.
+/// requests and forwards them to the next leader. A partitioned leader is the last to learn of its successor, so
+/// requests to it waste the caller's time. The value exceeds a brief machine freeze or overload, and is about as long
+/// as the other masters need to elect a replacement.
 pub const QUORUM_WITHIN: Duration = Duration::from_secs(1);
-/// How long a new leader waits for first responses before it counts masters as silent: many heartbeats.
+/// How long a new leader waits for the other masters' first responses before it counts them as silent. This spans many
+/// heartbeats.
 pub(super) const SETTLE: Duration = Duration::from_secs(1);
 
-/// Consensus, for the rest of the process. Cheap to clone, usable from any runtime.
+/// The interface to consensus for the rest of the process. Cheap to clone, and usable from any runtime.
 #[derive(Clone)]
 pub struct Handle {
     pub(crate) inner: Arc<Inner>,
@@ -63,7 +64,7 @@ pub(crate) struct Inner {
     pub(crate) inbound: super::inbound::Inbound,
     /// Held while the membership is changed.
     pub(crate) changing: Arc<tokio::sync::Mutex<()>>,
-    /// Shared by the proposals in progress. A leadership transfer takes it to pause them.
+    /// Each proposal in progress holds a read lock. A leadership transfer takes the write lock to pause proposals.
     pub(crate) proposing: Arc<tokio::sync::RwLock<()>>,
 }
 
@@ -72,7 +73,7 @@ pub(crate) struct Inner {
 pub struct Proposed {
     /// Term of the entry.
     pub term: u64,
-    /// Index of the entry: a read with `min_index` of this sees it.
+    /// The entry's log index. A read with this value as `min_index` sees the entry.
     pub index: u64,
     /// The state machine's reply.
     pub reply: Reply,
@@ -81,13 +82,13 @@ pub struct Proposed {
 /// Why a proposal has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Nothing was appended; ask the leader.
+    /// This master is not the leader, so nothing was appended.
     #[error("this master does not lead{}", known(.leader))]
     NotLeader {
         /// The leader, if known.
         leader: Option<Master>,
     },
-    /// It may be in the log, and may be committed, now or later. Never report this as a failure.
+    /// The entry may be in the log, and may be committed now or later. Never report this as a failure.
     #[error("it is not known whether the command was committed: {reason}")]
     OutcomeUnknown {
         /// Human-readable cause.
@@ -96,13 +97,13 @@ pub enum ProposeError {
     /// Nothing was appended: the proposal queue is full.
     #[error("too many commands wait for the log; try again")]
     Overloaded,
-    /// Nothing was appended: over [`MAX_COMMAND_BYTES`].
+    /// Nothing was appended: the command exceeds [`MAX_COMMAND_BYTES`].
     #[error("the command has {bytes} bytes, the limit is {MAX_COMMAND_BYTES}")]
     TooLarge {
         /// The command's size.
         bytes: usize,
     },
-    /// Nothing was appended: this master is stopping.
+    /// Nothing was appended: this master is shutting down.
     #[error("this master stops")]
     Stopped,
 }
@@ -110,7 +111,7 @@ pub enum ProposeError {
 /// Why a linearizable read is not possible.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Ask the leader.
+    /// This master is not the leader.
     #[error("this master does not lead{}", known(.leader))]
     NotLeader {
         /// The leader, if known.
@@ -119,13 +120,13 @@ pub enum ReadError {
     /// This master leads, as far as it knows, but no quorum confirmed it in time.
     #[error("no quorum of masters confirmed the leader in time")]
     NoQuorum,
-    /// Confirmed, but the state has not caught up in time.
+    /// A quorum confirmed the leader, but its state machine did not catch up with the log in time.
     #[error("the state has not caught up with the log in time")]
     Behind,
-    /// Too many readers wait.
+    /// Too many reads are already waiting.
     #[error("too many reads wait; try again")]
     Overloaded,
-    /// This master is stopping.
+    /// This master is shutting down.
     #[error("this master stops")]
     Stopped,
 }
@@ -133,7 +134,7 @@ pub enum ReadError {
 /// Why this master should not get requests.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
-    /// It belongs to no cluster yet.
+    /// This master belongs to no cluster yet.
     #[error(
         "not a member of a cluster yet: start all masters with --bootstrap once, or add this one to a cluster"
     )]
@@ -144,10 +145,10 @@ pub enum NotReady {
     /// No leader is known.
     #[error("no leader is known")]
     NoLeader,
-    /// The leader is silent.
+    /// This master has had no contact with a leader that has a quorum for too long.
     #[error("it has not reached a leader with a quorum for {silent_ms} ms")]
     LeaderSilent {
-        /// Time since last contact.
+        /// Milliseconds since the last contact.
         silent_ms: u64,
     },
     /// The state is still as a release before 0.6.0 left it, or the cluster is being formed.
@@ -159,7 +160,7 @@ pub enum NotReady {
         /// The version of this master's state.
         version: u32,
     },
-    /// Too far behind.
+    /// This master's state is too far behind the committed log.
     #[error("{entries} entries behind the committed log")]
     Behind {
         /// The lag in log entries.
@@ -177,7 +178,7 @@ pub(super) fn known(leader: &Option<Master>) -> String {
 pub struct StateAt {
     /// The state.
     pub state: State,
-    /// The index of the last entry in it.
+    /// The index of the last entry applied to `state`.
     pub applied_index: u64,
 }
 
@@ -210,7 +211,7 @@ impl AppliedWatch {
     }
 }
 
-/// One master, as the membership and the leader's bookkeeping know it.
+/// One master's membership record and, on the leader, its replication status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     /// Its Raft id.
@@ -219,7 +220,7 @@ pub struct Member {
     pub rpc_address: String,
     /// `host:port` of the HTTP port.
     pub http_address: String,
-    /// The disk that the id was given to.
+    /// The id of the disk that this master's Raft id is bound to.
     pub disk_id: String,
     /// False for a learner.
     pub is_voter: bool,
@@ -232,13 +233,13 @@ pub struct Member {
 /// The cluster as this master sees it.
 #[derive(Clone, Debug)]
 pub struct Cluster {
-    /// This master.
+    /// This master's identity.
     pub me: Identity,
-    /// The newest term it knows of.
+    /// The newest term that this master knows of.
     pub term: u64,
-    /// The leader of that term.
+    /// The leader of `term`, if known.
     pub leader_id: Option<NodeId>,
-    /// Last index of its own log.
+    /// The index of the last entry in this master's log.
     pub last_log_index: u64,
     /// Term of the last entry.
     pub last_log_term: u64,
@@ -246,7 +247,7 @@ pub struct Cluster {
     pub committed_index: u64,
     /// Last applied index.
     pub applied_index: u64,
-    /// Last index in its newest snapshot.
+    /// The index of the last entry in this master's newest snapshot.
     pub snapshot_index: u64,
     /// Last purged index. A master that lacks a purged entry is sent a snapshot.
     pub purged_index: u64,
@@ -322,7 +323,7 @@ impl Handle {
     }
 
     /// Confirms with a quorum that this master leads; afterwards [`state`](Self::state) holds everything that was
-    /// acknowledged before the call. Gives the index up to which the state is confirmed.
+    /// acknowledged before the call. Returns the index up to which the state is confirmed.
     pub async fn read_index(&self) -> Result<u64, ReadError> {
         self.read_index_within(READ_DEADLINE).await
     }
@@ -332,7 +333,7 @@ impl Handle {
         self.inner.reads.read(deadline).await
     }
 
-    /// The state as applied here, as of now; possibly stale.
+    /// The state that this master has applied so far. It may be stale.
     pub fn state(&self) -> StateAt {
         let applied = self.inner.reader.read();
         StateAt {
@@ -355,7 +356,7 @@ impl Handle {
         (meta, applied.machine.state().clone())
     }
 
-    /// The applied index, to wait on.
+    /// Returns a watch on the applied index.
     pub fn applied(&self) -> AppliedWatch {
         AppliedWatch(self.inner.reader.progress())
     }
@@ -370,7 +371,7 @@ impl Handle {
         self.inner.leadership.clone()
     }
 
-    /// This master.
+    /// This master's identity.
     pub fn identity(&self) -> &Identity {
         &self.inner.shared.identity
     }
@@ -379,12 +380,12 @@ impl Handle {
         &self.inner.shared.stats
     }
 
-    /// Cluster time.
+    /// The clock that gives the cluster time.
     pub(crate) fn clock(&self) -> &Clock {
         &self.inner.shared.clock
     }
 
-    /// [`Clock::confirm`] with the current voters.
+    /// Calls [`Clock::confirm`] with the current voters.
     pub(crate) fn confirm_clock(&self) -> bool {
         self.clock()
             .confirm(self.stored_membership().membership().get_joint_config())
@@ -395,8 +396,8 @@ impl Handle {
         Arc::clone(&self.inner.raft.metrics().borrow_watched().membership_config)
     }
 
-    /// Whether a master's connections can come from this address: that of its Raft connections, which may be a NAT
-    /// gateway's, or that of its HTTP port, which may be in another network.
+    /// Whether another master's connections can come from this IP address. It may be the source of that master's Raft
+    /// connections (possibly a NAT gateway), or the address of its HTTP port (possibly in another network).
     pub(crate) async fn is_master_address(&self, address: std::net::IpAddr) -> bool {
         let address = address.to_canonical();
         if self.inner.inbound.has_address(address) {
@@ -411,17 +412,19 @@ impl Handle {
         false
     }
 
-    /// Whether the state is at least what it was before this process was started (stale reads before that
-    /// could go backwards).
+    /// Becomes true once the state has caught up to where it was before this process started. Until then, a stale read
+    /// could return older data than an earlier one.
     pub fn recovered(&self) -> watch::Receiver<bool> {
         self.inner.recovered.clone()
     }
 
-    /// How long ago this master, as leader, was confirmed by a quorum. `None`: it does not lead, or never was.
+    /// The time since a quorum last confirmed this master as leader. `None` if it does not lead, or was never
+    /// confirmed.
     pub fn quorum_silence(&self) -> Option<Duration> {
         let metrics = self.inner.raft.metrics();
         let metrics = metrics.borrow_watched();
-        // openraft notes a quorum when followers respond, and when something is written. A sole voter has nobody to ask.
+        // openraft records a quorum only when followers respond or something is written. A sole voter has no followers,
+        // and is always its own quorum.
         if metrics.state == ServerState::Leader && metrics.membership_config.voter_ids().eq([metrics.id]) {
             return Some(Duration::ZERO);
         }
@@ -454,8 +457,8 @@ impl Handle {
             .max(self.forwarding_outage())
     }
 
-    /// Whether requests should be sent here. `max_silence`: how long the leader may be silent. A leader that its quorum
-    /// does not confirm is not ready much sooner ([`QUORUM_WITHIN`]).
+    /// Whether requests should be sent to this master. `max_silence` is how long a follower may go without contact with
+    /// the leader. A leader without quorum confirmation becomes not ready much sooner, after [`QUORUM_WITHIN`].
     pub fn readiness(&self, max_silence: Duration) -> Result<(), NotReady> {
         let (initialised, leads, committed) = {
             let metrics = self.inner.raft.metrics();
@@ -532,7 +535,8 @@ impl Handle {
                 }
             })
             .collect();
-        // Raft lags behind if its disk hangs.
+        // Prefer the term of the latest leader that has called, because Raft's metrics lag behind if this master's disk
+        // hangs.
         let (term, leader_id) = match *self.inner.shared.newest_leader.borrow() {
             (term, id) if term > metrics.current_term => (term, Some(id)),
             _ => (metrics.current_term, metrics.current_leader),
@@ -551,7 +555,7 @@ impl Handle {
         }
     }
 
-    /// Waits, at most for `limit`, until what this leader knows of the others is enough for `settled`.
+    /// Waits until `settled` accepts this leader's view of the members, or until `limit` has passed.
     pub(super) async fn settle(&self, limit: Duration, settled: impl Fn(&[Member]) -> bool) {
         let mut metrics = self.inner.raft.metrics();
         let wait = async {
@@ -579,7 +583,8 @@ impl Handle {
             .map_err(|_| ProposeError::Stopped)
     }
 
-    /// Why this program is too old for this cluster's log, after [`failed`](Self::failed) if that was the reason.
+    /// The reason why this build is too old for the cluster's log, if that is what made [`failed`](Self::failed)
+    /// return.
     pub fn too_old(&self) -> Option<Arc<str>> {
         self.inner.reader.read().machine.too_old().cloned()
     }
@@ -623,11 +628,11 @@ fn classify(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> Propo
         RaftError::APIError(ClientWriteError::LogEntryDiscarded(_)) => ProposeError::OutcomeUnknown {
             reason: "another leader was elected before a quorum confirmed it".into(),
         },
-        // Membership changes and preconditions are no part of a command.
+        // The remaining errors concern membership changes and preconditions, which commands do not use.
         RaftError::APIError(other) => ProposeError::OutcomeUnknown {
             reason: other.to_string(),
         },
-        // It may have been appended just before.
+        // The entry may have been appended just before Raft stopped.
         RaftError::Fatal(Fatal::Stopped) => ProposeError::OutcomeUnknown {
             reason: "this master stops".into(),
         },

@@ -34,7 +34,7 @@ impl Inbound {
         self.by_address.borrow().contains_key(&address)
     }
 
-    /// Changes with every connection that opens or closes.
+    /// Watches the number of open connections from each master.
     pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeMap<NodeId, usize>> {
         self.by_master.subscribe()
     }

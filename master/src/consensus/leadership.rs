@@ -18,7 +18,8 @@ pub struct Leadership {
     pub term: u64,
     /// The leader of that term, if it is known. Known does not mean alive.
     pub leader: Option<Master>,
-    /// This master was elected in `term`. By itself that proves nothing: an old leader that was cut off believes it too.
+    /// Whether this master was elected in `term`. That alone proves nothing: a deposed leader that is partitioned
+    /// believes it too.
     pub is_leader: bool,
     /// This master leads and has applied the first entry of its own term, so its state holds all that was acknowledged
     /// before. That state is at [`MIN_CLUSTER_VERSION`] or later. Only then may the leader's work begin.
@@ -53,11 +54,11 @@ fn of(metrics: &RaftMetrics<TypeConfig>, cluster_version: u32) -> Leadership {
 /// The outputs of the watcher task.
 pub(crate) struct Watches {
     pub(crate) leadership: watch::Receiver<Leadership>,
-    /// Set once, when openraft stopped by itself: the process must end.
+    /// Set to the reason if openraft stops by itself. The process must then exit.
     pub(crate) stopped: watch::Receiver<Option<Arc<str>>>,
 }
 
-/// Follows openraft's metrics until Raft is gone.
+/// Spawns a task that derives [`Leadership`] from openraft's metrics until Raft stops.
 pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>) -> Watches {
     let mut metrics = raft.metrics();
     let mut addresses = shared.addresses.subscribe();
@@ -103,7 +104,7 @@ pub(crate) fn spawn(raft: &MasterRaft, reader: StateReader, shared: Arc<Shared>)
                 stopped_tx.send_replace(Some(text));
                 return;
             }
-            // Before `is_serving` is published, so that even the first command of the term gets this time.
+            // Start the cluster clock before `is_serving` is published, so that even the term's first command uses it.
             if now.is_serving && served_term != Some(now.term) {
                 served_term = Some(now.term);
                 let log_ms = reader.read().machine.state().time_ms();

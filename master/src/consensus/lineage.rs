@@ -20,14 +20,16 @@ struct Known {
 }
 
 impl Lineage {
-    /// Makes the directory's master the successor of these members, whose state may have no identity yet.
+    /// Adds the members' disk ids to the identity file in `data_dir`, so that the restored or recovered master belongs
+    /// to their cluster even if the state has no identity yet.
     pub(crate) fn inherit(data_dir: &Path, membership: &Membership) -> Result<(), String> {
         let earlier = Self::load(data_dir).map_err(|error| format!("{IDENTITY_FILE}: {error}"))?;
         let lines = earlier.with_members(membership).join("\n");
         mooncake_runtime::atomic_file::write(&data_dir.join(IDENTITY_FILE), &lines, None)
     }
 
-    /// Starts with the inherited identity, if there is one. The state's replaces it.
+    /// Loads the inherited identity from `data_dir`, if there is one. The identity in the replicated state replaces it
+    /// later.
     pub(super) fn load(data_dir: &Path) -> io::Result<Self> {
         let text = match std::fs::read_to_string(data_dir.join(IDENTITY_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => String::new(),
@@ -59,7 +61,8 @@ impl Lineage {
         Vec::from_iter(BTreeSet::from_iter(members.chain(self.identity())))
     }
 
-    /// Under a hold, a master that was added after a restore learns the inherited identity from the other members.
+    /// Adopts another member's identity if this master has none. While `--max-cluster-version` keeps the identity out
+    /// of the state, this is how a master that was added after a restore learns it.
     pub(super) fn record_member(&self, member: &LinkResponse) {
         let mut known = self.0.lock();
         if known.identity.is_empty() {
@@ -67,7 +70,7 @@ impl Lineage {
         }
     }
 
-    /// Whether another master, which is no member, belongs to this cluster in any epoch.
+    /// Whether another master, which is not a member, belongs to any recovery epoch of this cluster.
     pub(super) fn is_relative(&self, other: &LinkResponse, membership: &Membership) -> bool {
         let own = self.with_members(membership);
         own.iter().any(|id| other.identity.contains(id))
@@ -89,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn every_inherited_identity_and_every_member_shows_a_relative() {
+    fn master_is_related_if_it_shares_an_inherited_or_member_disk_id() {
         let dir = tempfile::tempdir().unwrap();
         for disk_id in ["first", "second"] {
             Lineage::inherit(dir.path(), &alone(disk_id)).unwrap();

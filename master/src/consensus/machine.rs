@@ -23,12 +23,12 @@ const REPLY_VERSION: u8 = 1;
 /// How many changes a slow subscriber may lag behind before it has to reread the whole state.
 const CHANGE_QUEUE: usize = 4096;
 
-/// What the last entries changed visibly.
+/// A notification of what newly applied entries have changed.
 #[derive(Clone, Debug)]
 pub enum Change {
     /// These jobs changed. Sent under the state's write lock, so any later read of the state sees the change.
     Jobs(Arc<[JobId]>),
-    /// Jobs ended, each with this status and after this time.
+    /// The final status and the duration of each job that has ended.
     Ended(Arc<[(JobStatus, Duration)]>),
     /// A snapshot replaced the whole state: everything may have changed.
     Everything,
@@ -115,7 +115,7 @@ impl StateMachine for Machine {
             .map_err(|why| self.give_up(format!("log entry {log_id}: {why}")))?;
         self.publish();
         tracing::trace!(index, reply = ?applied.reply, "applied");
-        // A job never changes after its end, so each is announced once.
+        // A job never changes after it has ended, so each ending is announced once.
         let ended = Vec::from_iter(applied.jobs.iter().filter_map(|id| {
             let job = self.state.job(id)?;
             let duration_ms = job.finished_ms()?.saturating_sub(job.created_ms());

@@ -31,7 +31,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
 
 type Change = ChangeMembers<NodeId, Node>;
-/// Held while the membership is changed.
+/// The lock guard that allows only one membership change at a time.
 type OneChange = tokio::sync::OwnedMutexGuard<()>;
 
 /// The result of a change.
@@ -39,7 +39,7 @@ type OneChange = tokio::sync::OwnedMutexGuard<()>;
 pub struct Changed {
     /// The affected master.
     pub id: NodeId,
-    /// False: nothing had to be done.
+    /// False if the membership was already as requested.
     pub changed: bool,
     /// Human-readable summary.
     pub detail: String,
@@ -48,7 +48,7 @@ pub struct Changed {
 /// Why the membership was not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// Ask the leader.
+    /// This master is not the leader.
     #[error("this master does not lead")]
     NotLeader {
         /// The leader, if known.
@@ -66,16 +66,16 @@ pub enum ChangeError {
     /// A master is unreachable.
     #[error("{0}")]
     Unreachable(String),
-    /// Too far behind.
+    /// A master's log is too far behind, or the master is not ready for the change yet.
     #[error("{0}")]
     Behind(String),
-    /// Writes would stop.
+    /// The change would leave too few working voters for a quorum, so writes would stop.
     #[error("{0}")]
     QuorumAtRisk(String),
     /// The change may have committed.
     #[error("{0}")]
     OutcomeUnknown(String),
-    /// This master is stopping.
+    /// This master is shutting down.
     #[error("this master stops")]
     Stopped,
 }
@@ -157,7 +157,7 @@ impl Handle {
         Ok(Changed { id, changed, detail })
     }
 
-    /// Lets a learner vote.
+    /// Promotes a learner to a voter.
     pub async fn promote(&self, id: NodeId) -> Result<Changed, ChangeError> {
         let one = self.one_change()?;
         self.leads()?;
@@ -188,7 +188,8 @@ impl Handle {
         self.leads()?;
         let me = self.identity().node_id;
         self.settle(SETTLE, |members| settled(members, me)).await;
-        // A voter that has just died could make the change impossible to commit, and that stops all writes.
+        // Wait for a fresh response from each remaining voter. One that has just died could make the change impossible
+        // to commit, which would stop all writes.
         let asked = Instant::now();
         self.settle(ALIVE_WITHIN, |members| {
             !awaits_response(members, id, asked.elapsed())
@@ -252,7 +253,7 @@ impl Handle {
     /// The members, and the log id of the membership that names them.
     fn members(&self) -> (Vec<Member>, Option<LogId>) {
         let at = self.membership_at();
-        // Read after the log id, so that a concurrent change fails the precondition.
+        // Read the members after the log id, so that a concurrent change fails the precondition.
         (self.cluster().members, at)
     }
 
@@ -326,7 +327,8 @@ fn check_dialable(address: &str) -> Result<(), ChangeError> {
     }
 }
 
-/// `moved`: the effective membership differs from the one that was to be changed.
+/// Converts openraft's error. `moved` means that the effective membership is no longer the one that the change started
+/// from.
 fn classify(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>, moved: bool) -> ChangeError {
     match error {
         // The first of two steps may be done, and the leadership was lost before the second.
@@ -364,7 +366,7 @@ mod tests {
     use crate::consensus::{Consensus, Options, Timers};
     use openraft::async_runtime::watch::WatchReceiver as _;
 
-    /// Only a hang exceeds this.
+    /// The timeout of each wait. It is so long that only a hang exceeds it.
     const PATIENCE: Duration = Duration::from_secs(60);
 
     #[test]
@@ -382,7 +384,7 @@ mod tests {
             .collect();
         let address = |(id, listener): (&NodeId, &TcpListener)| {
             let rpc = listener.local_addr().unwrap().to_string();
-            // Never bound or dialled.
+            // The HTTP address is a placeholder that is never bound or dialled.
             let http = format!("127.0.0.1:{id}");
             (*id, MemberAddress { rpc, http })
         };

@@ -84,8 +84,8 @@ pub(super) fn judge_new(
              --advertise-http-address HOST:PORT"
         ));
     }
-    // A member at the same RPC address is no conflict, since another master responds there now. It is the new master's
-    // predecessor, about to be removed.
+    // A member with the same RPC address is not a conflict: the new master responds there now, so that member is its
+    // predecessor and is about to be removed.
     if let Some(other) = members
         .iter()
         .find(|member| member.http_address == *http && member.rpc_address != rpc_address)
@@ -139,7 +139,8 @@ pub(super) fn judge_move(
             "{rpc} is the RPC port. Give the master's HTTP address as well"
         ));
     }
-    // A member stored with the same RPC address has moved too, as when two masters swap addresses.
+    // A member that is stored with the same RPC address is not a conflict: it has moved too, as when two masters swap
+    // addresses.
     let taken =
         |other: &&Member| other.id != member.id && other.http_address == *http && other.rpc_address != *rpc;
     match members.iter().find(taken) {
@@ -169,14 +170,15 @@ fn missing(member: &Member, me: NodeId) -> Option<String> {
     }
 }
 
-/// Whether this leader knows enough about the voters to check a change. A new one has no responses yet.
+/// Whether this leader knows enough about the voters to check a change. A new leader has had no responses yet.
 pub(super) fn settled(members: &[Member], me: NodeId) -> bool {
     members.iter().filter(|member| member.is_voter).all(|member| {
         missing(member, me).is_none() || member.silent.is_some_and(|silent| silent >= ALIVE_WITHIN)
     })
 }
 
-/// Whether a voter that stays has neither responded within `waited` nor been silent for long enough to count as down.
+/// Whether a voter other than `leaving` has neither responded within `waited` nor been silent long enough to count as
+/// down.
 pub(super) fn awaits_response(members: &[Member], leaving: NodeId, waited: Duration) -> bool {
     members
         .iter()
@@ -192,7 +194,7 @@ pub(super) fn living_voters(members: &[Member], me: NodeId) -> impl Iterator<Ite
         .filter(move |member| member.is_voter && missing(member, me).is_none())
 }
 
-/// `Ok(false)`: it votes already.
+/// Checks that learner `id` can be promoted. Returns `Ok(false)` if it is already a voter.
 pub(super) fn judge_promotion(id: NodeId, members: &[Member], me: NodeId) -> Result<bool, ChangeError> {
     let member = members
         .iter()
@@ -213,7 +215,7 @@ pub(super) fn judge_promotion(id: NodeId, members: &[Member], me: NodeId) -> Res
             entries(&member.lag)
         )));
     }
-    // A quick replacement arrives before its predecessor counts as lost.
+    // A master that was replaced quickly at the same address still counts as alive, so wait until it counts as down.
     if let Some(old) = living_voters(members, me).find(|voter| voter.rpc_address == member.rpc_address) {
         return Err(ChangeError::Behind(format!(
             "master {} responded at the address of master {id} a moment ago, and counts as running for a few more seconds",
@@ -265,17 +267,17 @@ pub(super) fn judge_reach(from: NodeId, to: &Member, found: &[pb::Reach]) -> Res
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Removal {
-    /// Not a member.
+    /// The master is not a member, so there is nothing to do.
     Done,
-    /// The leader.
+    /// The master is the leader, which must transfer leadership first.
     TransferFirst,
-    /// Counts for no quorum.
+    /// The master is a learner, so its removal affects no quorum.
     Learner,
     /// A voter other than the leader.
     Voter,
 }
 
-/// How the member is removed.
+/// Checks that member `id` can be removed, and decides how.
 pub(super) fn judge_removal(id: NodeId, members: &[Member], me: NodeId) -> Result<Removal, ChangeError> {
     let Some(member) = members.iter().find(|member| member.id == id) else {
         return Ok(Removal::Done);
@@ -330,7 +332,7 @@ mod tests {
         }
     }
 
-    /// Master 1 leads; seconds of silence of the others.
+    /// Returns voters led by master 1. `silent_s` gives the seconds since the last response of masters 2 and up.
     fn voters(silent_s: &[u64]) -> Vec<Member> {
         let mut all = vec![member(1, true, None, 0)];
         all.extend(
@@ -371,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn only_empty_disks_under_free_ids_are_added() {
+    fn only_masters_with_an_empty_disk_and_an_unused_id_are_added() {
         let members = voters(&[0, 0]);
         let judge = |address: &str, answer: &pb::ProbeResponse| judge_new(address, None, answer, &members, 1);
         let Ok(Judged::New(4, node)) = judge("h4:1", &probe(4)) else {
@@ -465,7 +467,7 @@ mod tests {
             judge_removal(1, &voters(&[]), 1),
             Err(ChangeError::QuorumAtRisk(_))
         );
-        // It responds, and has just come back with an old log.
+        // Master 3 responds, but has just restarted with an old log.
         let mut behind = voters(&[0, 0]);
         behind[2].lag = Some(MAX_READY_LAG + 1);
         let refused = judge_removal(2, &behind, 1);
@@ -489,14 +491,14 @@ mod tests {
         assert!(!settled(&unheard, 1));
         unheard[2].is_voter = false;
         assert!(settled(&unheard, 1), "a learner counts for no quorum");
-        // It has responded, but its log position comes with the next response.
+        // Master 2 has responded, but its log position only arrives with the next response.
         let mut no_match = voters(&[0, 0]);
         no_match[1].lag = Some(1 << 20);
         assert!(!settled(&no_match, 1));
     }
 
     #[test]
-    fn voters_reach_each_other() {
+    fn promotion_requires_that_voters_reach_each_other() {
         let to = member(4, false, Some(0), 0);
         let found = |disk_id: &str, error: &str, unknown| {
             [pb::Reach {

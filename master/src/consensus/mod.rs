@@ -84,7 +84,7 @@ use crate::{
 };
 use peers::Peers;
 
-/// openraft with our types.
+/// openraft's `Raft`, with this project's type configuration and state machine.
 pub(crate) type MasterRaft = openraft::Raft<TypeConfig, StateMachineStore<Machine>>;
 /// Reads the applied state.
 pub(crate) type StateReader = mooncake_raft_store::StateReader<Machine>;
@@ -93,17 +93,18 @@ pub type Sessions = ReceiverStream<io::Result<HelloStream>>;
 
 /// The software name sent in the handshake.
 pub(crate) const SOFTWARE: &str = concat!("mooncake_master ", env!("CARGO_PKG_VERSION"));
-/// Threads for Raft: one may be busy applying, the others go on with heartbeats.
+/// The number of Raft threads. While one is busy applying entries, the others keep handling heartbeats.
 const RAFT_THREADS: usize = 3;
-/// Accepted connections that wait to be served.
+/// The maximum number of accepted connections that wait to be served.
 const ACCEPT_QUEUE: usize = 64;
 /// Entries per append; a byte limit also applies.
 const MAX_APPEND_ENTRIES: u64 = 1024;
 /// How long the other end may take to check and load a snapshot after its last byte.
 const INSTALL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
-/// Waits between attempts to reach a follower. Short: it bounds how long a returned follower waits for entries.
+/// The delays between attempts to reach a follower. They are short, because they bound how long a restarted follower
+/// waits for entries.
 const REPLICATION_BACKOFF: &str = "20ms 40ms 80ms ..400ms";
-/// How long closing the store may take at the end.
+/// How long closing the store may take at shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A master's id and addresses.
@@ -132,7 +133,8 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// Measured on two shared cores: eight busy loops beside three masters and a compiler start no election.
+    /// The default timers. In a measurement on two shared cores, three masters started no election while eight busy
+    /// loops and a compiler ran beside them.
     pub const DEFAULT: Self = Self {
         heartbeat_ms: 40,
         election_min_ms: 120,
@@ -163,21 +165,22 @@ pub struct Options {
     pub cluster_id: String,
     /// This master's Raft id.
     pub node_id: NodeId,
-    /// Where its log and snapshots are.
+    /// The directory that holds the log and the snapshots.
     pub data_dir: PathBuf,
     /// The cluster's secret.
     pub secret: Option<Secret>,
     /// Raft timers.
     pub timers: Timers,
-    /// A snapshot after this many entries.
+    /// The number of log entries between snapshots.
     pub snapshot_every: u64,
-    /// Entries kept behind a snapshot, so that a follower that was away for a moment needs no snapshot.
+    /// The number of entries kept in the log behind a snapshot, so that a follower that was briefly down needs no
+    /// snapshot.
     pub snapshot_keep: u64,
     /// The addresses that a cluster stores when it adds this master.
     pub address: MemberAddress,
     /// The members of a new cluster, this one included.
     pub initial_cluster: BTreeMap<NodeId, MemberAddress>,
-    /// Make a new cluster if this disk is empty.
+    /// Whether to create a new cluster if the disk is empty.
     pub bootstrap: bool,
 }
 
@@ -220,7 +223,8 @@ pub struct Consensus {
 }
 
 impl Consensus {
-    /// Opens the data folder, starts Raft, serves it on `listener`, and makes or joins the cluster in the background.
+    /// Opens the data directory, starts Raft, serves it on `listener`, and creates or joins the cluster in the
+    /// background.
     ///
     /// Returns before a leader is known: [`Handle::readiness`] reports when this master can serve.
     pub async fn start(options: Options, listener: TcpListener) -> Result<(Self, Sessions), StartError> {
@@ -269,7 +273,7 @@ impl Consensus {
         self.handle.clone()
     }
 
-    /// Waits for the end of the bootstrap and gives its failure. Never returns when there is none.
+    /// Waits for the bootstrap to fail, and returns the error. Never returns if there is no failure.
     pub async fn bootstrap_failed(&mut self) -> BootstrapError {
         if let Some(task) = &mut self.bootstrap {
             let result = task.await;
@@ -284,7 +288,7 @@ impl Consensus {
         std::future::pending().await
     }
 
-    /// Waits until this master is removed from its cluster, and gives the reason. Never returns while it is not.
+    /// Waits until this master is removed from its cluster, and returns the reason.
     pub fn removed(&self) -> impl Future<Output = Arc<str>> + use<> {
         let mut removed = self.removed.clone();
         async move {
@@ -359,7 +363,7 @@ fn raft_config(options: &Options, enable_elect: bool) -> Result<Arc<Config>, Sta
         max_payload_entries: MAX_APPEND_ENTRIES,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_every),
         max_in_snapshot_log_to_keep: options.snapshot_keep,
-        // Above the snapshot policy, or a follower far behind would get snapshots for ever.
+        // This must exceed the snapshot interval, or a lagging follower would be sent snapshots forever.
         replication_lag_threshold: options.snapshot_every.saturating_mul(2),
         install_snapshot_timeout: INSTALL_SNAPSHOT_TIMEOUT.as_millis() as u64,
         enable_elect,
@@ -548,7 +552,8 @@ async fn start_on_runtime(
     tokio::spawn(health::exchange::run(handle.clone()));
     tokio::spawn(health::links::run(handle.clone()));
     tokio::spawn(health::new_links::run(handle.clone()));
-    // An operator who sets the timers has said how long a leader may be silent.
+    // Custom timers state how long a leader may be silent, so replace a silent leader early only with the default
+    // timers.
     if options.timers == Timers::DEFAULT {
         tokio::spawn(early_election::watch_silence(monitor, handle.clone()));
     }
@@ -646,12 +651,13 @@ fn serve(
     Ok(ReceiverStream::new(session_rx))
 }
 
-/// Turns true once the state is at least what it was before the start.
+/// Returns a watch that becomes true once the state has caught up to where it was before this process started.
 fn watch_recovery(raft: &MasterRaft) -> watch::Receiver<bool> {
     let raft = raft.clone();
     let (recovered_tx, recovered) = watch::channel(false);
     tokio::spawn(async move {
-        // No time limit: it needs a leader, and there may be none for as long as the others are away.
+        // There is no time limit: recovery needs a leader, and there may be none for as long as the other masters are
+        // down.
         if raft.wait_for_recovery(None).await.is_ok() {
             recovered_tx.send_replace(true);
         }
@@ -659,7 +665,7 @@ fn watch_recovery(raft: &MasterRaft) -> watch::Receiver<bool> {
     recovered
 }
 
-/// The first reason to end the process, from the disk or from openraft.
+/// Returns a watch that receives the first fatal error of the store or of openraft.
 fn watch_failure(
     storage: mooncake_raft_store::Fatal,
     mut stopped: watch::Receiver<Option<Arc<str>>>,

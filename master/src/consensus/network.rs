@@ -47,7 +47,8 @@ const SLOWEST_LINK: u64 = 64 << 10;
 /// How long a snapshot may stall before it is aborted.
 const SNAPSHOT_STALL: Duration = Duration::from_secs(10);
 
-/// A sick master leaves the election to the others for this many timeouts. Not for ever: it may have the longest log.
+/// A sick master waits this many election timeouts before it starts an election, so that a healthy one wins. The wait
+/// is finite, because it may have the longest log.
 const SICK_PATIENCE: u32 = 25;
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -92,7 +93,7 @@ impl Network {
     }
 }
 
-/// One other master.
+/// openraft's client for one other master.
 pub(crate) struct Peer {
     peers: Arc<Peers>,
     shared: Arc<Shared>,
@@ -143,7 +144,7 @@ impl Peer {
         }
     }
 
-    /// A vote or a pre-vote, by `send`.
+    /// Requests a vote or a pre-vote. `send` makes the corresponding RPC.
     async fn ask_for_vote<F>(
         &self,
         request: &VoteRequest<TypeConfig>,
@@ -174,7 +175,7 @@ impl Peer {
         let give_up = tokio::time::sleep(CONTROL_TIMEOUT);
         tokio::pin!(give_up);
         loop {
-            // Fetched each time: the connection may have been replaced.
+            // Get the client for each attempt, because the connection may have been replaced.
             let mut client = self.peers.client(self.target, &self.address(), Lane::Control);
             let copy = message.clone();
             copies.push(async move { client.append(copy).await });
@@ -243,7 +244,7 @@ fn cut(request: &mut AppendEntriesRequest<TypeConfig>) {
     request.entries.truncate(fits);
 }
 
-/// How long an append with so many bytes of entries may take.
+/// The timeout for an append that carries `bytes` bytes of entries.
 fn append_timeout(bytes: usize) -> Duration {
     APPEND_TIMEOUT + Duration::from_millis(bytes as u64 * 1000 / SLOWEST_LINK)
 }
@@ -266,7 +267,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 "this leader has resigned",
             )));
         }
-        // Before the call: a probe of an entry that is stored later may conflict.
+        // Read this before the call. An entry that the follower acknowledges only later may still conflict in this
+        // call, without having been lost.
         let acknowledged = health.acknowledged(term, self.target, &self.node.disk_id);
         let mut message = wire::append_to_pb(self.route(), request);
         message.cluster_time_ms = self.shared.clock.now_ms();
@@ -289,7 +291,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
                 health.record_stored(term, self.target, stored);
                 Ok(Ok(stored))
             }
-            // It may have forgotten votes too, so it must not be caught up or count towards a quorum.
+            // The follower has lost an entry that it acknowledged. It may have forgotten votes too, so it must not be
+            // caught up or count towards a quorum.
             Err(AppendError::Conflict { .. }) if sent.prev <= acknowledged => {
                 health.record_lost(term, self.target, sent.prev);
                 Err(lost_entries())
@@ -312,7 +315,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         request: VoteRequest<TypeConfig>,
         _: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        // openraft blocks while it syncs a truncation of the log, and may then see its timer before the queued heartbeats.
+        // Check for recent leader contact here: openraft blocks while it syncs a log truncation, and may then handle
+        // its election timer before the queued heartbeats.
         let heard = *self.shared.leader_heard.lock();
         let is_sick = self
             .shared
@@ -322,7 +326,7 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let patience = self.election_min * if is_sick { SICK_PATIENCE } else { 1 };
         let has_leader = heard.is_some_and(|at| at.elapsed() < patience);
         if has_leader || self.shared.dismissed.borrow().is_some() || backoff::is_active(&self.shared) {
-            // A rejection from term 0 changes nothing, whereas openraft would log an error.
+            // Fake a rejection from term 0, which changes nothing. Returning an error would make openraft log it.
             return Ok(VoteResponse::new(Vote::new(0, self.target), None, false));
         }
         let send = |mut client: RaftClient<Channel>, message| async move { client.pre_vote(message).await };
@@ -416,8 +420,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     }
 }
 
-/// The header, then the file in frames, read as they are taken. A read error ends the stream early, which the
-/// receiver refuses because its length is wrong.
+/// Streams the header and then the snapshot file in frames, which are read on demand. A read error ends the stream
+/// early, and the receiver refuses it because its length is wrong.
 fn snapshot_frames(
     header: pb::SnapshotHeader,
     data: SnapshotData,
@@ -479,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn appends_are_cut_by_bytes() {
+    fn appends_are_truncated_to_the_byte_limit() {
         let mut small = request(&[10; 50]);
         cut(&mut small);
         assert_eq!(small.entries.len(), 50);

@@ -20,23 +20,23 @@ use tonic::transport::Channel;
 use super::considerate::Considerate;
 
 /// Largest Raft message. Appends are cut at [`MAX_APPEND_BYTES`](super::network::MAX_APPEND_BYTES); the rest is
-/// room for framing and one entry of the largest size.
+/// allowance for framing and one entry of the largest size.
 pub(crate) const MAX_MESSAGE_BYTES: usize = 4 << 20;
 /// How long a peer must fail continuously before that is logged. On a busy machine, some heartbeats are late.
 const QUIET: Duration = Duration::from_secs(1);
 /// A peer that keeps failing is logged again after this time.
 const REMIND: Duration = Duration::from_secs(300);
-/// A lane that has failed for this long gets a new connection. After a partition, the old one may stay in TCP's
-/// retransmission backoff for many seconds.
+/// A [`Lane`] whose calls have failed for this long gets a new connection. After a partition, the old one may stay in
+/// TCP's retransmission backoff for many seconds.
 const REDIAL: Duration = Duration::from_secs(2);
 
 /// Each kind of traffic has its own connection, so that a snapshot or a large append never delays a heartbeat. The bulk
 /// connections are [`Considerate`], so that they do not fill the network's queues either.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Lane {
-    /// Heartbeats, votes, transfer of leadership, probes.
+    /// Heartbeats, votes, leadership transfers and probes.
     Control,
-    /// Entries.
+    /// Appends that carry log entries.
     Append,
     /// Snapshots.
     Snapshot,
@@ -51,20 +51,20 @@ struct Connection {
 
 #[derive(Default)]
 struct Health {
-    /// Since when no lane had a success.
+    /// Since when calls to the peer have been failing on every lane.
     failing_since: Option<Instant>,
     /// When a call on any lane last failed.
     last_failure: Option<Instant>,
-    /// What was logged last, and when; `None` while all is well.
+    /// The last error that was logged, and when. `None` while the peer responds.
     logged: Option<(String, Instant)>,
 }
 
-/// The other masters.
+/// The connections to the other masters, and the status of each.
 pub(crate) struct Peers {
     hello: Arc<HelloConfig>,
     me: NodeId,
     disk_id: String,
-    /// Neither lock is held across an await.
+    /// The connection for each peer and lane. Neither this lock nor `health` is held across an await.
     connections: Mutex<HashMap<(NodeId, Lane), Connection>>,
     health: Mutex<HashMap<NodeId, Health>>,
 }
@@ -80,7 +80,7 @@ impl Peers {
         }
     }
 
-    /// What every call to `target` carries.
+    /// The caller's and recipient's ids and disk ids, which every call to `target` carries.
     pub(crate) fn route(&self, target: NodeId, node: &Node) -> pb::Route {
         pb::Route {
             from_id: self.me,
@@ -224,7 +224,7 @@ impl Peers {
     }
 }
 
-/// What went wrong with a call, in one line, and whether it was a refusal.
+/// Returns a one-line description of a failed call, and whether the peer refused it.
 pub(crate) fn describe(status: &tonic::Status) -> (String, bool) {
     use tonic::Code;
     let hello_refused = {

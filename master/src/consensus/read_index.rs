@@ -14,14 +14,15 @@ use tokio::sync::{mpsc, oneshot};
 use super::handle::{ReadError, leader_of};
 use super::{Master, MasterRaft};
 
-/// Maximum waiting readers; more is overload. Each holds an HTTP request, and those are bounded too.
+/// The maximum number of waiting readers. Further reads fail as overloaded. Each holds an HTTP request, and those are
+/// bounded too.
 const MAX_WAITING: usize = 16_384;
 /// How long a round waits for the quorum: a few heartbeats, after which a peer counts as cut off.
 const ROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Answer = Result<u64, ReadError>;
 
-/// Asks for rounds.
+/// Queues linearizable reads for the next ReadIndex round.
 #[derive(Clone)]
 pub(crate) struct Reads {
     queue: mpsc::Sender<oneshot::Sender<Answer>>,
@@ -74,7 +75,7 @@ async fn round(raft: &MasterRaft) -> Answer {
     let index = linearizer.read_log_id().index();
     match linearizer.try_await_ready(raft, Some(ROUND_TIMEOUT)).await {
         Ok(Ok(_)) => Ok(index),
-        // Confirmed, but the state is far behind: the caller may try again.
+        // A quorum confirmed the leader, but its state machine is far behind. The caller may retry.
         Ok(Err(_)) => Err(ReadError::Behind),
         Err(_) => Err(ReadError::Stopped),
     }

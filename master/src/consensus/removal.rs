@@ -1,17 +1,17 @@
 //! How a master learns that it was removed from its cluster, and remembers it.
 //!
 //! The leader stops replicating to a removed master, which may thus never see its removal in the log. So a member that
-//! hears no leader probes the other members. Only a membership known to be *committed*, newer than the one that lists
-//! this master, and without it (or with another disk under its id) proves removal. A lagging or partitioned master
-//! proves nothing.
+//! has no contact with a leader probes the other members. A membership proves the removal only if it is known to be
+//! *committed*, is newer than the one that lists this master, and omits this master (or has another disk under its id).
+//! A lagging or partitioned master proves nothing.
 //!
-//! A master that stopped after reading its removal from the log, but before writing its note, has no membership that
+//! A removed master writes a note (the file `removed`) in its data directory and exits. Left running, it would be
+//! harmless to Raft (its pre-votes are refused), but would request votes and serve stale reads forever. The note also
+//! prevents an unexplained restart loop under a supervisor.
+//!
+//! A master that stopped after reading its removal from the log, but before writing the note, has no membership that
 //! lists it. It trusts the committed membership of a leader of its own term or later. This is safe for a joining master
 //! whose log lacks its addition: every leader that can have contacted it lists it.
-//!
-//! A removed master writes a note in its data directory and exits. It is harmless (its pre-votes are refused), but
-//! would request votes and serve stale reads for ever. The note also prevents an unexplained restart loop under a
-//! supervisor.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, atomic::Ordering};
@@ -24,19 +24,19 @@ use tokio::sync::watch;
 
 use super::handle::Handle;
 
-/// The leader has to be silent for this long before the others are asked.
+/// How long the leader must be silent before this master asks the other members whether it was removed.
 const SILENCE: Duration = Duration::from_secs(2);
 /// The time between probe rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const NOTE_FILE: &str = "removed";
 
-/// Refuses a data folder whose master was removed.
+/// Fails if the data directory has the note that a removed master leaves.
 pub(crate) fn check_note(data_dir: &Path) -> Result<(), String> {
     let path = data_dir.join(NOTE_FILE);
     match std::fs::read_to_string(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        // This reason has its own remedy.
+        // A note that mentions its own file already states the remedy.
         Ok(text) if text.contains(&format!("`{NOTE_FILE}`")) => {
             Err(format!("data folder {}: {}", data_dir.display(), text.trim()))
         }
@@ -58,9 +58,10 @@ fn write_note(data_dir: &Path, text: &str) -> std::io::Result<()> {
     std::fs::File::open(data_dir)?.sync_all()
 }
 
-/// Watches the membership until this master is removed or dismissed, then writes the note and reports once.
+/// Watches the membership until this master is removed or dismissed, then writes the removal note and publishes the
+/// reason.
 ///
-/// `pristine`: the folder was empty at the start, so that it cannot have been a member's.
+/// `pristine` means that the data directory was empty at startup, so it cannot have belonged to a member.
 pub(crate) fn watch(handle: Handle, data_dir: PathBuf, pristine: bool) -> watch::Receiver<Option<Arc<str>>> {
     let (removed_tx, removed) = watch::channel(None);
     tokio::spawn(async move {
@@ -85,13 +86,13 @@ pub(crate) fn watch(handle: Handle, data_dir: PathBuf, pristine: bool) -> watch:
 /// What this master knows of its own membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Known {
-    /// The newest membership here that names it is at this index.
+    /// The newest local membership that lists this master is at log index `at`.
     Member { at: u64 },
-    /// It restarted with a log whose membership, at this index, omits it.
+    /// This master restarted with a log whose membership, at index `at`, omits it. `term` is its current term.
     Unnamed { at: u64, term: u64 },
 }
 
-/// `None`: consensus is gone.
+/// Waits until this master is removed, and returns the reason. Returns `None` if Raft has stopped.
 async fn wait(handle: &Handle, pristine: bool) -> Option<String> {
     let mut metrics = handle.inner.raft.metrics();
     let me = handle.identity().clone();
@@ -105,7 +106,7 @@ async fn wait(handle: &Handle, pristine: bool) -> Option<String> {
         let at = membership.log_id().as_ref().map_or(0, |id| id.index());
         match (names(&membership, &me), member_at) {
             (true, _) => member_at = Some(at),
-            // Its own log shows the removal. Memberships from before it joined do not count.
+            // This master's own log shows the removal. Memberships from before it joined do not count.
             (false, Some(was)) if was < at && at <= committed => {
                 return Some(removed_text(&me, "its own log"));
             }
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_newer_committed_membership_removes() {
+    fn only_a_newer_committed_membership_proves_removal() {
         let (with, without) = ([(1, "d1"), (3, "d3")], [(1, "d1")]);
         let known = Known::Member { at: 5 };
         assert!(says_removed(&answer(&without, 9, 9), &me(), known));
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn master_without_note_trusts_a_leader_of_its_own_term() {
+    fn master_missing_from_its_own_log_accepts_removal_only_from_a_current_leader() {
         let leads = |answer: pb::ProbeResponse, term| pb::ProbeResponse {
             node_id: 1,
             leader_id: 1,

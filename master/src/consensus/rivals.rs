@@ -1,8 +1,9 @@
 //! Keeps a wiped or restored master from serving beside its former cluster.
 //!
-//! A **rival** is a cluster that has a quorum and does not know this master's disk. A restored or recovered master stops if it
-//! finds one during its [trial](super::succession). After that no rival stops it, because it has had nodes. A master that has
-//! created a cluster of its own on an empty disk stops whenever a rival appears. Either keeps its data.
+//! A **rival** is a cluster that has a quorum and does not know this master's disk. A restored or recovered master
+//! stops if it finds one during its [trial](super::succession), which lasts until the first node joins. After that, no
+//! rival stops it. A master that has created a cluster of its own on an empty disk stops whenever a rival appears. In
+//! both cases the master keeps its data.
 
 use super::{Handle, Identity, QUORUM_WITHIN, Trial, health::new_links};
 use futures_util::{FutureExt, StreamExt, future::join_all, stream};
@@ -19,10 +20,12 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A leader retries a member that does not respond more often than this.
+/// How long to listen for a call from a rival cluster's leader. A leader retries an unresponsive member more often than
+/// this.
 const LISTEN_TIME: Duration = Duration::from_secs(1);
 
-/// How often the result of a trial is checked, and how often the former members are asked during it.
+/// How often the result of the [trial](super::succession) is checked. `SEARCH_INTERVAL` is how often the former members
+/// are probed during it.
 const TRIAL_TICK: Duration = Duration::from_millis(100);
 const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -31,12 +34,12 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(3);
 pub(crate) struct RivalCall {
     pub leader: NodeId,
     pub at: Instant,
-    /// How long before that a quorum had last confirmed the leader.
+    /// The time between the leader's last quorum confirmation and the call.
     quorum_silence: Duration,
 }
 
 impl RivalCall {
-    /// `None` unless the append comes from a rival. `membership` is this master's.
+    /// Returns the call if the append comes from a rival cluster's leader. `membership` is this master's own.
     pub(super) fn of(append: &pb::AppendRequest, me: &Identity, membership: &Membership) -> Option<Self> {
         let route = append.route.as_ref()?;
         let is_member = |id, disk_id: &str| {
@@ -58,7 +61,8 @@ impl RivalCall {
         })
     }
 
-    /// An earlier quorum may have included the master that this one has replaced.
+    /// Whether the rival had a quorum after `since`. An earlier quorum may have included the master that this one has
+    /// replaced.
     fn has_quorum_since(&self, since: Instant) -> bool {
         self.at > since + self.quorum_silence
     }
@@ -72,7 +76,7 @@ pub(crate) struct FormerMembers {
 }
 
 impl FormerMembers {
-    /// Makes the directory's master look for them when it next starts.
+    /// Stores the members' addresses in `data_dir`, so that its master probes them at its next start.
     pub(crate) fn write(data_dir: &Path, membership: &Membership) -> Result<(), String> {
         let lines = membership
             .nodes()
@@ -84,7 +88,7 @@ impl FormerMembers {
         )
     }
 
-    /// `None` if the master has nothing to check.
+    /// Reads the former members' addresses. `None` if there is no such file, and so nothing to check.
     pub(super) fn read(data_dir: &Path) -> io::Result<Option<Self>> {
         let path = data_dir.join(FORMER_MEMBERS_FILE);
         let text = match std::fs::read_to_string(&path) {
@@ -97,13 +101,15 @@ impl FormerMembers {
 }
 
 impl Handle {
-    /// Until this is false, the master's state may be that of a backup which must not be served.
+    /// Whether this master was restored or recovered, and its former cluster may still be running. If so, its state
+    /// must not be served.
     pub(crate) fn may_have_rival(&self) -> bool {
         self.inner.shared.may_have_rival.load(Ordering::Acquire)
     }
 }
 
-/// Dismisses this master if it must give way to a rival. With `former`, Raft must have been started without elections.
+/// Stops this master if it must yield to a rival cluster. If `former` is set, Raft must have been started with
+/// elections disabled.
 pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
     let reason = tokio::select! {
         Err(rival) = stand_trial(&handle, former) => format!(
@@ -119,7 +125,8 @@ pub(super) async fn watch(handle: Handle, former: Option<FormerMembers>) {
     handle.inner.shared.dismissed.send_replace(Some(reason));
 }
 
-/// Returns the leader of a rival that calls this master while it is a new cluster of its own.
+/// Waits until a rival cluster's leader calls this master while it is the only voter of a newly created cluster.
+/// Returns that leader's id.
 async fn call_to_wiped_master(handle: &Handle) -> NodeId {
     let mut calls = handle.inner.shared.rival.subscribe();
     loop {
@@ -135,7 +142,8 @@ async fn call_to_wiped_master(handle: &Handle) -> NodeId {
     }
 }
 
-/// Returns once a node has joined, or says what shows that the former cluster works. Elections begin after the first search.
+/// Runs the [trial](super::succession). Succeeds once a node has joined, or fails with the evidence that the former
+/// cluster still works. Elections are enabled after the first search for that cluster.
 async fn stand_trial(handle: &Handle, former: Option<FormerMembers>) -> Result<(), String> {
     if former.is_none() {
         handle.succession().member_on_trial.notified().await;
@@ -201,7 +209,8 @@ async fn find_quorum(handle: &Handle, mut addresses: BTreeSet<String>) -> Option
     rival_with_quorum(&responses, &handle.identity().disk_id)
 }
 
-/// A former member's address may have gone to an unrelated cluster. That is certain only if both have an identity.
+/// Probes `address`, and discards the response if it comes from an unrelated cluster that has reused the address. That
+/// is certain only if both clusters have an identity.
 async fn ask_unless_unrelated(handle: &Handle, address: &str) -> Option<pb::ProbeResponse> {
     let (response, link) = tokio::join!(
         handle.inner.peers.ask(address, PROBE_TIMEOUT),
@@ -213,8 +222,9 @@ async fn ask_unless_unrelated(handle: &Handle, address: &str) -> Option<pb::Prob
     response.ok().filter(|_| may_be_related)
 }
 
-/// A responder whose membership has a quorum among the responders, and no member that knows `own_disk_id`. All members count,
-/// because the responder may only lag behind this master's addition, as this master itself does at first.
+/// Returns a responder whose membership has a quorum among the responders, and none of whose members knows
+/// `own_disk_id`. All members are checked, because one responder may merely not have seen this master's addition yet,
+/// which at first is also true of this master itself.
 fn rival_with_quorum(responses: &[pb::ProbeResponse], own_disk_id: &str) -> Option<NodeId> {
     let knows_me =
         |membership: &pb::Membership| membership.nodes.iter().any(|node| node.disk_id == own_disk_id);

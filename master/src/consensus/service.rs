@@ -42,7 +42,8 @@ pub(crate) struct Service {
     pub(crate) monitor: LeaderMonitor,
     pub(crate) peers: Arc<Peers>,
     pub(crate) incoming: Semaphore,
-    /// The last refusal that was logged, so that one stray master does not fill the log. Held for a comparison.
+    /// The last refusal that was logged and when, so that one stray master does not fill the log. The lock is held only
+    /// for a comparison.
     pub(crate) refused: Mutex<Option<(String, Instant)>>,
 }
 
@@ -82,8 +83,8 @@ impl Service {
         Status::failed_precondition(message)
     }
 
-    /// Authorises a call. Only a leader that knows this master by another disk proves a wipe, because a quorum elected
-    /// it. Other callers may be from a previous recovery epoch.
+    /// Authorises a call. A call that names another disk proves that this master was wiped only if it comes from a
+    /// leader, because a quorum elected that one. Other callers may be from a previous recovery epoch.
     pub(super) fn check<T>(
         &self,
         request: &Request<T>,
@@ -153,7 +154,7 @@ impl Service {
     ) -> Result<AppendResult<TypeConfig>, Status> {
         let log = &self.shared.log_end;
         if append.entries.is_empty() && log.is_durable(&append.vote, append.prev_log_id) {
-            // openraft still needs it, for the election timer and the commit index.
+            // openraft still needs the heartbeat, for its election timer and commit index.
             let (raft, stored) = (self.raft.clone(), append.prev_log_id);
             if has_quorum {
                 tokio::spawn(async move { raft.append_entries(append).await });
@@ -207,16 +208,16 @@ pub(super) fn purpose_is_raft<T>(request: &Request<T>) -> Result<&PeerInfo, Stat
 /// The caller's role, as implied by the kind of call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Caller {
-    /// A quorum elected it.
+    /// The caller is a leader, so a quorum has elected it.
     Leader,
-    /// Anyone.
+    /// The caller may be any master.
     Any,
 }
 
 /// Why a call is refused.
 #[derive(Debug, PartialEq, Eq)]
 enum Refusal {
-    /// The caller is wrong.
+    /// The caller is at fault, such as by giving a wrong identity or recipient.
     Caller(String),
     /// This master's disk is not the one that its cluster knows.
     Wiped(String, TakenFor),
@@ -367,7 +368,7 @@ impl raft_server::Raft for Service {
         self.check(&request, request.get_ref().route.as_ref(), Caller::Any)?;
         let vote = wire::vote_request_from_pb(request.get_ref(), None).map_err(malformed)?;
         let mut response = self.raft.pre_vote(vote).await.map_err(raft_stopped)?;
-        // Checked last: the request may have waited behind the sync that starts the back-off.
+        // Check the back-off last: the request may have waited behind the vote sync that starts it.
         response.vote_granted &= !backoff::is_active(&self.shared);
         Ok(Response::new(wire::vote_response_to_pb(&response)))
     }
@@ -394,7 +395,7 @@ impl raft_server::Raft for Service {
             Caller::Leader,
         )?;
         let vote = wire::vote_from_pb(header.vote.as_ref()).map_err(malformed)?;
-        // A deposed leader learns that before it sends gigabytes.
+        // Reject a deposed leader now, before it sends gigabytes.
         let own = self.raft.metrics().borrow_watched().vote;
         if own > vote {
             return Ok(Response::new(pb::SnapshotResponse {
@@ -467,7 +468,7 @@ impl raft_server::Raft for Service {
             .await
             .map_err(|error| Status::internal(error.to_string()))?
         } else {
-            // Without the lock: this is one of Raft's own threads.
+            // Do not take the state's lock here, because this runs on one of Raft's own threads.
             (self.reader.progress().borrow().saturating_sub(1), String::new())
         };
         let reach = self.reach(request.into_inner().reach_addresses, membership).await;
@@ -557,13 +558,13 @@ mod tests {
         assert_eq!(judge(&peer("1", "disk-1"), &good, &members), Ok(()));
         // A new member with an empty membership accepts any caller that names its disk.
         assert_eq!(judge(&peer("1", "disk-1"), &good, &Membership::default()), Ok(()));
-        // A member that this master has not learnt of yet.
+        // A caller that this master does not know as a member yet is accepted.
         assert_eq!(
             judge(&peer("4", "disk-4"), &route(4, "disk-4", 2, "disk-2"), &members),
             Ok(())
         );
 
-        // Its own cluster knows the disk: this master was restored or recovered, and the caller was not.
+        // This master's own cluster knows its disk: it was restored or recovered, and the caller was not.
         let old_life = judge(&peer("1", "disk-1"), &route(1, "disk-1", 2, "disk-old"), &members).unwrap_err();
         assert!(
             old_life.contains("Stop master 1 and delete its data directory"),
@@ -586,7 +587,7 @@ mod tests {
                 judge(&peer("1", "disk-1"), &route(1, "disk-1", 2, "disk-old"), &own).unwrap_err();
             assert!(wiped_here.contains("come back as a new id"), "{wiped_here}");
         }
-        // Its id was removed and added again while this master was down.
+        // The caller's id was removed and added again with a new disk while this master was down.
         assert_eq!(
             judge(
                 &peer("1", "disk-new"),

@@ -1,4 +1,4 @@
-//! What the Raft service, the network and the handle share.
+//! State that the Raft service, the network layer and the handle share.
 
 use super::{Identity, Versions, health::Health, rivals::RivalCall, stats::Stats};
 use crate::{clock::Clock, config::MemberAddress};
@@ -18,13 +18,13 @@ pub(crate) struct Shared {
     pub(crate) cluster_version: std::sync::Arc<std::sync::atomic::AtomicU32>,
     /// This master's addresses, from its flags.
     pub(crate) address: MemberAddress,
-    /// What `--initial-cluster` says, for comparison at bootstrap.
+    /// The members listed in `--initial-cluster`, which the masters compare at bootstrap.
     pub(crate) initial_cluster: Vec<pb::Node>,
-    /// Ready to be a member of a new cluster: started with `--bootstrap` on an empty disk.
+    /// Whether this master was started with `--bootstrap` on an empty disk, and so can join a new cluster.
     pub(crate) bootstrapping: watch::Sender<bool>,
     /// Set if a leader addressed this master by another disk id before it joined.
     pub(crate) taken_for: watch::Sender<Option<TakenFor>>,
-    /// When the leader was last heard of. Held for one assignment.
+    /// The time of the last contact with the leader. The lock is held only for one read or assignment.
     pub(crate) leader_heard: Mutex<Option<Instant>>,
     /// When a quorum last acknowledged a leader, as far as this master knows.
     pub(crate) quorum_seen: Mutex<Option<Instant>>,
@@ -36,32 +36,33 @@ pub(crate) struct Shared {
     pub(crate) addresses: watch::Sender<BTreeMap<NodeId, Node>>,
     /// The end of this master's log.
     pub(crate) log_end: LogEnd,
-    /// Cluster time.
+    /// The clock that gives the cluster time.
     pub(crate) clock: Clock,
     pub(crate) health: Health,
     pub(crate) lineage: std::sync::Arc<super::Lineage>,
     pub(crate) succession: super::Succession,
     /// The members to which this master has tried to open a [new connection](super::health::new_links).
     pub(crate) tested_members: watch::Sender<std::collections::BTreeSet<NodeId>>,
-    /// When each member last opened a new connection to this master, and how.
+    /// When each member last opened a new connection to this master, and how it used TLS.
     pub(crate) member_tls:
         Mutex<BTreeMap<NodeId, (tokio::time::Instant, super::health::new_links::MemberTls)>>,
-    /// The term and id of the latest leader that has called. Raft itself learns them only through its disk.
+    /// The term and id of the latest leader that has called. Raft itself reports them only after writing them to disk.
     pub(crate) newest_leader: watch::Sender<(u64, NodeId)>,
     /// Why this master must stop. Unless `is_store_missing`, its data directory must never be used again.
     pub(crate) dismissed: watch::Sender<Option<String>>,
-    /// It was dismissed because its store is gone, so it may start again when that is back.
+    /// Whether this master must stop because its store has disappeared. It may start again once the store is back.
     pub(crate) is_store_missing: std::sync::atomic::AtomicBool,
-    /// A follower refused this master's snapshot.
+    /// Notified when a follower refuses this master's snapshot.
     pub(crate) snapshot_failed: tokio::sync::Notify,
     /// The latest call from the leader of a [rival](super::rivals) cluster.
     pub(crate) rival: watch::Sender<Option<RivalCall>>,
-    /// This master was restored or recovered, and has yet to find that it has no rival.
+    /// Whether this master was restored or recovered, and has not yet ruled out that its former cluster is still
+    /// running.
     pub(crate) may_have_rival: std::sync::atomic::AtomicBool,
     pub(crate) stats: Stats,
 }
 
-/// A leader has reported that its cluster knows this master's id with another disk.
+/// A leader's report that its cluster has this master's id with a different disk id.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TakenFor {
     /// The disk id in the membership.
@@ -82,7 +83,7 @@ impl Shared {
             .clone()
     }
 
-    /// Records that a quorum acknowledged a leader `ago`.
+    /// Records that a quorum acknowledged a leader, `ago` before now.
     pub(crate) fn saw_quorum(&self, ago: Duration) {
         let mut seen = self.quorum_seen.lock();
         *seen = (*seen).max(Instant::now().checked_sub(ago));

@@ -14,10 +14,11 @@ use std::{
 };
 
 const SIZE_INTERVAL: Duration = Duration::from_secs(15);
-/// In the data directory: when a caller last told this master of a saved backup, in seconds since the Unix epoch.
+/// The file in the data directory that records when a caller last reported a saved backup, in seconds since the Unix
+/// epoch.
 const BACKUP_FILE: &str = "last-backup";
 
-/// Clones share the measurements.
+/// Metrics of the log and the data directory. Clones share the same values.
 #[derive(Clone)]
 pub(crate) struct Stats {
     data_dir: PathBuf,
@@ -28,9 +29,9 @@ pub(crate) struct Stats {
 }
 
 impl Stats {
-    /// Blocking.
+    /// Creates the metrics, and reads the time of the last backup from `data_dir`. Blocks on the disk.
     pub(super) fn load(data_dir: &Path) -> Self {
-        // 0.25 ms to 8 s.
+        // The buckets range from 0.25 ms to 8 s.
         let latency = || Histogram::new(exponential_buckets(0.000_25, 2.0, 16));
         let (last_backup, stored) = (Gauge::default(), fs::read_to_string(data_dir.join(BACKUP_FILE)));
         last_backup.set(stored.unwrap_or_default().trim().parse().unwrap_or(0));
@@ -54,7 +55,7 @@ impl Stats {
         }
     }
 
-    /// Records that a backup has reached its file. Blocking.
+    /// Records that a backup has been saved. Blocks on the disk.
     pub(crate) fn record_backup(&self) {
         let now_s = crate::clock::wall_ms() / 1000;
         self.last_backup.set(now_s as i64);
@@ -83,7 +84,7 @@ impl Stats {
     }
 }
 
-/// Skips the files that disappear meanwhile.
+/// The total size in bytes of the files below `dir`. Skips files that disappear meanwhile.
 fn size(dir: &Path) -> u64 {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let sizes = entries.filter_map(|entry| {

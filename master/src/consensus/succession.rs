@@ -1,10 +1,12 @@
 //! Whether a restore or recovery has replaced this master's cluster.
 //!
-//! A restored or recovered cluster is **on trial** until a node joins it, and replaces nobody meanwhile. Once it has passed, it
-//! **supersedes** the masters of earlier recovery epochs that have no nodes. If those have nodes too, the cluster is **split**:
-//! both sides go on and report it, because a mistaken recovery then looks the same as a deliberate one.
+//! A restored or recovered cluster is **on trial** until a node joins it, and replaces no other masters meanwhile. Once
+//! a node has joined, it **supersedes** the masters of earlier recovery epochs that have no nodes. If those have nodes
+//! too, the cluster is **split**: both sides keep running and report it, because a mistaken recovery then looks the
+//! same as a deliberate one.
 //!
-//! Only the end of the trial is stored. So restarting superseded masters makes them serve again if their successor has stopped.
+//! Only the end of the trial is stored. So restarting superseded masters makes them serve again if their successor has
+//! stopped.
 
 use mooncake_proto::pb::raft::LinkResponse;
 use parking_lot::Mutex;
@@ -27,22 +29,22 @@ pub(super) enum Trial {
     /// This master does not know of any node that has joined its epoch.
     Open,
     Passed,
-    /// The former cluster still works, so this master is stopping.
+    /// The former cluster still works, so this master is shutting down.
     Failed,
 }
 
-/// What other epochs of the same cluster mean for this master.
+/// This master's status relative to other recovery epochs of the same cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Standing {
     Alone,
-    /// By this epoch.
+    /// This cluster has no nodes, and the given later epoch has replaced it.
     Superseded(u64),
-    /// This epoch has nodes too.
+    /// Both this cluster and the given other epoch have nodes.
     Split(u64),
 }
 
 impl Standing {
-    /// Judges by the reports of this master and of the members that it reaches.
+    /// Derives the status from the reports of this master and of the members that it reaches.
     pub(super) fn of(epoch: u64, reports: &[&LinkResponse]) -> Self {
         let each = || reports.iter();
         if each().any(|report| report.has_nodes) {
@@ -69,13 +71,14 @@ pub(crate) struct Succession {
 
 struct Known {
     trial: Trial,
-    /// When a node last had a session here, or waited here for a takeover.
+    /// When a node last had a session or a standby call with this master.
     node_contact: Option<Instant>,
-    /// The highest epoch that has passed its trial, of those found since this cluster last had nodes.
+    /// The highest recovery epoch known to have passed its trial. Reset to 0 whenever this cluster has nodes.
     successor_epoch: u64,
     /// The other epoch that was last found to have nodes, and when.
     other_epoch: Option<(u64, Instant)>,
-    /// A node's session has outlasted this master's start, in an earlier epoch.
+    /// Whether a node has reported a session in an earlier epoch so long after this master's start that the earlier
+    /// cluster must still have a quorum.
     has_working_predecessor: bool,
 }
 
@@ -99,18 +102,19 @@ impl Succession {
         self.known.lock().trial
     }
 
-    /// Returns false if a node has joined first.
+    /// Marks the trial as failed. Returns false if it has already passed because a node joined.
     pub(super) fn fail_trial(&self) -> bool {
         self.end_trial(Trial::Failed)
     }
 
-    /// The first result stands. Returns whether that is this one.
+    /// Ends the trial, unless it has already ended. Returns whether its final result equals `result`.
     fn end_trial(&self, result: Trial) -> bool {
         match &mut self.known.lock().trial {
             open @ Trial::Open => *open = result,
             earlier => return *earlier == result,
         }
-        // A node that has joined refuses the earlier masters for good, so this must be stored before it is welcomed.
+        // A node that has joined refuses the earlier epoch's masters permanently, so store the result before the node
+        // is admitted.
         if let Some(file) = self.trial_file.as_ref().filter(|_| result == Trial::Passed) {
             let sync = |()| File::open(file.with_file_name("."))?.sync_all();
             if let Err(error) = fs::remove_file(file).and_then(sync) {
@@ -133,7 +137,7 @@ impl Succession {
         self.end_trial(Trial::Passed)
     }
 
-    /// Records another member's report. `epoch` is this master's, here and below.
+    /// Records another member's report. Here and in the methods below, `epoch` is this master's recovery epoch.
     pub(super) fn record_member(&self, epoch: u64, member: &LinkResponse) {
         if member.served_epoch == epoch && epoch > 0 {
             self.end_trial(Trial::Passed);
@@ -146,7 +150,7 @@ impl Succession {
         }
     }
 
-    /// Records that a node has joined the epoch `other` of this cluster, and whether that has nodes now.
+    /// Records that a node has joined the recovery epoch `other` of this cluster, and whether that epoch has nodes now.
     pub(super) fn record_epoch(&self, epoch: u64, other: u64, has_nodes: bool) {
         let mut known = self.known.lock();
         known.successor_epoch = known.successor_epoch.max(other);
@@ -155,7 +159,8 @@ impl Succession {
         }
     }
 
-    /// Records a node's word that there is a session in the epoch `other`. A session can last for `afterlife` without a quorum.
+    /// Records a node's report of a session in the recovery epoch `other`. `afterlife` is how long a session can last
+    /// without a quorum.
     pub(crate) fn record_session(&self, epoch: u64, other: u64, afterlife: Duration) {
         self.record_epoch(epoch, other, true);
         self.known.lock().has_working_predecessor |= other < epoch && self.started.elapsed() > afterlife;
@@ -165,7 +170,7 @@ impl Succession {
         self.known.lock().node_contact.is_some_and(is_recent)
     }
 
-    /// What this master has found itself. It passes on nothing that other members have reported.
+    /// Reports this master's own observations. It forwards nothing that other members have reported.
     pub(super) fn report(&self, epoch: u64) -> LinkResponse {
         let has_nodes = self.has_nodes();
         let known = self.known.lock();
@@ -207,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn an_earlier_epoch_with_nodes_is_a_split_and_supersedes_nobody() {
+    fn earlier_epoch_with_nodes_causes_a_split_but_does_not_supersede() {
         let master = Succession::new(Trial::Open, None);
         master.record_session(7, 0, Duration::MAX);
         assert_eq!(standing(7, &[&master]), Alone);
@@ -217,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_node_passes_the_trial_and_only_before_it_has_failed() {
+    fn recovery_trial_passes_only_if_a_node_joins_before_it_fails() {
         let [first, added, late] = [(); 3].map(|()| Succession::new(Trial::Open, None));
         added.record_member(7, &first.report(7));
         assert_eq!(added.report(7).served_epoch, 0);

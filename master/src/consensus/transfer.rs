@@ -1,7 +1,8 @@
 //! Leadership transfer.
 //!
-//! The leader pauses proposals until the target has synced the whole log, and keeps sending heartbeats meanwhile. Only then
-//! does it give up leadership, so a target with a slow disk wins its election, and one with a hung disk costs none.
+//! The leader pauses proposals until the target has synced the whole log, and keeps sending heartbeats meanwhile. Only
+//! then does it give up leadership, so a target with a slow disk wins its election, and a target with a hung disk
+//! causes no election at all.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +17,7 @@ const TRANSFER_MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// The longest pause of proposals: two syncs on the slowest disk that can lead.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// The time for an election's four syncs on such a disk.
+/// The time that an election's four vote syncs take on the slowest disk that can lead.
 const ELECTION_SYNCS: Duration = Duration::from_secs(4);
 
 /// Why leadership was not transferred.
@@ -63,7 +64,7 @@ pub enum TransferError {
     /// The old leader may remain, or the election is still running.
     #[error("leadership did not move within {} ms", .0.as_millis())]
     TimedOut(Duration),
-    /// This master is stopping.
+    /// This master is shutting down.
     #[error("this master stops")]
     Stopped,
 }
@@ -93,7 +94,8 @@ impl Handle {
             });
         }
         let me = self.identity().node_id;
-        // A leader that has only just been elected has not heard the others yet, and they may not have heard each other.
+        // A newly elected leader has no responses from the other masters yet, and they may not have reached each other,
+        // so wait briefly for an eligible target.
         let settled = |_: &[Member]| {
             !matches!(
                 self.choose_target(to),
@@ -115,7 +117,8 @@ impl Handle {
             return Err(TransferError::NotLeader { leader: now.leader });
         }
         judge_target(Some(target), &self.cluster().members, me)?;
-        // Proposals also wait for the local disk, which must not prevent the transfer.
+        // Pausing can also time out because proposals wait for the local disk. That must not prevent the transfer, so
+        // fail only if the target is behind.
         if paused.is_err() && self.is_behind(target) {
             return Err(TransferError::TimedOut(CATCH_UP_TIMEOUT));
         }
@@ -143,7 +146,8 @@ impl Handle {
         }
     }
 
-    /// Only a voter that reaches a majority can win. One that is stopping is the last choice.
+    /// Chooses or validates the target. Only a voter that reaches a majority can win, and one that is shutting down is
+    /// the last choice.
     fn choose_target(&self, to: Option<NodeId>) -> Result<NodeId, TransferError> {
         let (me, mut members) = (self.identity().node_id, self.cluster().members);
         judge_target(to, &members, me)?;

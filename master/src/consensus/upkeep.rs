@@ -14,7 +14,7 @@ use super::version::{self, Step};
 
 /// The time between two checks.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The pause of a new leader that no quorum has confirmed yet.
+/// The retry delay of a new leader that no quorum has confirmed yet.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a master may take to report which version it supports.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -111,8 +111,8 @@ async fn raise_version(handle: &Handle, current: u32) {
             return;
         }
     };
-    // The lock and the membership check ensure that every member was probed. One that joins later is checked against the
-    // new version. The lock is not held during the probes, which may take seconds.
+    // The lock and the membership check ensure that every member was probed. A member that joins later is checked
+    // against the new version. The lock is not held during the probes, which may take seconds.
     let Ok(_one) = Arc::clone(&handle.inner.changing).try_lock_owned() else {
         return;
     };

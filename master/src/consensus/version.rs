@@ -22,7 +22,7 @@ impl Versions {
         }
     }
 
-    /// A response that also carries the hold.
+    /// Wraps `message` in a response whose metadata carries this master's `--max-cluster-version`, if set.
     pub(crate) fn response<T>(self, message: T) -> Response<T> {
         let mut response = Response::new(message);
         if let Some(version) = self.hold {
@@ -32,13 +32,14 @@ impl Versions {
     }
 }
 
-/// The hold of the master that responded.
+/// The `--max-cluster-version` of the master that sent the response, if set.
 pub(crate) fn hold_of<T>(response: &Response<T>) -> Option<u32> {
     response.metadata().get(HOLD_KEY)?.to_str().ok()?.parse().ok()
 }
 
-/// The highest version that a master with this hold lets the cluster rise to. Only 0.6.0, which supports no later version than
-/// [`MIN_CLUSTER_VERSION`], can keep a cluster below that.
+/// The highest cluster version that a master allows, given the newest that it supports and its `--max-cluster-version`
+/// (`hold`). Only release 0.6.0, which supports nothing later than [`MIN_CLUSTER_VERSION`], can keep a cluster below
+/// that version.
 pub(crate) fn limit(supported: u32, hold: Option<u32>) -> u32 {
     let floor = if supported > MIN_CLUSTER_VERSION {
         MIN_CLUSTER_VERSION
@@ -57,8 +58,9 @@ pub(crate) enum Step {
     YieldTo(NodeId),
 }
 
-/// Decides from the [`limit`] of this master and of each other member. One that did not respond has none. It may return with
-/// the oldest release that the handshake admits, so it allows [`MIN_CLUSTER_VERSION`] and no more.
+/// Decides the next step from the [`limit`] of this master and of each other member. The limit is `None` for a member
+/// that did not respond. That member may return with the oldest release that the handshake admits, so it allows only
+/// [`MIN_CLUSTER_VERSION`].
 pub(crate) fn next_step(current: u32, own_limit: u32, others: &[(NodeId, Option<u32>)]) -> Step {
     let limits = others
         .iter()
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hold_that_this_release_cannot_serve_moves_the_leadership_unless_it_is_stale() {
+    fn leader_yields_to_a_master_holding_an_unservable_version_unless_already_raised() {
         let others = [(2, Some(22)), (3, Some(limit(21, Some(18))))];
         assert_eq!(next_step(18, 22, &others), Step::YieldTo(3));
         assert_eq!(next_step(21, 22, &others), Step::Stay);

@@ -160,9 +160,9 @@ pub fn entry_from_pb(entry: pb::Entry) -> Result<Entry> {
 
 /// Bytes that an entry takes in a message, give or take the framing.
 pub fn entry_size_bytes(entry: &Entry) -> usize {
-    /// Log id and tags.
+    /// The estimated bytes of an entry's log id and protobuf tags.
     const FRAME: usize = 32;
-    /// Addresses and a disk id.
+    /// The estimated bytes of one member's addresses and disk id.
     const PER_NODE: usize = 256;
     FRAME
         + match &entry.payload {
@@ -259,8 +259,8 @@ pub fn vote_request_to_pb(route: pb::Route, request: &VoteRequest<TypeConfig>) -
     }
 }
 
-/// The message does not say which leader allowed a transfer, so it counts for the one that is `followed`. No read relies
-/// on the lease that this sets aside.
+/// Converts a vote request. The message does not say which leader allowed a leadership transfer, so it is attributed to
+/// the `followed` leader. A transfer overrides that leader's lease, which is safe because no read relies on the lease.
 pub fn vote_request_from_pb(
     request: &pb::VoteRequest,
     followed: Option<Vote>,

@@ -19,7 +19,7 @@ use tonic::{Request, Response, Status};
 
 pub(super) const INTERVAL: Duration = Duration::from_millis(250);
 pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
-/// A slower response shows a distant or overloaded master.
+/// A response that takes longer than this indicates a distant or overloaded master.
 const PROMPT: Duration = Duration::from_millis(Timers::DEFAULT.heartbeat_ms);
 
 pub(crate) async fn run(handle: Handle) {
@@ -56,7 +56,7 @@ async fn check(handle: Handle, term: u64, id: NodeId, node: Node, is_leader: boo
         .flatten();
     let now = Instant::now();
     let state = &mut *handle.health().0.lock();
-    // A leader that was replaced without responding was gone, not slow.
+    // Record a slow leader, unless it never responded and has been replaced: then it was gone, not slow.
     if is_leader && now - started > PROMPT && (report.is_some() || state.in_term(term).is_some()) {
         state.slow = Some(now);
     }
@@ -107,7 +107,8 @@ impl health_server::Health for Service {
             },
             shared,
         ) = (request.into_inner(), &self.shared);
-        // In this order: only a later leader can have removed the entry, and its term is recorded first.
+        // Read the log before the term: only a later leader can have legitimately removed the entry, and that leader's
+        // term is recorded before the removal.
         if let Some(lost) = lost.as_ref().map(wire::log_id_from_pb)
             && shared.log_end.last() < Some(lost)
             && self

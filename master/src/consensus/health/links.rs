@@ -1,4 +1,5 @@
-//! The links between followers. Raft uses them only in an election, which is too late to find that one is down.
+//! Checks the connections between followers. Raft uses them only in an election, which is too late to find that one is
+//! down.
 
 use super::exchange;
 use crate::consensus::{Handle, peers::Lane};
@@ -57,7 +58,7 @@ fn subsets(masters: &[NodeId]) -> impl Iterator<Item = Vec<NodeId>> {
     (0..1 << masters.len()).map(move |mask| subset(mask).map(|(_, id)| *id).collect())
 }
 
-/// The sets of these masters in which all reach each other.
+/// The subsets of `masters` whose members all reach each other, given the links that are `down`.
 pub(super) fn connected_sets(
     masters: &[NodeId],
     down: &[(NodeId, NodeId)],
@@ -69,7 +70,8 @@ pub(super) fn connected_sets(
     })
 }
 
-/// How many of the `healthy` voters may fail, whichever they are, so that `quorum` others still all reach each other.
+/// The number of `healthy` voters that may fail, in any combination, while `quorum` of the rest still all reach each
+/// other.
 ///
 /// It is not enough that one voter reaches a quorum, because another may have the longer log.
 pub(super) fn tolerance(healthy: &[NodeId], quorum: usize, down: &[(NodeId, NodeId)]) -> u32 {

@@ -1,7 +1,7 @@
-//! Health is progress: whether each master syncs, applies and plans, and what follows if it does not.
+//! Measures each master's health by its progress in syncing, applying and planning, and reacts when that stalls.
 //!
-//! Nothing here waits for the disk, the state's lock or Raft's main task, since any of them may be the part that is stuck.
-//! None of it affects safety: a leader resigns by sending nothing, which to Raft is a network failure.
+//! Nothing here waits for the disk, the state's lock or Raft's main task, since any of them may be the part that is
+//! stuck. None of it affects safety: a leader resigns by sending nothing, which to Raft is a network failure.
 
 pub(super) mod exchange;
 pub(crate) mod links;
@@ -27,17 +27,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// An older report says nothing about now.
+/// A health report that is older than this is ignored.
 const REPORT_TTL: Duration = Duration::from_millis(1500);
 
 /// Marks work that must finish soon, until every clone is dropped.
 pub(crate) type Busy = Arc<Instant>;
 
-/// What came of a request on a new connection to a master's HTTP port.
+/// The result of a request on a new connection to a master's HTTP port.
 #[derive(Clone, Copy)]
 pub(crate) enum Probe {
     Responded,
-    /// It connected, but got no response in time.
+    /// The connection succeeded, but no response arrived in time.
     Slow,
     Failed,
 }
@@ -48,24 +48,25 @@ pub(crate) struct Health(Mutex<State>);
 #[derive(Default)]
 struct State {
     own: HealthReport,
-    /// The stall of the disk, snapshots aside.
+    /// How long the disk has been stalled, not counting snapshot writes.
     write_stall_ms: u64,
-    /// Oldest first.
+    /// The start times of the pending work (see [`Busy`]), oldest first.
     work: Vec<Weak<Instant>>,
-    /// Each with its latest probe.
+    /// The watched runtimes, each with the [`Busy`] marker of the latest probe task spawned on it.
     runtimes: Vec<(tokio::runtime::Handle, Weak<Instant>)>,
     nodes: reach::NodeContacts,
-    /// For how long this leader has got no closer to a commit, once that is too long for any write to succeed.
+    /// How long this leader has made no progress towards a commit. Zero until that is too long for any write to
+    /// succeed.
     commit_stall_ms: u64,
     /// The leader's commit stall or, if that is longer, for how long its disk has held up a commit.
     leader_stall: Duration,
-    /// Each other member's response on the latest new connection, if that succeeded.
+    /// Each other member's response to the latest test on a new connection, or `None` if the test failed.
     new_links: BTreeMap<NodeId, Option<LinkResponse>>,
     /// On the leader, the result of [`State::down_links`], and for how many milliseconds each has been down.
     link_outages: BTreeMap<(NodeId, NodeId), u64>,
     /// Another master has reached this one's advertised HTTP address.
     is_http_reached: bool,
-    /// The other followers that this one does not reach, and since when.
+    /// The other followers that this follower cannot reach, each with the time when that began.
     failing_links: BTreeMap<NodeId, Instant>,
     /// When a forwarded request last got a response.
     forwarded: Option<Instant>,
@@ -73,16 +74,17 @@ struct State {
     candidacy: reach::Candidacy,
     /// When a leader was last slow to respond.
     slow: Option<Instant>,
-    /// The masters that are loading a snapshot, which shows no progress until it ends.
+    /// The masters that are loading a snapshot, each with a guard that lives until it finishes. Loading shows no
+    /// progress until then.
     installs: Vec<(NodeId, Weak<()>)>,
-    /// When this master last led without a quorum's confirmation, and whether it does now.
+    /// When this master last led without a quorum's confirmation. `is_in_doubt` says whether it does so now.
     doubted: Option<Instant>,
     is_in_doubt: bool,
-    /// The term of the fields below, and when it was first seen.
+    /// The term that the fields below belong to, and when this master first saw it.
     term: Option<(u64, Instant)>,
-    /// Set when this master resigns.
+    /// Set when this master resigns: the time until which it sends no appends.
     silent_until: Option<Instant>,
-    /// Clearly more nodes reach another voter, which will take over if that lasts.
+    /// Whether clearly more nodes reach another voter than this leader. If that lasts, the other voter takes over.
     is_bypassed: bool,
     peers: BTreeMap<NodeId, Peer>,
 }
@@ -91,26 +93,26 @@ struct State {
 struct Peer {
     disk_id: String,
     report: Option<(HealthReport, Instant)>,
-    /// The nodes that reached it, as of that report.
+    /// The nodes that reach the peer, according to its latest report.
     reach: reach::Reach,
-    /// The other followers that it did not reach, as of that report.
+    /// The other followers that the peer cannot reach, according to its latest report.
     unreachable: Vec<NodeId>,
-    /// The members to which it could open no new connection, as of that report.
+    /// The members to which the peer cannot open a new connection, according to its latest report.
     blocked: Vec<NodeId>,
-    /// No master had reached its HTTP address since it started, as of that report.
+    /// Whether no master has reached the peer's HTTP address since it started, according to its latest report.
     awaits_http: bool,
     commit_stall_ms: u64,
-    /// How long the latest entries that were sent to it would take on the slowest link.
+    /// How long the latest entries sent to the peer would take on the slowest supported link.
     transmission: Duration,
-    /// Its `--max-cluster-version`, as of that report.
+    /// The peer's `--max-cluster-version`, according to its latest report.
     hold: Option<u32>,
     is_stopping: bool,
     acknowledged: Option<LogId>,
-    /// An acknowledged entry that it lacks.
+    /// An entry that the peer acknowledged but no longer has.
     lost: Option<LogId>,
-    /// Since when its HTTP port has not responded, while its RPC port has.
+    /// Since when the peer's HTTP port has not responded, while its RPC port has.
     http_failing: Option<Instant>,
-    /// The most that was sent of a snapshot since it last stored anything.
+    /// The highest number of bytes of a snapshot sent to the peer since it last acknowledged anything.
     snapshot_bytes: u64,
     replication: rules::Stall<(Option<LogId>, u64)>,
 }
@@ -146,7 +148,7 @@ impl State {
             .map(|(id, _)| *id)
     }
 
-    /// The links that this leader and its responding followers find down, as caller and callee.
+    /// The links that this leader or its responding followers report as down, as (caller, callee) pairs.
     fn down_links(&self, me: NodeId) -> Vec<(NodeId, NodeId)> {
         let followers = self.peers.iter().filter(|(id, _)| self.responds(**id));
         let links = followers.flat_map(|(from, peer)| {
@@ -169,7 +171,8 @@ impl State {
                 .any(|(of, guard)| *of == id && guard.strong_count() > 0)
     }
 
-    /// A slow snapshot does not count: requests do not wait for it, and all masters write theirs at the same time.
+    /// The sickness that keeps this master from serving, if any. A slow snapshot does not count: requests do not wait
+    /// for it, and all masters write theirs at the same time.
     fn inability_to_serve(&self, me: NodeId) -> Option<MasterProblem> {
         let report = HealthReport {
             disk_stall_ms: self.write_stall_ms,
@@ -178,7 +181,8 @@ impl State {
         rules::sickness(me, &report)
     }
 
-    /// A busy leader is slow to accept connections, but responds to forwarded requests meanwhile.
+    /// Whether the probe shows a blocked HTTP port. A slow probe does not if a forwarded request got a response
+    /// meanwhile, because a busy leader is slow to accept connections.
     fn is_blocked(&self, probe: Probe, started: Instant) -> bool {
         match probe {
             Probe::Responded => false,
@@ -187,7 +191,8 @@ impl State {
         }
     }
 
-    /// Forgets what belongs to an earlier term. `None` if `term` itself is over.
+    /// Returns the state for `term`, and clears the per-term fields if that term is new. `None` if a later term is
+    /// known.
     fn in_term(&mut self, term: u64) -> Option<&mut Self> {
         if self.term.is_none_or(|(known, _)| known < term) {
             (self.term, self.silent_until, self.is_bypassed) = (Some((term, Instant::now())), None, false);
@@ -239,7 +244,7 @@ impl Health {
         busy
     }
 
-    /// Counts this master as stuck while the runtime runs no new task.
+    /// Watches `runtime`: this master counts as stuck while the runtime does not run newly spawned tasks.
     pub(crate) fn watch_runtime(&self, runtime: tokio::runtime::Handle) {
         self.0.lock().runtimes.push((runtime, Weak::new()));
     }
@@ -262,11 +267,12 @@ impl Health {
         self.0.lock().can_take_over(id, voters)
     }
 
-    /// On the leader `me`, how many voters may fail. Only those of the `healthy` ones count that could take over now.
+    /// How many voters may fail without loss of quorum, as the leader `me` sees it. Of the `healthy` voters, only those
+    /// that could take over now count.
     pub(crate) fn tolerance(&self, me: NodeId, mut healthy: Vec<NodeId>, quorum: usize) -> u32 {
         let state = self.0.lock();
         healthy.retain(|id| match *id == me {
-            // An older follower, whose response is empty, may never try.
+            // A follower of an older release, whose link response is empty, may never probe this leader's HTTP address.
             true => {
                 state.is_http_reached
                     || state
@@ -280,7 +286,7 @@ impl Health {
         links::tolerance(&healthy, quorum, &state.down_links(me))
     }
 
-    /// On the leader, the nodes that do not reach it, each with another master that it does reach.
+    /// On the leader, the nodes that cannot reach it, each with the id of another master that the node does reach.
     pub(crate) fn cut_off_nodes(&self) -> BTreeMap<ids::NodeId, NodeId> {
         let (state, now, mut nodes) = (self.0.lock(), Instant::now(), BTreeMap::new());
         for (id, peer) in state
@@ -303,7 +309,7 @@ impl Health {
         self.0.lock().is_stopping = true;
     }
 
-    /// The masters that have begun to shut down, as far as this one knows. Its own id is `me`.
+    /// The masters that are known to be shutting down. `me` is this master's id.
     pub(crate) fn stopping(&self, me: NodeId) -> Vec<NodeId> {
         let state = self.0.lock();
         let others = state
@@ -334,7 +340,8 @@ impl Health {
             .is_some_and(|state| state.has_resigned())
     }
 
-    /// Expects no progress of the master's log and state until the result is dropped.
+    /// Marks master `id` as loading a snapshot. Until the returned guard is dropped, its log and state are not expected
+    /// to advance.
     pub(super) fn installing(&self, id: NodeId) -> Arc<()> {
         let (guard, installs) = (Arc::new(()), &mut self.0.lock().installs);
         installs.retain(|(_, guard)| guard.strong_count() > 0);
@@ -359,7 +366,7 @@ impl Health {
             .is_some_and(|peer| peer.sickness(id).is_some())
     }
 
-    /// Whether this leader has just responded to a check, and no leader has been slow within `period`.
+    /// Whether the leader `id` has recently responded to a health check, and no leader has been slow within `period`.
     pub(super) fn is_prompt(&self, term: u64, id: NodeId, period: Duration) -> bool {
         let slow = self.0.lock().slow;
         slow.is_none_or(|at| at.elapsed() > period)
@@ -388,7 +395,7 @@ impl Health {
             if upto > peer.acknowledged {
                 (peer.acknowledged, peer.snapshot_bytes) = (upto, 0);
             }
-            // It is back with the right disk.
+            // The follower has the lost entry again, so it was restarted with the right disk.
             peer.lost.take_if(|lost| Some(*lost) <= upto);
         });
     }
@@ -397,7 +404,8 @@ impl Health {
         self.with_peer(term, id, |peer| peer.lost = entry);
     }
 
-    /// Sending the same bytes again is no progress.
+    /// Records how many bytes of a snapshot were sent. Keeps the maximum, because resending the same bytes is not
+    /// progress.
     pub(super) fn record_snapshot_sent(&self, term: u64, id: NodeId, bytes: u64) {
         self.with_peer(term, id, |peer| {
             peer.snapshot_bytes = peer.snapshot_bytes.max(bytes)
@@ -470,7 +478,7 @@ impl Handle {
         )
     }
 
-    /// Set while this cluster has no nodes, and a later epoch has replaced it.
+    /// Returns a problem while this cluster has no nodes and a later recovery epoch has replaced it.
     pub(crate) fn superseded(&self) -> Option<MasterProblem> {
         let (me, Standing::Superseded(epoch)) = (self.identity().node_id, self.standing()) else {
             return None;
@@ -481,7 +489,8 @@ impl Handle {
         Some(MasterProblem::new(me, Code::MasterSuperseded, cause))
     }
 
-    /// Set while another epoch has nodes too, or another cluster's leader takes this master for a member.
+    /// Returns a problem while another recovery epoch has nodes too, or another cluster's leader calls this master as
+    /// its member.
     fn split(&self) -> Option<MasterProblem> {
         let (me, rival) = (self.identity().node_id, *self.inner.shared.rival.borrow());
         let cause = match self.standing() {
@@ -497,8 +506,8 @@ impl Handle {
         Some(MasterProblem::new(me, Code::ClusterSplit, cause))
     }
 
-    /// For how long the leader's RPC port has responded while no write could succeed here, because its HTTP port is
-    /// unreachable or it commits nothing.
+    /// How long forwarded writes have been unable to succeed although the leader's RPC port responds: either its HTTP
+    /// port is unreachable, or it commits nothing.
     pub(super) fn forwarding_outage(&self) -> Duration {
         let leader = self
             .inner
@@ -517,7 +526,7 @@ impl Handle {
 
     /// This master's sickness and, on the leader, every other loss of redundancy.
     pub(crate) fn problems(&self) -> Vec<MasterProblem> {
-        // The remedies of its other problems would repair a cluster that must be stopped.
+        // Report nothing else: the remedies for other problems would repair a cluster that must be stopped.
         if let Some(problem) = self.superseded() {
             return vec![problem];
         }
@@ -547,7 +556,8 @@ impl Handle {
             }
         }
         for (&(from, to), &ms) in &state.link_outages {
-            // A master that has just returned reaches the leader first.
+            // Allow a grace period, because a master that has just restarted reaches the leader before the other
+            // followers.
             if ms >= rules::STUCK_MS / 2 && problems.iter().all(|problem| problem.id != from) {
                 let cause = format!("master {from} cannot reach master {to}");
                 problems.push(MasterProblem::new(from, Code::MasterLinkDown, cause));
@@ -649,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_that_waits_for_a_hung_disk_does_not_excuse_a_stalled_commit() {
+    fn follower_with_a_hung_disk_does_not_count_as_installing_a_snapshot() {
         let (mut state, guard) = (State::default(), Arc::new(()));
         state.installs.push((2, Arc::downgrade(&guard)));
         for (disk_stall_ms, is_installing) in [(1_000, true), (rules::SICK_MS, false)] {

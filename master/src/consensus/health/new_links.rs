@@ -1,8 +1,8 @@
 //! Opens a new connection to every other member each second, and sends it a full packet.
 //!
-//! A new leader needs both. The connections that are already open show neither a changed certificate or firewall, nor a
-//! wrong MTU. The response also shows whether a restored or recovered master has taken the member's place, and the
-//! request shows the caller's current certificate.
+//! A new leader needs both new connections and full packets to work. The connections that are already open reveal
+//! neither a changed certificate or firewall, nor a wrong MTU. The response also shows whether a restored or recovered
+//! master has taken the member's place, and the request shows the caller's current certificate.
 
 use crate::consensus::{
     Handle,
@@ -21,7 +21,7 @@ use tokio::{
 };
 use tonic::{Request, Response, Status};
 
-/// More than a jumbo frame holds.
+/// The padding of a test request, which is larger than a jumbo frame.
 const PADDING_BYTES: usize = 9216;
 const INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_RETRY: Duration = Duration::from_millis(100);
@@ -30,18 +30,18 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 /// How another member uses TLS.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberTls {
-    /// `None` if it connects in plaintext.
+    /// The member's certificate, or `None` if it connects in plaintext.
     pub certificate: Option<Arc<Certificate>>,
     pub is_required: bool,
 }
 
-/// `None` if the member has not connected to this master recently.
+/// How member `id` uses TLS. `None` if it has not connected to this master recently.
 pub(crate) fn member_tls(handle: &Handle, id: NodeId) -> Option<MemberTls> {
     let (seen, tls) = handle.inner.shared.member_tls.lock().get(&id)?.clone();
     (seen.elapsed() < INTERVAL + TIMEOUT).then_some(tls)
 }
 
-/// Never returns.
+/// Keeps testing new connections to every other member. Never returns.
 pub(crate) async fn run(handle: Handle) {
     let mut members = handle.inner.shared.addresses.subscribe();
     loop {
@@ -96,7 +96,8 @@ async fn watch(handle: Handle, id: NodeId, node: Node) {
     }
 }
 
-/// Waits until this master has looked at every member's address once, where it may find a successor.
+/// Waits, at most for [`TIMEOUT`], until every member's address has been tested once. A test may find a restored or
+/// recovered master there.
 pub(crate) async fn first_round(handle: &Handle) {
     let (membership, me) = (handle.stored_membership(), handle.identity().node_id);
     let mut tested = handle.inner.shared.tested_members.subscribe();
@@ -122,7 +123,7 @@ fn describe(shared: &Shared) -> LinkResponse {
     }
 }
 
-/// Records a master that is no member, if it belongs to another epoch of this cluster.
+/// Records the recovery epoch of a master that is not a member, if it belongs to another epoch of this cluster.
 fn record_outsider(shared: &Shared, other: &LinkResponse, membership: &Membership) {
     let is_member = membership.nodes().any(|(_, node)| node.disk_id == other.disk_id);
     if !is_member && shared.lineage.is_relative(other, membership) && !sabotage::is_broken("ignore_epochs") {

@@ -13,26 +13,27 @@ use std::{
 const SILENCE: Duration = Duration::from_secs(3);
 /// A running node contacts every master that it can reach within this time.
 const CONTACT_TTL: Duration = Duration::from_secs(8);
-/// More nodes than this are not counted, nor are longer ids, which are not validated yet.
+/// Limits on the number of tracked nodes and on the length of their ids, which are not validated yet at this point.
 const MAX_NODES: usize = 1 << 14;
 const MAX_ID_BYTES: usize = 300;
 /// The most nodes that a health report names.
 const MAX_REPORTED: usize = 4096;
-/// Another voter must be reached by more than this percentage of the leader's nodes. A few nodes cause no election in a
-/// large fleet, and every transfer gains nodes, so leadership cannot go in circles.
+/// For a leadership transfer, the number of nodes that reach another voter must exceed this percentage of those that
+/// reach the leader. So a few nodes cause no election in a large fleet, and leadership cannot cycle, because every
+/// transfer gains nodes.
 const MARGIN_PERCENT: usize = 125;
 const UNFIT_FOR: Duration = Duration::from_secs(600);
 
 /// Why a node contacted a master.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Contact {
-    /// It has no session, and is looking for the leader.
+    /// The node has no session, and is looking for the leader.
     Search,
-    /// It has a session here.
+    /// The node has a session with this master.
     Session,
-    /// It has a session elsewhere, and waits for this master to take over.
+    /// The node has a session with another master, and waits for this one to take over.
     Standby,
-    /// It has ended its session, because it is shutting down.
+    /// The node has ended its session, because it is shutting down.
     Goodbye,
 }
 
@@ -44,7 +45,7 @@ pub(super) struct NodeContacts(HashMap<String, (Contact, Instant)>);
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reach {
     pub count: usize,
-    /// Those that have no session.
+    /// The ids of the nodes that have no session and are looking for the leader.
     pub searching: Vec<String>,
 }
 
@@ -71,7 +72,7 @@ impl NodeContacts {
         self.0.retain(|_, (_, at)| now.duration_since(*at) < CONTACT_TTL);
     }
 
-    /// This master's own reach.
+    /// The nodes that reach this master.
     pub(super) fn reach(&self) -> Reach {
         let searching = self
             .0
@@ -83,13 +84,14 @@ impl NodeContacts {
         }
     }
 
-    /// The nodes that look for this leader at the other master, and do not arrive here.
+    /// The nodes that ask the `other` master for the leader, but do not reach this leader.
     pub(super) fn cut_off<'a>(&self, other: &'a Reach, now: Instant) -> impl Iterator<Item = &'a String> {
         other
             .searching
             .iter()
             .filter(move |node| match self.0.get(*node) {
-                // It was refused and pauses between its attempts, or it has stopped since its search.
+                // The node does reach this leader: it was refused and is pausing between attempts, or it has shut down
+                // since.
                 Some((Contact::Search | Contact::Goodbye, _)) => false,
                 Some((_, at)) => now.duration_since(*at) >= SILENCE,
                 None => true,
@@ -103,17 +105,18 @@ impl NodeContacts {
             .values()
             .filter(|(_, at)| now.duration_since(*at) < SILENCE);
         let connected = connected.count();
-        // The other master still counts the nodes that have just stopped, so the numbers alone prove nothing.
+        // The other master still counts nodes that have just stopped, so the counts alone prove nothing. Also require a
+        // node that is cut off, or that no node is connected.
         100 * other.count > MARGIN_PERCENT * connected
             && (connected == 0 || self.cut_off(other, now).next().is_some())
     }
 }
 
-/// Whether this master may take over from a bypassed leader. One that does so and then resigns claims no nodes for
-/// [`UNFIT_FOR`], or leadership would go back and forth.
+/// Whether this master may take over from a bypassed leader. If it takes over and then resigns, it reports no nodes for
+/// [`UNFIT_FOR`], so that leadership does not go back and forth.
 #[derive(Default)]
 pub(super) struct Candidacy {
-    /// The term after that of the last bypassed leader.
+    /// The term in which this master would take over: the last bypassed leader's term plus one.
     takeover_term: Option<u64>,
     unfit_since: Option<Instant>,
 }
@@ -139,7 +142,7 @@ impl Candidacy {
 mod tests {
     use super::*;
 
-    /// A leader that has lost all but `connected` of eight nodes, and the time.
+    /// Returns the contacts of a leader that has lost all but `connected` of eight nodes, and the current time.
     fn leader(connected: usize) -> (NodeContacts, Instant) {
         let (mut heard, start) = (NodeContacts::default(), Instant::now());
         for node in 0..8 {
@@ -149,7 +152,8 @@ mod tests {
         (heard, start + SILENCE)
     }
 
-    /// A follower at which the first `standby` of eight nodes wait, and the last `searching` look for the leader.
+    /// Returns the reach of a follower. Of eight nodes, the first `standby` have a standby call there, and the last
+    /// `searching` are looking for the leader.
     fn follower(standby: usize, searching: usize) -> Reach {
         let (mut heard, now) = (NodeContacts::default(), Instant::now());
         (0..standby).for_each(|node| heard.record(&node.to_string(), Contact::Standby, now));

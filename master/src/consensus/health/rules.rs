@@ -1,4 +1,4 @@
-//! When a master is sick, and when a leader resigns.
+//! The rules for when a master counts as sick, and when a leader resigns.
 
 use mooncake_proto::{
     api::{MasterProblem, MasterProblemCode as Code},
@@ -11,17 +11,18 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(super) const TICK_MS: u64 = 100;
 /// A leader with the default timers resigns after its disk or state machine has stalled for this long.
 const RESIGN_MS: u64 = 2_000;
-/// It resigns sooner if a write to its log hangs: the followers write the same entries, which shows that their disks are better.
-/// A master with slower syncs than this could not be elected either.
+/// A leader resigns after this shorter time if a write to its log hangs: the followers write the same entries, which
+/// shows whether their disks are faster. A master with slower syncs than this could not be elected either.
 const LOG_RESIGN_MS: u64 = 900;
-/// No write can succeed through a master that takes this long.
+/// A master whose disk or state machine stalls for this long is sick, because no write can succeed through it.
 pub(super) const SICK_MS: u64 = crate::consensus::PROPOSE_DEADLINE.as_millis() as u64;
-/// The limit for everything else. Longer stalls count as equally long.
+/// The limit for all other kinds of stall. When masters are compared, longer stalls are capped at this value.
 pub(super) const STUCK_MS: u64 = 10_000;
 /// A successor's stalls must be shorter than the leader's by this factor.
 pub(super) const MARGIN: u64 = 4;
 
-/// Measures how long one piece of work has been pending. It counts samples, so a frozen process blames none of its parts.
+/// Measures how long one piece of work has been pending. It counts samples instead of reading a clock, so a freeze of
+/// the whole process does not count as a stall.
 pub(super) struct Stall<T>(Option<T>, u64);
 
 impl<T> Default for Stall<T> {
@@ -31,7 +32,8 @@ impl<T> Default for Stall<T> {
 }
 
 impl<T: PartialEq> Stall<T> {
-    /// `pending` identifies the work. Returns milliseconds.
+    /// Takes a sample, and returns for how many milliseconds the same work has been pending. `pending` identifies the
+    /// work, and is `None` when there is none.
     pub fn sample(&mut self, pending: Option<T>) -> u64 {
         let is_same = pending.is_some() && pending == self.0;
         *self = Self(pending, if is_same { self.1 + TICK_MS } else { 0 });
@@ -44,18 +46,18 @@ impl<T: PartialEq> Stall<T> {
     }
 }
 
-/// A leader's stall, which outlasts an election until something is committed. The same leader may well win it.
+/// Tracks a leader's stall across elections until something is committed, because the same leader may be re-elected.
 #[derive(Default)]
 pub(super) struct Outage {
     term: u64,
     committed: Option<u64>,
-    /// The latest result, and its value when the term began.
+    /// The latest stall duration. `inherited_ms` is its value when the current term began.
     ms: u64,
     inherited_ms: u64,
 }
 
 impl Outage {
-    /// `stall_ms` is that of the current leader.
+    /// Returns the outage's duration in milliseconds. `stall_ms` is the current leader's stall.
     pub fn sample(&mut self, term: u64, committed: Option<u64>, stall_ms: u64) -> u64 {
         if committed != self.committed {
             self.inherited_ms = 0;
@@ -75,12 +77,14 @@ pub(super) fn longest_stall_ms(report: &HealthReport) -> u64 {
         .max(report.work_stall_ms)
 }
 
-/// The next `recent_stall_ms`. It fades so slowly that work which is slow everywhere cannot pass leadership in a circle.
+/// Returns the next `recent_stall_ms`. It decays slowly, so that work which is slow on every master does not make them
+/// resign one after another.
 pub(super) fn fade(recent_ms: u64, stall_ms: u64) -> u64 {
     recent_ms.saturating_sub(TICK_MS / 2).max(stall_ms).min(STUCK_MS)
 }
 
-/// The first part that has stalled beyond its limit: the problem, what it has not done, and for how long.
+/// Finds the first component that has stalled beyond its limit. Returns the problem code, a description of what it has
+/// failed to do, and the stall in milliseconds.
 fn stalled(report: &HealthReport, limit_ms: u64) -> Option<(Code, &'static str, u64)> {
     let parts = [
         (
@@ -119,25 +123,26 @@ pub(super) fn sickness(id: NodeId, report: &HealthReport) -> Option<MasterProble
 /// What a leader knows of its own health and the other voters'.
 pub(super) struct LeaderView<'a> {
     pub own: HealthReport,
-    /// How long its current write to the log has taken.
+    /// How long the leader's current write to the log has taken.
     pub log_stall_ms: u64,
-    /// How long it has got no closer to committing an entry, beyond the time that the slowest link would need.
+    /// How long the leader has made no progress towards a commit, beyond the time that the slowest link would need.
     pub commit_stall_ms: u64,
-    /// As caller and callee.
+    /// The links between masters that are down, as (caller, callee) pairs.
     pub down_links: Vec<(NodeId, NodeId)>,
-    /// The current reports of the other voters that have their log.
+    /// The current reports of the other voters that have not lost log entries.
     pub others: BTreeMap<NodeId, HealthReport>,
-    /// The voters that it does not reach, although another follower does. They count as better once it is sick.
+    /// The voters that the leader cannot reach, although a follower can. They count as possible successors once the
+    /// leader is sick.
     pub reached_by_others: BTreeSet<NodeId>,
-    /// Whether it reaches their HTTP ports.
+    /// Whether the leader reaches the other voters' HTTP ports.
     pub reaches_http: bool,
-    /// Two sets while the membership changes.
+    /// The voter sets: one normally, and two during a membership change.
     pub voters: &'a [BTreeSet<NodeId>],
 }
 
 impl LeaderView<'_> {
-    /// What the leader has failed to do, if a quorum that does much better can replace it without its vote.
-    /// No limit is below `min_ms`.
+    /// Returns what the leader has failed to do and for how many milliseconds, if a much healthier quorum can replace
+    /// it without its vote. Stalls shorter than `min_ms` never count.
     pub fn reason_to_resign(&self, min_ms: u64) -> Option<(&'static str, u64)> {
         let limit_ms = RESIGN_MS.max(min_ms);
         let http_ms = self.others.values().map(|other| other.http_failing_ms).min()?;
@@ -162,7 +167,7 @@ impl LeaderView<'_> {
         self.has_other_quorum(ms, |other| other.recent_stall_ms)
     }
 
-    /// Whether the other voters could commit at this moment, however they did earlier.
+    /// Whether the other voters could commit without this leader now, regardless of their earlier stalls.
     pub fn is_replaceable(&self) -> bool {
         self.has_other_quorum(SICK_MS, longest_stall_ms)
     }
@@ -208,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn the_time_without_commits_counts_once_the_others_disks_work_again() {
+    fn leader_is_replaceable_only_while_the_other_voters_disks_work() {
         let voters = [BTreeSet::from([1, 2, 3])];
         let mut view = view([0; 3], &[STUCK_MS; 2], &voters);
         assert!(view.is_replaceable() && !view.has_successors(STUCK_MS));
@@ -218,7 +223,8 @@ mod tests {
         assert!(!view.is_replaceable());
     }
 
-    /// Of master 1, with the recent stalls of masters 2 and up.
+    /// The view of leader 1. `own` has its disk, apply and work stalls, and `others` the recent stalls of masters 2 and
+    /// up.
     fn view<'a>(own: [u64; 3], others: &[u64], voters: &'a [BTreeSet<NodeId>]) -> LeaderView<'a> {
         let [disk_stall_ms, apply_stall_ms, work_stall_ms] = own;
         let report = |&recent_stall_ms| HealthReport {
@@ -266,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_log_write_counts_sooner_unless_followers_are_slow_too() {
+    fn leader_resigns_sooner_for_a_hung_log_write_unless_followers_are_slow_too() {
         let voters = [[1, 2, 3].into()];
         for (log_stall_ms, others, min_ms, resigns) in [
             (800, [0, 0], 0, false),
@@ -287,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_resigns_over_its_http_port_only_if_no_other_is_blocked() {
+    fn leader_resigns_for_an_unreachable_http_port_only_if_the_others_ports_work() {
         let voters = [[1, 2, 3].into()];
         for (failing, reaches_http, resigns) in [(2, true, true), (1, true, false), (2, false, false)] {
             let mut view = LeaderView {
@@ -326,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn idleness_and_progress_are_no_stall() {
+    fn stall_timer_resets_when_idle_or_when_work_progresses() {
         let mut stall = Stall::default();
         let samples = [None, None, Some(1), Some(1), Some(1), Some(2), None];
         assert_eq!(
@@ -336,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn sick_leader_resigns_for_a_quorum_of_which_it_reaches_only_a_part() {
+    fn sick_leader_resigns_even_if_only_a_follower_reaches_part_of_the_new_quorum() {
         let voters = [[1, 2, 3].into()];
         for (stall_ms, resigns) in [(SICK_MS - TICK_MS, false), (SICK_MS, true)] {
             let view = LeaderView {

@@ -20,9 +20,10 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const SNAPSHOT_WRITE_TIME: Duration = Duration::from_secs(60);
 /// The longest and the shortest interval between checks of the stored snapshot.
 const SNAPSHOT_CHECKS: [Duration; 2] = [Duration::from_secs(600), Duration::from_secs(5)];
-/// The time for electing a successor, beyond four election timeouts. Without one, the leader resumes.
+/// How long a leader that has resigned waits for a successor, in addition to four election timeouts. If none is
+/// elected, it resumes.
 const SUCCESSION: Duration = Duration::from_secs(3);
-/// It then leads for at least this long.
+/// A leader that has resumed does not resign again for this long.
 const RESIGN_AGAIN_AFTER: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(handle: Handle, disk: DiskProbe) {
@@ -42,14 +43,15 @@ pub(crate) async fn run(handle: Handle, disk: DiskProbe) {
     }
 }
 
-/// An idle log says nothing about its disk. `pending` is the start of the first probe since the last success.
+/// Probes the disk periodically, because an idle log would not reveal a stall. `pending` is set to the start of the
+/// first probe since the last success.
 async fn probe_disk(handle: Handle, disk: DiskProbe, pending: watch::Sender<Option<Instant>>) {
     loop {
         let (since, disk) = (*pending.borrow(), disk.clone());
         pending.send_replace(since.or(Some(Instant::now())));
         match disk.run().await {
             Ok(()) => _ = pending.send_replace(None),
-            // Its open files would accept writes that no restart finds.
+            // The store's open files would still accept writes, but a restart would not find them.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let reason = "the data directory, or its database, was moved or deleted. Move it back, or replace this master";
                 let shared = &handle.inner.shared;
@@ -86,12 +88,13 @@ struct Watchdog {
     commit: Stall<Option<u64>>,
     work: Stall<Instant>,
     bypassed: Stall<u64>,
-    /// As the leader: its term, the entry to commit next, and how close the followers are to having it.
+    /// On the leader, the stall of replication. A sample is the term, the index to commit next, and the followers'
+    /// progress towards it.
     replication: Stall<(u64, u64, u64)>,
     /// For how long the other voters could have done without this leader.
     replaceable: Stall<u64>,
     outage: rules::Outage,
-    /// An injected bug.
+    /// Injected bug for tests: the leader never resigns for a lack of commits.
     ignores_commits: bool,
 }
 
@@ -136,7 +139,7 @@ impl Watchdog {
             .and_then(|leader| leader.current_report())
             .map_or(0, |report| report.disk_stall_ms);
         let pending = pending_commit(state, &metrics).filter(|_| leadership.is_leader);
-        // Only a link that carries a full packet can be merely slow.
+        // Allow for transmission time only on links that passed the full-packet test. The others are blocked, not slow.
         let open = state.peers.iter().filter(|(id, _)| state.is_open(**id));
         let transmission_ms = open.map(|(_, peer)| peer.transmission.as_millis() as u64).sum();
         let ms = self.replication.sample(pending).saturating_sub(transmission_ms);
@@ -191,13 +194,13 @@ impl Watchdog {
             others: membership.voter_ids().filter_map(report).collect(),
             voters: membership.get_joint_config(),
         };
-        // The time in which no other quorum could have committed either does not count.
+        // Blame this leader only for the time in which the other voters could have committed without it.
         let is_replaceable = !self.ignores_commits && view.is_replaceable();
         let replaceable_ms = self
             .replaceable
             .sample(is_replaceable.then_some(metrics.current_term));
         view.commit_stall_ms = state.commit_stall_ms.min(replaceable_ms);
-        // Never sooner than a frozen leader would be replaced.
+        // Never resign sooner than an election timeout would replace a frozen leader.
         let min_ms = 2 * election_timeout.as_millis() as u64;
         if state
             .silent_until
@@ -244,8 +247,8 @@ impl Watchdog {
     }
 }
 
-/// A sample of [`Watchdog::replication`], unless every entry is committed or a voter is loading a snapshot.
-/// What is sent over a blocked link only fills buffers, so it is no progress.
+/// Returns a sample for [`Watchdog::replication`], unless every entry is committed or a voter is loading a snapshot.
+/// Data sent over a blocked link only fills buffers, so it does not count as progress.
 fn pending_commit(state: &State, metrics: &RaftMetrics<TypeConfig>) -> Option<(u64, u64, u64)> {
     let next = metrics.local_committed.map_or(0, |id| id.index() + 1);
     let voters = || {
@@ -271,7 +274,7 @@ async fn transfer(handle: Handle, to: NodeId) {
     }
 }
 
-/// Also gives each runtime a task, unless it still has the last one.
+/// Returns the start of the oldest pending work. Also spawns a probe task on each runtime whose previous probe has run.
 fn oldest_work(state: &mut State) -> Option<Instant> {
     for (runtime, probe) in state
         .runtimes
