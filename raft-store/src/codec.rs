@@ -1,10 +1,9 @@
-//! The durable encodings of entries, votes, log ids and snapshot meta.
+//! The durable encodings of entries, votes, log ids and snapshot metadata.
 //!
-//! Written out by hand, field by field, and frozen: openraft is a moving target (its derived layouts may
-//! change with a release), what is on a disk is not. All integers are little endian. Every encoding is
-//! wrapped in a [`frame`](crate::frame) or in a snapshot's header, which carry version and checksum, so
-//! nothing here has to tell a flipped bit from a good one; decoding still never panics and never
-//! allocates more than it was given.
+//! They are written out field by field and must never change, because openraft's derived layouts may differ between its
+//! releases while old data stays on disk. All integers are little endian. Every encoding is wrapped in a
+//! [`frame`](crate::frame) or in a snapshot file, which carry the version and checksum, so this module need not detect
+//! corruption. Decoding still never panics, and never allocates more than the size of its input.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,12 +11,12 @@ use openraft::{EntryPayload, vote::RaftLeaderId as _};
 
 use crate::types::{Command, Entry, LogId, Membership, Node, SnapshotMeta, StoredMembership, Vote, log_id};
 
-/// Frozen: payload kinds of a log entry.
+/// The payload kinds of a log entry. These values are stored on disk and must not change.
 const KIND_BLANK: u8 = 0;
 const KIND_NORMAL: u8 = 1;
 const KIND_MEMBERSHIP: u8 = 2;
 
-/// Bytes that do not decode. With a good checksum this means: written by a newer version, or by a bug.
+/// Bytes that cannot be decoded. If their checksum is valid, a newer version or a bug wrote them.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct DecodeError(String);
@@ -100,7 +99,7 @@ pub fn decode_log_id(bytes: &[u8]) -> Result<Option<LogId>, DecodeError> {
     Ok(id)
 }
 
-/// Encodes a snapshot's meta: last log id, membership's log id (both optional), membership.
+/// Encodes a snapshot's metadata: the last log id and the membership's log id (both optional), then the membership.
 pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> Vec<u8> {
     let mut out = Vec::with_capacity(256);
     put_option_log_id(&mut out, meta.last_log_id.as_ref());
@@ -134,8 +133,8 @@ fn put_option_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
     }
 }
 
-/// Voter sets (count u32, each: count u32, ids u64), nodes (count u32, each: id u64 and three strings,
-/// each: length u32, UTF-8).
+/// Encodes a membership: a u32 count of voter sets, each a u32 count and its u64 ids; then a u32 count of nodes, each a
+/// u64 id and three strings. A string is a u32 length and UTF-8 bytes.
 fn put_membership(out: &mut Vec<u8>, membership: &Membership) {
     let configs = membership.get_joint_config();
     put_count(out, configs.len());
@@ -220,7 +219,7 @@ impl<'a> Input<'a> {
     }
 
     fn membership(&mut self) -> Result<Membership, DecodeError> {
-        // No capacity is taken on the word of a count: the bytes must be there.
+        // The counts are untrusted, so do not preallocate from them.
         let mut configs = Vec::new();
         for _ in 0..self.u32()? {
             let mut config = BTreeSet::new();
@@ -287,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_round_trip_and_every_shorter_input_is_refused_or_is_a_shorter_command() {
+    fn entries_round_trip_and_truncated_input_never_decodes_to_the_same_entry() {
         for entry in entries() {
             let bytes = encode_entry(&entry);
             assert_eq!(decode_entry(&bytes).unwrap(), entry);
@@ -302,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn the_encodings_are_frozen() {
+    fn encodings_match_the_released_byte_layout() {
         let entry = Entry {
             log_id: log_id(1, 2),
             payload: EntryPayload::Normal(Command(vec![9])),

@@ -1,10 +1,10 @@
-//! The one RocksDB of a store, and the witness file beside it.
+//! A store's RocksDB database, and the witness file beside it.
 //!
-//! The witness closes a gap that checksums cannot: the end of a write-ahead log that a crash tore looks just like
-//! the end of one whose last *acknowledged* record was damaged, and RocksDB drops both. So after every synced
-//! write the database's sequence number is written to a small file in place (not synced: it may lag behind after a
-//! power loss, never run ahead). A database that comes back with a lower number has lost something that was
-//! acknowledged, and is refused.
+//! The witness file detects a loss that checksums cannot. A write-ahead log whose last record was torn by a crash looks
+//! just like one whose last *acknowledged* record was damaged, and RocksDB drops the record in both cases. So after
+//! every synced write, the database's sequence number is written in place to the witness file. That write is not
+//! synced, so after a power loss the number may lag behind, but it never runs ahead. A database that reopens with a
+//! lower number has lost acknowledged data, and is refused.
 
 use std::fs::File;
 use std::io;
@@ -23,29 +23,31 @@ use crate::error::OpenError;
 use crate::private_dir::create_private_dir;
 use crate::sabotage;
 
-/// Frozen: names of the column families.
+/// The names of the column families. They are stored on disk and must not change.
 pub(crate) const CF_LOG: &str = "log";
 pub(crate) const CF_META: &str = "meta";
 
 pub(crate) const DB_FOLDER: &str = "db";
 const WITNESS_FILE: &str = "acknowledged";
 const WITNESS_MAGIC: [u8; 8] = *b"MCRACKN\n";
-/// Frozen: the only version of the witness file so far.
+/// The format version of the witness file. There has been only one so far.
 const WITNESS_VERSION: u32 = 1;
 const WITNESS_BYTES: usize = 24;
 
-/// Memory of one write buffer. Entries are at most half a mebibyte and purged soon; a master is to stay small.
+/// The size of one RocksDB write buffer. It is small to limit a master's memory: entries are at most half a mebibyte,
+/// and are purged soon.
 const WRITE_BUFFER_BYTES: usize = 16 * 1024 * 1024;
-/// Old write-ahead logs beyond this make RocksDB flush the column family that holds them back (`meta`, which hardly
-/// grows by itself): bounds both the disk and the replay at start.
+/// When the write-ahead logs exceed this size, RocksDB flushes the column family that keeps the old ones alive (`meta`,
+/// which hardly grows by itself). This bounds both disk usage and the replay at startup.
 const MAX_WAL_BYTES: u64 = 64 * 1024 * 1024;
-/// A log of a few tens of mebibytes has a handful of files; the bound keeps a sick one from eating descriptors.
+/// A log of a few tens of mebibytes has a handful of files. This limit keeps a faulty database from exhausting file
+/// descriptors.
 const MAX_OPEN_FILES: i32 = 128;
 
-/// The rule of [`sabotage`] that this module breaks.
+/// The name of the [`sabotage`] switch that makes this module skip syncs.
 pub(crate) const DROP_SYNC: &str = "drop_sync";
 
-/// An engine, with the counts of its writes.
+/// A storage engine, with counters of its writes and syncs.
 pub(crate) struct Database {
     engine: Arc<dyn Engine>,
     path: PathBuf,
@@ -101,7 +103,8 @@ impl Database {
 struct Rocks {
     db: DB,
     witness: File,
-    /// Set by the test that the witness detects dropped syncs.
+    /// Whether the witness file also records unsynced writes. Set by the test which checks that it detects dropped
+    /// syncs.
     witnesses_unsynced: bool,
 }
 
@@ -119,7 +122,8 @@ impl Rocks {
         create_private_dir(&folder).map_err(failed("creating the database"))?;
         let witness_path = path.join(WITNESS_FILE);
         let exists = |path: &Path| path.try_exists();
-        // RocksDB names its CURRENT file last when it creates a database: before that there was nothing to lose.
+        // RocksDB writes its CURRENT file last when it creates a database, so without that file there is no data to
+        // lose.
         let has_db = exists(&folder.join("CURRENT")).map_err(failed("looking for the database"))?;
         let has_witness = exists(&witness_path).map_err(failed("looking for the witness file"))?;
         if has_db && !has_witness {
@@ -158,8 +162,8 @@ impl Rocks {
         options.create_if_missing(true);
         options.create_missing_column_families(true);
         options.set_paranoid_checks(true);
-        // A record that a crash tore at the very end was never acknowledged (the witness tells); anything else that
-        // is wrong in a write-ahead log is refused. RocksDB's default would silently drop all that follows.
+        // Tolerate only a torn record at the very end of a write-ahead log; the witness file shows whether it was
+        // acknowledged. Any other damage is refused, whereas RocksDB's default would silently drop everything after it.
         options.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
         options.set_track_and_verify_wals_in_manifest(true);
         options.set_max_total_wal_size(MAX_WAL_BYTES);
@@ -199,11 +203,13 @@ impl Rocks {
             }
         })?;
         if !has_db {
-            // The names of the folders must be as durable as what will be promised inside them.
+            // Sync the new directory entries, which must be as durable as the data that will be acknowledged inside
+            // them.
             let sync = |folder: &Path| File::open(folder)?.sync_all();
             sync(path).map_err(failed("syncing the new folder"))?;
             match sync(&path.join("..")) {
-                // A parent that may not be listed cannot be synced. Journaling file systems have stored the name with the folder.
+                // An unreadable parent cannot be synced. On journaling file systems, syncing the directory has already
+                // stored its name.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
                 result => result.map_err(failed("syncing the new folder's parent"))?,
             }
@@ -281,8 +287,8 @@ fn is_lock_conflict(error: &str) -> bool {
         || error.starts_with("IO error: lock hold by current process")
 }
 
-/// magic | version u32 | sequence number u64 | crc32 u32 of all before; little endian. It lies within one sector, so
-/// a crash leaves the old or the new one.
+/// Encodes the witness file: magic, version u32, sequence number u64, and a CRC-32 of those, all little endian. It fits
+/// in one sector, so a crash leaves either the old or the new content.
 fn encode_witness(sequence: u64) -> [u8; WITNESS_BYTES] {
     let mut bytes = [0; WITNESS_BYTES];
     bytes[..8].copy_from_slice(&WITNESS_MAGIC);
@@ -294,7 +300,7 @@ fn encode_witness(sequence: u64) -> [u8; WITNESS_BYTES] {
 }
 
 fn create_witness(folder: &Path, path: &Path) -> io::Result<()> {
-    // Whole before it has its name: a crash here must not leave a torn file that the next start refuses.
+    // Write a temporary file and rename it, so that a crash cannot leave a torn file that the next start would refuse.
     let partial = path.with_extension("partial");
     std::fs::write(&partial, encode_witness(0))?;
     File::open(&partial)?.sync_all()?;
@@ -315,7 +321,7 @@ fn read_witness(file: &File) -> Result<u64, String> {
     Ok(sequence)
 }
 
-/// Makes the witness say that nothing was ever acknowledged.
+/// Resets the witness file to sequence number 0, as if nothing had been acknowledged.
 #[cfg(test)]
 pub(crate) fn reset_witness(folder: &Path) {
     std::fs::write(folder.join(WITNESS_FILE), encode_witness(0)).unwrap();
@@ -326,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn io_error_under_a_path_with_lock_in_it_is_no_lock_conflict() {
+    fn io_error_is_not_a_lock_conflict_just_because_the_path_contains_lock() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("block-storage");
         std::fs::create_dir_all(path.join("db/LOCK")).unwrap();
@@ -335,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn file_system_without_locks_is_no_lock_conflict() {
+    fn file_system_without_lock_support_is_not_reported_as_a_lock_conflict() {
         let error = |cause| format!("IO error: While lock file: /data/db/LOCK: {cause}");
         assert!(is_lock_conflict(&error("Resource temporarily unavailable")));
         assert!(!is_lock_conflict(&error("No locks available")));

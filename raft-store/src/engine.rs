@@ -1,4 +1,4 @@
-//! What the store needs of a database, so that a simulator can supply one in place of RocksDB.
+//! The database interface that the store needs, so that a simulator can supply one in place of RocksDB.
 
 use futures_util::future::BoxFuture;
 use std::{io, ops::Range, sync::Arc};
@@ -21,7 +21,7 @@ pub enum Change {
     Delete(Family, Range<Vec<u8>>),
 }
 
-/// Keys and values in key order. Corruption has the kind `InvalidData`.
+/// An iterator over keys and values, in key order. Corruption is reported as an error of kind `InvalidData`.
 pub type Records<'a> = Box<dyn Iterator<Item = io::Result<(Box<[u8]>, Box<[u8]>)>> + 'a>;
 
 /// An ordered key-value database.
@@ -29,13 +29,13 @@ pub trait Engine: Send + Sync {
     /// Applies the changes atomically. With `sync`, they and all earlier ones are durable on return.
     fn write(&self, batch: Vec<Change>, sync: bool) -> io::Result<()>;
 
-    /// The records from the key `from` on.
+    /// Iterates over the records, starting at the key `from`.
     fn scan(&self, family: Family, from: &[u8]) -> Records<'_>;
 }
 
 /// An engine whose calls never block. The store awaits [`Self::delay`] instead, so its writer needs no thread.
 pub trait AsyncEngine: Engine {
-    /// Takes as long as a write to this disk.
+    /// Waits for as long as a write to this engine's disk would take.
     fn delay(&self, sync: bool) -> BoxFuture<'_, ()>;
 }
 

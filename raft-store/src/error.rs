@@ -1,4 +1,4 @@
-//! Why a store does not open, and how a storage failure at run time reaches the process.
+//! The errors of opening a store, and the channel that reports a storage failure at run time.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,109 +6,108 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
-/// What to do about a damaged or lost part of a master's disk. One sentence for every such message.
+/// The remedy that every error about damaged or lost data ends with.
 pub(crate) const REPLACE_MASTER: &str = "This master must not go on with what is left, because it may have promised what is \
      gone. If the other masters are well: remove this one from the membership, move its data folder away, and add it \
      again under a new node id. Otherwise restore the folder from a backup of the same instant, or a snapshot";
 
-/// A store that does not open.
+/// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// The folder cannot be used at all.
+    /// A file system operation in the data directory failed.
     #[error("data folder {}: {what}: {error}. Check that the path exists, that this user may write there, and that the disk is not full", path.display())]
     Folder {
-        /// The folder or file.
+        /// The directory or file.
         path: PathBuf,
         /// What was attempted.
         what: &'static str,
-        /// The system's answer.
+        /// The error from the operating system.
         error: io::Error,
     },
-    /// Another process has it open.
+    /// Another process has the data directory open.
     #[error("data folder {}: another process has it open ({detail}). Two masters must never share a folder: stop the other one, or give each its own", path.display())]
     Locked {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// RocksDB's own words.
+        /// RocksDB's error message.
         detail: String,
     },
-    /// It belongs to something else.
+    /// The data directory belongs to another cluster or node id.
     #[error("data folder {}: its {what} is \"{found}\", but this process was started with \"{wanted}\". Nothing was changed. Correct the flag or the path; a folder never moves to another cluster or node id", path.display())]
     Foreign {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// `cluster id` or `node id`.
+        /// Which value differs: `cluster id` or `node id`.
         what: &'static str,
-        /// What the disk says.
+        /// The value stored on disk.
         found: String,
-        /// What the options say.
+        /// The value in the options.
         wanted: String,
     },
-    /// Something that was written is damaged or missing.
+    /// Stored data is damaged or missing.
     #[error("data folder {}: {record} is damaged: {detail}. Nothing was changed. {REPLACE_MASTER}", path.display())]
     Damaged {
-        /// The folder or file.
+        /// The directory or file.
         path: PathBuf,
-        /// Which record.
+        /// The name of the damaged record.
         record: String,
-        /// What is wrong with it.
+        /// What is wrong with the record.
         detail: String,
     },
-    /// Written by a newer program.
+    /// A newer release wrote the data.
     #[error("data folder {}: {record} has format version {found}, this program knows {known}. Nothing was changed. Start the newer program again", path.display())]
     Newer {
-        /// The folder or file.
+        /// The directory or file.
         path: PathBuf,
-        /// Which record.
+        /// The name of the record.
         record: String,
-        /// Its version.
+        /// The record's format version.
         found: u64,
-        /// The newest known one.
+        /// The newest format version that this build knows.
         known: u64,
     },
-    /// Offline work on it was cut off.
+    /// A recovery or restore of the data directory was interrupted.
     #[error("data folder {}: {what} was begun here and not finished. {advice}", path.display())]
     Unfinished {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// Which command.
+        /// The interrupted command.
         what: String,
-        /// What to do.
+        /// The remedy.
         advice: &'static str,
     },
-    /// Offline work was asked of a folder that is not fit for it.
+    /// The data directory is not suitable for the requested recovery or restore.
     #[error("data folder {}: {detail}. Nothing was changed", path.display())]
     Unfit {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
-        /// Why, and what to do.
+        /// The reason and the remedy.
         detail: String,
     },
     /// RocksDB failed in another way.
     #[error("data folder {}: {what}: {detail}. Check the disk (free space, `dmesg`) and start again", path.display())]
     Database {
-        /// The folder.
+        /// The data directory.
         path: PathBuf,
         /// What was attempted.
         what: &'static str,
-        /// RocksDB's own words.
+        /// RocksDB's error message.
         detail: String,
     },
-    /// The state machine does not take the snapshot.
+    /// The state machine cannot decode the snapshot.
     #[error("snapshot {}: its checksum is right, but the state machine refuses it: {detail}. Start the program that wrote it, or a newer one", path.display())]
     Restore {
         /// The snapshot file.
         path: PathBuf,
-        /// The state machine's own words.
+        /// The state machine's error message.
         detail: String,
     },
 }
 
-/// The first storage failure of this process's life, for whoever has to end it.
+/// Holds the store's first storage failure, for the code that must end the process.
 ///
-/// After it nothing is acknowledged any more: every later write is refused with the same reason. openraft
-/// gets the error as well and shuts down; the process must exit, because only reading everything again from
-/// the disk tells what is really there.
+/// After a failure nothing is acknowledged: every later write is refused with the same reason. openraft gets the error
+/// too, and shuts down. The process must exit, because only rereading the disk shows what it really holds.
 #[derive(Clone, Debug)]
 pub struct Fatal {
     first: Arc<watch::Sender<Option<Arc<str>>>>,
@@ -121,7 +120,7 @@ impl Fatal {
         }
     }
 
-    /// Records a failure (only the first counts) and gives it back as the error to report.
+    /// Records a failure, unless there was an earlier one, and returns it as the error to report.
     pub(crate) fn set(&self, what: impl Into<String>) -> io::Error {
         let what: Arc<str> = what.into().into();
         let first = self.first.send_if_modified(|slot| {
@@ -142,7 +141,7 @@ impl Fatal {
         self.first.borrow().clone()
     }
 
-    /// `Err` once something failed.
+    /// Returns an error if a failure has been recorded.
     pub(crate) fn check(&self) -> io::Result<()> {
         match self.get() {
             None => Ok(()),
@@ -152,13 +151,14 @@ impl Fatal {
         }
     }
 
-    /// Waits for the first failure and gives its text. Never returns while all is well.
+    /// Waits for the first failure and returns its message.
     pub async fn wait(&self) -> Arc<str> {
         let mut receiver = self.first.subscribe();
         let value = receiver.wait_for(Option::is_some).await.map(|slot| slot.clone());
         match value {
             Ok(Some(what)) => what,
-            // The sender lives in `self`, so the channel cannot close; were it to, nothing failed.
+            // The sender lives in `self`, so the channel cannot close. Even if it did, that would not be a storage
+            // failure.
             _ => std::future::pending().await,
         }
     }
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_first_failure_counts_and_wakes_every_waiter() {
+    async fn fatal_keeps_the_first_failure_and_wakes_every_waiter() {
         let fatal = Fatal::new();
         assert!(fatal.check().is_ok());
         let waiter = tokio::spawn({

@@ -4,17 +4,17 @@
 //! version u8 = 1 | crc32 u32 LE over (key length u32 LE, key, version, payload) | payload
 //! ```
 //!
-//! The key is part of the checksum, so a good value under a wrong key is found too. RocksDB has checksums of its
-//! own; these ones also cover what RocksDB did to the value between the call and its own checksum.
+//! The checksum covers the key, so a valid value under the wrong key is detected too. RocksDB has its own checksums,
+//! but this one also covers corruption inside RocksDB before it computes them.
 //!
-//! Not guaranteed: that a *missing* record is noticed (the log's order is checked by whoever reads it), nor
-//! protection against a person who computes checksums.
+//! Not guaranteed: that a *missing* record is detected (the log's reader checks its order), or protection against
+//! deliberate tampering.
 
-/// Frozen: the only version so far.
+/// The frame's format version. There has been only one so far.
 const VERSION: u8 = 1;
 const HEADER_BYTES: usize = 5;
 
-/// A value that is not what was written.
+/// Why a stored value fails its frame check.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FrameError {
     #[error("it is {0} bytes long, shorter than its header")]
@@ -34,7 +34,7 @@ fn checksum(key: &[u8], version: u8, payload: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Frames `payload` for `key`.
+/// Wraps `payload` in a frame whose checksum also covers `key`.
 pub(crate) fn seal(key: &[u8], payload: &[u8]) -> Vec<u8> {
     let mut value = Vec::with_capacity(HEADER_BYTES + payload.len());
     value.push(VERSION);
@@ -43,14 +43,14 @@ pub(crate) fn seal(key: &[u8], payload: &[u8]) -> Vec<u8> {
     value
 }
 
-/// Checks a value read under `key` and gives its payload.
+/// Checks the frame of a value that was read under `key`, and returns its payload.
 pub(crate) fn open<'a>(key: &[u8], value: &'a [u8]) -> Result<&'a [u8], FrameError> {
     let Some((header, payload)) = value.split_at_checked(HEADER_BYTES) else {
         return Err(FrameError::Short(value.len()));
     };
     let stored = u32::from_le_bytes([header[1], header[2], header[3], header[4]]);
     let computed = checksum(key, header[0], payload);
-    // The checksum first: a version byte that a bit flipped in is damage, not news from the future.
+    // Verify the checksum first, so that a corrupted version byte is reported as damage and not as a newer format.
     if stored != computed {
         return Err(FrameError::Checksum { stored, computed });
     }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_flipped_bit_every_cut_and_every_other_key_is_found() {
+    fn frame_check_detects_any_flipped_bit_truncation_or_wrong_key() {
         let value = seal(b"key", b"payload");
         assert_eq!(open(b"key", &value).unwrap(), b"payload");
         for bit in 0..value.len() * 8 {
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn the_layout_is_frozen() {
+    fn frame_matches_the_released_byte_layout() {
         assert_eq!(
             seal(b"k", b"v"),
             [&[1][..], &checksum(b"k", 1, b"v").to_le_bytes(), b"v"].concat()
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_version_is_told_from_damage() {
+    fn newer_frame_version_is_distinguished_from_damage() {
         let mut value = vec![2];
         value.extend_from_slice(&checksum(b"k", 2, b"v").to_le_bytes());
         value.push(b'v');

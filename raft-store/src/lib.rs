@@ -1,24 +1,25 @@
 //! Raft log, vote, metadata and snapshots on RocksDB, for any state machine.
 //!
 //! ```text
-//! <folder>/db/            RocksDB: column families `log` (index → entry) and `meta` (identity, vote, committed, purged)
-//! <folder>/acknowledged   sequence number of the last acknowledged write (tells a lost end from a torn one)
-//! <folder>/snapshots/     the newest snapshot, one file
+//! <dir>/db/            RocksDB: column families `log` (index → entry) and `meta` (identity, vote, committed, purged)
+//! <dir>/acknowledged   sequence number of the last acknowledged write (distinguishes lost writes from a torn one)
+//! <dir>/snapshots/     the newest snapshot, one file
 //! ```
 //!
-//! [`Store::open`] opens and checks a folder; [`Store::take_log_store`] and [`Store::state_machine`] give what
-//! `openraft::Raft::new` wants; [`StateReader`] looks at the state; [`Store::fatal`] tells when the process must end.
+//! [`Store::open`] opens and checks a data directory. [`Store::take_log_store`] and [`Store::state_machine`] return
+//! the arguments for `openraft::Raft::new`. [`StateReader`] reads the state, and [`Store::fatal`] reports when the
+//! process must exit.
 //!
-//! **Guaranteed.** What was acknowledged survives `kill -9` and power loss (of a disk that honours fsync), in order.
-//! A folder of another cluster or node id is refused. A damaged record, a missing one, a snapshot that does not match
-//! its digest, a write-ahead log whose acknowledged end is gone: refused at start with a message that names it and
-//! says what to do, never skipped. A snapshot is replaced atomically. After a storage error nothing is
-//! acknowledged any more.
+//! **Guaranteed.** Acknowledged writes survive `kill -9` and power loss (on a disk that honours fsync), in order.
+//! A directory of another cluster or node id is refused. So are a damaged or missing record, a snapshot that does not
+//! match its digest, and a write-ahead log that has lost acknowledged writes. These are never skipped: startup fails
+//! with a message that names the damage and the remedy. A snapshot is replaced atomically. After a storage error,
+//! nothing is acknowledged any more.
 //!
-//! **Not guaranteed.** That the applied state is on the disk: it is rebuilt from snapshot and log. That the committed
-//! index saved is the last one. That a folder put back from an old copy is noticed: openraft cannot tell either, so
-//! never do that to one master of a living cluster. Several entries' atomicity: entries are durable one after another,
-//! as Raft needs it.
+//! **Not guaranteed.** That the applied state is on disk: it is rebuilt from the snapshot and the log. That the saved
+//! committed index is the latest one. That a directory restored from an old copy is detected: openraft cannot tell
+//! either, so never do that to one master of a running cluster. That several entries are written atomically: they
+//! become durable in order, which is all that Raft needs.
 
 mod codec;
 mod database;

@@ -21,25 +21,26 @@ use crate::tail::{Tail, Window, entry_bytes};
 use crate::types::{Entry, LeaderId, LogId, TypeConfig, Vote};
 use crate::writer::{Op, WriterThread};
 
-/// One read for replication gives at most about this much (but at least one entry), so that an append request
-/// stays far below the transport's message limit: an entry is at most a little over half a mebibyte.
+/// The approximate size limit of one read for replication, which always returns at least one entry. It keeps an append
+/// request far below the transport's message limit, since an entry is at most a little over half a mebibyte.
 pub const MAX_READ_BYTES: usize = 1024 * 1024;
-/// Entries that were taken in and are not durable yet. Behind them `append` waits.
+/// The maximum bytes of appended entries that are not durable yet. Beyond this, `append` waits.
 const MAX_UNFLUSHED_BYTES: usize = 64 * 1024 * 1024;
 
 /// When the latest write of a vote started and ended.
 pub(crate) type VoteSync = Arc<parking_lot::Mutex<Option<Range<Instant>>>>;
 
-/// What log store, readers and the store itself share.
+/// State that the log store, its readers and the store itself share.
 pub(crate) struct Log {
     pub(crate) database: Arc<Database>,
     pub(crate) tail: Arc<Tail>,
     pub(crate) fatal: Fatal,
     pub(crate) vote_sync: VoteSync,
-    /// Room for entries that are not durable yet, in bytes.
+    /// The remaining capacity for entries that are not durable yet, with one permit per byte.
     pub(crate) room: Arc<Semaphore>,
-    /// The way to the writer. The lock makes "change the tail, then queue" one step, so that the queue has the
-    /// order of the calls; it is held across the wait for a change of the log's end, which nothing may overtake.
+    /// The queue to the writer. The lock makes updating the tail and queueing one step, so that operations are queued
+    /// in call order. An operation that moves the log's end holds it until that is durable, so that nothing overtakes
+    /// it.
     pub(crate) queue: Mutex<mpsc::Sender<Op>>,
     /// Must be declared after `queue`: fields drop in order, and the thread runs until the sender is gone.
     pub(crate) writer: WriterThread,
@@ -81,13 +82,13 @@ impl Log {
         answer.await.map_err(|_| self.gone())?
     }
 
-    /// Waits until all that was queued before is durable.
+    /// Waits until all previously queued operations are durable.
     pub(crate) async fn barrier(&self) -> io::Result<()> {
         let queue = self.queue.lock().await;
         self.send_and_wait(&queue, |done| Op::Barrier { done }).await
     }
 
-    /// Reads `start..end`, cut to what the log holds, up to about `limit_bytes` (at least one entry).
+    /// Reads the entries in `start..end` that the log holds, up to about `limit_bytes` but at least one entry.
     async fn read(self: &Arc<Self>, start: u64, end: u64, limit_bytes: usize) -> io::Result<Vec<Entry>> {
         let window = self.tail.window(start, end, limit_bytes);
         if window.start >= window.disk_end {
@@ -95,7 +96,7 @@ impl Log {
         }
         let log = Arc::clone(self);
         tokio::task::spawn_blocking(move || {
-            // Nothing is removed meanwhile; what was removed before, the new window knows.
+            // Block removals during the read, and recompute the window, because entries may have been removed since.
             let _held = log.tail.hold();
             let Window {
                 start,
@@ -137,15 +138,15 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
     (start, end)
 }
 
-/// Reads the log. Cheap to clone; any number of them beside the writer.
+/// Reads the log. Cheap to clone, and any number of readers can run concurrently with the writer.
 #[derive(Clone)]
 pub struct LogReader {
     log: Arc<Log>,
 }
 
 impl RaftLogReader<TypeConfig> for LogReader {
-    // Pieces of a bounded size, each checked against the vote before and after it was read, so that a follower far
-    // behind does not bring the whole log into memory and no entry of another leader's log slips in.
+    // Reads in batches of bounded size, so that a lagging follower does not pull the whole log into memory. The vote is
+    // checked before and after each batch, so that no entry of another leader's log is returned.
     async fn leader_bounded_stream<RB>(
         &mut self,
         leader: LeaderId,
@@ -218,7 +219,8 @@ impl RaftLogReader<TypeConfig> for LogReader {
     }
 }
 
-/// One piece of a stream and where the next begins. An empty piece or an error ends it.
+/// One batch of a stream, with the next index to read and whether the stream has ended. An empty batch or an error ends
+/// it.
 type Piece<E> = Option<(Vec<Result<Entry, E>>, (u64, bool))>;
 
 fn next_piece<E>(read: Result<Vec<Entry>, E>) -> Piece<E> {
@@ -308,7 +310,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .await
             .map_err(io::Error::other)?;
         let queue = self.log.queue.lock().await;
-        // The place in the queue first: what is in the tail is queued for certain, though this call be cancelled.
+        // Reserve the queue slot first, so that entries added to the tail are always queued, even if this call is
+        // cancelled.
         let place = queue.reserve().await.map_err(|_| self.log.gone())?;
         let first = self
             .log

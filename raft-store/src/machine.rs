@@ -1,4 +1,4 @@
-//! The state machine as the store sees it: bytes in, bytes out.
+//! The interface of a state machine, whose commands and replies are opaque bytes.
 
 use std::io::{self, BufRead, Write};
 
@@ -6,24 +6,23 @@ use crate::types::{LogId, StoredMembership};
 
 /// A deterministic state machine that the log is applied to.
 ///
-/// Guaranteed by the store: entries come in index order, each exactly once per life of the value (after
-/// [`replace`](Self::replace) they go on behind the snapshot); of `apply` and its like, `image`, `decode` and `replace` never
-/// two at once. `encode` runs beside any of them.
+/// Guaranteed by the store: each instance gets the entries in index order, each exactly once. After
+/// [`replace`](Self::replace), they continue after the snapshot. Calls to `apply`, the `applied_*` methods, `image`,
+/// `decode` and `replace` never overlap. `encode` may run concurrently with any of them.
 ///
-/// Not guaranteed: that what was applied is on the disk. The state is rebuilt at start from the newest
-/// snapshot and the log behind it.
+/// Not guaranteed: that the applied state is on disk. It is rebuilt at startup from the newest snapshot and the log
+/// entries after it.
 pub trait StateMachine: Send + Sync + 'static {
-    /// The whole state, apart from the machine.
+    /// A copy of the whole state that is independent of the machine.
     type Image: Send + Sync + 'static;
 
-    /// Applies one command and answers it.
+    /// Applies one command and returns its reply.
     ///
-    /// It must be deterministic: a command that makes no sense is answered with bytes that say so. `log_id` gives
-    /// term and index of the entry. Called under the state's write lock and on an async worker thread, so it must not
-    /// block.
+    /// This must be deterministic: an invalid command gets a reply that says so. `log_id` gives the entry's term and
+    /// index. It is called under the state's write lock on an async worker thread, so it must not block.
     ///
-    /// An error is not about the command but about this program, which cannot go on: it reaches the process as the
-    /// store's [`Fatal`](crate::Fatal), nothing more is applied, and the value must not be used any more.
+    /// An error means that this program cannot continue, not that the command was invalid. It is reported through the
+    /// store's [`Fatal`](crate::Fatal), nothing more is applied, and the machine must not be used any more.
     fn apply(&mut self, log_id: LogId, command: &[u8]) -> Result<Vec<u8>, String>;
 
     /// An entry without a command (a new leader's blank entry) was applied. Most machines only care if
@@ -40,14 +39,15 @@ pub trait StateMachine: Send + Sync + 'static {
     /// A copy of the whole state. Called under the read lock, and while no entry is applied: it has to be cheap.
     fn image(&self) -> Self::Image;
 
-    /// Writes a copy as bytes, the same ones each time. Called on a blocking thread, beside whatever is applied meanwhile.
+    /// Encodes an image, always to the same bytes. Called on a blocking thread, while further entries are being
+    /// applied.
     fn encode(image: &Self::Image, to: &mut dyn Write) -> io::Result<()>;
 
     /// Reads what [`encode`](Self::encode) wrote; other versions of this program may have written it. Called on a blocking
     /// thread, under the read lock. An error is reported and the process stops.
     fn decode(&self, snapshot: &mut dyn BufRead) -> Result<Self::Image, String>;
 
-    /// Puts a copy in the place of the whole state, and returns what was there. Called under the write lock: it has to be
-    /// cheap.
+    /// Replaces the whole state with `image`, and returns the previous state. Called under the write lock, so it must
+    /// be cheap.
     fn replace(&mut self, image: Self::Image) -> Self::Image;
 }

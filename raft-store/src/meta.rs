@@ -1,7 +1,7 @@
-//! The records of the `meta` column family: who the disk belongs to, vote, committed, purge point.
+//! The records of the `meta` column family: the identity, the vote, the committed log id and the purge point.
 //!
-//! Every record is framed. The identity (format version, cluster id, node id, disk id) is written in one synced
-//! batch before anything else and never changes.
+//! Every record is framed. The identity (format version, cluster id, node id, disk id) is written in one synced batch
+//! before anything else and never changes.
 
 use crate::codec;
 use crate::database::Database;
@@ -10,7 +10,7 @@ use crate::error::OpenError;
 use crate::frame::{self, FrameError};
 use crate::types::{LogId, NodeId, Vote};
 
-/// Frozen: the keys.
+/// The keys of the records. They are stored on disk and must not change.
 const FORMAT: &str = "format_version";
 const CLUSTER_ID: &str = "cluster_id";
 const NODE_ID: &str = "node_id";
@@ -21,21 +21,21 @@ const PURGED: &str = "purged";
 /// Index of the first entry of a log that was never purged, so that a missing beginning is noticed.
 const FIRST: &str = "first";
 
-/// Frozen: the only version of the whole folder's format so far.
+/// The format version of the whole data directory. There has been only one so far.
 const FORMAT_VERSION: u64 = 1;
 
-/// Who a disk belongs to.
+/// The cluster and master that a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// The cluster.
+    /// The cluster's name.
     pub cluster_id: String,
     /// The Raft node id.
     pub node_id: NodeId,
-    /// Random, given to the disk when it was first used: tells a wiped master from the one it was.
+    /// A random id, generated when the directory is first used. It distinguishes a wiped master from its former self.
     pub disk_id: String,
 }
 
-/// What `meta` holds.
+/// The records of the `meta` column family, other than the identity.
 #[derive(Debug, Default)]
 pub(crate) struct Meta {
     pub(crate) vote: Option<Vote>,
@@ -44,7 +44,7 @@ pub(crate) struct Meta {
     pub(crate) first: Option<u64>,
 }
 
-/// Reads and checks every record; on a fresh disk writes the identity.
+/// Reads and checks every record. On a fresh disk, writes the identity.
 pub(crate) fn load(
     database: &Database,
     cluster_id: &str,
@@ -75,12 +75,12 @@ pub(crate) fn load(
     Ok((found, meta))
 }
 
-/// A random one: no two disks ever share it.
+/// Generates a random, unique disk id.
 pub(crate) fn new_disk_id() -> String {
     uuid::Uuid::new_v4().to_string()
 }
 
-/// Reads and checks every record. No identity: a fresh disk.
+/// Reads and checks every record. The identity is `None` on a fresh disk.
 pub(crate) fn read(database: &Database) -> Result<(Option<Identity>, Meta), OpenError> {
     let path = database.path();
     let mut meta = Meta::default();
@@ -181,7 +181,7 @@ pub(crate) fn create(database: &Database, identity: &Identity) -> Result<(), Ope
     })
 }
 
-/// A RocksDB error while reading at start, told apart: damage, or anything else.
+/// Classifies a RocksDB read error at startup as either damage or a general database error.
 pub(crate) fn database_damaged(database: &Database, what: &'static str, error: &std::io::Error) -> OpenError {
     let (path, detail) = (database.path().to_owned(), error.to_string());
     match error.kind() {
@@ -202,7 +202,8 @@ fn put(batch: &mut Vec<Change>, key: &str, payload: &[u8]) {
     ));
 }
 
-/// Only for a disk that no process runs on: whoever knew the old id refuses this disk from then on, and is refused.
+/// Replaces the disk id. Use this only while no master runs on the directory: afterwards, this master and those that
+/// knew the old id refuse each other.
 pub(crate) fn put_disk_id(batch: &mut Vec<Change>, disk_id: &str) {
     put(batch, DISK_ID, disk_id.as_bytes());
 }

@@ -1,10 +1,10 @@
-//! Work on a master's data folder that no process runs on: recovery after the loss of a quorum, and restore.
+//! Offline work on a master's data directory: recovery after the loss of a quorum, and restore.
 //!
-//! Guaranteed: a folder that another process has open is refused. A crash at any instant leaves either the old life,
-//! untouched, or a folder that [`Store::open`](crate::Store::open) refuses until the same command has run to its
-//! end, or the new life, whole: a marker file stands in the folder from before the first change until after the last.
+//! Guaranteed: a directory that another process has open is refused. A crash at any instant leaves the old contents
+//! untouched, the new contents complete, or a directory that [`Store::open`](crate::Store::open) refuses until the same
+//! command has run to completion. For that, a marker file exists from before the first change until after the last.
 //!
-//! Not guaranteed: that nobody runs on another copy of the folder.
+//! Not guaranteed: that no master runs on another copy of the directory.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -22,29 +22,30 @@ use crate::snapshot_file::Encoder;
 use crate::store::{SNAPSHOT_FOLDER, check_whole};
 use crate::types::{Entry, LogId, NodeId, SnapshotMeta, Vote};
 
-/// Stands in a folder while offline work on it is under way; holds the command's name in its first line, then what the
-/// command wants to know of the folder's old life when it is repeated.
+/// The marker file that exists while offline work is in progress. Its first line is the command's name. The rest is a
+/// note about the directory's previous contents, which the command needs if it is rerun.
 const UNFINISHED_FILE: &str = "unfinished";
-/// Made by `mkfs` on every file system of its own; no reason to call such a folder not empty.
+/// `mkfs` creates this directory at the root of a file system, so it does not make a data directory non-empty.
 const LOST_AND_FOUND: &str = "lost+found";
 const RECOVER: &str = "`recover --force-new-cluster`";
 const RESTORE: &str = "`restore`";
-/// Steps of a recovery between writing the marker and removing it.
+/// The number of steps in a recovery between writing the marker and removing it.
 const STEPS: usize = 3;
-/// Log entries decoded at once.
+/// The maximum bytes of log entries that are decoded in one batch.
 const READ_BYTES: usize = 4 << 20;
 
-/// How a folder goes on: a snapshot, and a vote that is not below its last entry.
+/// The contents of a recovered or restored directory: a snapshot, and a vote whose term is not below that of its last
+/// entry.
 pub struct NewLife {
-    /// Who voted for whom, in a term that nobody of the old life has seen.
+    /// The initial vote, in a term that no master of the previous recovery epoch has seen.
     pub vote: Vote,
-    /// What the snapshot covers, the membership included.
+    /// The snapshot's last log id and membership.
     pub meta: SnapshotMeta,
     /// Writes the state machine's bytes.
     pub state: Box<Encoder>,
 }
 
-/// A data folder, open and checked, that no process runs on.
+/// A data directory that is open and checked, and that no master is running on.
 pub struct Offline {
     path: PathBuf,
     database: Database,
@@ -56,7 +57,8 @@ pub struct Offline {
 }
 
 impl Offline {
-    /// Opens a folder that a master has run on, and checks everything, as [`Store::open`](crate::Store::open) does.
+    /// Opens a data directory that a master has run on, and checks everything, as [`Store::open`](crate::Store::open)
+    /// does.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, OpenError> {
         Self::open_on(path.as_ref(), None)
     }
@@ -67,7 +69,7 @@ impl Offline {
             path: path.to_owned(),
             detail: detail.into(),
         };
-        // Opening would create what is not there.
+        // Check first, because opening would create a missing database.
         if engine.is_none() && !path.join("db").join("CURRENT").exists() {
             return Err(unfit("no master has ever run on it: correct --data-dir"));
         }
@@ -79,7 +81,7 @@ impl Offline {
         };
         unfinished_restore(&marker(path))?;
         let database = open_database(path, engine)?;
-        // Under the database's lock it stays as it is.
+        // Read the marker again: now that the database's lock is held, it cannot change.
         let marker = marker(path);
         unfinished_restore(&marker)?;
         let (identity, meta) = meta::read(&database)?;
@@ -101,22 +103,22 @@ impl Offline {
         })
     }
 
-    /// The note of a recovery that was begun here and cut off: the folder may hold parts of the new life already.
+    /// The note left by an interrupted recovery, if any. The directory may then already hold part of the new contents.
     pub fn begun(&self) -> Option<&str> {
         self.begun.as_deref()
     }
 
-    /// Who the folder belongs to.
+    /// The cluster and master that the directory belongs to.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// The vote in it.
+    /// The stored vote.
     pub fn vote(&self) -> Option<&Vote> {
         self.meta.vote.as_ref()
     }
 
-    /// The end of its log, or of its snapshot where that reaches further.
+    /// The id of the last entry in the log, or in the snapshot if that reaches further.
     pub fn last_log_id(&self) -> Option<LogId> {
         let covered = self.snapshots.current().and_then(|s| s.meta.last_log_id);
         self.last.max(covered)
@@ -138,7 +140,7 @@ impl Offline {
             })
     }
 
-    /// Gives every entry behind the snapshot to `each`, in order. An error of `each` ends it.
+    /// Calls `each` with every entry after the snapshot, in order. Stops at the first error.
     pub fn entries<E: From<OpenError>>(&self, mut each: impl FnMut(Entry) -> Result<(), E>) -> Result<(), E> {
         let covered = self.snapshots.current().and_then(|s| s.meta.last_log_id);
         let first = match (covered, self.meta.first) {
@@ -163,9 +165,11 @@ impl Offline {
         Ok(())
     }
 
-    /// Ends the old life: a new disk id, so that whoever knew the old one refuses this disk and is refused; the log
-    /// replaced by the snapshot. Gives the new identity, which the membership in `new` must name: `new` is made from it.
-    /// `note` is what [`begun`](Self::begun) says should it be cut off; a repeat keeps that of the first run.
+    /// Starts a new recovery epoch: replaces the log with a snapshot, and assigns a new disk id, so that this master
+    /// and those that knew the old id refuse each other. Returns the new identity.
+    ///
+    /// `new` builds the contents from that identity, and its membership must name it. If the work is interrupted,
+    /// [`begun`](Self::begun) returns `note`. A rerun keeps the first run's note.
     pub fn begin_new_life(
         self,
         note: &str,
@@ -185,7 +189,7 @@ impl Offline {
         }
     }
 
-    /// The first `steps` of the steps under the marker.
+    /// Writes the marker, and performs the first `steps` steps of a recovery.
     fn begin_steps(
         &self,
         note: &str,
@@ -231,7 +235,7 @@ impl Offline {
     }
 }
 
-/// Stops after some of the steps, as a crash does.
+/// Stops a recovery after `steps` steps, to simulate a crash.
 #[cfg(test)]
 pub(crate) fn cut_off_after(
     offline: Offline,
@@ -244,13 +248,14 @@ pub(crate) fn cut_off_after(
     offline.begin_steps(note, &identity, &new, steps).unwrap();
 }
 
-/// The caller's file in a restored or recovered directory. It may be written before [`create_folder`].
+/// The file with the former members' addresses, which the caller writes in a restored or recovered directory. It may be
+/// written before [`create_folder`].
 pub const FORMER_MEMBERS_FILE: &str = "former-members";
-/// Another such file, with the disk ids of the former members.
+/// The file with the former members' disk ids. The caller writes it like [`FORMER_MEMBERS_FILE`].
 pub const IDENTITY_FILE: &str = "identity";
 
-/// Makes the folder of a master that begins with a snapshot. `path` must not exist, or be empty but for the
-/// `lost+found` of a file system. The disk id in `disk_id` is the one that the membership of `new` names.
+/// Creates the data directory of a master that starts from a snapshot. `path` must not exist, or must hold nothing but
+/// `lost+found`, [`FORMER_MEMBERS_FILE`] and [`IDENTITY_FILE`]. `disk_id` must be the one in the membership of `new`.
 pub fn create_folder(
     path: impl AsRef<Path>,
     cluster_id: &str,
@@ -315,7 +320,7 @@ pub fn create_folder_on(
     unmark(path).map_err(failed("removing the marker"))
 }
 
-/// Refuses a folder on which offline work was cut off.
+/// Refuses a directory in which offline work was interrupted.
 pub(crate) fn check_finished(path: &Path) -> Result<(), OpenError> {
     let Some(Marker { what, .. }) = marker(path) else {
         return Ok(());
@@ -331,7 +336,7 @@ pub(crate) fn check_finished(path: &Path) -> Result<(), OpenError> {
     })
 }
 
-/// What an unreadable entry is, nobody knows: it counts as something.
+/// Whether the directory has any entry that prevents a restore. An unreadable entry counts as one.
 fn holds_something(entries: fs::ReadDir) -> bool {
     let mut entries = entries.map(|entry| entry.map(|entry| entry.file_name()));
     entries.any(|name| {
@@ -339,7 +344,7 @@ fn holds_something(entries: fs::ReadDir) -> bool {
     })
 }
 
-/// Whether [`create_folder`] would find nothing in its way.
+/// Whether `path` is absent or empty enough for [`create_folder`].
 pub fn is_vacant(path: &Path) -> bool {
     fs::read_dir(path).map_or_else(
         |error| error.kind() == io::ErrorKind::NotFound,
@@ -348,7 +353,7 @@ pub fn is_vacant(path: &Path) -> bool {
 }
 
 struct Marker {
-    /// The command.
+    /// The name of the interrupted command.
     what: String,
     note: String,
 }
@@ -367,7 +372,7 @@ fn marker(path: &Path) -> Option<Marker> {
 }
 
 fn mark(path: &Path, what: &str, note: &str) -> io::Result<()> {
-    // Whole before it has its name: a crash must not leave a marker that does not say what it stands for.
+    // Write a temporary file and rename it, so that a crash cannot leave a marker without the command's name.
     let partial = path.join(UNFINISHED_FILE).with_extension("partial");
     let mut file = File::create(&partial)?;
     writeln!(file, "{what}\n{note}")?;

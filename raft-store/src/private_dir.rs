@@ -9,10 +9,10 @@ use std::{
 
 const OWNER_ONLY: u32 = 0o700;
 
-/// Creates the directory, or closes an existing one to everybody but its owner.
+/// Creates the directory with access only for its owner, or restricts an existing one to that.
 ///
-/// Only the owner can do that, and the root of a volume often belongs to root. So the store applies this to its data
-/// directory and to each directory inside.
+/// Only the owner can change the permissions, and the root of a volume often belongs to root. So the store applies this
+/// both to its data directory and to each directory inside.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     DirBuilder::new().recursive(true).mode(OWNER_ONLY).create(path)?;

@@ -1,4 +1,4 @@
-//! Evidence that a store's disk still works.
+//! Checks that a store's disk still works.
 
 use crate::snapshot::Snapshots;
 use std::{
@@ -8,7 +8,7 @@ use std::{
     time::Instant,
 };
 
-/// Does not keep the store open.
+/// A handle for checking a store's disk. It does not keep the store open.
 #[derive(Clone)]
 pub struct DiskProbe {
     pub(crate) database_dir: PathBuf,
@@ -21,7 +21,8 @@ impl DiskProbe {
         let names = std::fs::read_dir(&self.database_dir)?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
             .collect::<io::Result<Vec<_>>>()?;
-        // RocksDB creates the next file of each kind before it deletes the last.
+        // A healthy database always has these files, because RocksDB creates the next of each kind before it deletes
+        // the last.
         let has = |part| names.iter().any(|name| name.contains(part));
         if !["CURRENT", "MANIFEST-", ".log"].into_iter().all(has) {
             return Err(io::ErrorKind::NotFound.into());
@@ -52,7 +53,7 @@ impl DiskProbe {
         Ok(())
     }
 
-    /// Since when a snapshot is being written.
+    /// When the snapshot write that is in progress started, if there is one.
     pub fn snapshot_since(&self) -> Option<Instant> {
         *self.snapshots.upgrade()?.writing_since.lock()
     }

@@ -11,14 +11,14 @@ use crate::frame::{self, FrameError};
 use crate::meta::{Meta, database_damaged};
 use crate::types::{Entry, LogId};
 
-/// Sorts behind every key of 8 bytes.
+/// A key that sorts after every 8-byte key.
 const END: [u8; 9] = [0xff; 9];
 
 fn key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
-/// Frames an entry for its index.
+/// Returns an entry's index and its framed record.
 pub(crate) fn seal(entry: &Entry) -> (u64, Vec<u8>) {
     let index = entry.log_id.index();
     (index, frame::seal(&key(index), &codec::encode_entry(entry)))
@@ -39,7 +39,7 @@ pub(crate) fn delete_upto(batch: &mut Vec<Change>, upto: u64) {
     batch.push(Change::Delete(Family::Log, key(0).into()..end));
 }
 
-/// Why a record is not the entry of its index.
+/// Why a record cannot be decoded as the entry at its index.
 enum RecordError {
     Newer(u8),
     Damaged(String),
@@ -71,8 +71,7 @@ fn decode(stored_key: &[u8], value: &[u8], expected: u64) -> Result<Entry, Recor
     Ok(entry)
 }
 
-/// Reads the entries of `start..end`, all of which must be there, until more than `limit_bytes` were read (but at
-/// least one). Blocking.
+/// Reads the entries in `start..end`, all of which must exist, up to `limit_bytes` but at least one entry. Blocking.
 pub(crate) fn read(database: &Database, start: u64, end: u64, limit_bytes: usize) -> io::Result<Vec<Entry>> {
     let mut entries = Vec::new();
     let mut bytes = 0;
@@ -90,8 +89,7 @@ pub(crate) fn read(database: &Database, start: u64, end: u64, limit_bytes: usize
             Some(Err(error)) => return Err(bad(&error.to_string())),
             Some(Ok(record)) => record,
         };
-        // The bound is looked at before the record is kept: what is returned stays within it, but for a first
-        // record that is larger by itself.
+        // Check the limit before keeping the record, so that the result exceeds it only if the first record alone does.
         bytes += value.len();
         if bytes > limit_bytes && !entries.is_empty() {
             break;
@@ -104,8 +102,8 @@ pub(crate) fn read(database: &Database, start: u64, end: u64, limit_bytes: usize
     Ok(entries)
 }
 
-/// Reads the whole log at start: every record from the purge point on must be there, in order, with a good checksum
-/// and terms that never decrease. Gives the last log id.
+/// Checks the whole log at startup: every record after the purge point must exist, in order, with a valid checksum and
+/// terms that never decrease. Returns the last log id.
 pub(crate) fn verify(database: &Database, meta: &Meta) -> Result<Option<LogId>, OpenError> {
     let path = database.path();
     let damaged = |index: u64, detail: String| OpenError::Damaged {

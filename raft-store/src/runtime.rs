@@ -1,21 +1,21 @@
-//! tokio for openraft, with one difference: a call to another node gets time to come back.
+//! openraft's Tokio runtime, with a minimum timeout for calls to other masters.
 //!
 //! openraft reports a vote as failed after the shortest election timeout, and a heartbeat after one interval. With a
 //! heartbeat every 40 ms, it would do so for every call to a healthy master that is 41 ms away.
 //!
-//! Guaranteed: openraft waits for an answer at least [`CALL_TIMEOUT`]. Its own timers (heartbeats, elections, leases,
-//! deadlines of readers) do not go through [`AsyncRuntime::timeout`] and are as configured.
+//! Guaranteed: openraft waits at least [`CALL_TIMEOUT`] for a response. Its own timers (heartbeats, elections, leases
+//! and read deadlines) do not go through [`AsyncRuntime::timeout`], and stay as configured.
 
 use std::future::Future;
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
 
-/// The least that a call may take. Several round trips around the world; a network that is done earlier ends its calls
+/// The minimum timeout of a call: several round trips around the world. The network layer may apply a shorter one
 /// itself.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// See the module docs.
+/// A Tokio runtime whose timeouts are never shorter than [`CALL_TIMEOUT`]. See the module docs.
 #[derive(Debug)]
 pub struct Runtime(TokioRuntime);
 
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_call_that_takes_longer_than_openraft_gives_it_is_answered() {
+    async fn timeouts_shorter_than_call_timeout_are_extended_to_it() {
         let answer = |after| async move {
             tokio::time::sleep(after).await;
             "granted"
@@ -101,7 +101,7 @@ mod tests {
                 .await
                 .is_err()
         );
-        // What may take longer still may.
+        // A timeout that is already longer is kept.
         let snapshot = CALL_TIMEOUT * 10;
         let late = Runtime::timeout(snapshot, answer(CALL_TIMEOUT * 9)).await;
         assert_eq!(late.ok(), Some("granted"));

@@ -1,15 +1,15 @@
-//! Rules that a test breaks on purpose in a whole process, to see that its checkers notice.
+//! Bugs that tests inject into a whole process, to verify that their checkers detect them.
 //!
-//! Without the feature `sabotage`, which no release build can have, all of this is nothing.
+//! Without the feature `sabotage`, which no release build can have, these functions do nothing.
 
 #[cfg(all(feature = "sabotage", not(debug_assertions)))]
 compile_error!("the feature `sabotage` breaks the product on purpose: it exists in debug builds only");
 
-/// Names the rules to break, with commas between them.
+/// The environment variable that lists the bugs to inject, separated by commas.
 #[cfg(feature = "sabotage")]
 const SWITCHES: &str = "MOONCAKE_SABOTAGE";
 
-/// Whether a test wants this rule broken. Ask once, at the start.
+/// Whether a test has asked for `rule` to be broken. Call this once, at startup.
 pub fn is_broken(rule: &str) -> bool {
     #[cfg(feature = "sabotage")]
     if std::env::var(SWITCHES).is_ok_and(|rules| rules.split(',').any(|r| r == rule)) {

@@ -1,12 +1,12 @@
-//! The folder of snapshots: at most one good one, replaced atomically.
+//! The snapshot directory, which holds at most one valid snapshot and replaces it atomically.
 //!
-//! The steps of a replacement, in this order: partial file → its bytes → fsync → rename → fsync of the folder →
-//! older files removed. Guaranteed: a crash between any two leaves the old snapshot or the new one, whole; and a
-//! new one is durable before the old one goes. What a crash leaves behind (partials, older files) is removed at the
-//! next start, after the newest one was checked.
+//! A replacement creates a partial file, writes it, syncs it, renames it, syncs the directory, and then removes the
+//! older files. Guaranteed: a crash between any two steps leaves either the old or the new snapshot complete, and the
+//! new one is durable before the old one is removed. Partial and older files that a crash leaves behind are removed at
+//! the next start, after the newest snapshot has been checked.
 //!
-//! A newest snapshot that is damaged is refused, though an older one may lie beside it: the log may have been
-//! purged up to the newest.
+//! If the newest snapshot is damaged, it is refused even when an older one exists, because the log may have been purged
+//! up to the newest.
 
 use std::fs::{self, File};
 use std::io;
@@ -23,11 +23,11 @@ use crate::types::{Snapshot, SnapshotMeta};
 const SUFFIX: &str = ".snap";
 const PARTIAL_SUFFIX: &str = ".partial";
 
-/// A received snapshot larger than this is refused before a byte of it is written: the state it holds has to
-/// fit in memory, and the state machine bounds what it keeps to about a quarter of this.
+/// A larger incoming snapshot is refused before any of it is written. Its state must fit in memory, and the state
+/// machine limits itself to about a quarter of this.
 pub const MAX_SNAPSHOT_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 
-/// One step of a replacement; the place before it is where a test crashes.
+/// One step of replacing a snapshot. Tests inject a crash before each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Create,
@@ -47,26 +47,27 @@ pub(crate) type StepHook = Box<dyn Fn(Step) + Send + Sync>;
 #[error("the Raft store is closed")]
 pub(crate) struct Closed;
 
-/// The snapshots' folder of one store.
+/// The snapshot directory of one store.
 pub(crate) struct Snapshots {
-    /// When the write of a snapshot that was built here started.
+    /// When the write of a locally built snapshot started, while it is in progress.
     pub(crate) writing_since: Mutex<Option<std::time::Instant>>,
-    /// Delays the writes, if the store has such an engine.
+    /// The store's asynchronous engine, if it has one, which delays snapshot writes too.
     pub(crate) engine: Option<std::sync::Arc<dyn crate::engine::AsyncEngine>>,
     folder: PathBuf,
-    /// The newest snapshot. Held for a copy or a swap only, so it may be taken on an async thread.
+    /// The newest snapshot. The lock is held only to clone or swap it, so it may be taken on an async thread.
     current: Mutex<Option<Snapshot>>,
-    /// Held from a replacement's rename on, on a blocking thread, so that a snapshot that was built and one that was
-    /// received meanwhile cannot interleave their steps. Taken before `current`. `false` once the store is closed.
+    /// Held on a blocking thread from a replacement's rename onwards, so that a locally built snapshot and a received
+    /// one cannot interleave their steps. Lock it before `current`. The value is `false` once the store is closed.
     replacing: Mutex<bool>,
-    /// What a crash left behind, to be removed once the store is known to be whole.
+    /// Files that a crash left behind. They are removed once the store has passed its checks.
     leftovers: Mutex<Vec<PathBuf>>,
     next_partial: AtomicU64,
     #[cfg(test)]
     pub(crate) hook: Mutex<Option<StepHook>>,
 }
 
-/// Sorts by term, then index: fixed width, and "nothing applied yet" (0) below index 0 (1).
+/// The snapshot's file name, which sorts by term and then index. The numbers have a fixed width, and the index is
+/// stored plus one, so that 0 means that nothing was applied.
 fn file_name(meta: &SnapshotMeta) -> String {
     let (term, next) = match &meta.last_log_id {
         Some(id) => (id.committed_leader_id().term, id.index().saturating_add(1)),
@@ -80,7 +81,7 @@ fn sync_folder(folder: &Path) -> io::Result<()> {
 }
 
 impl Snapshots {
-    /// Opens the folder (creating it) and checks the newest snapshot. Removes nothing: see [`tidy`](Self::tidy).
+    /// Opens or creates the directory, and checks the newest snapshot. Removes nothing: see [`tidy`](Self::tidy).
     pub(crate) fn open(folder: &Path) -> Result<Self, OpenError> {
         let failed = |what| {
             move |error| OpenError::Folder {
@@ -96,7 +97,7 @@ impl Snapshots {
             match path.file_name().and_then(|name| name.to_str()) {
                 Some(name) if name.ends_with(SUFFIX) => whole.push(path),
                 Some(name) if name.ends_with(PARTIAL_SUFFIX) => leftovers.push(path),
-                // Not ours, so not ours to remove.
+                // The store did not create this file, so it does not remove it.
                 _ => {
                     tracing::warn!(path = %path.display(), "a file in the snapshot folder that is no snapshot")
                 }
@@ -108,7 +109,7 @@ impl Snapshots {
             Some(path) => Some(Self::check(&path)?),
         };
         leftovers.append(&mut whole);
-        // The folder's own name, too, must be durable before a snapshot in it is relied on.
+        // The directory's own entry must be durable too, before a snapshot in it is relied on.
         for folder in [Some(folder), folder.parent()].into_iter().flatten() {
             sync_folder(folder).map_err(failed("syncing the snapshot folder"))?;
         }
@@ -178,8 +179,8 @@ impl Snapshots {
         self.current.lock().clone()
     }
 
-    /// Writes a new snapshot and makes it the current one. Blocking. If a newer one came in between (a built one can
-    /// be overtaken by a received one), that one stays and is returned.
+    /// Writes a new snapshot and makes it the current one. Blocking. If a newer snapshot was received meanwhile, that
+    /// one stays current and is returned.
     pub(crate) fn store(&self, meta: &SnapshotMeta, state: &Encoder) -> io::Result<Snapshot> {
         let partial = self.partial_path();
         let file = {
@@ -187,29 +188,32 @@ impl Snapshots {
             self.step(Step::Create);
             File::options().write(true).create_new(true).open(&partial)?
         };
-        // Without the lock, so that neither a received snapshot nor closing the store waits for the encoding.
+        // Write without the lock, so that neither a received snapshot nor closing the store waits for the encoding.
         self.step(Step::Write);
         let written = snapshot_file::write(&file, meta, state).and_then(|()| {
             self.step(Step::SyncFile);
             file.sync_all()
         });
-        // If the store is closed, the partial file's name belongs to the next one, which removes it.
+        // If the store has closed meanwhile, leave the partial file alone: the next store owns that name, and removes
+        // it.
         let _replacing = self.begin_replacement()?;
         let newer = self.newer(meta);
         if written.is_err() || newer.is_some() {
-            // The disk may be full: do not keep it so. The error that counts is the first.
+            // Remove the partial file, since the disk may be full. Ignore a failure here, so that the write's error is
+            // reported.
             let _ = fs::remove_file(&partial);
         }
         written?;
         newer.map_or_else(|| self.publish(&partial, meta), Ok)
     }
 
-    /// Makes a received (or another store's) snapshot the current one. Blocking. `data` was checked by the caller,
-    /// `meta` is its own.
+    /// Makes a received snapshot, or another store's, the current one. Blocking. The caller must have checked `data`,
+    /// and `meta` must be its metadata.
     pub(crate) fn adopt(&self, meta: &SnapshotMeta, data: &SnapshotData) -> io::Result<()> {
         let ours = data.path().parent() == Some(self.folder.as_path());
         if !(ours && data.is_partial()) {
-            // The current one itself (nothing to do), or a file of somebody else, which is copied and not moved.
+            // This is either the current snapshot, which needs no work, or another store's file, which is copied and
+            // not moved.
             return if ours {
                 Ok(())
             } else {
@@ -227,7 +231,8 @@ impl Snapshots {
         self.publish(data.path(), meta).map(drop)
     }
 
-    /// Waits for a running replacement and refuses later ones, because another store may open the folder next. Blocking.
+    /// Waits for a running replacement and refuses later ones, because another store may open the directory next.
+    /// Blocking.
     pub(crate) fn close(&self) {
         *self.replacing.lock() = false;
     }
@@ -243,7 +248,7 @@ impl Snapshots {
             .filter(|current| current.meta.last_log_id > meta.last_log_id)
     }
 
-    /// From a durable partial file to the current snapshot. The caller holds `replacing`.
+    /// Renames a durable partial file and makes it the current snapshot. The caller holds `replacing`.
     fn publish(&self, partial: &Path, meta: &SnapshotMeta) -> io::Result<Snapshot> {
         let path = self.folder.join(file_name(meta));
         self.step(Step::Rename);
@@ -260,7 +265,7 @@ impl Snapshots {
             && old.snapshot.path() != path
             && let Err(error) = fs::remove_file(old.snapshot.path())
         {
-            // Only space is lost, and the next start removes it.
+            // This only wastes space, and the next start removes the file.
             tracing::warn!(path = %old.snapshot.path().display(), %error, "an older snapshot could not be removed");
         }
         self.step(Step::Done);
@@ -278,7 +283,7 @@ impl Snapshots {
         SnapshotReceiver::create(self.partial_path(), size_bytes)
     }
 
-    /// A name that is free: the folder had no partials when it was opened.
+    /// Returns an unused path for a partial file. A counter suffices, because old partial files are removed at startup.
     fn partial_path(&self) -> PathBuf {
         let number = self.next_partial.fetch_add(1, Ordering::Relaxed);
         self.folder.join(format!("{number}{PARTIAL_SUFFIX}"))

@@ -1,12 +1,12 @@
-//! Snapshot files: what is in one, how one is written, read and received.
+//! The format of snapshot files, and how they are written, read and received.
 //!
 //! ```text
 //! magic "MCRSNAP\n" | version u32 | meta bytes u32 | state bytes u64 | meta | state | SHA-256 of all before
 //! ```
 //!
-//! All integers little endian. The file is what travels between masters, byte for byte, so the receiver checks the
-//! same digest that the sender's disk is checked with. A file gets its final name only after its bytes are
-//! durable; see [`snapshot`](crate::snapshot) for the order of steps.
+//! All integers are little endian. Masters send each other this file byte for byte, so the receiver checks the same
+//! digest that protects it on the sender's disk. A file gets its final name only after its bytes are durable; see
+//! [`snapshot`](crate::snapshot) for the order of steps.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
@@ -20,16 +20,16 @@ use crate::codec;
 use crate::types::SnapshotMeta;
 
 const MAGIC: [u8; 8] = *b"MCRSNAP\n";
-/// Frozen: the only version so far.
+/// The snapshot file's format version. There has been only one so far.
 pub(crate) const VERSION: u32 = 1;
 const HEADER_BYTES: u64 = 24;
 const DIGEST_BYTES: u64 = 32;
-/// A membership of a few masters is a few hundred bytes; more is not a snapshot of ours.
+/// The size limit of the metadata. A membership takes a few hundred bytes, so a file with more than this is invalid.
 const MAX_META_BYTES: u64 = 16 * 1024 * 1024;
 /// The size of the buffers for reading and writing.
 const READ_BYTES: usize = 256 * 1024;
 
-/// Writes a state machine's bytes, the same ones each time that it is called.
+/// A function that writes a state machine's bytes. It must write the same bytes on every call.
 pub type Encoder = dyn Fn(&mut dyn Write) -> io::Result<()> + Send + Sync;
 
 /// Why a file is not a good snapshot.
@@ -59,8 +59,8 @@ fn damaged<T>(what: impl Into<String>) -> Result<T, SnapshotFileError> {
     Err(SnapshotFileError::Damaged(what.into()))
 }
 
-/// A handle of a snapshot file, as openraft passes it around: cheap to clone, holds the file open (so that it can
-/// be read to its end after a newer snapshot replaced it) and never the content.
+/// The handle to a snapshot file that openraft passes around. It is cheap to clone, and never holds the content in
+/// memory. It keeps the file open, so that it stays readable after a newer snapshot has replaced it.
 #[derive(Clone, Debug)]
 pub struct SnapshotData {
     inner: Arc<Inner>,
@@ -71,14 +71,15 @@ struct Inner {
     file: File,
     path: PathBuf,
     size_bytes: u64,
-    /// A received file that was not installed (yet) is removed with its last handle.
+    /// Whether this is a received file. Unless it is installed, it is removed when its last handle is dropped.
     partial: bool,
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
         if self.partial {
-            // Installed means renamed: then there is nothing under this name. What stays is removed at start.
+            // An installed file has been renamed, so this does nothing. A file that cannot be removed now is removed at
+            // startup.
             let _ = std::fs::remove_file(&self.path);
         }
     }
@@ -103,7 +104,7 @@ impl SnapshotData {
         self.inner.size_bytes
     }
 
-    /// Up to `length` bytes from `offset` on; fewer only at the end of the file. Blocking, from any thread.
+    /// Reads `length` bytes at `offset`, or fewer at the end of the file. Blocking, and callable from any thread.
     pub fn read_at(&self, offset: u64, length: usize) -> io::Result<Vec<u8>> {
         let left = self.inner.size_bytes.saturating_sub(offset);
         let length = usize::try_from(left).map_or(length, |left| left.min(length));
@@ -120,7 +121,7 @@ impl SnapshotData {
         self.inner.partial
     }
 
-    /// Checks the whole file, and returns its meta and a reader of the state's bytes.
+    /// Checks the whole file, and returns its metadata and a reader of the state's bytes.
     pub(crate) fn state(&self) -> Result<(SnapshotMeta, impl BufRead + use<>), SnapshotFileError> {
         let (meta, offset, state_bytes) = self.header()?;
         self.check_digest()?;
@@ -129,14 +130,14 @@ impl SnapshotData {
         Ok((meta, BufReader::with_capacity(READ_BYTES, state)))
     }
 
-    /// Checks the whole file without keeping it in memory; gives its meta.
+    /// Checks the whole file without keeping it in memory, and returns its metadata.
     pub(crate) fn verify(&self) -> Result<SnapshotMeta, SnapshotFileError> {
         let (meta, ..) = self.header()?;
         self.check_digest()?;
         Ok(meta)
     }
 
-    /// Meta, where the state starts, how long it is. Lengths are believed only if they add up to the file's size.
+    /// Returns the metadata, and the offset and length of the state. The stored lengths must add up to the file's size.
     fn header(&self) -> Result<(SnapshotMeta, u64, u64), SnapshotFileError> {
         let size = self.inner.size_bytes;
         if size < HEADER_BYTES + DIGEST_BYTES {
@@ -223,7 +224,8 @@ impl<F: FnMut(&[u8]) -> io::Result<()>> Write for WriteWith<F> {
     }
 }
 
-/// Writes a snapshot's bytes (not yet synced) into `file`. The state is encoded twice, because the digest begins with its size.
+/// Writes a snapshot into `file`, without syncing. The state is encoded twice, because its size is in the header, which
+/// is hashed first.
 pub(crate) fn write(mut file: &File, meta: &SnapshotMeta, state: &Encoder) -> io::Result<()> {
     let mut state_bytes = 0;
     state(&mut WriteWith(|bytes: &[u8]| {
@@ -247,9 +249,9 @@ pub(crate) fn write(mut file: &File, meta: &SnapshotMeta, state: &Encoder) -> io
     file.write_all(&hasher.finalize())
 }
 
-/// A snapshot that arrives from another master, written to a partial file as it comes.
+/// Writes a snapshot from another master to a partial file as it arrives.
 ///
-/// Dropped without [`finish`](Self::finish) it removes its file.
+/// Dropping it without calling [`finish`](Self::finish) removes the file.
 #[derive(Debug)]
 pub struct SnapshotReceiver {
     file: Option<File>,
@@ -269,7 +271,7 @@ impl SnapshotReceiver {
         })
     }
 
-    /// Takes the next bytes. Blocking. Refuses more than was announced.
+    /// Appends the next bytes. Blocking. Fails if they exceed the announced size.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let total = self.written_bytes.saturating_add(bytes.len() as u64);
         if total > self.limit_bytes {
@@ -290,13 +292,13 @@ impl SnapshotReceiver {
         Ok(())
     }
 
-    /// How much has come so far.
+    /// The number of bytes received so far.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes
     }
 
-    /// Checks length, digest and meta of what came and gives the handle to install. Blocking. What does not hold
-    /// is removed and refused with [`io::ErrorKind::InvalidData`]; the sender has to begin again.
+    /// Checks the length, digest and metadata of the received file, and returns the handle to install. Blocking. An
+    /// invalid file is removed and refused with [`io::ErrorKind::InvalidData`], and the sender must start again.
     pub fn finish(mut self) -> io::Result<(SnapshotMeta, SnapshotData)> {
         if self.written_bytes != self.limit_bytes {
             return Err(io::Error::new(
@@ -308,7 +310,7 @@ impl SnapshotReceiver {
             ));
         }
         let data = SnapshotData::open(&self.path, true)?;
-        // From here on the handle removes the file, not the receiver.
+        // From here on, `data` is responsible for removing the file, not the receiver.
         self.file = None;
         let meta = data.verify().map_err(|error| match error {
             SnapshotFileError::Io(error) => error,

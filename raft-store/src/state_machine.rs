@@ -1,9 +1,9 @@
-//! Drives a [`StateMachine`]: applies entries in order, answers each, builds and installs snapshots.
+//! Drives a [`StateMachine`]: applies entries in order, replies to each, and builds and installs snapshots.
 //!
-//! The state lives in memory. What is durable is the newest snapshot (state, last applied log id, membership) and the
-//! log behind it; a start restores the one and openraft applies the other again, up to the committed index that was
-//! saved. So after a start the state may be older than before the crash until the leader's commit index is known:
-//! wait for `Raft::wait_for_recovery` before serving.
+//! The state lives in memory. Only the newest snapshot (state, last applied log id and membership) and the log after it
+//! are durable. At startup, the snapshot is restored and openraft reapplies the log up to the saved committed index. So
+//! until the leader's commit index is known, the state may be older than before a crash: wait for
+//! `Raft::wait_for_recovery` before serving.
 
 use std::any::Any;
 use std::io;
@@ -25,12 +25,12 @@ use crate::snapshot::{Closed, Snapshots};
 use crate::snapshot_file::SnapshotData;
 use crate::types::{LogId, Reply, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 
-/// A state machine and how far it got; dereferences to the machine.
+/// A state machine and its position in the log. Dereferences to the machine.
 #[derive(Debug)]
 pub struct Applied<M> {
     /// The machine itself.
     pub machine: M,
-    /// The last entry it has seen.
+    /// The id of the last applied entry.
     pub last_applied: Option<LogId>,
     /// The last membership that was applied.
     pub membership: StoredMembership,
@@ -52,15 +52,15 @@ impl<M> Deref for Applied<M> {
 }
 
 struct Shared<M> {
-    /// Written by openraft's one state machine task, entry by entry; read by everyone who serves requests. Never
-    /// held over an `.await`. Readers should be short: while one reads, nothing is applied. (Only whoever applies may take
-    /// its time: a snapshot is decoded under the read lock, so that others can read meanwhile.)
+    /// Written entry by entry by openraft's single state machine task, and read by request handlers. Never held across
+    /// an `.await`. Reads should be short, because nothing is applied meanwhile. The exception is the applying task
+    /// itself, which decodes a snapshot under the read lock so that others can still read.
     applied: RwLock<Applied<M>>,
     /// Index + 1 of the last applied entry.
     progress: watch::Sender<u64>,
 }
 
-/// Looks at the state; cheap to clone, for any thread.
+/// Read access to the applied state. Cheap to clone, and usable from any thread.
 pub struct StateReader<M> {
     shared: Arc<Shared<M>>,
 }
@@ -128,7 +128,7 @@ impl<M: StateMachine> StateMachineStore<M> {
         })
     }
 
-    /// A handle to look at the state.
+    /// Returns a handle for reading the state.
     pub fn reader(&self) -> StateReader<M> {
         StateReader {
             shared: Arc::clone(&self.shared),
@@ -166,7 +166,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
                 let mut applied = self.shared.applied.write();
                 let reply = match entry.payload {
                     EntryPayload::Normal(command) => {
-                        // A machine that panics may be half changed: nobody may see it again.
+                        // A panic may leave the machine half updated, so treat it as a fatal failure.
                         let apply = AssertUnwindSafe(|| applied.machine.apply(id, &command.0));
                         let applied =
                             std::panic::catch_unwind(apply).unwrap_or_else(|panic| Err(panic_text(&*panic)));
@@ -187,7 +187,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
                 reply
             };
             self.shared.progress.send_replace(count(&Some(id)));
-            // Every entry is answered; whoever gets the answer can already read what it speaks of.
+            // Reply last, so that whoever receives the reply can already read the entry's effect.
             if let Some(responder) = responder {
                 responder.send(reply);
             }
@@ -196,8 +196,8 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder<M> {
-        // The copy is taken here, in step with `apply`: a snapshot must not be ahead of what openraft believes to be
-        // applied. Only the copy: nothing is applied, so no write is answered, until this returns.
+        // Copy the state here, in step with `apply`, because a snapshot must not be ahead of what openraft considers
+        // applied. Do not encode it here: no entry is applied, and so no write completes, until this returns.
         let applied = self.shared.applied.read();
         let meta = SnapshotMeta {
             last_log_id: applied.last_applied,
@@ -224,7 +224,8 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
                     let what = format!("the snapshot's own meta is {meta}, announced was {announced}");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, what));
                 }
-                // Whoever reads the state meanwhile reads the old one: the decoding of a large one takes seconds.
+                // Decode under the read lock, so that readers can use the old state meanwhile. A large snapshot takes
+                // seconds.
                 let copy = shared.applied.read().machine.decode(&mut state);
                 let copy = copy.map_err(io::Error::other)?;
                 let _old = {
@@ -233,7 +234,7 @@ impl<M: StateMachine> RaftStateMachine<TypeConfig> for StateMachineStore<M> {
                     applied.membership = meta.last_membership.clone();
                     applied.machine.replace(copy)
                 };
-                // Only a state that the machine understands gets onto the disk, where the next start depends on it.
+                // Store the snapshot only after it has decoded, because the next start depends on it.
                 snapshots.adopt(&meta, &snapshot)?;
                 shared.progress.send_replace(count(&meta.last_log_id));
                 Ok(())

@@ -1,4 +1,4 @@
-//! Opening a master's data folder.
+//! Opens and checks a master's data directory.
 
 use std::ops::Range;
 use std::path::Path;
@@ -25,19 +25,20 @@ use crate::writer::{Writer, WriterThread};
 
 pub(crate) const SNAPSHOT_FOLDER: &str = "snapshots";
 
-/// Who opens the folder.
+/// The identity of the master that opens the data directory.
 #[derive(Clone, Debug)]
 pub struct OpenOptions {
     /// The cluster that this process was started for.
     pub cluster_id: String,
-    /// Its Raft node id.
+    /// This master's Raft node id.
     pub node_id: NodeId,
 }
 
-/// A master's data folder, open and checked.
+/// A master's data directory, open and checked.
 ///
-/// Keep it as long as openraft uses what came from it; [`close`](Self::close) it after `Raft::shutdown`. Without
-/// that, dropping the last of the store, its log store and its readers blocks until the database is closed.
+/// Keep it for as long as openraft uses its log store and state machine, and [`close`](Self::close) it after
+/// `Raft::shutdown`. Otherwise, dropping the last of the store, its log store and its readers blocks until the database
+/// is closed.
 pub struct Store {
     identity: Identity,
     pristine: bool,
@@ -52,18 +53,18 @@ pub struct Store {
 /// Counters since the store was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteCounts {
-    /// Group commits.
+    /// The number of group commits.
     pub writes: u64,
-    /// Those of them that were synced before they were acknowledged.
+    /// The number of group commits that were synced before they were acknowledged.
     pub syncs: u64,
 }
 
 impl Store {
-    /// Opens (creating it, if there is nothing) and checks everything: identity, vote, every log record from the purge
-    /// point on, the newest snapshot. Blocking, and as long as reading all of it takes.
+    /// Opens or creates the store, and checks the identity, the vote, every log record after the purge point, and the
+    /// newest snapshot. Blocks while it reads all of that.
     ///
-    /// Refused with a message that says what to do: another cluster's or node's folder, anything damaged or missing,
-    /// anything written by a newer program, a folder that another process has open.
+    /// Fails, with a message that gives the remedy, if the directory belongs to another cluster or node id, has damaged
+    /// or missing data, was written by a newer release, or is open in another process.
     pub fn open(path: impl AsRef<Path>, options: OpenOptions) -> Result<Self, OpenError> {
         Self::open_with(path.as_ref(), options, sabotage::is_broken(DROP_SYNC))
     }
@@ -72,15 +73,16 @@ impl Store {
         Self::open_between(path, options, drop_sync, || {})
     }
 
-    /// `between`: what other processes do between the first look and the database's lock; nothing but in a test.
+    /// Opens the store, and calls `between` after the first check for offline work and before locking the database.
+    /// Tests use it to simulate another process.
     pub(crate) fn open_between(
         path: &Path,
         options: OpenOptions,
         drop_sync: bool,
         between: impl FnOnce(),
     ) -> Result<Self, OpenError> {
-        // Before anything is made in the folder; and once more under the lock, which offline work holds from before
-        // its first change until after its last.
+        // Check for unfinished offline work before creating anything, and again under the database's lock, which
+        // offline work holds from before its first change until after its last.
         offline::check_finished(path)?;
         between();
         let (database, created) = Database::open(path, drop_sync)?;
@@ -151,30 +153,30 @@ impl Store {
         })
     }
 
-    /// Who the disk belongs to.
+    /// The cluster and master that the data directory belongs to.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Whether it held nothing (no vote, no log, no snapshot) when it was opened: only such a disk may be given to a
-    /// new member or be bootstrapped.
+    /// Whether the store had no vote, log or snapshot when it was opened. Only such a store may be used for a new
+    /// member or a bootstrap.
     pub fn is_pristine(&self) -> bool {
         self.pristine
     }
 
-    /// Whether it held a vote but neither log nor snapshot when it was opened: its master stopped while its cluster
-    /// was being made, or while it was being added to one.
+    /// Whether the store had a vote but no log or snapshot when it was opened. That means that its master stopped
+    /// during a bootstrap, or while it was being added to a cluster.
     pub fn holds_only_a_vote(&self) -> bool {
         self.only_vote
     }
 
-    /// The log, for `Raft::new`. There is one: later calls give `None`.
+    /// Returns the log store for `Raft::new`. There is only one, so later calls return `None`.
     pub fn take_log_store(&self) -> Option<LogStore> {
         self.log_store.lock().take()
     }
 
-    /// The state machine, for `Raft::new`, restored from the newest snapshot; its
-    /// [`reader`](StateMachineStore::reader) is for everyone else. Call it once. Blocking.
+    /// Returns the state machine for `Raft::new`, restored from the newest snapshot. Other code uses its
+    /// [`reader`](StateMachineStore::reader). Call this once. Blocking.
     pub fn state_machine<M: StateMachine>(&self, machine: M) -> Result<StateMachineStore<M>, OpenError> {
         StateMachineStore::open(machine, Arc::clone(&self.snapshots), self.fatal.clone())
     }
@@ -184,14 +186,14 @@ impl Store {
         self.snapshots.receive(size_bytes)
     }
 
-    /// A handle of what [`receive_snapshot`](Self::receive_snapshot) does, for the network's server side.
+    /// Returns a handle with which the RPC server can do what [`receive_snapshot`](Self::receive_snapshot) does.
     pub fn snapshot_inbox(&self) -> SnapshotInbox {
         SnapshotInbox {
             snapshots: Arc::clone(&self.snapshots),
         }
     }
 
-    /// Where the log ends, for whoever compares logs.
+    /// Returns a handle that tracks the end of the log.
     pub fn log_end(&self) -> LogEnd {
         LogEnd {
             tail: Arc::clone(&self.log.tail),
@@ -199,7 +201,7 @@ impl Store {
         }
     }
 
-    /// For watching the disk.
+    /// Returns a handle for checking that the disk still works.
     pub fn disk_probe(&self) -> crate::DiskProbe {
         crate::DiskProbe {
             database_dir: self.log.database.path().join(crate::database::DB_FOLDER),
@@ -207,31 +209,33 @@ impl Store {
         }
     }
 
-    /// Tells of the first storage failure. Wait on it and end the process.
+    /// Returns the handle that reports the first storage failure. The caller should wait on it, and then end the
+    /// process.
     pub fn fatal(&self) -> Fatal {
         self.fatal.clone()
     }
 
-    /// How much was written and synced.
+    /// The number of writes and syncs since the store was opened.
     pub fn write_counts(&self) -> WriteCounts {
         let (writes, syncs) = self.log.database.counts();
         WriteCounts { writes, syncs }
     }
 
-    /// Waits until all that was queued is durable, ends the writer and closes the database. The log store and its
-    /// readers must be gone (that is, after `Raft::shutdown`), otherwise the last of them closes it. A snapshot that
-    /// is still being encoded is discarded.
+    /// Waits until all queued operations are durable, stops the writer and closes the database. Call this after
+    /// `Raft::shutdown` has dropped the log store and its readers; otherwise the last of them closes the database. A
+    /// snapshot that is still being encoded is discarded.
     pub async fn close(self) -> std::io::Result<()> {
-        // Taken before the first await, so that a caller that gives up on a hung disk does not block in `drop`.
+        // Take the writer before the first await, so that a caller that gives up on a hung disk does not block in
+        // `drop`.
         let writer = self.log.writer.take();
         let flushed = self.log.barrier().await;
-        // Before the database, whose lock keeps other stores out of the folder.
+        // Close the snapshots before the database, whose lock keeps other stores out of the directory.
         let snapshots = Arc::clone(&self.snapshots);
         tokio::task::spawn_blocking(move || snapshots.close())
             .await
             .map_err(std::io::Error::other)?;
         drop(self);
-        // Ends when the last sender is gone, which openraft's tasks may still hold for a moment.
+        // The writer exits when the last sender is dropped, which openraft's tasks may still hold for a moment.
         if let Some(writer) = writer {
             tokio::task::spawn_blocking(move || writer.join())
                 .await
@@ -242,7 +246,7 @@ impl Store {
     }
 }
 
-/// The end of a store's log, as it moves; cheap to clone, and does not keep the store open.
+/// A live view of the end of a store's log. It is cheap to clone, and does not keep the store open.
 #[derive(Clone)]
 pub struct LogEnd {
     vote_sync: VoteSync,
@@ -278,8 +282,8 @@ impl LogEnd {
             .map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// The last entry, whether a snapshot has taken its place or not. Of two disks of one cluster, the one whose last
-    /// entry is greater (by term, then by index) holds all that the other could have acknowledged.
+    /// The id of the last entry, even if it has been purged after a snapshot. Of two masters of one cluster, the one
+    /// whose last entry is greater (by term, then by index) holds everything that the other could have acknowledged.
     pub fn last(&self) -> Option<LogId> {
         let (purged, last) = self.tail.bounds();
         last.max(purged)
@@ -292,7 +296,7 @@ impl std::fmt::Debug for LogEnd {
     }
 }
 
-/// Receives snapshots into a store's folder; cheap to clone.
+/// Receives snapshots into a store's directory. Cheap to clone.
 #[derive(Clone)]
 pub struct SnapshotInbox {
     snapshots: Arc<Snapshots>,
@@ -309,7 +313,7 @@ fn has_snapshots(folder: &Path) -> bool {
     std::fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some())
 }
 
-/// The parts must fit together: nothing between the snapshot and the log may be missing.
+/// Checks that the snapshot, the log and the committed index are consistent, with no entries missing between them.
 pub(crate) fn check_whole(
     path: &Path,
     purged: Option<LogId>,

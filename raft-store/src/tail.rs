@@ -1,7 +1,7 @@
-//! The end of the log in memory: what is not durable yet, and what was written last.
+//! The in-memory end of the log: entries that are not durable yet, and the most recently written ones.
 //!
-//! openraft requires entries to be readable when `append` returns, before they are durable; and it reads every
-//! entry again soon, to replicate and to apply it. Both are served from here, without the disk.
+//! openraft requires entries to be readable when `append` returns, before they are durable. It also reads every entry
+//! again soon, to replicate and apply it. Both are served from memory.
 
 use std::collections::VecDeque;
 use std::sync::OnceLock;
@@ -13,9 +13,10 @@ use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 use crate::meta::Meta;
 use crate::types::{Entry, LogId, Vote};
 
-/// Durable entries are kept in memory up to this sum. A follower that is further behind is read for from the disk.
+/// The maximum bytes of durable entries that stay in memory. Entries for a follower that is further behind are read
+/// from disk.
 const MAX_DURABLE_BYTES: usize = 8 * 1024 * 1024;
-/// What an entry costs beside its command.
+/// The estimated memory that an entry takes in addition to its command.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
@@ -27,15 +28,15 @@ pub(crate) fn entry_bytes(entry: &Entry) -> usize {
         }
 }
 
-/// The log's bounds, its last entries, and the small values beside it.
+/// The log's bounds, its most recent entries, the vote and the committed log id.
 pub(crate) struct Tail {
-    /// Held for a few copies at a time, never over I/O or an `.await`: the writer thread, readers and the Raft core
-    /// all come by.
+    /// Held only briefly, and never across I/O or an `.await`, because the writer thread, the readers and the Raft core
+    /// all take it.
     state: RwLock<State>,
-    /// Held for writing while entries are removed, on the disk and here; for reading while the disk is read, so that
-    /// a reader never sees one without the other. Only taken on blocking threads and before `state`.
+    /// Write-locked while entries are removed from disk and memory, and read-locked while the disk is read, so that a
+    /// reader never sees a half-done removal. Taken only on blocking threads, and before `state`.
     cuts: RwLock<()>,
-    /// Gets the duration of each synced write.
+    /// A callback that receives the duration of each synced write.
     pub(crate) sync_observer: OnceLock<Box<dyn Fn(Duration) + Send + Sync>>,
 }
 
@@ -56,11 +57,11 @@ struct State {
     writing_since: Option<Instant>,
 }
 
-/// What a read needs to know: what is in memory, and what has to come from the disk.
+/// A requested range of entries, split into the part to read from disk and the part that is in memory.
 pub(crate) struct Window {
-    /// Where to begin: the range asked for, cut to what the log holds.
+    /// The first index to read: the start of the requested range, clamped to what the log holds.
     pub(crate) start: u64,
-    /// `start..disk_end` is on the disk; empty when all is in memory.
+    /// The entries `start..disk_end` must be read from disk. That range is empty if all are in memory.
     pub(crate) disk_end: u64,
     pub(crate) cached: Vec<Entry>,
 }
@@ -100,7 +101,7 @@ impl Tail {
         self.cuts.write()
     }
 
-    /// (purged, last).
+    /// Returns the ids of the last purged entry and of the last entry.
     pub(crate) fn bounds(&self) -> (Option<LogId>, Option<LogId>) {
         let state = self.state.read();
         (state.purged, state.last)
@@ -140,8 +141,8 @@ impl Tail {
         self.state.write().committed = committed;
     }
 
-    /// Takes entries in, if they go on where the log ends. Gives the index to be written as the log's first one,
-    /// when it is (a log that was never purged and is empty may begin anywhere; openraft begins at 0).
+    /// Adds entries, which must follow the last one. If they are the first of a log that was never purged, returns
+    /// their first index, which must be stored. Such a log may start at any index, although openraft starts at 0.
     pub(crate) fn append(&self, entries: Vec<Entry>) -> Result<Option<u64>, String> {
         let mut state = self.state.write();
         let mut last = state.last;
@@ -176,7 +177,7 @@ impl Tail {
         Ok(begins.then_some(first))
     }
 
-    /// All entries up to `last` are durable.
+    /// Records that all entries up to index `last` are durable.
     pub(crate) fn flushed(&self, last: u64) {
         let mut state = self.state.write();
         state.durable_end = state.durable_end.max(last.saturating_add(1));
@@ -185,7 +186,7 @@ impl Tail {
         }
     }
 
-    /// All entries from `from` on are gone, on the disk too. `last` is now the last one.
+    /// Records that all entries from index `from` on were removed from disk, which makes `last` the last entry.
     pub(crate) fn truncated(&self, from: u64, last: Option<LogId>) {
         let mut state = self.state.write();
         while state
@@ -207,7 +208,7 @@ impl Tail {
         self.state.write().purged = Some(upto);
     }
 
-    /// All entries up to `upto` are gone, on the disk too.
+    /// Records that all entries up to `upto` were removed from disk.
     pub(crate) fn purged(&self, upto: LogId) {
         let mut state = self.state.write();
         while state
@@ -221,7 +222,7 @@ impl Tail {
         if next_index(state.last.as_ref()) <= upto.index() {
             state.last = Some(upto);
         }
-        // A log that ends at its purge point has its end named by it.
+        // If the log ends at the purge point, the purge point's log id becomes its last log id.
         if state.last.is_some_and(|last| last.index() == upto.index()) {
             state.last = Some(upto);
         }
@@ -232,7 +233,8 @@ impl Tail {
         }
     }
 
-    /// Looks at `start..end`: copies what is in memory (up to `limit_bytes`), says what is not.
+    /// Splits `start..end` into the part that must be read from disk, and a copy of the cached entries up to
+    /// `limit_bytes`.
     pub(crate) fn window(&self, start: u64, end: u64, limit_bytes: usize) -> Window {
         let state = self.state.read();
         let start = match &state.purged {

@@ -1,14 +1,14 @@
-//! A write-ahead log whose new length survived a power loss, but not its last sectors, which read as zeros.
+//! Recovers a write-ahead log whose new length survived a power loss, while its last sectors did not and read as zeros.
 //!
-//! RocksDB drops a record that is cut short, but refuses one that ends in zeros. So the zeros are cut off, and the witness
-//! then decides whether anything acknowledged is missing. RocksDB's point-in-time recovery would instead accept any
-//! damage that is newer than the witness, which can lag after a power loss.
+//! RocksDB drops a record that is cut short, but refuses one that ends in zeros. So the zeros are truncated, and the
+//! witness file (see [`crate::database`]) then shows whether anything acknowledged is missing. RocksDB's point-in-time
+//! recovery would instead accept any damage that is newer than the witness file, which can lag after a power loss.
 
 use std::{fs, path::Path};
 
 const SECTOR_BYTES: usize = 512;
 
-/// Calls `open` without the zeros at the end of the database's newest log, if it has any. They are put back if that fails.
+/// Truncates any zeros at the end of the newest write-ahead log, and calls `open`. Restores the zeros if that fails.
 pub(crate) fn open_shortened<T>(database: &Path, open: impl FnOnce() -> Option<T>) -> Option<T> {
     let logs = fs::read_dir(database).ok()?.flatten().filter_map(|entry| {
         let number: u64 = entry.file_name().to_str()?.strip_suffix(".log")?.parse().ok()?;

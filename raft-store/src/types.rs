@@ -23,7 +23,7 @@ openraft::declare_raft_types!(
 
 /// A node id of a master.
 pub type NodeId = u64;
-/// Who leads which term: at most one node in each.
+/// A term and its leader. Each term has at most one.
 pub type LeaderId = openraft::impls::leader_id_std::LeaderId<u64, NodeId>;
 /// Term and index of a log entry.
 pub type LogId = openraft::LogId<CommittedLeaderId>;
@@ -37,16 +37,16 @@ pub type Entry = <TypeConfig as openraft::RaftTypeConfig>::Entry;
 pub type Membership = openraft::Membership<NodeId, Node>;
 /// A membership with the log id of the entry that set it.
 pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
-/// What a snapshot covers.
+/// A snapshot's last log id and membership.
 pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
-/// A snapshot as openraft moves it around: meta and a handle of the file.
+/// A snapshot as openraft passes it around: its metadata and a handle to its file.
 pub type Snapshot = openraft::Snapshot<CommittedLeaderId, Membership, crate::SnapshotData>;
 
 /// One command to the replicated state machine: bytes that this crate never looks into.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Command(#[serde(with = "byte_string")] pub Vec<u8>);
 
-/// The state machine's answer to one command: bytes that this crate never looks into.
+/// The state machine's reply to one command: bytes that this crate never looks into.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reply(#[serde(with = "byte_string")] pub Vec<u8>);
 
@@ -57,14 +57,14 @@ pub struct Node {
     pub rpc_address: String,
     /// `host:port` of the HTTP port.
     pub http_address: String,
-    /// The random id of the disk that this node id was given to. A master that comes back under its id with
-    /// another disk has lost what it promised and must not be let in.
+    /// The random id of the disk that this node id is bound to. A master that returns with the same id and another disk
+    /// has lost its votes and acknowledged entries, and must be refused.
     pub disk_id: String,
 }
 
 macro_rules! opaque {
     ($name:ident) => {
-        // Only the length: a command can be half a mebibyte, and it is not this crate's to interpret.
+        // Print only the length: a command can be half a mebibyte, and this crate does not interpret it.
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 write!(f, "{}({} bytes)", stringify!($name), self.0.len())
@@ -103,14 +103,14 @@ pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)
 }
 
-/// Bytes as one byte string and not as a sequence of numbers.
+/// Serializes bytes as one byte string, not as a sequence of numbers.
 mod byte_string {
     use std::fmt;
 
     use serde::de::{Error, SeqAccess, Visitor};
     use serde::{Deserializer, Serializer};
 
-    /// Memory set aside on the word of a length prefix, before the bytes themselves were seen.
+    /// The most memory that is preallocated from an untrusted length prefix.
     const MAX_PREALLOCATED_BYTES: usize = 64 * 1024;
 
     pub(super) fn serialize<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_are_one_byte_string() {
+    fn command_serializes_as_one_byte_string() {
         let bytes = postcard::to_allocvec(&Command(vec![1, 200, 3])).unwrap();
         assert_eq!(bytes, [3, 1, 200, 3], "a length and the bytes themselves");
         assert_eq!(
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn display_does_not_spill_the_content() {
+    fn command_display_shows_only_the_length() {
         assert_eq!(Command(b"secret".to_vec()).to_string(), "Command(6 bytes)");
     }
 }

@@ -1,11 +1,10 @@
-//! The one thread that writes: group commit, one sync per group, acknowledgements in order.
+//! The single writer thread. It commits operations in groups, with one sync per group.
 //!
-//! Guaranteed: whatever is acknowledged is durable; acknowledgements come in the order of the calls, for votes, log
-//! entries, truncation and purge alike; after the first failure nothing is acknowledged any more, not even what would
-//! have worked.
+//! Guaranteed: everything acknowledged is durable. Votes, log entries, truncations and purges are all acknowledged in
+//! call order. After the first failure, nothing is acknowledged any more, even if it would have succeeded.
 //!
-//! Not guaranteed: durability of the committed index, which rides along with the next group (it is an optimisation
-//! of recovery; losing the last of it after a power loss loses nothing).
+//! Not guaranteed: durability of the committed index, which is synced only with the next group. It merely speeds up
+//! recovery, so losing its latest value in a power loss is harmless.
 
 use std::io;
 use std::sync::Arc;
@@ -22,23 +21,23 @@ use crate::tail::Tail;
 use crate::types::{LogId, TypeConfig, Vote};
 use crate::{meta, records};
 
-/// Calls that may wait for the writer. openraft sends appends without waiting for each other; behind this many it
-/// waits, which is what slows a leader down whose disk is slow.
+/// The maximum number of queued operations. openraft pipelines its appends, and waits once the queue is full, which
+/// applies backpressure to a leader with a slow disk.
 pub(crate) const MAX_QUEUED_OPS: usize = 1024;
-/// Calls committed by one sync. More would only make the first of them wait longer.
+/// The maximum number of operations per sync. A larger group would only delay its first operation.
 const MAX_GROUP_OPS: usize = 256;
-/// Bytes committed by one sync, so that one group's time stays far below an election's.
+/// The maximum bytes per sync, so that writing a group takes far less time than an election.
 const MAX_GROUP_BYTES: usize = 8 * 1024 * 1024;
 
-/// One call, as it lies in the queue.
+/// An operation in the writer's queue.
 pub(crate) enum Op {
     Append {
-        /// Written as the log's first index, when the log was empty and never purged.
+        /// The index to store as the log's first, if the log was empty and never purged.
         first: Option<u64>,
-        /// (index, framed record), in order.
+        /// Each entry's index and framed record, in order.
         records: Vec<(u64, Vec<u8>)>,
         callback: IOFlushed<TypeConfig>,
-        /// Gives the queue's room back when the entries are durable.
+        /// The entries' share of the limit on unflushed bytes. It is released when they are durable.
         room: OwnedSemaphorePermit,
     },
     Vote {
@@ -56,9 +55,9 @@ pub(crate) enum Op {
         upto: LogId,
         done: oneshot::Sender<io::Result<()>>,
     },
-    /// Nobody waits for it and it forces no sync.
+    /// Saves the committed log id. No caller waits for this, and it forces no sync.
     Committed { committed: Option<LogId> },
-    /// Answered when all before it is durable.
+    /// Completes when all earlier operations are durable.
     Barrier { done: oneshot::Sender<io::Result<()>> },
 }
 
@@ -75,7 +74,7 @@ impl Op {
     }
 }
 
-/// What to tell, and to whom, once a group is durable.
+/// An acknowledgement to send once its group is durable.
 enum Reply {
     Flushed {
         callback: IOFlushed<TypeConfig>,
@@ -98,7 +97,7 @@ enum Reply {
     Done(oneshot::Sender<io::Result<()>>),
 }
 
-/// A writer that panicked answers nobody any more: whoever waits on the store's failure must know.
+/// Reports a panic of the writer as the store's fatal failure, because no operation would ever complete again.
 struct PanicGuard<'a>(&'a Fatal);
 
 impl Drop for PanicGuard<'_> {
@@ -132,7 +131,7 @@ impl Drop for WriterThread {
         if let Some(thread) = self.take()
             && thread.thread().id() != std::thread::current().id()
         {
-            // `PanicGuard` has reported a panic.
+            // Ignore the result, because `PanicGuard` has already reported any panic.
             let _ = thread.join();
         }
     }
@@ -145,8 +144,8 @@ pub(crate) struct Writer {
 }
 
 impl Writer {
-    /// Starts the writer, as a task if the engine is asynchronous and as a thread otherwise.
-    /// It ends when every sender is gone, after all that was queued is done.
+    /// Starts the writer, as a task if the engine is asynchronous and as a thread otherwise. It exits once every sender
+    /// is dropped and the queue is drained.
     pub(crate) fn spawn(
         database: Arc<Database>,
         tail: Arc<Tail>,
@@ -245,8 +244,8 @@ impl Writer {
                     meta::put_purged(&mut batch, &upto);
                     replies.push(Reply::Purged { upto, done });
                 }
-                // Only the last of a group is worth writing. It goes last, so that it never runs ahead of the
-                // entries it speaks of.
+                // Only the group's last committed id is written. It goes at the end of the batch, so that it never
+                // precedes the entries that it refers to.
                 Op::Committed { committed: value } => committed = Some(value),
                 Op::Barrier { done } => replies.push(Reply::Done(done)),
             }
@@ -255,7 +254,7 @@ impl Writer {
             meta::put_committed(&mut batch, committed.as_ref());
         }
         let held = cuts.then(|| self.tail.cut());
-        // After a failure nobody knows what the disk holds: nothing is tried, everything is refused.
+        // After a failure the disk's content is unknown, so every later write is refused without being attempted.
         let began = Instant::now();
         let result = self.fatal.check().and_then(|()| {
             self.database.write(batch, sync).map_err(|error| {
@@ -268,7 +267,7 @@ impl Writer {
         if let Some(observe) = self.tail.sync_observer.get().filter(|_| sync) {
             observe(began.elapsed());
         }
-        // What is in memory follows what is on the disk, in the order of the calls, before anyone is told.
+        // Update the in-memory tail to match the disk, in call order, before sending any acknowledgement.
         if result.is_ok() {
             for reply in &replies {
                 match reply {
@@ -291,7 +290,7 @@ impl Writer {
                     drop(room);
                     callback.io_completed(result);
                 }
-                // A caller that went away does not need its answer.
+                // The caller may have stopped waiting, so ignore a failed send.
                 Reply::Voted { done, .. }
                 | Reply::Truncated { done, .. }
                 | Reply::Purged { done, .. }
@@ -313,7 +312,7 @@ mod tests {
     use crate::types::{Entry, log_id};
 
     #[test]
-    fn what_waits_is_committed_by_one_sync_and_acknowledged_in_order() {
+    fn queued_appends_share_one_sync_and_are_acknowledged_in_order() {
         const APPENDS: u64 = 200;
         let folder = tempfile::tempdir().unwrap();
         let (database, _) = Database::open(folder.path(), false).unwrap();
@@ -322,7 +321,7 @@ mod tests {
         let (queue, thread) =
             Writer::spawn(Arc::clone(&database), Arc::clone(&tail), Fatal::new(), None).unwrap();
 
-        // A purge has to wait for a reader of the disk, and everything behind it waits with it.
+        // Hold the read lock, which blocks the purge and so makes the appends queue up behind it.
         let held = tail.hold();
         let (done, mut purged) = oneshot::channel();
         queue

@@ -1,4 +1,4 @@
-//! `kill -9` in a write loop, and a disk that fills up.
+//! Tests of `kill -9` during a write loop, and of a disk that fills up.
 
 use std::io::{BufRead as _, Write as _};
 use std::sync::Arc;
@@ -12,13 +12,13 @@ use super::*;
 
 /// How often the child is killed. Each round takes a fraction of a second.
 const ROUNDS: u64 = 40;
-/// The test that a child process is started with.
+/// The test that a child process is started with. It acts as the child when [`CHILD_FOLDER`] is set.
 const HOST: &str = "tests::crash::killed_in_a_write_loop_nothing_acknowledged_is_missing";
 
-/// What the child said to its standard output before it died, in order.
+/// What the child reported on its standard output before it died.
 #[derive(Debug, Default)]
 struct Heard {
-    /// Acknowledged and not taken back: index → term.
+    /// The term of each entry that was acknowledged and not truncated since, by index.
     acknowledged: BTreeMap<u64, u64>,
     vote: u64,
     fatal: bool,
@@ -32,14 +32,14 @@ impl Heard {
             words.map_while(|word| word.parse().ok()).collect::<Vec<u64>>(),
         );
         match (word, numbers.as_slice()) {
-            // Acknowledgements come in order: never before one that is missing.
+            // Acknowledgements must arrive in index order, without gaps.
             ("ACK", [term, index]) => {
                 if let Some((last, _)) = self.acknowledged.last_key_value() {
                     assert_eq!(*last + 1, *index, "acknowledged out of order");
                 }
                 self.acknowledged.insert(*index, *term);
             }
-            // Said before it is done.
+            // The child announces a truncation before performing it.
             ("TRUNCATE", [from]) => drop(self.acknowledged.split_off(from)),
             ("VOTE", [term]) => {
                 assert!(*term > self.vote);
@@ -53,8 +53,8 @@ impl Heard {
 
 fn say(line: std::fmt::Arguments<'_>) {
     let mut out = std::io::stdout().lock();
-    // One write, so that a kill cannot tear it, on a line of its own (the test harness writes too); nobody
-    // listening means the parent is gone.
+    // Use a single write, so that a kill cannot tear it, and a line of its own, because the test harness writes too. A
+    // failed write means that the parent has exited.
     if out
         .write_all(format!("\n{line}\n").as_bytes())
         .and_then(|()| out.flush())
@@ -64,7 +64,7 @@ fn say(line: std::fmt::Arguments<'_>) {
     }
 }
 
-/// The child: opens, checks, and writes until it is killed. Every life is a new term.
+/// The child process: opens the store and writes until it is killed. Each run uses a new term.
 async fn write_until_killed(folder: std::path::PathBuf, mode: String) {
     let store = Store::open_with(&folder, options(), mode == "drop-sync").unwrap();
     let mut log = store.take_log_store().unwrap();
@@ -124,7 +124,7 @@ async fn write_until_killed(folder: std::path::PathBuf, mode: String) {
                 .await
                 .is_err()
         {
-            // A disk that is full: nothing may be acknowledged from here on.
+            // The disk is full, so nothing may be acknowledged from here on.
             assert!(append(&mut log, vec![entry(term, end)]).await.is_err());
             assert!(log.save_vote(&Vote::new(term + 1, 1)).await.is_err());
             store.fatal().wait().await;
@@ -142,10 +142,10 @@ async fn write_until_killed(folder: std::path::PathBuf, mode: String) {
             continue;
         }
         match next_random(40) {
-            // A follower's tail is replaced by what another leader wrote: only what is not committed.
+            // Truncate uncommitted entries, as a follower does when another leader overwrites the end of its log.
             0 if end > committed + 3 => {
                 append(&mut log, vec![entry(term, end)]).await.unwrap();
-                // All acknowledgements so far have been said, then the withdrawal, then it happens.
+                // Wait until all acknowledgements are reported, then announce the truncation, and only then perform it.
                 while reported.load(Ordering::SeqCst) < sent {
                     tokio::task::yield_now().await;
                 }
@@ -174,7 +174,7 @@ async fn write_until_killed(folder: std::path::PathBuf, mode: String) {
     }
 }
 
-/// What is on the disk must hold all that was acknowledged, in order, each entry the right one.
+/// Checks that the store holds every acknowledged entry, in order and with the right content.
 async fn check(store: &Store, log: &mut LogStore, heard: &Heard) -> Result<(), String> {
     let mut reader = log.get_log_reader().await;
     let vote = reader
@@ -213,7 +213,7 @@ async fn check(store: &Store, log: &mut LogStore, heard: &Heard) -> Result<(), S
             ));
         }
     }
-    // Snapshot and log fit together.
+    // The snapshot must cover all purged entries.
     let machine = store.state_machine(Chain::default()).unwrap();
     let covered = machine
         .reader()
@@ -225,7 +225,7 @@ async fn check(store: &Store, log: &mut LogStore, heard: &Heard) -> Result<(), S
     Ok(())
 }
 
-/// Starts the child, lets it acknowledge a number of entries, kills it, and hears it to the end.
+/// Starts the child, kills it after the given number of acknowledgements, and reads its output to the end.
 fn kill_after(folder: &Path, mode: &str, acknowledgements: u64, heard: &mut Heard) {
     let (mut process, output) = child(HOST, folder, mode);
     let mut count = 0;
@@ -260,7 +260,7 @@ async fn killed_in_a_write_loop_nothing_acknowledged_is_missing() {
         check(&store, &mut log, &heard)
             .await
             .unwrap_or_else(|what| panic!("round {round}: {what}"));
-        // What was written and not heard of may be there; the next life goes on behind it.
+        // Entries that were written but never reported may exist too. The next run appends after them.
         let last = log.get_log_state().await.unwrap().last_log_id;
         let mut reader = log.get_log_reader().await;
         for entry in reader.try_get_log_entries(..).await.unwrap() {
@@ -282,10 +282,10 @@ async fn killed_in_a_write_loop_nothing_acknowledged_is_missing() {
     );
 }
 
-/// The proof that the checks bite: a store that says "durable" without writing is found out, by the witness at open,
-/// and, were there no witness, by the check of the acknowledged entries.
+/// Shows that the checks detect an injected bug. A store that acknowledges without syncing is detected by the witness
+/// file at startup and, once that is reset, by the check of the acknowledged entries.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_drops_its_syncs_is_found_out() {
+async fn store_that_skips_syncs_is_detected_after_a_kill() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path());
     store.close().await.unwrap();
@@ -301,8 +301,8 @@ async fn a_store_that_drops_its_syncs_is_found_out() {
     assert!(found.is_err(), "dropped syncs went unnoticed");
 }
 
-/// Writes fail for real (a limit on the file size): nothing is acknowledged after the first failure, the hook
-/// fires, and all that was acknowledged before is there.
+/// A file size limit makes writes really fail. Nothing is acknowledged after the first failure, the failure is reported
+/// through `Fatal`, and everything acknowledged before it survives.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_disk_stops_the_store_and_loses_nothing() {
     let folder = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-//! Whatever is damaged on the disk is refused at start, with a message that names it.
+//! Tests that any damage on disk is refused at startup, with a message that names it.
 
 use std::path::PathBuf;
 
@@ -6,7 +6,7 @@ use rocksdb::{DB, IteratorMode, Options};
 
 use super::*;
 
-/// Opens the folder's database without this crate, to damage it.
+/// Opens the database directly with RocksDB, so that a test can damage it.
 fn raw(path: &Path) -> DB {
     let mut options = Options::default();
     options.set_compression_type(rocksdb::DBCompressionType::None);
@@ -103,7 +103,7 @@ async fn a_missing_record_is_refused_and_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_end_of_the_log_that_was_committed_and_is_missing_is_refused() {
+async fn log_that_ends_before_the_committed_index_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     fill(folder.path()).await;
     {
@@ -144,7 +144,7 @@ async fn a_flipped_bit_anywhere_in_a_snapshot_is_refused() {
     }
     std::fs::remove_file(&path).unwrap();
     assert!(refused(folder.path()).contains("a snapshot up to there must exist, but there is none"));
-    // Its right content under another name is not it, either.
+    // An intact snapshot under the wrong file name is refused too.
     let renamed = path.with_file_name("snapshot-00000000000000000002-00000000000000000099.snap");
     std::fs::write(&renamed, &good).unwrap();
     assert!(refused(folder.path()).contains("its content belongs to"));
@@ -155,8 +155,8 @@ async fn a_flipped_bit_anywhere_in_a_snapshot_is_refused() {
     assert_filled(&store, &mut log).await;
 }
 
-/// Damages one file in many ways. Each time the folder must be refused, or hold all that was acknowledged.
-/// Gives how often it was refused.
+/// Replaces `file` with each of the `variants` in turn. Each time, the store must either be refused or hold everything
+/// that was acknowledged. Returns how often it was refused.
 async fn damage_file(origin: &Path, file: &Path, variants: Vec<Vec<u8>>) -> usize {
     let mut refusals = 0;
     for (number, bad) in variants.into_iter().enumerate() {
@@ -193,7 +193,7 @@ fn flips(good: &[u8], positions: impl Iterator<Item = usize>) -> Vec<Vec<u8>> {
         .collect()
 }
 
-/// The largest file with this suffix in the database, relative to the folder.
+/// The path, relative to `folder`, and the content of the largest database file with this suffix.
 fn largest(folder: &Path, suffix: &str) -> (PathBuf, Vec<u8>) {
     let (path, content) = files(&folder.join("db"), suffix)
         .into_iter()
@@ -212,7 +212,7 @@ async fn a_damaged_or_shortened_write_ahead_log_never_loses_what_was_acknowledge
         "all of it is in the write-ahead log: {}",
         good.len()
     );
-    // The end is where damage looks like a torn write.
+    // Flip a bit in each of the last bytes, because damage there looks like a torn write.
     let last = good.len() - 60;
     let variants = flips(&good, (0..last).step_by(good.len() / 60).chain(last..good.len()));
     let count = variants.len();
@@ -223,7 +223,7 @@ async fn a_damaged_or_shortened_write_ahead_log_never_loses_what_was_acknowledge
         .collect();
     let count = cuts.len();
     assert_eq!(damage_file(folder.path(), &file, cuts).await, count);
-    // What a crash tore, behind the last acknowledged write, is not damage.
+    // A torn write after the last acknowledged one is not damage.
     let torn = vec![[&good[..], &good[..30]].concat(), [&good[..], &[0; 5]].concat()];
     assert_eq!(damage_file(folder.path(), &file, torn).await, 0);
 }
@@ -297,7 +297,7 @@ async fn zeros_at_the_end_of_the_log_are_dropped_only_if_they_were_never_acknowl
         3
     );
 
-    // A write that spans several of the log's 32 KiB blocks, and is not synced.
+    // Add an unsynced write that spans several of the write-ahead log's 32 KiB blocks.
     let (database, _) = Database::open(folder.path(), false).unwrap();
     database
         .write(

@@ -1,9 +1,9 @@
-//! Who a folder belongs to.
+//! Tests of the identity that binds a data directory to one cluster and master.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_keeps_its_random_id_and_stops_being_pristine() {
+async fn disk_id_survives_reopening_and_store_is_pristine_until_first_vote() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let store = open(one.path());
     let identity = store.identity().clone();
@@ -60,7 +60,7 @@ async fn a_foreign_cluster_or_node_id_is_refused_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_folder_has_one_owner_at_a_time() {
+async fn directory_cannot_be_opened_twice_concurrently() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path());
     let error = Store::open(folder.path(), options()).err().unwrap();

@@ -1,4 +1,5 @@
-//! Tests of the whole store. What has to die is a child process: this test binary, started again with one test.
+//! Tests of the whole store. A test that needs a crash runs this test binary again as a child process, with one test
+//! selected.
 
 mod crash;
 mod damage;
@@ -20,7 +21,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage as _, RaftSnapshotBuilder as _
 
 use crate::*;
 
-/// Where a child finds its folder. A test that finds it set acts as the child.
+/// The environment variable with a child process's data directory. A test that finds it set acts as the child.
 const CHILD_FOLDER: &str = "MOONCAKE_RAFT_STORE_CHILD_FOLDER";
 const CHILD_MODE: &str = "MOONCAKE_RAFT_STORE_CHILD_MODE";
 
@@ -78,7 +79,7 @@ fn open(path: &Path) -> Store {
     Store::open(path, options()).unwrap()
 }
 
-/// Why the folder does not open.
+/// Expects opening the store to fail, and returns the error message.
 fn refused(path: &Path) -> String {
     match Store::open(path, options()) {
         Ok(_) => panic!("{} opened", path.display()),
@@ -86,7 +87,7 @@ fn refused(path: &Path) -> String {
     }
 }
 
-/// What an entry of this term and index holds, so that whoever reads it can tell whether it is the right one.
+/// The content of the entry with this term and index. It is derived from both, so that a reader can verify it.
 fn content(term: u64, index: u64) -> Vec<u8> {
     let seed = [term.to_le_bytes(), index.to_le_bytes()].concat();
     seed.iter()
@@ -149,7 +150,7 @@ async fn close(store: Store, log: LogStore) {
     store.close().await.unwrap();
 }
 
-/// A folder with a vote, 30 entries of which 0..=9 are purged, a committed index and a snapshot up to 19.
+/// Creates a store with a vote, 30 entries of which 0..=9 are purged, a committed index, and a snapshot up to index 19.
 async fn fill(path: &Path) {
     let store = open(path);
     let mut log = store.take_log_store().unwrap();
@@ -171,7 +172,7 @@ async fn fill(path: &Path) {
     close(store, log).await;
 }
 
-/// That it holds exactly what [`fill`] wrote.
+/// Asserts that the store holds exactly what [`fill`] wrote.
 async fn assert_filled(store: &Store, log: &mut LogStore) {
     let mut reader = log.get_log_reader().await;
     let entries = openraft::RaftLogReader::try_get_log_entries(&mut reader, ..)
@@ -208,13 +209,13 @@ fn spawn(mut process: Process, test: &str, folder: &Path, mode: &str) -> (Child,
     (child, output)
 }
 
-/// (folder, mode), in a child.
+/// In a child process, returns its data directory and mode. Otherwise returns `None`.
 fn child_task() -> Option<(std::path::PathBuf, String)> {
     let folder = std::env::var_os(CHILD_FOLDER)?;
     Some((folder.into(), std::env::var(CHILD_MODE).unwrap_or_default()))
 }
 
-/// The files below a folder with this suffix.
+/// The contents of the files in `folder` whose names end with `suffix`.
 fn files(folder: &Path, suffix: &str) -> BTreeMap<std::path::PathBuf, Vec<u8>> {
     std::fs::read_dir(folder)
         .unwrap()

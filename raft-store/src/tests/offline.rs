@@ -1,4 +1,4 @@
-//! Recovery and restore on folders that no process runs on.
+//! Tests of recovery and restore, on data directories that no master is running on.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ fn new_life(index: u64, disk_id: &str) -> NewLife {
     }
 }
 
-/// A folder with entries 1 to 20 of term 3 and a snapshot up to 8. Gives its disk id.
+/// Creates a store with entries 1 to 20 of term 3 and a snapshot up to index 8. Returns its disk id.
 async fn lived_in(path: &Path) -> String {
     let store = open(path);
     let mut log = store.take_log_store().unwrap();
@@ -68,12 +68,12 @@ async fn assert_new_life(path: &Path, index: u64, disk_id: &str) {
         assert_eq!(applied.membership.get_node(&1), Some(&node(disk_id)));
     }
     drop(machine);
-    // Its writer holds the database's lock until it has ended.
+    // Close the store explicitly, because its writer holds the database's lock until it exits.
     store.close().await.unwrap();
 }
 
 #[tokio::test]
-async fn a_recovered_folder_begins_a_new_life_behind_its_whole_log() {
+async fn recovery_replaces_the_whole_log_with_a_snapshot_and_changes_the_disk_id() {
     let folder = tempfile::tempdir().unwrap();
     let old_disk = lived_in(folder.path()).await;
     let offline = Offline::open(folder.path()).unwrap();
@@ -104,7 +104,7 @@ async fn a_recovered_folder_begins_a_new_life_behind_its_whole_log() {
         "whoever knew the old disk refuses this one"
     );
     assert_new_life(folder.path(), 21, &identity.disk_id).await;
-    // And again, should it be needed.
+    // The recovered directory can be opened for another recovery.
     let again = Offline::open(folder.path()).unwrap();
     assert_eq!(again.last_log_id(), Some(log_id(RECOVERED_TERM, 21)));
     again
@@ -113,9 +113,9 @@ async fn a_recovered_folder_begins_a_new_life_behind_its_whole_log() {
 }
 
 #[tokio::test]
-async fn a_recovery_cut_off_at_any_step_is_refused_until_it_is_repeated() {
-    // What each step leaves behind is what the steps before it made: the marker alone; marker and identity; marker,
-    // identity and snapshot; all but the removal of the marker.
+async fn recovery_interrupted_at_any_step_blocks_opening_until_it_is_rerun() {
+    // The four cases leave: only the marker; also the new identity; also the snapshot; and everything done except
+    // removing the marker.
     for steps in 0..4 {
         let folder = tempfile::tempdir().unwrap();
         lived_in(folder.path()).await;
@@ -138,7 +138,7 @@ async fn a_recovery_cut_off_at_any_step_is_refused_until_it_is_repeated() {
             "{steps}: {why}"
         );
         let offline = Offline::open(folder.path()).unwrap();
-        // What was noted of the old life outlasts a repeat that is cut off too, and sees the new one.
+        // The first run's note survives a second run that is interrupted too and has a different note.
         if steps > 0 {
             assert_eq!(offline.begun(), Some("members 1, 2, 3"), "{steps}");
             let next = offline.last_log_id().unwrap().index() + 1;
@@ -161,7 +161,7 @@ async fn a_recovery_cut_off_at_any_step_is_refused_until_it_is_repeated() {
 }
 
 #[tokio::test]
-async fn only_a_master_s_own_idle_folder_is_recovered() {
+async fn recovery_refuses_an_empty_directory_and_one_that_is_in_use() {
     let why = |path: &Path| match Offline::open(path) {
         Ok(_) => panic!("{} opened", path.display()),
         Err(error) => error.to_string(),
@@ -179,10 +179,10 @@ async fn only_a_master_s_own_idle_folder_is_recovered() {
 }
 
 #[tokio::test]
-async fn a_restore_makes_a_folder_and_never_writes_over_one() {
+async fn restore_creates_a_data_directory_and_never_overwrites_one() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("new");
-    // A disk of its own has this.
+    // A dedicated file system has this directory, which must not prevent a restore.
     std::fs::create_dir_all(path.join("lost+found")).unwrap();
     create_folder(&path, "test-cluster", 1, "disk", &new_life(5, "disk")).unwrap();
     assert_new_life(&path, 5, "disk").await;
@@ -193,7 +193,7 @@ async fn a_restore_makes_a_folder_and_never_writes_over_one() {
             .to_string()
             .contains("never writes over anything")
     );
-    // Cut off, it is refused by everyone, with what to do.
+    // After an interrupted restore, every operation refuses the directory and gives the remedy.
     std::fs::write(path.join("unfinished"), "`restore`\n").unwrap();
     assert!(refused(&path).contains("Delete the folder"));
     let again = create_folder(&path, "test-cluster", 1, "disk", &new_life(5, "disk"));
@@ -202,7 +202,7 @@ async fn a_restore_makes_a_folder_and_never_writes_over_one() {
 }
 
 #[tokio::test]
-async fn a_recovery_that_begins_and_breaks_off_while_a_master_opens_the_folder_is_seen() {
+async fn open_detects_a_recovery_interrupted_just_before_it_takes_the_lock() {
     let folder = tempfile::tempdir().unwrap();
     lived_in(folder.path()).await;
     let opened = Store::open_between(folder.path(), options(), false, || {
@@ -213,7 +213,7 @@ async fn a_recovery_that_begins_and_breaks_off_while_a_master_opens_the_folder_i
 }
 
 #[tokio::test]
-async fn the_end_of_the_log_is_told_also_where_only_a_snapshot_is_left() {
+async fn log_end_is_reported_even_if_only_a_snapshot_is_left() {
     let folder = tempfile::tempdir().unwrap();
     lived_in(folder.path()).await;
     let store = open(folder.path());

@@ -1,4 +1,4 @@
-//! Under a real Raft of one node: every entry is answered, and the state comes back after restarts.
+//! Tests the store under a real single-node Raft: every entry gets a reply, and the state survives restarts.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -12,7 +12,7 @@ use openraft::{AnyError, Config, OptionalSend, Raft, RaftNetworkFactory, RaftNet
 
 use super::*;
 
-/// There is nobody else.
+/// The network of a single-node cluster, in which every call fails as unreachable.
 struct Alone;
 
 fn unreachable() -> Unreachable<TypeConfig> {
@@ -58,7 +58,7 @@ impl RaftNetworkFactory<TypeConfig> for Alone {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_node_answers_every_entry_and_comes_back_with_all_of_it() {
+async fn single_node_raft_replies_to_every_entry_and_recovers_its_state_after_restarts() {
     let folder = tempfile::tempdir().unwrap();
     let config = Arc::new(
         Config {

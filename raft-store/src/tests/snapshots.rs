@@ -53,7 +53,7 @@ fn names(folder: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Receives the snapshot of `index` from another folder, as the network does.
+/// Receives the snapshot for `index` from another directory, as if over the network.
 fn receive(snapshots: &Snapshots, index: u64) -> SnapshotData {
     let other = tempfile::tempdir().unwrap();
     let sent = open_folder(other.path())
@@ -73,7 +73,7 @@ fn receive(snapshots: &Snapshots, index: u64) -> SnapshotData {
 }
 
 #[test]
-fn the_steps_come_in_the_safe_order() {
+fn snapshot_replacement_performs_its_steps_in_crash_safe_order() {
     let folder = tempfile::tempdir().unwrap();
     let snapshots = open_folder(folder.path());
     let seen = Arc::new(Mutex::new(Vec::new()));
@@ -90,7 +90,7 @@ fn the_steps_come_in_the_safe_order() {
     assert_eq!(names(folder.path()).len(), 1, "the older one is gone");
 }
 
-/// The child: replaces snapshot 5 by 9 and dies at the step that its mode names.
+/// The child process: replaces snapshot 5 with snapshot 9, and aborts at the step that `mode` names.
 fn die_at_a_step(folder: std::path::PathBuf, mode: String) {
     let snapshots = open_folder(&folder);
     let (how, step) = mode.split_once(' ').unwrap();
@@ -139,7 +139,7 @@ fn a_crash_between_any_two_steps_leaves_the_old_one_or_the_new_one() {
                 1,
                 "{how} {step:?}: nothing else is left after a start"
             );
-            // And it goes on from there.
+            // Later snapshots can still be stored.
             snapshots.store(&meta(11), &encoder(state(11))).unwrap();
             assert_holds(&open_folder(folder.path()), 11);
         }
@@ -160,7 +160,7 @@ fn a_built_snapshot_never_replaces_a_newer_received_one() {
 }
 
 #[test]
-fn a_handle_reads_to_its_end_after_the_file_was_replaced() {
+fn snapshot_handle_stays_readable_after_its_file_is_replaced() {
     let folder = tempfile::tempdir().unwrap();
     let snapshots = open_folder(folder.path());
     let old = snapshots.store(&meta(1), &encoder(state(1))).unwrap().snapshot;
@@ -171,7 +171,7 @@ fn a_handle_reads_to_its_end_after_the_file_was_replaced() {
 }
 
 #[test]
-fn what_arrives_short_long_or_damaged_is_refused_and_removed() {
+fn received_snapshot_with_wrong_length_or_digest_is_refused_and_removed() {
     let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let snapshots = open_folder(folder.path());
     let sent = open_folder(other.path())
@@ -200,7 +200,7 @@ fn what_arrives_short_long_or_damaged_is_refused_and_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_installed_snapshot_is_the_state_and_survives_a_restart() {
+async fn installed_snapshot_replaces_the_state_and_survives_a_restart() {
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fill(one.path()).await;
     let (from, to) = (open(one.path()), open(two.path()));
@@ -242,7 +242,7 @@ async fn a_snapshot_that_the_machine_refuses_is_not_installed() {
     assert!(machine.get_current_snapshot().await.unwrap().is_none());
 }
 
-/// A gate: whoever has it waits until the other end is dropped.
+/// Blocks the first thread that calls `pass` until the test drops the channel's sender.
 type Gate = Mutex<Option<std::sync::mpsc::Receiver<()>>>;
 
 fn pass(gate: &Gate) {
@@ -252,7 +252,7 @@ fn pass(gate: &Gate) {
     }
 }
 
-/// A machine whose copy is encoded, and a snapshot decoded, only when the test says so.
+/// A state machine that blocks in encoding or decoding a snapshot until the test releases it.
 #[derive(Default)]
 struct Slow {
     chain: Chain,
@@ -288,7 +288,7 @@ impl StateMachine for Slow {
 
 const LONG: std::time::Duration = std::time::Duration::from_secs(10);
 
-/// openraft asks for the builder from the task that applies entries: while it waits, every write does.
+/// openraft requests the snapshot builder from the task that applies entries, so any wait there delays every write.
 #[tokio::test(flavor = "multi_thread")]
 async fn entries_are_applied_while_a_snapshot_is_encoded() {
     let folder = tempfile::tempdir().unwrap();
@@ -302,7 +302,8 @@ async fn entries_are_applied_while_a_snapshot_is_encoded() {
     let mut machine = store.state_machine(machine).unwrap();
     let reader = machine.reader();
     apply(&mut machine, vec![entry(1, 0)]).await;
-    // In tasks of their own: whoever waits for the encoding blocks a thread, and that must not be the one with the clock.
+    // Use separate tasks: waiting for the encoding would block a thread, which must not be the one that runs the
+    // timeouts.
     let builder = tokio::spawn(async move {
         let builder = machine.try_create_snapshot_builder(true).await.unwrap();
         (machine, builder)
@@ -330,7 +331,7 @@ async fn entries_are_applied_while_a_snapshot_is_encoded() {
     assert_eq!(reader.read().chain.count, 2);
 }
 
-/// `Raft::shutdown` does not wait for a snapshot that is being built, and the next store may already own the folder.
+/// `Raft::shutdown` does not wait for a snapshot that is being built, and the next store may already own the directory.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_builder_that_outlives_its_store_writes_nothing() {
     let folder = tempfile::tempdir().unwrap();
@@ -347,7 +348,7 @@ async fn a_builder_that_outlives_its_store_writes_nothing() {
     assert_eq!(fatal.get(), None, "closing is no failure");
 }
 
-/// A follower that gets a snapshot still answers.
+/// A follower must keep serving reads while it installs a snapshot.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_old_state_is_read_while_a_snapshot_is_decoded() {
     let folders = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
@@ -367,7 +368,7 @@ async fn the_old_state_is_read_while_a_snapshot_is_decoded() {
     let installed = tokio::spawn(async move { machine.install_snapshot(&sent.meta, sent.snapshot).await });
     let while_decoding = {
         let reader = reader.clone();
-        // Until the other thread is at the gate, and takes what is in it.
+        // Wait until the installing thread has taken the gate's receiver, and so is blocked in `decode`.
         tokio::task::spawn_blocking(move || {
             while reader.read().decode.lock().is_some() {
                 std::thread::yield_now();

@@ -1,4 +1,4 @@
-//! openraft's own suite.
+//! Runs openraft's own storage test suite.
 
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};

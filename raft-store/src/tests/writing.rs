@@ -1,4 +1,4 @@
-//! Order, grouping and syncs of writes; reads from memory and disk.
+//! Tests of the order, grouping and syncing of writes, and of reads from memory and disk.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ fn big(term: u64, index: u64, size_bytes: usize) -> Entry {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_acknowledged_was_synced_and_committed_is_not() {
+async fn every_write_is_synced_except_the_committed_index() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path());
     let mut log = store.take_log_store().unwrap();
@@ -54,7 +54,7 @@ async fn what_is_acknowledged_was_synced_and_committed_is_not() {
     let counts = store.write_counts();
     log.save_committed(Some(log_id(1, 2))).await.unwrap();
     assert_eq!(log.read_committed().await.unwrap(), Some(log_id(1, 2)));
-    // The barrier behind it forces one; the committed index alone none.
+    // Saving the committed index causes no sync. The barrier in `close` below forces one.
     let later = store.write_counts();
     assert_eq!(later.syncs, counts.syncs);
     close(store, log).await;
@@ -70,7 +70,7 @@ async fn entries_are_readable_before_they_are_durable_and_from_disk_and_memory_a
     let store = open(folder.path());
     let mut log = store.take_log_store().unwrap();
     let mut reader = log.get_log_reader().await;
-    // 30 MiB: more than what is kept in memory.
+    // Write 30 MiB, which is more than the store keeps in memory.
     let (size, count) = (300 * 1024, 100);
     let mut waiting = Vec::new();
     for index in 0..count {
@@ -143,7 +143,7 @@ async fn a_leaders_stream_ends_when_the_vote_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hole_a_falling_term_and_cutting_what_is_committed_are_refused() {
+async fn index_gap_decreasing_term_and_truncation_of_committed_entries_are_refused() {
     for (what, next) in [
         ("a hole", entry(2, 12)),
         ("an overwrite", entry(2, 9)),
@@ -185,7 +185,7 @@ async fn a_hole_a_falling_term_and_cutting_what_is_committed_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn truncation_and_purge_hold_after_a_restart_and_the_log_goes_on() {
+async fn truncation_purge_and_later_appends_survive_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     fill(folder.path()).await;
     let store = open(folder.path());
@@ -213,7 +213,7 @@ async fn truncation_and_purge_hold_after_a_restart_and_the_log_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_beside_a_writer_that_cuts_see_no_mixture() {
+async fn readers_see_a_consistent_log_during_concurrent_truncation() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path());
     let mut log = store.take_log_store().unwrap();
