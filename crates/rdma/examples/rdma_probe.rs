@@ -1,7 +1,8 @@
-//! Tries the transport alone, without a cluster: what preflight sees, and one machine's blocks read by another. The numbers
-//! compare with those of `ib_read_bw`.
+//! Tests the RDMA transport without a cluster: prints the preflight report, and lets one machine read blocks from
+//! another. The throughput is comparable with that of `ib_read_bw`.
 //!
-//! For networks that are one's own: whoever reaches the port of `serve` gets the keys that a cluster only gives to members.
+//! Run this only on a trusted network. Anyone who can reach the port of `serve` receives memory keys, which a cluster
+//! gives only to its own nodes.
 
 use anyhow::{Context, bail, ensure};
 use clap::{Args, Parser, Subcommand};
@@ -24,9 +25,9 @@ use tokio::{
     sync::Semaphore,
 };
 
-/// A block's time to be read: generous, for machines that are emulated.
+/// The timeout for reading one block. It is generous, because emulated machines are slow.
 const BLOCK_TIME: Duration = Duration::from_secs(60);
-/// Bytes of an announcement: number, address, key, length.
+/// The size of the frame that announces a granted block: its id, address, key and length.
 const GRANT_BYTES: usize = 24;
 
 #[derive(Parser)]
@@ -221,7 +222,7 @@ async fn serve(rdma: &Arc<Rdma>, address: &str, file: Option<PathBuf>, block: u3
     }
 }
 
-/// 64 MiB in which every eight bytes say where they are; gone when it is closed.
+/// Creates an unlinked 64 MiB file in which each 8-byte word holds its own offset.
 fn pattern_file() -> anyhow::Result<File> {
     let path = std::env::temp_dir().join(format!("rdma_probe.{}", std::process::id()));
     let file = File::options()
@@ -417,7 +418,8 @@ impl Fetched<'_> {
         let lease = room.take(self.reader.device())?;
         let from = Remote {
             address,
-            // The lower bits of a key may be a counter within the same registration: another entry of the table.
+            // Change the key's upper bits, which select the registration. The low byte may be only a counter within one
+            // registration.
             key: if self.wrong_key { key ^ 0x5a5a_5a00 } else { key },
         };
         self.reader.begin(lease, len, from, BLOCK_TIME)?;

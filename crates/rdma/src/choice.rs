@@ -1,8 +1,9 @@
-//! What goes with what: which GID a port is spoken to by, which of this node's ways fits a peer's. Pure.
+//! Address selection: which GID (the 128-bit address of an RDMA port) a port uses, and how well a local GID matches a
+//! peer's. This module does no I/O.
 
 use std::{collections::BTreeSet, fmt};
 
-/// What a port's frames are.
+/// The link layer of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Layer {
     /// InfiniBand: addressed by LID, within one subnet.
@@ -12,7 +13,7 @@ pub enum Layer {
 }
 
 impl Layer {
-    /// For messages.
+    /// The layer's name, for messages.
     pub fn name(self) -> &'static str {
         match self {
             Self::Infiniband => "InfiniBand",
@@ -21,19 +22,19 @@ impl Layer {
     }
 }
 
-/// What a GID table entry is for.
+/// The protocol of a GID table entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GidKind {
     /// InfiniBand.
     Infiniband,
-    /// RoCE v1: Ethernet frames of their own, which no router passes on.
+    /// RoCE v1, which uses its own Ethernet frame type and cannot be routed.
     RoceV1,
     /// RoCE v2: UDP port 4791.
     RoceV2,
 }
 
 impl GidKind {
-    /// On the wire; frozen.
+    /// The number that represents this kind on the wire. The numbers must never change.
     pub fn number(self) -> u32 {
         match self {
             Self::Infiniband => 1,
@@ -42,14 +43,14 @@ impl GidKind {
         }
     }
 
-    /// From the wire.
+    /// The kind with this wire number, or `None` if the number is unknown.
     pub fn from_number(number: u32) -> Option<Self> {
         [Self::Infiniband, Self::RoceV1, Self::RoceV2]
             .into_iter()
             .find(|k| k.number() == number)
     }
 
-    /// What frames such a GID belongs to.
+    /// The link layer that this kind of GID is used on.
     pub fn layer(self) -> Layer {
         match self {
             Self::Infiniband => Layer::Infiniband,
@@ -71,11 +72,11 @@ impl fmt::Display for GidKind {
 /// An entry of a port's GID table.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Gid {
-    /// Where in the table.
+    /// The entry's index in the table.
     pub index: u32,
-    /// What it is for.
+    /// The entry's protocol.
     pub kind: GidKind,
-    /// The address.
+    /// The 128-bit address.
     pub raw: [u8; 16],
 }
 
@@ -90,8 +91,9 @@ impl Gid {
         self.raw[..12] == MAPPED
     }
 
-    /// Which to take where nobody says: lower is better; `None`: of no use. A routable RoCE v2 address before a
-    /// link-local one, IPv4 (which is what the interface is known by nearly everywhere) before IPv6, v2 before v1.
+    /// Ranks this GID for the case that the operator has not chosen one. Lower is better, and `None` means that the
+    /// entry is empty. RoCE v2 ranks before v1. Within a version, IPv4 ranks first because nearly every interface is
+    /// known by it, then routable IPv6, then link-local addresses.
     pub fn rank(&self) -> Option<u32> {
         if self.raw == [0; 16] {
             return None;
@@ -107,8 +109,8 @@ impl Gid {
         })
     }
 
-    /// How well the two fit: `None` if they cannot speak to each other; the more of the address they share, the likelier
-    /// they are on one network.
+    /// The length in bits of the prefix that the two addresses share, or `None` if they cannot communicate. The longer
+    /// the prefix, the more likely they are on the same network.
     pub fn fits(&self, other: &Gid) -> Option<u32> {
         let comparable = self.kind == other.kind
             && self.is_ipv4() == other.is_ipv4()
@@ -116,7 +118,7 @@ impl Gid {
         if !comparable {
             return None;
         }
-        // Another InfiniBand subnet would need a router, which nobody has.
+        // Reaching another InfiniBand subnet would need an InfiniBand router, which is not supported.
         if self.kind == GidKind::Infiniband && self.raw[..8] != other.raw[..8] {
             return None;
         }
@@ -137,7 +139,7 @@ impl fmt::Debug for Gid {
     }
 }
 
-/// The GID that a port is spoken to by: the one of this index where a person names it, else the best.
+/// Chooses a port's GID: the entry at `index` if the operator gave one, and otherwise the best-ranked entry.
 pub(crate) fn choose_gid(gids: &[Gid], index: Option<u32>) -> Option<Gid> {
     match index {
         Some(index) => gids.iter().find(|g| g.index == index).copied(),
@@ -149,51 +151,51 @@ pub(crate) fn choose_gid(gids: &[Gid], index: Option<u32>) -> Option<Gid> {
     }
 }
 
-/// Path MTU as the verbs number it.
+/// A path MTU, stored as its `ibv_mtu` code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mtu(u32);
 
 impl Mtu {
-    /// From the verbs' number, 1 (256 bytes) to 5 (4096 bytes).
+    /// The MTU with this `ibv_mtu` code, from 1 (256 bytes) to 5 (4096 bytes).
     pub fn from_number(number: u32) -> Option<Self> {
         (1..=5).contains(&number).then_some(Self(number))
     }
 
-    /// From bytes.
+    /// The MTU of this many bytes, or `None` if the verbs API has no such MTU.
     pub fn from_bytes(bytes: u32) -> Option<Self> {
         (1..=5).map(Self).find(|m| m.bytes() == bytes)
     }
 
-    /// The verbs' number.
+    /// The `ibv_mtu` code.
     pub fn number(self) -> u32 {
         self.0
     }
 
-    /// In bytes.
+    /// The MTU in bytes.
     pub fn bytes(self) -> u32 {
         128 << self.0
     }
 }
 
-/// What one end tells the other to be connected to. Goes over the authenticated connection only.
+/// The parameters that a peer needs to connect to a queue pair. They are sent only over the authenticated connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// Number of its queue pair, 24 bits.
+    /// The queue pair number (24 bits).
     pub queue_pair: u32,
-    /// Number of its first packet, 24 bits.
+    /// The initial packet sequence number (24 bits).
     pub first_packet: u32,
-    /// By which it is spoken to.
+    /// The GID that addresses the port.
     pub gid: Gid,
-    /// InfiniBand's address of its port.
+    /// The port's InfiniBand address (local identifier).
     pub lid: u16,
-    /// The largest that its port bears.
+    /// The largest path MTU that this end can use.
     pub mtu: Mtu,
-    /// Reads that it serves at once.
+    /// The number of concurrent RDMA reads that this end can serve.
     pub reads: u8,
 }
 
 impl Endpoint {
-    /// What a stranger's numbers must be to be believed; the text says what is wrong.
+    /// Validates an endpoint that was received from a peer. The error says which value is invalid.
     pub fn check(&self) -> Result<(), String> {
         if self.queue_pair == 0 || self.queue_pair > 0xff_ffff || self.first_packet > 0xff_ffff {
             return Err(format!(
@@ -211,9 +213,10 @@ impl Endpoint {
     }
 }
 
-/// Those, of what is given (not empty), whose GIDs rank best; after each failure with a peer those that rank next, and the best
-/// again after all others. Who dials knows nothing of the peer's ports yet, and offers one that others are likeliest to reach:
-/// not in turn with one that has a link-local address only, unless that is where the peer is.
+/// Returns the ports in `ways`, which must not be empty, whose GIDs have the best rank. Each of the `failures` with a
+/// peer moves on to the next rank, and wraps around after the last. The connecting node does not know the peer's ports
+/// yet, so it first offers those that are most likely to be reachable. A port with only a link-local address is offered
+/// only after the better ones have failed.
 pub(crate) fn best_ranked<T>(ways: &[T], gid: impl Fn(&T) -> Gid, failures: u32) -> Vec<&T> {
     let rank = |way: &T| gid(way).rank().unwrap_or(u32::MAX);
     let ranks: Vec<u32> = ways
@@ -247,8 +250,8 @@ mod tests {
     }
 
     #[test]
-    fn a_routable_v2_address_is_taken_and_a_link_local_one_last() {
-        // As a network card with an IPv4 and an IPv6 address lists them.
+    fn routable_roce_v2_gid_is_preferred_to_link_local_and_v1_gids() {
+        // The GID table of a network card that has an IPv4 and an IPv6 address.
         let table = [
             v6(0, GidKind::RoceV1, "fe80::1"),
             v6(1, GidKind::RoceV2, "fe80::1"),
@@ -276,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn only_ports_with_the_best_addresses_are_offered() {
+    fn best_ranked_ports_are_offered_first_and_the_others_after_failures() {
         let ways = [
             v6(0, GidKind::RoceV2, "fe80::1"),
             v4(1, GidKind::RoceV2, [10, 0, 0, 1]),
@@ -289,9 +292,9 @@ mod tests {
         };
         assert_eq!(offered(&ways, 0), [1, 3]);
         assert_eq!(offered(&ways[..1], 0), [0], "better than none");
-        // Which a person named.
+        // An empty entry is still offered, because only the operator can have chosen it.
         assert_eq!(offered(&[v6(7, GidKind::RoceV2, "::")], 1), [7]);
-        // The peer may be where only the others lead.
+        // Repeated failures cycle through all ports, because the peer may be reachable only by a lower-ranked one.
         let mut all: Vec<u32> = (0..3).flat_map(|failures| offered(&ways, failures)).collect();
         all.sort_unstable();
         assert_eq!(all, [0, 1, 2, 3]);
@@ -299,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gid_on_the_peers_network_fits_best() {
+    fn gid_on_the_peers_network_matches_best_and_incompatible_gids_do_not_match() {
         let ours = v4(1, GidKind::RoceV2, [10, 1, 0, 5]);
         let [near, far] = [1, 2].map(|net| ours.fits(&v4(7, GidKind::RoceV2, [10, net, 0, 9])).unwrap());
         assert!(near > far);
@@ -325,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn mtus_are_numbered_as_the_verbs_do() {
+    fn mtus_and_gid_kinds_convert_to_and_from_their_numbers() {
         let all: Vec<_> = (0..8).filter_map(Mtu::from_number).map(Mtu::bytes).collect();
         assert_eq!(all, [256, 512, 1024, 2048, 4096]);
         assert_eq!(Mtu::from_bytes(1024), Mtu::from_number(3));
@@ -338,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_numbers_are_checked() {
+    fn endpoint_with_invalid_numbers_or_no_address_is_rejected() {
         let good = Endpoint {
             queue_pair: 17,
             first_packet: 0,

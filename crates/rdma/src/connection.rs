@@ -1,35 +1,35 @@
-//! The states of a connection, without a device: what a queue pair may do next, which reads are under way at the end that
-//! fetches, what is granted at the end that serves. Pure.
+//! The bookkeeping of a connection: the state transitions of a queue pair, the reads in flight at the reading end, and
+//! the memory that the serving end has granted. This module does no I/O and needs no device.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     time::{Duration, Instant},
 };
 
-/// Largest single read. Large enough that a work request costs nothing, small enough that a queue pair's answers to others
-/// are not held up, and below what any device takes (soft-RoCE: 8 MiB).
+/// The maximum size of one RDMA read. It is large enough to make the cost of a work request negligible, and small
+/// enough not to delay responses to other peers. It is also below every device's limit (8 MiB on soft-RoCE).
 pub(crate) const MAX_READ_BYTES: u32 = 1 << 20;
-/// Most blocks under way on one connection.
+/// The maximum number of blocks in flight on one connection.
 pub const MAX_DEPTH: u32 = 64;
 
-/// A queue pair's state. Each is reached from the one before only, but [`Phase::Failed`], from which there is no way back:
-/// the queue pair is drained and given up.
+/// The state of a queue pair. Each state is reached only from the previous one, except [`Phase::Failed`], which can
+/// follow any other. That state is final: the queue pair is then drained and destroyed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// Just made.
+    /// The queue pair was just created.
     Reset,
-    /// It belongs to a port.
+    /// The queue pair is bound to a port.
     Initialized,
-    /// It knows its peer and answers it.
+    /// The queue pair is connected to its peer, and serves the peer's reads.
     ReadyToReceive,
-    /// It may ask, too.
+    /// The queue pair can also post reads of its own.
     ReadyToSend,
-    /// An error, or its end.
+    /// The queue pair had an error, or is being shut down.
     Failed,
 }
 
 impl Phase {
-    /// Whether `next` may follow.
+    /// Whether the transition from this state to `next` is allowed.
     pub(crate) fn may_become(self, next: Self) -> bool {
         match next {
             Self::Reset => false,
@@ -41,19 +41,19 @@ impl Phase {
     }
 }
 
-/// One work request of a block.
+/// The part of a block that one work request reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Part {
-    /// From the block's first byte.
+    /// The part's offset in the block, in bytes.
     pub offset: u32,
-    /// Bytes.
+    /// The part's length in bytes.
     pub len: u32,
-    /// Whether it is the one whose completion is reported: reads of one queue pair end in the order in which they were
-    /// posted, so that the last one speaks for all. One event per block.
+    /// Whether this is the block's last part, which alone requests a completion. A queue pair finishes reads in the
+    /// order in which they were posted, so this one completion covers the whole block.
     pub last: bool,
 }
 
-/// A block cut into reads of at most `most` bytes.
+/// Splits a block of `len` bytes into reads of at most `most` bytes.
 pub fn parts(len: u32, most: u32) -> impl Iterator<Item = Part> {
     let most = most.clamp(1, MAX_READ_BYTES);
     (0..len).step_by(most as usize).map(move |offset| Part {
@@ -63,7 +63,7 @@ pub fn parts(len: u32, most: u32) -> impl Iterator<Item = Part> {
     })
 }
 
-/// Why a completion is none that was waited for.
+/// The device reported the completion of a read other than the oldest one in flight.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the device reports the end of read {got}, the next one due is {due:?}")]
 pub struct OutOfOrder {
@@ -71,19 +71,19 @@ pub struct OutOfOrder {
     due: Option<u64>,
 }
 
-/// The reads under way of one queue pair. `T` is what they read into, which this keeps until they have ended.
+/// The reads in flight on one queue pair. `T` is a read's destination buffer, which is kept here until the read ends.
 #[derive(Debug)]
 pub struct Reads<T> {
     depth: usize,
     next: u64,
-    /// The last one whose completion was taken from the queue, well or not.
+    /// The number of the latest read whose completion, successful or not, was taken from the completion queue.
     completed: u64,
-    /// In the order of posting.
+    /// The number, deadline and buffer of each read in flight, in the order of posting.
     under_way: VecDeque<(u64, Instant, T)>,
 }
 
 impl<T> Reads<T> {
-    /// At most `depth` at once.
+    /// Creates an empty list that allows at most `depth` concurrent reads.
     pub fn new(depth: u32) -> Self {
         Self {
             depth: depth.clamp(1, MAX_DEPTH) as usize,
@@ -93,44 +93,45 @@ impl<T> Reads<T> {
         }
     }
 
-    /// Whether another one may begin.
+    /// Whether another read may start.
     pub fn has_room(&self) -> bool {
         self.under_way.len() < self.depth
     }
 
-    /// How many are under way.
+    /// The number of reads in flight.
     pub fn len(&self) -> usize {
         self.under_way.len()
     }
 
-    /// Whether none is.
+    /// Whether no read is in flight.
     pub fn is_empty(&self) -> bool {
         self.under_way.is_empty()
     }
 
-    /// The number that the next one has.
+    /// The number that identifies the next read.
     pub(crate) fn next_number(&self) -> u64 {
         self.next
     }
 
-    /// Another one has begun, which has to end by `deadline`.
+    /// Records a new read into the buffer `into`, which must finish by `deadline`.
     pub fn begin(&mut self, deadline: Instant, into: T) {
         assert!(self.has_room(), "a read beyond {}", self.depth);
         self.under_way.push_back((self.next, deadline, into));
         self.next += 1;
     }
 
-    /// The completion of the read of this number was taken from the queue; what it says is seen to in its turn.
+    /// Records that the completion of read `number` was taken from the queue. The caller handles its result later.
     pub fn completed(&mut self, number: u64) {
         self.completed = self.completed.max(number);
     }
 
-    /// Whether no completion is to come any more. They come in order, those of a queue pair that has failed too.
+    /// Whether every expected completion has been taken. Completions arrive in order, even after the queue pair has
+    /// failed, so it is enough to check for the last one.
     pub(crate) fn are_drained(&self) -> bool {
         self.under_way.is_empty() || self.completed + 1 == self.next
     }
 
-    /// The read of this number has ended well.
+    /// Removes read `number`, which has succeeded, and returns its buffer. Fails unless it is the oldest read.
     pub fn ended(&mut self, number: u64) -> Result<T, OutOfOrder> {
         let due = self.under_way.front().map(|(n, ..)| *n);
         if due != Some(number) {
@@ -140,23 +141,24 @@ impl<T> Reads<T> {
         Ok(into)
     }
 
-    /// When the oldest one has to have ended.
+    /// The deadline of the oldest read in flight.
     pub fn deadline(&self) -> Option<Instant> {
         self.under_way.front().map(|(_, deadline, _)| *deadline)
     }
 
-    /// All that were read into: once nothing is under way any more.
+    /// Returns the buffers of the remaining reads. They may be reused only once the device has stopped writing to them.
     pub(crate) fn into_rest(self) -> impl Iterator<Item = T> {
         self.under_way.into_iter().map(|(.., into)| into)
     }
 }
 
-/// The peer gave back what it was never granted.
+/// The peer acknowledged a request id that has no open grant.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the peer says that it is done with {0}, which it was not granted")]
 pub struct NotGranted(pub u64);
 
-/// What a peer may read at present. `T` is the memory, which this keeps until the peer is done.
+/// The buffers that a peer may currently read, by request id. `T` is a buffer, which is kept here until the peer
+/// acknowledges the read.
 #[derive(Debug)]
 pub struct Grants<T> {
     granted: BTreeMap<u64, (Instant, T)>,
@@ -171,40 +173,40 @@ impl<T> Default for Grants<T> {
 }
 
 impl<T> Grants<T> {
-    /// The peer may read this now, and has `within` for it. An id is granted once at a time; another one under the same
-    /// would be this end's own fault.
+    /// Lets the peer read `memory` for request `id`, until `now + within`. Panics if `id` is already granted, because
+    /// that would be a bug on this node.
     pub fn grant(&mut self, id: u64, now: Instant, within: Duration, memory: T) {
         let before = self.granted.insert(id, (now + within, memory));
         assert!(before.is_none(), "request {id} is granted twice");
     }
 
-    /// Whether it is granted.
+    /// Whether request `id` has an open grant.
     pub fn contains(&self, id: u64) -> bool {
         self.granted.contains_key(&id)
     }
 
-    /// The peer is done with it.
+    /// Ends the grant for request `id`, which the peer has acknowledged, and returns its buffer.
     pub fn done(&mut self, id: u64) -> Result<T, NotGranted> {
         let (_, memory) = self.granted.remove(&id).ok_or(NotGranted(id))?;
         Ok(memory)
     }
 
-    /// When the peer has to be done with something, at the latest.
+    /// The earliest deadline of the open grants.
     pub fn deadline(&self) -> Option<Instant> {
         self.granted.values().map(|(deadline, _)| *deadline).min()
     }
 
-    /// How many.
+    /// The number of open grants.
     pub fn len(&self) -> usize {
         self.granted.len()
     }
 
-    /// Whether there are none.
+    /// Whether no grant is open.
     pub fn is_empty(&self) -> bool {
         self.granted.is_empty()
     }
 
-    /// All that was granted: once the peer cannot reach it any more.
+    /// Removes all grants and returns their buffers. They may be reused only once the peer can no longer read them.
     pub(crate) fn take_all(&mut self) -> Vec<T> {
         std::mem::take(&mut self.granted)
             .into_values()
@@ -218,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_queue_pair_goes_forward_or_fails() {
+    fn queue_pair_can_only_advance_to_the_next_phase_or_fail() {
         use Phase::*;
         let all = [Reset, Initialized, ReadyToReceive, ReadyToSend, Failed];
         for (at, from) in all.into_iter().enumerate() {
@@ -255,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_end_in_order_and_are_bounded() {
+    fn reads_must_end_in_order_and_are_limited_to_the_depth() {
         let now = Instant::now();
         let mut reads = Reads::new(2);
         assert_eq!((reads.next_number(), reads.deadline()), (1, None));
@@ -284,7 +286,7 @@ mod tests {
         for _ in 0..3 {
             reads.begin(now, ());
         }
-        // The first one fails, and the others with it: nobody asks for them one by one then.
+        // When the first read fails, the others fail with it, and nobody calls `ended` for them.
         reads.completed(1);
         assert!(!reads.are_drained());
         reads.completed(2);
@@ -300,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_granted_is_kept_until_the_peer_is_done() {
+    fn granted_memory_is_kept_until_the_peer_acknowledges_it() {
         let now = Instant::now();
         let second = Duration::from_secs(1);
         let mut grants = Grants::default();
@@ -318,7 +320,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "a read beyond 1")]
-    fn no_more_reads_than_the_depth() {
+    fn starting_more_reads_than_the_depth_panics() {
         let mut reads = Reads::new(1);
         reads.begin(Instant::now(), ());
         reads.begin(Instant::now(), ());

@@ -1,4 +1,4 @@
-//! Open devices and their ports. Everything here asks the kernel and may block.
+//! Open RDMA devices and their ports. The functions here call into the kernel and may block.
 
 use crate::{
     choice::{Gid, GidKind, Layer, Mtu},
@@ -18,13 +18,13 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Most GID table entries that are looked at: cards have 16 to 256, each look is a system call.
+/// The maximum number of GID table entries to query. Cards have 16 to 256, and each query is a system call.
 const MAX_GIDS: u32 = 256;
 /// The bit of a partition key that marks full membership. Two limited members cannot communicate.
 const FULL_MEMBER: u16 = 0x8000;
-/// What the library calls InfiniBand's transport, RoCE's too.
+/// The libibverbs transport type of both InfiniBand and RoCE devices.
 const TRANSPORT_INFINIBAND: c_int = 0;
-/// Port states and layers as the verbs number them.
+/// The libibverbs codes for an active port and for the two link layers.
 const PORT_ACTIVE: c_int = 4;
 const LAYER_INFINIBAND: u8 = 1;
 const LAYER_ETHERNET: u8 = 2;
@@ -32,61 +32,61 @@ const LAYER_ETHERNET: u8 = 2;
 /// Why a device cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DeviceError {
-    /// No library.
+    /// libibverbs cannot be loaded.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// The library is there, the kernel has no RDMA.
+    /// libibverbs is loaded, but the kernel lists no RDMA devices.
     #[error(
         "the kernel gives no RDMA devices: {0}; load the card's module and ib_uverbs (and give a container /dev/infiniband)"
     )]
     NoKernel(io::Error),
-    /// Another transport than InfiniBand's: its connections need another set-up.
+    /// The device is neither InfiniBand nor RoCE, so it would need a different connection setup.
     #[error(
         "{device} is no InfiniBand or RoCE device (iWARP, EFA and usNIC are not supported); name others with --rdma-device"
     )]
     OtherTransport {
-        /// The device.
+        /// The device's name.
         device: String,
     },
-    /// A call failed.
+    /// A libibverbs or system call failed.
     #[error("{device}: {what} failed: {source}")]
     Call {
-        /// The device.
+        /// The device's name.
         device: String,
-        /// Which call.
+        /// The operation that failed.
         what: &'static str,
-        /// As the system said it.
+        /// The operating system's error.
         source: io::Error,
     },
-    /// The kernel pins no more memory for this process. That it has none left is seldom the reason: so it answers whoever
-    /// is past the limit of locked memory.
+    /// Registering memory failed with `ENOMEM`. That usually means that the process has reached its locked-memory
+    /// limit, and only rarely that the machine is out of memory.
     #[error(
         "{device}: registering {} KiB of memory failed: {source}; it is past what this process may lock: {}",
         bytes >> 10,
         memlock::REMEDY
     )]
     Memlock {
-        /// The device.
+        /// The device's name.
         device: String,
-        /// How much was to be registered.
+        /// The number of bytes that were to be registered.
         bytes: usize,
-        /// As the system said it.
+        /// The operating system's error.
         source: io::Error,
     },
 }
 
 impl DeviceError {
-    /// Whether a list of devices that failed so means that there are none: not that it could not be looked at.
+    /// Whether this error from listing devices means that there are none, rather than that the list was unreadable.
     fn means_no_device(&self) -> bool {
         matches!(self, Self::NoKernel(error) if error.kind() == io::ErrorKind::NotFound)
     }
 
-    /// Whether it is the answer that a program gets of a device which it had open when it was taken away.
+    /// Whether this is `EIO`, which every call returns after an open device has been removed.
     fn is_cut_off(&self) -> bool {
         matches!(self, Self::Call { source, .. } if source.raw_os_error() == Some(libc::EIO))
     }
 
-    /// What is to be said of a device that could not be opened.
+    /// The message for a device that could not be opened, with advice added if the error is `EIO`.
     pub(crate) fn with_advice(&self) -> String {
         match self.is_cut_off() {
             true => format!("{self}; look at the kernel's log (`dmesg`) for what its driver says"),
@@ -95,7 +95,8 @@ impl DeviceError {
     }
 }
 
-/// Whether a device that gives these answers, one of each port, was taken away from this process, whatever the list says.
+/// Whether the queries of all of a device's ports failed with `EIO`. This process has then lost the device, even if the
+/// kernel still lists it.
 pub(crate) fn is_cut_off<T>(answers: &[Result<T, DeviceError>]) -> bool {
     !answers.is_empty()
         && answers
@@ -103,19 +104,19 @@ pub(crate) fn is_cut_off<T>(answers: &[Result<T, DeviceError>]) -> bool {
             .all(|a| a.as_ref().is_err_and(DeviceError::is_cut_off))
 }
 
-/// An open device with its protection domain. What is made of it keeps it open.
+/// An open device with its protection domain. Every object created from it holds an `Arc` that keeps it open.
 pub struct Device {
     host: &'static Host,
     pub(crate) verbs: &'static Verbs,
     pub(crate) context: NonNull<IbvContext>,
     pub(crate) domain: NonNull<IbvPd>,
-    /// Where queue pairs complete that never post anything: each must have a queue.
+    /// The completion queue of the queue pairs that never post work requests. Every queue pair must have one.
     pub(crate) sink: NonNull<IbvCq>,
     name: DeviceName,
     limits: Limits,
     gone: CancellationToken,
     pub(crate) config: Config,
-    /// By port number, as of the last [`Device::port`].
+    /// The link properties of each port number, as of the last call of [`Device::port`].
     links: Mutex<BTreeMap<u8, Link>>,
 }
 
@@ -128,25 +129,26 @@ pub(crate) struct Link {
     pub(crate) pkey_index: Option<u16>,
 }
 
-/// What a device bears.
+/// The capabilities of a device.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Reads of one queue pair under way at once, as the one who asks.
+    /// The maximum number of concurrent reads that one queue pair can initiate.
     pub reads_asked: u8,
-    /// As the one who is asked.
+    /// The maximum number of concurrent reads that one queue pair can serve.
     pub reads_served: u8,
-    /// Work requests of one queue.
+    /// The maximum number of work requests in one queue.
     pub queue_len: u32,
-    /// Completions of one queue.
+    /// The maximum number of entries in one completion queue.
     pub completions: u32,
-    /// Ports.
+    /// The number of ports.
     pub ports: u8,
 }
 
-// SAFETY: the library locks whatever the calls used here share (verbs(7): every call may be made by several threads at
-// once); this type only holds pointers to what the library owns until `drop`.
+// SAFETY: `context`, `domain` and `sink` point to libibverbs objects that this value owns and frees only in `drop`.
+// libibverbs is thread-safe, so any thread may use or free them.
 unsafe impl Send for Device {}
-// SAFETY: as above.
+// SAFETY: `context`, `domain` and `sink` never change after `open`, and libibverbs allows concurrent calls on them,
+// because it locks their shared state itself. `links`, which does change, is behind a mutex.
 unsafe impl Sync for Device {}
 
 impl fmt::Debug for Device {
@@ -178,39 +180,44 @@ impl Device {
                 source: io::ErrorKind::NotFound.into(),
             });
         };
-        // SAFETY: an entry of the list, which lives, is a device, which is only read.
+        // SAFETY: `device` points to an entry of `list`, which is freed only when this function returns. The entry is
+        // only read.
         if unsafe { device.as_ref() }.transport_type != TRANSPORT_INFINIBAND {
             let device = name.name.clone();
             return Err(DeviceError::OtherTransport { device });
         }
         let verbs = list.verbs;
-        // SAFETY: the device is one of the list, which lives.
+        // SAFETY: `device` is an entry of `list`, which is still alive. The new context stays valid after the list is
+        // freed.
         let context = unsafe { (verbs.open_device)(device.as_ptr()) };
         let context = Opened {
             verbs,
             context: NonNull::new(context).ok_or_else(|| failed("opening"))?,
         };
         let mut attr = std::mem::MaybeUninit::<DeviceAttr>::zeroed();
-        // SAFETY: the context is open, the structure is as large as the library's (its layout is tested).
+        // SAFETY: the `Opened` guard keeps the context open. `attr` is a local that only this call writes, and it is as
+        // large as `struct ibv_device_attr` (a test checks the layout).
         let rc = unsafe { (verbs.query_device)(context.context.as_ptr(), attr.as_mut_ptr()) };
         check(rc).map_err(|source| DeviceError::Call {
             device: name.name.clone(),
             what: "asking for its limits",
             source,
         })?;
-        // SAFETY: zeroed is a valid value, and the call filled it.
+        // SAFETY: `DeviceAttr` contains only integers, so the zeroed `attr` was already valid before the call filled
+        // it.
         let attr = unsafe { attr.assume_init() };
-        // SAFETY: the context is open.
+        // SAFETY: the `Opened` guard keeps the context open during the call.
         let domain = unsafe { (verbs.alloc_pd)(context.context.as_ptr()) };
         let domain = NonNull::new(domain).ok_or_else(|| failed("making a protection domain"))?;
-        // SAFETY: the context is open; no channel.
+        // SAFETY: the `Opened` guard keeps the context open. The user context and the completion channel are optional,
+        // so both may be null.
         let sink = unsafe {
             let null = std::ptr::null_mut();
             (verbs.create_cq)(context.context.as_ptr(), 1, null, std::ptr::null_mut(), 0)
         };
         let Some(sink) = NonNull::new(sink) else {
             let error = failed("making a completion queue");
-            // SAFETY: nothing was made in it.
+            // SAFETY: `domain` was allocated above, nothing was created in it, and it is not used again.
             unsafe { (verbs.dealloc_pd)(domain.as_ptr()) };
             return Err(error);
         };
@@ -234,23 +241,25 @@ impl Device {
             links: Mutex::default(),
         };
         std::mem::forget(context);
-        // SAFETY: the context is open.
+        // SAFETY: `device` now owns the context and closes it only when dropped. The reference is used only to read
+        // `async_fd`, which does not change.
         let events = unsafe { device.context.as_ref() }.async_fd;
         set_nonblocking(events).map_err(|e| device.call_failed("watching its events", e))?;
         Ok(Arc::new(device))
     }
 
-    /// Its name.
+    /// The device's name.
     pub fn name(&self) -> &DeviceName {
         &self.name
     }
 
-    /// What it bears.
+    /// The device's capabilities.
     pub fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    /// Ends when the device was taken away: whatever uses it lets go of it then, for the kernel waits for that.
+    /// A token that is cancelled when the device is removed. Its users must then release the device, because the kernel
+    /// waits for that to finish the removal.
     pub fn gone(&self) -> &CancellationToken {
         &self.gone
     }
@@ -263,7 +272,7 @@ impl Device {
         }
     }
 
-    /// Registering `bytes` bytes was answered so.
+    /// Converts the error from registering `bytes` bytes of memory into a [`DeviceError`].
     pub(crate) fn not_registered(&self, bytes: usize, source: io::Error) -> DeviceError {
         match source.raw_os_error() {
             Some(libc::ENOMEM) => DeviceError::Memlock {
@@ -275,38 +284,40 @@ impl Device {
         }
     }
 
-    /// Whether what a call was to destroy is gone, by the call's answer `rc`. May ask the kernel.
+    /// Returns `Ok` if the return code `rc` of a destroy call means that the object no longer exists. This may list the
+    /// kernel's devices, and so may block.
     pub(crate) fn destroyed(&self, rc: c_int) -> io::Result<()> {
         destroyed(rc, || {
             !self.gone.is_cancelled()
                 && match host::list(self.host) {
                     Ok(devices) => devices.contains(&self.name),
-                    // Whoever cannot look knows nothing, and the card may still write.
+                    // If the list is unreadable, assume that the device is still present and may still write.
                     Err(error) => !error.means_no_device(),
                 }
         })
     }
 
     fn port_attr(&self, number: u8) -> Result<PortAttr, DeviceError> {
-        // SAFETY: zeroed is a valid value of this plain structure.
+        // SAFETY: `PortAttr` contains only integers, so all zeros is a valid value.
         let mut attr: PortAttr = unsafe { std::mem::zeroed() };
-        // SAFETY: the context is open; the call writes what its version of the structure has, which is a prefix.
+        // SAFETY: `self` keeps the context open, and `attr` is a local that only this call writes. The call fills the
+        // library's version of the structure, which is a prefix of `PortAttr`.
         let rc = unsafe { (self.verbs.query_port)(self.context.as_ptr(), number, &mut attr) };
         check(rc).map_err(|e| self.call_failed("asking for a port's state", e))?;
         Ok(attr)
     }
 
-    /// The state of its port, as [`Port::state`] has it.
+    /// Queries only the state of port `number`, and returns it in the form of [`Port::state`].
     pub(crate) fn port_state(&self, number: u8) -> Result<&'static str, DeviceError> {
         Ok(state_name(self.port_attr(number)?.state))
     }
 
-    /// How its port is.
+    /// Queries the state, link properties and GIDs of port `number`.
     pub fn port(&self, number: u8) -> Result<Port, DeviceError> {
         let attr = self.port_attr(number)?;
         let layer = match attr.link_layer {
             LAYER_ETHERNET => Layer::Ethernet,
-            // Unspecified is what InfiniBand drivers of old said.
+            // Old InfiniBand drivers report 0 (unspecified) as their link layer.
             LAYER_INFINIBAND | 0 => Layer::Infiniband,
             _ => Layer::Ethernet,
         };
@@ -349,7 +360,7 @@ impl Device {
     fn pkey_index(&self, port: u8, entries: u16, wanted: u16) -> Option<u16> {
         let matches = (0..entries).filter_map(|index| {
             let mut pkey = 0;
-            // SAFETY: the context is open and `pkey` outlives the call.
+            // SAFETY: `self` keeps the context open, and `pkey` is a local that only this call writes.
             let rc = unsafe { (self.verbs.query_pkey)(self.context.as_ptr(), port, index.into(), &mut pkey) };
             let pkey = u16::from_be(pkey);
             (rc == 0 && pkey | FULL_MEMBER == wanted | FULL_MEMBER).then_some((pkey, index))
@@ -359,7 +370,7 @@ impl Device {
 
     fn gid(&self, port: u8, index: u32, layer: Layer) -> Option<Gid> {
         let mut gid = sys::Gid::default();
-        // SAFETY: the context is open, `gid` outlives the call.
+        // SAFETY: `self` keeps the context open, and `gid` is a local that only this call writes.
         let rc = unsafe { (self.verbs.query_gid)(self.context.as_ptr(), port, index as c_int, &mut gid) };
         if rc != 0 || gid.raw == [0; 16] {
             return None;
@@ -376,7 +387,7 @@ impl Device {
     }
 }
 
-/// What the kernel writes of an Ethernet port's GID. A kernel that does not say is too old for anything but v1.
+/// Parses the GID type that sysfs shows for an Ethernet port. A kernel that shows none supports only RoCE v1.
 fn roce_kind(text: &str) -> GidKind {
     match text.trim() {
         "RoCE v2" => GidKind::RoceV2,
@@ -386,8 +397,9 @@ fn roce_kind(text: &str) -> GidKind {
 
 impl Drop for Device {
     fn drop(&mut self) {
-        // SAFETY: everything made of this device holds an `Arc` of it and is gone, so that these are the last uses. A
-        // device that was taken away gives errors, and the kernel has cleaned up.
+        // SAFETY: `self` owns `sink`, `domain` and `context`, and frees each once, in dependency order. Every object
+        // created from them held an `Arc` of this device, so nothing uses them any more. If the device was removed, the
+        // kernel has already cleaned up, and the calls only return errors.
         let rcs = unsafe {
             [
                 (self.verbs.destroy_cq)(self.sink.as_ptr()),
@@ -401,7 +413,7 @@ impl Drop for Device {
     }
 }
 
-/// Closes a context again if the rest of opening fails.
+/// A guard that closes a new context if a later step of [`Device::open`] fails.
 struct Opened {
     verbs: &'static Verbs,
     context: NonNull<IbvContext>,
@@ -409,31 +421,32 @@ struct Opened {
 
 impl Drop for Opened {
     fn drop(&mut self) {
-        // SAFETY: it was opened and nothing was made of it.
+        // SAFETY: this guard owns the open context, because `Device::open` forgets the guard when a `Device` takes the
+        // context over. No object created from the context exists at this point.
         unsafe { (self.verbs.close_device)(self.context.as_ptr()) };
     }
 }
 
-/// A port's state when it was asked for.
+/// The state of a port at the time of the query.
 #[derive(Clone, Debug)]
 pub struct Port {
-    /// From 1 on.
+    /// The port number, starting at 1.
     pub number: u8,
-    /// Whether frames get through.
+    /// Whether the port can send and receive packets.
     pub active: bool,
-    /// For messages.
+    /// The name of the port's state, for messages.
     pub state: &'static str,
-    /// What its frames are.
+    /// The port's link layer.
     pub layer: Layer,
-    /// In effect.
+    /// The active MTU.
     pub mtu: Mtu,
-    /// What the port bears.
+    /// The largest MTU that the port supports.
     pub largest_mtu: Mtu,
-    /// Of one work request.
+    /// The maximum size of one work request, in bytes.
     pub largest_message: u32,
-    /// InfiniBand's address; 0: none.
+    /// The port's InfiniBand address (local identifier), or 0 if it has none.
     pub lid: u16,
-    /// Those in use.
+    /// The non-empty entries of the port's GID table.
     pub gids: Vec<Gid>,
 }
 
@@ -449,7 +462,7 @@ fn state_name(state: c_int) -> &'static str {
 }
 
 pub(crate) fn set_nonblocking(fd: c_int) -> io::Result<()> {
-    // SAFETY: only the descriptor's flags change.
+    // SAFETY: these `fcntl` commands take no pointers. They only read and set the status flags of `fd`.
     unsafe {
         let flags = libc::fcntl(fd, libc::F_GETFL);
         if flags < 0 || libc::fcntl(fd, libc::F_SETFL, flags | libc::O_NONBLOCK) < 0 {
@@ -459,7 +472,7 @@ pub(crate) fn set_nonblocking(fd: c_int) -> io::Result<()> {
     Ok(())
 }
 
-/// Calls that answer with an error number, or with -1 and `errno`.
+/// Converts the return code of a libibverbs call. A failed call returns either an error number, or -1 with `errno` set.
 pub(crate) fn check(rc: c_int) -> io::Result<()> {
     match rc {
         0 => Ok(()),
@@ -468,10 +481,11 @@ pub(crate) fn check(rc: c_int) -> io::Result<()> {
     }
 }
 
-/// When a card is pulled out, the kernel destroys all that a process has of it and from then on answers every call with EIO,
-/// those that are to destroy something too. A driver may say EIO of a card that is still there and may still write: so the
-/// device must have gone from the list, or be given up for good. (Should one that is given up still write: the kernel keeps
-/// the pages of a registration that did not end, so that they are nobody else's when this process unmaps them.)
+/// Interprets the return code of a destroy call. When a card is removed, the kernel destroys all of a process's objects
+/// on it, and every later call fails with `EIO`, including destroy calls. But a driver can also return `EIO` for a card
+/// that is still present and may still write to memory. So `EIO` counts as success only if `is_there` returns false:
+/// the device is no longer listed, or this process has abandoned it. A late write by an abandoned card is harmless,
+/// because the kernel keeps pages pinned while they are registered, even after this process unmaps them.
 fn destroyed(rc: c_int, is_there: impl FnOnce() -> bool) -> io::Result<()> {
     check(rc).or_else(|error| match error.raw_os_error() {
         Some(libc::EIO) if !is_there() => Ok(()),
@@ -479,14 +493,14 @@ fn destroyed(rc: c_int, is_there: impl FnOnce() -> bool) -> io::Result<()> {
     })
 }
 
-/// What a completion's status means, as the library puts it.
+/// The libibverbs description of a completion status.
 pub(crate) fn status_text(verbs: &Verbs, status: c_int) -> String {
-    // SAFETY: the call takes any number and gives a static string.
+    // SAFETY: `ibv_wc_status_str` takes no pointer, and accepts any status number.
     let text = unsafe { (verbs.wc_status_str)(status) };
     if text.is_null() {
         return format!("status {status}");
     }
-    // SAFETY: not null, static.
+    // SAFETY: `text` is not null, and points to a static C string in libibverbs, which is never unloaded.
     unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
 }
 
@@ -495,14 +509,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_writes_of_gids() {
+    fn sysfs_gid_type_is_parsed_and_defaults_to_roce_v1() {
         assert_eq!(roce_kind("RoCE v2\n"), GidKind::RoceV2);
         assert_eq!(roce_kind("IB/RoCE v1\n"), GidKind::RoceV1);
         assert_eq!(roce_kind(""), GidKind::RoceV1);
     }
 
     #[test]
-    fn what_a_pulled_card_had_is_destroyed() {
+    fn eio_from_a_destroy_call_is_success_only_if_the_device_was_removed() {
         let (listed, pulled) = (|| true, || false);
         destroyed(0, listed).unwrap();
         destroyed(libc::EIO, pulled).unwrap();
@@ -513,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn error_numbers_come_in_two_ways() {
+    fn check_accepts_positive_and_negative_error_numbers() {
         check(0).unwrap();
         assert_eq!(
             check(libc::ENOMEM).unwrap_err().kind(),

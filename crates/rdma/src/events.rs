@@ -5,10 +5,10 @@ use crate::{
     sys::{self, AsyncEvent},
 };
 
-/// Maximum events read per device and scan, so that a flood cannot hold up the keeper.
+/// The maximum number of events to read per device and scan, so that a flood cannot stall the keeper thread.
 const MAX_EVENTS: usize = 4096;
 
-/// What the events since the last scan call for.
+/// The actions that a device's events since the last scan require.
 #[derive(Default)]
 pub(crate) struct Events {
     /// The device must be closed and reopened.
@@ -23,7 +23,7 @@ pub(crate) fn drain(device: &Device) -> Events {
     let mut queue_errors = 0_u32;
     for _ in 0..MAX_EVENTS {
         let mut event = AsyncEvent::default();
-        // SAFETY: the context is open and `event` outlives the call.
+        // SAFETY: the borrowed `device` keeps its context open, and `event` is a local that only this call writes.
         if unsafe { (device.verbs.get_async_event)(device.context.as_ptr(), &mut event) } != 0 {
             break;
         }
@@ -34,11 +34,12 @@ pub(crate) fn drain(device: &Device) -> Events {
             | sys::EVENT_GID_CHANGE => {
                 events.ports_changed = true;
             }
-            // The reading end sees these as failed reads, and closes the connection.
+            // Queue errors are only counted. The reading end sees them as failed reads, and closes the connection.
             sys::EVENT_CQ_ERR..=sys::EVENT_QP_ACCESS_ERR => queue_errors += 1,
             _ => {}
         }
-        // SAFETY: acknowledged once. The library delays destroying the event's queue until then.
+        // SAFETY: `event` was filled by `get_async_event` above, and is acknowledged exactly once. The queue that it
+        // refers to still exists, because libibverbs delays destroying a queue until its events are acknowledged.
         unsafe { (device.verbs.ack_async_event)(&mut event) };
     }
     if events.fatal || queue_errors > 0 {

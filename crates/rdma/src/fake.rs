@@ -1,6 +1,6 @@
-//! Devices that are in this process only, for tests on hosts that have none: the library's calls as far as this crate makes
-//! them, with both ends of a connection in one process, where a read copies memory. What goes wrong with real devices can be
-//! made to happen. Nothing here says how fast anything is, or in what order a card does things.
+//! In-process fake RDMA devices, for tests on hosts without real ones. They implement the libibverbs calls that this
+//! crate makes. Both ends of a connection are in one process, and a read is a memory copy. Tests can inject the
+//! failures of real devices, but the fakes model neither a card's speed nor the order of its operations.
 
 mod verbs;
 
@@ -35,7 +35,7 @@ pub(crate) const UNLIMITED: Host = Host {
     memlock: || Memlock::Unlimited,
 };
 
-/// Those that are plugged in, or were: of all tests of the process, which tell them apart by name.
+/// The fake devices of all tests in this process, including unplugged ones. Each test selects its own by name.
 static DEVICES: Mutex<Vec<Arc<State>>> = Mutex::new(Vec::new());
 static NEXT_DEVICE: AtomicU64 = AtomicU64::new(1);
 static NEXT_BIRTH: AtomicU64 = AtomicU64::new(1);
@@ -45,11 +45,11 @@ static NEXT_BIRTH: AtomicU64 = AtomicU64::new(1);
 pub struct Card {
     /// Makes it an InfiniBand card with this LID.
     pub lid: Option<u16>,
-    /// It neither sends nor receives packets without a global route header.
+    /// Whether the card requires a global route header on every packet that it sends or receives.
     pub grh_required: bool,
     /// Reads succeed only between cards on the same network.
     pub network: u32,
-    /// 100 Gbit/s instead of 400.
+    /// Whether the link runs at 100 Gbit/s instead of 400 Gbit/s.
     pub slow: bool,
     /// The partition table.
     pub pkeys: Vec<u16>,
@@ -60,15 +60,15 @@ pub struct Card {
 /// What a fake device was asked to do.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Usage {
-    /// Memory registrations.
+    /// The number of memory registrations.
     pub registrations: usize,
-    /// Those with relaxed ordering.
+    /// The number of registrations that requested relaxed ordering.
     pub relaxed_registrations: usize,
     /// Bytes read from peers.
     pub bytes_read: u64,
-    /// Of the last queue pair.
+    /// The service level of the most recently connected queue pair.
     pub service_level: u8,
-    /// Of the last queue pair.
+    /// The partition key index of the most recently initialized queue pair.
     pub pkey_index: u16,
 }
 
@@ -79,9 +79,9 @@ struct State {
     usage: Mutex<Usage>,
     /// Pending asynchronous events.
     events: Mutex<Vec<i32>>,
-    /// An address for each port.
+    /// The GID of each port.
     ports: Vec<[u8; 16]>,
-    /// 0 while it is not plugged in.
+    /// A number that is unique to each time the device is plugged in, or 0 while it is unplugged.
     birth: AtomicU64,
     objects: AtomicUsize,
     swallows: AtomicBool,
@@ -113,7 +113,7 @@ impl State {
     }
 }
 
-/// Of a node in a test that uses only the device of this name, with the least memory.
+/// The settings of a test node that uses only the named device, with the smallest memory pools.
 pub fn config(device: &str) -> Config {
     Config {
         devices: vec![device.to_owned()],
@@ -138,16 +138,16 @@ pub fn start(devices: &[FakeDevice], change: impl FnOnce(&mut Config)) -> Arc<Rd
     Rdma::start_on(&HOST, config).expect("a thread can be started")
 }
 
-/// A device with one port for each address that it was made with. It is gone when this is dropped.
+/// A fake device with one port for each address that it was created with. Dropping this removes the device.
 pub struct FakeDevice(Arc<State>);
 
 impl FakeDevice {
-    /// One port on a network that all of them share.
+    /// Creates a device with one port, on the default network that all fake devices share.
     pub fn new() -> Self {
         Self::with_ports(&[Ipv4Addr::new(10, 0, 0, 1).to_ipv6_mapped().octets()])
     }
 
-    /// A port for each of these RoCE v2 addresses.
+    /// Creates a device with one port for each of these RoCE v2 addresses.
     pub fn with_ports(ports: &[[u8; 16]]) -> Self {
         let state = Arc::new(State {
             number: NEXT_DEVICE.fetch_add(1, SeqCst),
@@ -159,14 +159,14 @@ impl FakeDevice {
         Self(state)
     }
 
-    /// One port that behaves like `card`.
+    /// Creates a device with one port that behaves like `card`.
     pub fn with_card(card: Card) -> Self {
         let device = Self::new();
         *device.0.card.lock() = card;
         device
     }
 
-    /// What it was asked to do so far.
+    /// What the device has been asked to do so far.
     pub fn usage(&self) -> Usage {
         *self.0.usage.lock()
     }
@@ -177,60 +177,60 @@ impl FakeDevice {
         self.0.events.lock().push(event);
     }
 
-    /// A node that uses this device, with the least memory.
+    /// Starts a node that uses this device, with the smallest memory pools.
     pub fn start(&self) -> Arc<Rdma> {
         start(std::slice::from_ref(self), |_| {})
     }
 
-    /// It is taken away, and what is open of it gives errors; or it comes back.
+    /// Plugs the device in, or unplugs it. Either way, calls on contexts that were opened earlier fail afterwards.
     pub fn plug(&self, is_in: bool) {
         let birth = if is_in { NEXT_BIRTH.fetch_add(1, SeqCst) } else { 0 };
         self.0.birth.store(birth, SeqCst);
     }
 
-    /// Every call gives an I/O error, as of a card whose firmware has stopped.
+    /// Makes calls fail with `EIO`, like those to a card whose firmware has stopped.
     pub fn fail(&self, fails: bool) {
         self.0.fails.store(fails, SeqCst);
     }
 
-    /// Registering memory fails with this error number; 0: it does not.
+    /// Makes memory registration fail with `errno`, or succeed again if `errno` is 0.
     pub fn refuse_memory(&self, errno: i32) {
         self.0.refuses.store(errno, SeqCst);
     }
 
-    /// Registering memory, and ending a registration, take until this is called with `false`.
+    /// Makes memory registration and deregistration block until this is called with `false`.
     pub fn stall_memory(&self, stalls: bool) {
         *self.0.stalls.lock() = stalls;
         self.0.goes_on.notify_all();
     }
 
-    /// No answer comes to what it reads, as where a firewall lets no RoCE through. It gives up at once; a card would after
-    /// seconds.
+    /// Makes this device's reads get no response, as if a firewall dropped RoCE packets. The reads fail immediately,
+    /// whereas a real card would retry for seconds.
     pub fn deafen(&self, is_deaf: bool) {
         self.0.is_deaf.store(is_deaf, SeqCst);
     }
 
-    /// What it is to read never comes, and it does not notice.
+    /// Makes this device's reads hang, without a completion or an error.
     pub fn swallow_reads(&self, swallows: bool) {
         self.0.swallows.store(swallows, SeqCst);
     }
 
-    /// A bit of everything that it reads is flipped, and it does not notice.
+    /// Makes this device flip one bit in each read, and still report success.
     pub fn damage_reads(&self, damages: bool) {
         self.0.damages.store(damages, SeqCst);
     }
 
-    /// Its queue pairs cannot be destroyed.
+    /// Makes destroying this device's queue pairs fail with `EBUSY`.
     pub fn keep_pairs(&self, keeps: bool) {
         self.0.keeps_pairs.store(keeps, SeqCst);
     }
 
-    /// How often it was asked for completions.
+    /// The number of times that the device's completion queues were polled.
     pub fn polls(&self) -> usize {
         self.0.polls.load(SeqCst)
     }
 
-    /// What was made of it and not destroyed.
+    /// The number of verbs objects that were created on this device and not yet destroyed.
     pub fn objects(&self) -> usize {
         self.0.objects.load(SeqCst)
     }

@@ -1,4 +1,4 @@
-//! What devices there are. Everything here asks the kernel and may block.
+//! Lists the host's RDMA devices. The functions here call into the kernel and may block.
 
 use crate::{
     device::DeviceError,
@@ -7,28 +7,28 @@ use crate::{
 };
 use std::{ffi::c_int, io, os::unix::fs::MetadataExt, ptr::NonNull};
 
-/// Where the kernel lists its RDMA devices, once it has any.
+/// The sysfs directory of RDMA devices. It exists only once the kernel has had one.
 const CLASS: &str = "/sys/class/infiniband";
-/// Where it lists what programs open of them.
+/// The sysfs directory of the device nodes (`uverbsN`) that programs open.
 const NODES: &str = "/sys/class/infiniband_verbs";
 
-/// Where devices are found: the library, and what the kernel shows beside it. Tests have one of their own.
+/// The functions that discover devices through libibverbs and sysfs. Tests substitute their own.
 pub(crate) struct Host {
-    /// The library.
+    /// Loads libibverbs.
     pub(crate) verbs: fn() -> Result<&'static Verbs, LoadError>,
-    /// Whether the kernel has RDMA devices, or ever had.
+    /// Succeeds if the kernel has RDMA devices, or ever had one.
     pub(crate) present: fn() -> io::Result<()>,
-    /// Whether it has a device now, usable or not, with or without the library.
+    /// Whether the kernel has a device now, usable or not. This works without libibverbs.
     pub(crate) has_device: fn() -> bool,
-    /// [`DeviceName::birth`] of a device node.
+    /// Returns the [`DeviceName::birth`] of a device node.
     pub(crate) birth: fn(&str) -> u64,
-    /// What the kernel writes of an entry of a GID table: device, port, index.
+    /// Reads the type of a GID table entry from sysfs, given the device name, port number and index.
     pub(crate) gid_type: fn(&str, u8, u32) -> String,
-    /// What this process may pin.
+    /// Returns how much memory this process may pin.
     pub(crate) memlock: fn() -> Memlock,
 }
 
-/// This machine.
+/// The real host, as opposed to a test's fake.
 pub(crate) static KERNEL: Host = Host {
     verbs: Verbs::get,
     present: || std::fs::metadata(CLASS).map(drop),
@@ -41,15 +41,15 @@ pub(crate) static KERNEL: Host = Host {
     memlock: Memlock::read,
 };
 
-/// A device as it is listed: `name` (`mlx5_0`) is a person's, `node` (`uverbs3`) the kernel's.
+/// The identity of a listed device.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeviceName {
-    /// Its name.
+    /// The name that operators use, such as `mlx5_0`.
     pub name: String,
-    /// Its device node.
+    /// The name of the kernel's device node, such as `uverbs3`.
     pub node: String,
-    /// Tells it from an earlier one that had both names: a driver that is unbound and bound again brings them back, and
-    /// what was opened before is dead all the same. The number that the kernel gives the node in its own file system.
+    /// The inode number of the device node in sysfs, which distinguishes this device from an earlier one with the same
+    /// names. Rebinding a driver brings both names back, but contexts that were opened before no longer work.
     pub birth: u64,
 }
 
@@ -64,10 +64,10 @@ pub(crate) struct List {
 impl List {
     pub(crate) fn get(host: &'static Host) -> Result<Self, DeviceError> {
         let verbs = (host.verbs)()?;
-        // The library asks the kernel for devices in a way that makes it look for a module, each time.
+        // Check sysfs first. Without RDMA support, each query by libibverbs makes the kernel search for a module.
         (host.present)().map_err(DeviceError::NoKernel)?;
         let mut len: c_int = 0;
-        // SAFETY: `len` outlives the call; the result is null or a list that is freed in `drop`.
+        // SAFETY: `len` is a local that only this call writes. The result is null, or a list that `drop` frees.
         let devices = unsafe { (verbs.get_device_list)(&mut len) };
         let devices =
             NonNull::new(devices).ok_or_else(|| DeviceError::NoKernel(io::Error::last_os_error()))?;
@@ -82,13 +82,15 @@ impl List {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NonNull<IbvDevice>, DeviceName)> {
         (0..self.len).filter_map(|at| {
-            // SAFETY: the list has `len` entries and lives as long as `self`.
+            // SAFETY: `at` is less than `self.len`, the length of the array at `self.devices`. The iterator borrows
+            // `self`, so the array cannot be freed meanwhile.
             let device = NonNull::new(unsafe { *self.devices.as_ptr().add(at) })?;
             let text = |field: &[libc::c_char; 64]| {
                 let bytes: Vec<u8> = field.iter().map(|c| *c as u8).take_while(|b| *b != 0).collect();
                 String::from_utf8_lossy(&bytes).into_owned()
             };
-            // SAFETY: an entry is a device, which is only read.
+            // SAFETY: `device` is a non-null entry of the list, so it is valid until `self` is dropped. It is only
+            // read.
             let about = unsafe { device.as_ref() };
             let node = text(&about.dev_name);
             let name = DeviceName {
@@ -103,12 +105,13 @@ impl List {
 
 impl Drop for List {
     fn drop(&mut self) {
-        // SAFETY: it came from the call that makes such lists; opened devices do not need it.
+        // SAFETY: `self.devices` came from `get_device_list`, and is freed only here. Devices that were opened from the
+        // list stay valid without it.
         unsafe { (self.verbs.free_device_list)(self.devices.as_ptr()) }
     }
 }
 
-/// The devices that there are now.
+/// Lists the devices that are present now.
 pub(crate) fn list(host: &'static Host) -> Result<Vec<DeviceName>, DeviceError> {
     Ok(List::get(host)?.iter().map(|(_, name)| name).collect())
 }

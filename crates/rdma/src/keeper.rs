@@ -1,10 +1,10 @@
-//! A thread of its own for what may block in the kernel and nobody waits for: it looks which devices there are, and buries
-//! the ends of connections.
+//! The keeper thread, which does the background work that may block in the kernel. It scans for devices, and destroys
+//! the queue pairs and memory of closed connections.
 //!
-//! Devices are looked at every [`SCAN_INTERVAL`], in the list that the kernel gives: a software device that is being deleted
-//! goes on working until whoever has it open lets go of it, and sends no event; so that its absence from the list is the one
-//! sign that every kind of device gives. One that went and came back between two looks is another one ([`DeviceName::birth`]);
-//! and one that only gives errors is let go of and tried anew, whatever the list says.
+//! It reads the kernel's device list every [`SCAN_INTERVAL`], because disappearing from that list is the only sign of
+//! removal that every kind of device gives. A software device that is being deleted sends no event, and keeps working
+//! until it is closed. A device that was removed and added again between two scans counts as a new one (see
+//! [`DeviceName::birth`]). A device that returns only errors is closed and reopened, even if it is still listed.
 
 use crate::{
     device::{Device, DeviceError, Port, is_cut_off},
@@ -30,20 +30,22 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// How often the list of devices is read.
 pub(crate) const SCAN_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a look may be overdue, the first one too, before the drivers count as hanging. Cards answer within milliseconds.
+/// How long the keeper thread may go without finishing a scan, including its first, before the drivers are considered
+/// hung. Cards normally respond within milliseconds.
 pub(crate) const LOOK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Every so many looks at a port, its addresses are read too: they are up to 256 calls.
+/// A port's GID table is reread only once in this many scans, unless the port changes, because that takes up to 256
+/// calls.
 const SCANS_PER_GID_LOOK: u32 = 10;
-/// Looks without anything lent after which idle registered memory is given back.
+/// The number of consecutive scans with no slab in use after which idle registered memory is freed.
 const SCANS_UNTIL_TRIM: u32 = 60;
 /// Device names to remember before those of removed devices are dropped.
 const MAX_SEEN_DEVICES: usize = 1024;
 
-/// What is used no more: an end of a connection, or memory of a device that is gone.
+/// A resource for the keeper thread to destroy: one end of a closed connection, or a slab of a removed device.
 pub(crate) enum Remains {
     Asking(Asking, Arc<Device>),
     ServingPair(ServingPair),
-    /// With its part of the pool's bound, which is not free while it is registered.
+    /// The permit is the slab's share of the pool's limit, which stays in use until the slab is deregistered.
     Slab(Slab, OwnedSemaphorePermit),
 }
 
@@ -60,20 +62,21 @@ impl Remains {
     }
 }
 
-/// Where [`Remains`] go. Bounded by the connections and slabs that there are: no new ones are made while the thread hangs.
+/// Sends [`Remains`] to the keeper thread. The number of existing connections and slabs bounds the channel's length,
+/// because no new ones are created while the thread hangs.
 #[derive(Clone, Debug)]
 pub(crate) struct Graveyard(mpsc::Sender<Remains>);
 
 impl Graveyard {
     pub(crate) fn bury(&self, remains: Remains) {
-        // The thread ends with the last user of the node's RDMA; whoever comes after it does it by itself.
+        // If the keeper thread has already exited, destroy the resource on this thread.
         if let Err(mpsc::SendError(remains)) = self.0.send(remains) {
             remains.bury();
         }
     }
 }
 
-/// The thread's inbox.
+/// The keeper thread's end of the [`Graveyard`] channel.
 pub(crate) struct Inbox(mpsc::Receiver<Remains>);
 
 pub(crate) fn channel() -> (Graveyard, Inbox) {
@@ -81,7 +84,8 @@ pub(crate) fn channel() -> (Graveyard, Inbox) {
     (Graveyard(sender), Inbox(receiver))
 }
 
-/// Starts the thread, which ends when nobody else has `rdma`, and waits for its first look; whether it came in time.
+/// Starts the keeper thread, and waits for its first scan. Returns whether that finished within [`LOOK_TIMEOUT`]. The
+/// thread exits once `rdma` and every other holder of a [`Graveyard`] have been dropped.
 pub(crate) fn start(rdma: &Arc<Rdma>, inbox: Inbox) -> std::io::Result<bool> {
     start_with(rdma, inbox, LOOK_TIMEOUT, |rdma, scanner| scanner.scan(rdma))
 }
@@ -120,7 +124,7 @@ fn run(rdma: &Weak<Rdma>, inbox: &mpsc::Receiver<Remains>, mut scanner: Scanner)
             Err(RecvTimeoutError::Timeout) => {}
         }
         if Instant::now() >= next_scan {
-            // While it is looked for, this thread is one that has it.
+            // The thread holds a strong reference to `rdma` only during a scan.
             if let Some(rdma) = rdma.upgrade() {
                 scanner.scan(&rdma);
             }
@@ -129,7 +133,7 @@ fn run(rdma: &Weak<Rdma>, inbox: &mpsc::Receiver<Remains>, mut scanner: Scanner)
     }
 }
 
-/// What is open, and what was seen of it.
+/// The open devices, and the results of earlier scans.
 pub(crate) struct Scanner {
     host: &'static Host,
     /// Whether this process ever saw a device.
@@ -145,7 +149,7 @@ struct Open {
     device: Result<Arc<Device>, DeviceError>,
     ports: Vec<Port>,
     looks: u32,
-    /// It answers nothing but errors, or reported a fatal one.
+    /// Whether the device returns only `EIO`, or has reported a fatal event.
     cut_off: bool,
 }
 
@@ -159,7 +163,7 @@ impl Open {
         };
         open.look();
         if let (true, Ok(device)) = (open.cut_off, &open.device) {
-            // Not one that was taken away, then: one that cannot be used.
+            // A device that fails immediately after it was opened is reported as unusable, not as removed.
             let error = std::io::Error::from_raw_os_error(libc::EIO);
             open.device = Err(device.call_failed("asking for its ports", error));
         }
@@ -172,7 +176,7 @@ impl Open {
         let numbers = 1..=device.limits().ports;
         let states: Vec<_> = numbers.clone().map(|n| device.port_state(n)).collect();
         self.cut_off |= events.fatal || is_cut_off(&states);
-        // A port whose state cannot be asked for is none.
+        // Skip the ports whose state cannot be queried.
         let now = numbers
             .clone()
             .zip(states)
@@ -197,7 +201,7 @@ impl Scanner {
         }
     }
 
-    /// Opens what is new, lets go of what is gone, and tells `rdma` which ways there are.
+    /// Opens new devices, closes removed ones, and gives `rdma` the current list of usable ports.
     pub(crate) fn scan(&mut self, rdma: &Rdma) {
         for open in self.open.values_mut() {
             open.look();
@@ -225,7 +229,7 @@ impl Scanner {
                     .map(|(name, open)| (name.name.clone(), &open.ports[..]))
                     .collect()),
                 Err(DeviceError::Load(error)) => Err(("library", error.to_string())),
-                // A module that is loaded later changes that.
+                // This need not be permanent: the kernel module may be loaded later.
                 Err(error) => Err(("device", error.to_string())),
             },
             unopened: self
@@ -240,7 +244,8 @@ impl Scanner {
         };
         let mut report = preflight::judge(&facts, config);
         let ways = self.open_ways(&mut report);
-        // The kernel charges a page against the limit once per registration.
+        // Share slabs between devices only if the locked-memory limit allows it, because the kernel counts a page once
+        // per registration.
         let shared = facts
             .memlock
             .allows(self.open.len() * config.memory_bytes + MAX_SLAB_BYTES);
@@ -257,7 +262,8 @@ impl Scanner {
         self.trim(rdma);
     }
 
-    /// The report's ports with their devices. Ports outside the configured partition become findings instead.
+    /// Pairs the report's usable ports with their open devices. A port outside the configured partition is removed from
+    /// the report, and becomes a finding.
     fn open_ways(&self, report: &mut Report) -> Vec<OpenWay> {
         let devices = self.open.values().filter_map(|open| open.device.as_ref().ok());
         let ports = devices.flat_map(|device| (1..=device.limits().ports).map(move |port| (device, port)));
@@ -303,11 +309,11 @@ impl Scanner {
             let stays = listed.contains(name) && !open.cut_off;
             if !stays && let Ok(device) = &open.device {
                 tracing::warn!(device = %name.name, "an RDMA device was taken away");
-                // In this order: what comes back from now on is not kept.
+                // Mark the device as removed first, so that a slab returned after `forget` is not kept in the pool.
                 device.gone().cancel();
                 rdma.forget(device);
             }
-            // One that could not be opened is tried anew at the next look.
+            // Drop the entry of a device that could not be opened, so that opening is retried below.
             stays && open.device.is_ok()
         });
         for name in listed.iter().filter(|n| wanted(n)) {
@@ -318,7 +324,7 @@ impl Scanner {
         }
     }
 
-    /// Gives idle registered memory back after a quiet minute.
+    /// Frees idle registered memory after a minute in which no slab was used.
     fn trim(&mut self, rdma: &Rdma) {
         let (lent, quiet) = rdma.lent();
         if !quiet || lent != self.quiet.0 {
@@ -337,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_that_hangs_does_not_hold_up_the_start() {
+    fn start_times_out_instead_of_waiting_for_a_hung_driver() {
         let rdma = Rdma::start(crate::fake::config("no such device")).unwrap();
         let (answers, hangs) = mpsc::channel::<()>();
         let look = move |_: &Rdma, _: &mut Scanner| assert!(hangs.recv().is_err());

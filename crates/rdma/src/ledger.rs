@@ -1,15 +1,16 @@
-//! The books of a pool: what is lent, what lies idle, what has to go before something new may be made. Pure.
+//! The accounting of a pool: which buffers are lent, which are idle, and which must be evicted before a new one is
+//! allocated. This module does no I/O.
 
 use std::collections::VecDeque;
 
-/// Pieces of one pool, which together are never larger than its bound. `G` tells apart what cannot stand in for each other
-/// (devices), `S` is the piece.
+/// Tracks the buffers ("pieces") of one pool, and keeps their total size within a limit. `S` is the type of a piece.
+/// `G` is its group, such as a device: pieces of different groups are not interchangeable.
 #[derive(Debug)]
 pub(crate) struct Ledger<G, S> {
     max_bytes: usize,
     lent_bytes: usize,
     idle_bytes: usize,
-    /// Those given back last at the back.
+    /// The idle pieces, with the most recently returned one at the back.
     idle: VecDeque<Idle<G, S>>,
     peak_bytes: usize,
     lent: u64,
@@ -22,17 +23,18 @@ struct Idle<G, S> {
     piece: S,
 }
 
-/// What [`Ledger::lend`] says. Evicted pieces are to be dropped before a new one is made.
+/// The result of [`Ledger::lend`]. The caller must drop the evicted pieces before it allocates a new one.
 #[derive(Debug)]
 pub(crate) struct Lent<S> {
-    /// An idle piece of the right size; else the caller makes one, and says [`Ledger::failed`] if it cannot.
+    /// An idle piece of the requested size. If this is `None`, the caller allocates one, and calls [`Ledger::failed`]
+    /// if it cannot.
     pub found: Option<S>,
-    /// Idle pieces that made room.
+    /// The idle pieces that were evicted to stay within the limit.
     pub evicted: Vec<S>,
 }
 
 impl<G: PartialEq, S> Ledger<G, S> {
-    /// At most `max_bytes`, lent and idle together.
+    /// Creates a ledger whose lent and idle pieces total at most `max_bytes`.
     pub(crate) fn new(max_bytes: usize) -> Self {
         Self {
             max_bytes,
@@ -44,7 +46,7 @@ impl<G: PartialEq, S> Ledger<G, S> {
         }
     }
 
-    /// Lends a piece of exactly `size` bytes. The caller has seen to it that what is lent stays within the bound.
+    /// Lends a piece of exactly `size` bytes. The caller must ensure that the lent pieces alone stay within the limit.
     pub(crate) fn lend(&mut self, group: &G, size: usize) -> Lent<S> {
         assert!(
             self.lent_bytes + size <= self.max_bytes,
@@ -99,12 +101,12 @@ impl<G: PartialEq, S> Ledger<G, S> {
         Some(idle.piece)
     }
 
-    /// A piece that was to be made could not be.
+    /// Releases the `size` bytes that `lend` reserved for a piece that could not be allocated.
     pub(crate) fn failed(&mut self, size: usize) {
         self.lent_bytes -= size;
     }
 
-    /// Takes a piece back; `keep`: it is good for another time. Gives what is to be dropped.
+    /// Takes back a lent piece. If `keep` is true it becomes idle, and otherwise it is returned for the caller to drop.
     pub(crate) fn give_back(&mut self, group: G, size: usize, piece: S, keep: bool) -> Option<S> {
         self.lent_bytes -= size;
         if !keep {
@@ -120,7 +122,7 @@ impl<G: PartialEq, S> Ledger<G, S> {
         self.take_idle(|idle| which(&idle.piece))
     }
 
-    /// All idle pieces.
+    /// Removes and returns all idle pieces.
     pub(crate) fn forget_idle(&mut self) -> Vec<S> {
         self.take_idle(|_| true)
     }
@@ -133,17 +135,17 @@ impl<G: PartialEq, S> Ledger<G, S> {
         taken.into_iter().map(|i| i.piece).collect()
     }
 
-    /// Lent and idle.
+    /// The total size of the lent and idle pieces.
     pub(crate) fn bytes(&self) -> usize {
         self.lent_bytes + self.idle_bytes
     }
 
-    /// The most that it ever was.
+    /// The highest value that `bytes` has reached.
     pub(crate) fn peak_bytes(&self) -> usize {
         self.peak_bytes
     }
 
-    /// How often something was lent, ever.
+    /// The number of times that a piece has been lent.
     pub(crate) fn lent(&self) -> u64 {
         self.lent
     }
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_idle_is_used_again() {
+    fn idle_piece_is_reused_only_for_the_same_group_and_size() {
         let mut ledger = Ledger::new(100);
         assert_eq!(new(&mut ledger, 1, 40, 1), (1, vec![]));
         assert_eq!(ledger.lend_idle(&1, 40), None);
@@ -177,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lay_idle_longest_makes_room_for_what_is_new() {
+    fn longest_idle_pieces_are_evicted_to_fit_a_new_one() {
         let mut ledger = Ledger::new(100);
         for name in 1..=3 {
             new(&mut ledger, 1, 30, name);
@@ -187,13 +189,13 @@ mod tests {
         }
         assert_eq!(new(&mut ledger, 1, 50, 4), (4, vec![1, 2]), "50 + 30 fit");
         assert_eq!(ledger.bytes(), 80);
-        // Another device's pieces are of no use.
+        // An idle piece of another device cannot be reused, so it is evicted.
         assert_eq!(new(&mut ledger, 2, 30, 5), (5, vec![3]));
         assert_eq!((ledger.bytes(), ledger.peak_bytes()), (80, 90));
     }
 
     #[test]
-    fn a_piece_that_cannot_be_made_takes_no_room() {
+    fn failed_allocation_and_discarded_piece_release_their_bytes() {
         let mut ledger = Ledger::<u8, u32>::new(100);
         assert!(ledger.lend(&1, 100).found.is_none());
         ledger.failed(100);
@@ -208,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn forgotten_pieces_no_longer_count() {
+    fn forgotten_idle_pieces_do_not_count_toward_the_total() {
         let mut ledger = Ledger::new(100);
         for (group, name) in [(1, 1), (2, 2), (1, 3)] {
             new(&mut ledger, group, 20, name);
@@ -224,7 +226,7 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "60 bytes beside 60 lent ones of 100")]
-    fn more_than_the_bound_is_never_lent() {
+    fn lending_more_than_the_limit_panics() {
         let mut ledger = Ledger::<u8, u32>::new(100);
         ledger.lend(&1, 60);
         ledger.lend(&1, 60);

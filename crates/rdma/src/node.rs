@@ -1,4 +1,4 @@
-//! A node's RDMA: its devices, its two pools, and the making of connections.
+//! The RDMA state of a node: its devices, its two memory pools, and connection setup.
 
 use crate::{
     choice::{Endpoint, Gid, Mtu, best_ranked},
@@ -27,21 +27,21 @@ use tokio::sync::watch;
 /// The operator's RDMA settings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Names of the devices to use; empty: all.
+    /// The names of the devices to use. If this is empty, all devices are used.
     pub devices: Vec<String>,
-    /// Only this port of each.
+    /// If set, only this port of each device is used.
     pub port: Option<u8>,
-    /// Only this entry of the GID tables.
+    /// If set, only this entry of each GID table is used.
     pub gid_index: Option<u32>,
-    /// At most this path MTU.
+    /// An upper limit for the path MTU.
     pub mtu: Option<Mtu>,
-    /// Of the packets.
+    /// The traffic class of outgoing packets.
     pub traffic_class: u8,
-    /// Most bytes of registered memory, half of them to serve from and half to receive into.
+    /// The maximum number of bytes of registered memory. Half is for serving blocks, and half for receiving them.
     pub memory_bytes: usize,
-    /// Blocks under way on one connection.
+    /// The maximum number of blocks in flight on one connection.
     pub depth: u32,
-    /// How long to look for completions before sleeping until one comes.
+    /// How long to busy-poll for completions before sleeping until one arrives.
     pub spin: Duration,
     /// Service level of outgoing packets, 0 to 15.
     pub service_level: u8,
@@ -58,19 +58,19 @@ impl Config {
     }
 }
 
-/// Why there is no connection by RDMA.
+/// Why an RDMA connection could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum SetUpError {
-    /// Nothing is usable now.
+    /// No local port is currently usable.
     #[error("no RDMA device is usable: {0}")]
     Nothing(String),
-    /// The peer's address fits none of this node's.
+    /// No local port can communicate with the peer's address.
     #[error("no RDMA port of this node is on the network of the peer's {0:?}")]
     NoMatch(Gid),
-    /// The peer's numbers make no sense.
+    /// The peer's offer is invalid.
     #[error("the peer offers {0}")]
     Peer(String),
-    /// The device would not.
+    /// A call to the local device failed.
     #[error(transparent)]
     Device(#[from] DeviceError),
 }
@@ -102,18 +102,18 @@ impl Pairing {
     }
 }
 
-/// See the module.
+/// A node's RDMA devices and memory pools, from which it creates connections.
 pub struct Rdma {
     host: &'static Host,
     config: Config,
     serving: Arc<Pool>,
     receiving: Arc<Pool>,
-    /// Short sections.
+    /// The usable ports. The lock is held only briefly.
     ways: Mutex<Vec<OpenWay>>,
-    /// When the keeper last said which there are. Short sections.
+    /// When the keeper thread last finished a scan. The lock is held only briefly.
     looked: Mutex<Instant>,
     report: watch::Sender<Arc<Report>>,
-    /// Which way the next connection takes: in turn.
+    /// The round-robin counter that selects the port for the next offer.
     next: AtomicUsize,
     graveyard: Graveyard,
 }
@@ -127,8 +127,8 @@ impl std::fmt::Debug for Rdma {
 }
 
 impl Rdma {
-    /// Looks at the devices, once before this returns unless a driver takes longer than [`keeper::LOOK_TIMEOUT`], and
-    /// follows them from then on. That there is none is not an error: one may come. Blocks.
+    /// Starts the thread that scans for devices, and blocks until its first scan ends or [`keeper::LOOK_TIMEOUT`]
+    /// passes. Finding no device is not an error, because one may be added later.
     pub fn start(config: Config) -> std::io::Result<Arc<Self>> {
         Self::start_on(&KERNEL, config)
     }
@@ -153,7 +153,7 @@ impl Rdma {
         Ok(rdma)
     }
 
-    /// As given.
+    /// The settings that this was started with.
     pub fn config(&self) -> &Config {
         &self.config
     }
@@ -162,33 +162,33 @@ impl Rdma {
         self.host
     }
 
-    /// How things were at the last look.
+    /// The preflight report of the latest device scan.
     pub fn report(&self) -> Arc<Report> {
         self.report.borrow().clone()
     }
 
-    /// The same, and how they will be.
+    /// Subscribes to the preflight report and its changes.
     pub fn reports(&self) -> watch::Receiver<Arc<Report>> {
         self.report.subscribe()
     }
 
-    /// Memory that peers read.
+    /// The pool of memory that peers read from.
     pub fn serving(&self) -> &Arc<Pool> {
         &self.serving
     }
 
-    /// Memory that is read into.
+    /// The pool of memory that this node reads blocks into.
     pub fn receiving(&self) -> &Arc<Pool> {
         &self.receiving
     }
 
-    /// Most bytes that one peer may have granted at a time: a quarter of what is served from, so that a few that are slow
-    /// do not hold up the others; but one of the largest blocks.
+    /// The maximum number of bytes granted to one peer at a time. It is a quarter of the serving pool, so that a few
+    /// slow peers cannot block the others, but at least the size of the largest block.
     pub fn granted_bytes_per_peer(&self) -> usize {
         (self.serving.max_bytes() / 4).max(crate::pool::MAX_SLAB_BYTES)
     }
 
-    /// Why no connection can be made now, if none can. Does not block, whatever the drivers do.
+    /// Fails with the reason if no port is currently usable. This never blocks, even if a driver hangs.
     pub fn check(&self) -> Result<(), SetUpError> {
         self.ways().map(drop)
     }
@@ -204,8 +204,9 @@ impl Rdma {
         }
     }
 
-    /// One end of a new connection, to be offered to a peer with which RDMA failed so often of late; the ports that it is
-    /// likeliest to reach take turns. Blocks; must be called in a runtime.
+    /// Creates the reading end of a new connection, to offer to a peer. The ports that the peer is most likely to reach
+    /// are used round-robin. `failures` is the number of recent RDMA failures with that peer, and moves the choice to
+    /// other ports. Blocks; must be called in a runtime.
     pub fn offer(&self, failures: u32) -> Result<Offer, SetUpError> {
         self.offer_on(self.next_way(&self.ways()?, failures))
     }
@@ -248,7 +249,7 @@ impl Rdma {
         )?)
     }
 
-    /// The other end of what a peer offered, and what it must know. Blocks.
+    /// Creates the serving end for a peer's offer, and returns it with the endpoint to send to the peer. Blocks.
     pub fn answer(&self, offer: &Endpoint) -> Result<(Server, Endpoint), SetUpError> {
         let end = RailEnd {
             endpoint: *offer,
@@ -277,7 +278,7 @@ impl Rdma {
         }
         let mut ways = self.ways()?;
         if offers.len() == 1 {
-            // Random, because two nodes that both take turns could miss each other on every retry.
+            // Start at a random port. If both nodes went round-robin, they could pick mismatched ports on every retry.
             let start = crate::random_24_bits() as usize % ways.len();
             ways.rotate_left(start);
         }
@@ -329,7 +330,8 @@ impl Rdma {
         }
     }
 
-    /// While the keeper hangs in a driver nobody would end a connection or see a device go: there is no way until its next look.
+    /// Marks all ports as unusable until the next scan if the keeper thread hangs in a driver. Meanwhile, nothing would
+    /// clean up closed connections or notice a removed device.
     fn notice_hang(&self) {
         let looked = self.looked.lock();
         if looked.elapsed() >= keeper::LOOK_TIMEOUT {
@@ -364,7 +366,7 @@ impl Rdma {
         self.receiving.forget_idle();
     }
 
-    /// Slabs ever lent, and whether none is now.
+    /// The number of slabs that both pools have ever lent, and whether none is lent now.
     pub(crate) fn lent(&self) -> (u64, bool) {
         let (a, b) = (self.serving.lent(), self.receiving.lent());
         (a.0 + b.0, a.1 && b.1)

@@ -1,8 +1,8 @@
-//! A bounded pool of registered slabs, over all devices of a node.
+//! A bounded pool of slabs (buffers registered for RDMA), shared by all devices of a node.
 //!
-//! Guaranteed: registered bytes, lent and idle, are within the bound (but for the instant in which idle slabs make room for
-//! one of another size); who waits is served in turn; a slab
-//! comes back however its user ends; a slab of a device that was taken away is not lent again.
+//! The lent and idle slabs together stay within the limit, except briefly while idle slabs are being replaced by one of
+//! another size. Waiters are served in FIFO order. A slab returns to the pool however its user ends. A slab of a
+//! removed device is never lent again.
 
 use crate::{
     device::{Device, DeviceError},
@@ -23,19 +23,20 @@ use std::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The smallest slab, and the unit of the bound: the smallest block. Smaller files' blocks take one too.
+/// The size of the smallest slab, which equals the smallest block size. The pool's limit is counted in this unit. The
+/// shorter blocks of small files also take a slab of this size.
 pub const MIN_SLAB_BYTES: usize = 256 << 10;
-/// The largest slab: the largest block.
+/// The size of the largest slab, which equals the largest block size.
 pub const MAX_SLAB_BYTES: usize = 4 << 20;
 
-/// The size of the slab for `len` bytes: a power of two, so that slabs are used again.
+/// The size of the slab for `len` bytes. It is rounded up to a power of two, so that slabs can be reused.
 pub fn slab_bytes(len: usize) -> usize {
     assert!(len <= MAX_SLAB_BYTES, "a slab of {len} bytes");
     len.next_power_of_two().max(MIN_SLAB_BYTES)
 }
 
-/// A device as the ledger tells it from others: by identity, for one that comes back has the same name. (A slab keeps its
-/// device, so that no other can take its place in memory while the ledger knows it.)
+/// Identifies a device in the ledger by the address of its [`Device`], because a re-added device has the same name. A
+/// slab keeps its device alive, so the address cannot be reused while the ledger holds the slab.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Group(usize);
 
@@ -45,13 +46,13 @@ impl Group {
     }
 }
 
-/// See the module.
+/// A bounded pool of registered slabs. The module documentation lists its guarantees.
 pub struct Pool {
     purpose: Purpose,
     max_bytes: usize,
-    /// In units of [`MIN_SLAB_BYTES`]: what may still be lent.
+    /// The capacity that can still be lent, in units of [`MIN_SLAB_BYTES`].
     units: Arc<Semaphore>,
-    /// Short sections: no call into the kernel.
+    /// The lock is held only briefly, and never across a call into the kernel.
     ledger: Mutex<Ledger<Group, Slab>>,
     /// Whether a slab may be registered with several devices.
     shared: AtomicBool,
@@ -69,7 +70,8 @@ impl fmt::Debug for Pool {
 }
 
 impl Pool {
-    /// At most `max_bytes`, but two of the largest slabs at least: one is filled while the other is read.
+    /// Creates a pool of at most `max_bytes`. The limit is raised to at least two of the largest slabs, so that one can
+    /// be filled while the other is read.
     pub(crate) fn new(purpose: Purpose, max_bytes: usize, graveyard: Graveyard) -> Arc<Self> {
         let max_bytes = max_bytes.max(2 * MAX_SLAB_BYTES) / MIN_SLAB_BYTES * MIN_SLAB_BYTES;
         Arc::new(Self {
@@ -82,28 +84,28 @@ impl Pool {
         })
     }
 
-    /// The bound.
+    /// The pool's size limit in bytes.
     pub fn max_bytes(&self) -> usize {
         self.max_bytes
     }
 
-    /// Registered now.
+    /// The number of bytes that are currently registered.
     pub fn bytes(&self) -> usize {
         self.ledger.lock().bytes()
     }
 
-    /// The most that was ever registered at once.
+    /// The highest number of bytes that were ever registered at the same time.
     pub fn peak_bytes(&self) -> usize {
         self.ledger.lock().peak_bytes()
     }
 
-    /// How many slabs were ever lent, and whether none is now.
+    /// The number of times that a slab has been lent, and whether none is lent now.
     pub fn lent(&self) -> (u64, bool) {
         let ledger = self.ledger.lock();
         (ledger.lent(), ledger.is_quiet())
     }
 
-    /// Waits, in turn, until a slab for `len` bytes may be lent.
+    /// Waits until the pool has capacity for a slab of `len` bytes, and reserves it. Waiters are served in FIFO order.
     pub async fn room(self: &Arc<Self>, len: usize) -> Room {
         let size = slab_bytes(len);
         let units = u32::try_from(size / MIN_SLAB_BYTES).expect("a slab has few units");
@@ -131,7 +133,7 @@ impl Pool {
     }
 }
 
-/// The right to one slab.
+/// A reservation of pool capacity for one slab.
 pub struct Room {
     pool: Arc<Pool>,
     size: usize,
@@ -145,12 +147,12 @@ impl fmt::Debug for Room {
 }
 
 impl Room {
-    /// How many bytes its slab has.
+    /// The size of the reserved slab in bytes.
     pub fn size(&self) -> usize {
         self.size
     }
 
-    /// An idle slab, if one fits: does not block.
+    /// Takes an idle slab that is registered with `device`, or returns the reservation if none fits. Does not block.
     pub fn take_idle(self, device: &Arc<Device>) -> Result<Lease, Self> {
         self.take_idle_if(|slab| slab.select(device))
     }
@@ -167,7 +169,7 @@ impl Room {
         }
     }
 
-    /// The slab. Blocks for as long as the kernel pins memory if no idle one fits.
+    /// Takes a slab for `device`. If no idle one fits, this blocks while the kernel pins memory.
     pub fn take(self, device: &Arc<Device>) -> Result<Lease, DeviceError> {
         let shared = self.pool.shared.load(Ordering::Relaxed);
         match self
@@ -187,7 +189,7 @@ impl Room {
 
     fn allocate(self, device: &Arc<Device>) -> Result<Lease, DeviceError> {
         let Lent { found, evicted } = self.pool.ledger.lock().lend(&Group::of(device), self.size);
-        // First: together with the new one they would be beyond the bound.
+        // Free the evicted slabs first, because together with the new one they would exceed the limit.
         drop(evicted);
         let slab = match found {
             Some(slab) => slab,
@@ -207,11 +209,11 @@ impl Room {
     }
 }
 
-/// A lent slab; goes back when dropped.
+/// A borrowed slab, which returns to its pool when this is dropped.
 pub struct Lease {
     slab: Option<Slab>,
     pool: Arc<Pool>,
-    // After the slab is back: the next one in turn finds it.
+    // The permit is released only after `drop` has returned the slab, so that the next waiter can reuse the slab.
     permit: OwnedSemaphorePermit,
 }
 
@@ -253,8 +255,9 @@ impl Lease {
             let (lease, file, permits) = (lease.clone(), file.clone(), permits.clone());
             tasks.push(tokio::task::spawn_blocking(move || {
                 let _permits = permits;
-                // SAFETY: the ranges are disjoint and within the slab, which each task keeps mapped and nothing else
-                // can borrow until all of them have ended.
+                // SAFETY: the range lies within the slab (see the assertion above), and each task has a different
+                // range. The task's `Arc` of the lease keeps the slab mapped. `fill` took the lease by value, so
+                // nothing else can borrow the slab until all tasks have ended.
                 let part = unsafe {
                     std::slice::from_raw_parts_mut(
                         (lease.address() as *mut u8).add(start),
@@ -270,7 +273,7 @@ impl Lease {
         Ok(Arc::into_inner(lease).expect("all tasks have ended"))
     }
 
-    /// Never lends it again, and lets go of its memory never: something may still be under way in it.
+    /// Leaks the slab and its share of the pool's capacity, because the device may still be accessing the memory.
     pub(crate) fn leak(mut self) {
         if let Some(slab) = self.slab.take() {
             std::mem::forget(slab);
@@ -284,11 +287,13 @@ impl Drop for Lease {
         let Some(slab) = self.slab.take() else { return };
         let (group, size) = (Group::of(slab.device()), slab.len());
         let mut ledger = self.pool.ledger.lock();
-        // Asked within the lock: whoever takes a device away marks it first and clears the ledger then.
+        // Check this under the lock. Removal marks the device first and then clears the ledger, so a stale slab is
+        // either noticed here or cleared there.
         let keep = !slab.is_stale();
         let surplus = ledger.give_back(group, size, slab, keep);
         drop(ledger);
-        // Leases end in async tasks, and the driver of a device that is going may take long over a registration.
+        // Let the keeper thread free the slab. Leases are dropped in async tasks, and deregistering memory can block
+        // for long while a device is being removed.
         if let Some(slab) = surplus {
             let permit = self
                 .permit
@@ -304,7 +309,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_powers_of_two_between_the_smallest_and_the_largest_block() {
+    fn slab_sizes_are_powers_of_two_between_the_smallest_and_largest_block() {
         for (len, size) in [
             (0, MIN_SLAB_BYTES),
             (1, MIN_SLAB_BYTES),
@@ -317,9 +322,9 @@ mod tests {
         }
     }
 
-    /// Rooms without slabs: no device is needed.
+    /// This test only reserves capacity and takes no slabs, so it needs no device.
     #[tokio::test]
-    async fn rooms_are_bounded_and_given_in_turn() {
+    async fn reservations_stay_within_the_limit_and_are_granted_in_fifo_order() {
         let pool = Pool::new(Purpose::Serve, 0, crate::keeper::channel().0);
         assert_eq!(pool.max_bytes(), 2 * MAX_SLAB_BYTES, "the least that works");
         let first = pool.room(MAX_SLAB_BYTES).await;

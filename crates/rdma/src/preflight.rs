@@ -1,4 +1,4 @@
-//! Whether RDMA can work here, and if not, what a person can do about it. Judging is pure.
+//! Decides whether RDMA can work on this host and, if not, what the operator can do about it. This module does no I/O.
 
 use crate::{
     choice::{Gid, GidKind, Layer, Mtu, choose_gid},
@@ -11,50 +11,50 @@ use std::fmt;
 
 /// A device's name and its ports.
 pub type DevicePorts<'a> = (String, &'a [Port]);
-/// What is missing, `library` or `device`, and a text whose remedy comes after the first semicolon.
+/// What is missing (`library` or `device`), and a message in the form "problem; remedy".
 pub type Missing = (&'static str, String);
 
-/// What was seen.
+/// The results of a device scan.
 pub struct Facts<'a> {
-    /// Open devices with their ports; or why there are none at all.
+    /// The open devices with their ports, or the reason that devices cannot be listed.
     pub devices: Result<Vec<DevicePorts<'a>>, Missing>,
-    /// Those that could not be opened, and why.
+    /// The name and the error message of each device that could not be opened.
     pub unopened: Vec<(String, String)>,
-    /// The limit.
+    /// The locked-memory limit of this process.
     pub memlock: Memlock,
-    /// Whether there is, or was, a device since this process started, usable or not.
+    /// Whether any device, usable or not, has been present since this process started.
     pub had_device: bool,
 }
 
-/// A port that a connection can go by.
+/// A port that connections can use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UsableWay {
     /// The device's name.
     pub device: String,
-    /// The port.
+    /// The port number.
     pub port: u8,
-    /// By which it is spoken to where this node dials.
+    /// The GID that this node offers when it initiates a connection.
     pub gid: Gid,
-    /// All that may be used: where a peer dials, the one that fits the peer's.
+    /// All GIDs that may be used. When a peer initiates a connection, the one that best matches the peer's is chosen.
     pub gids: Vec<Gid>,
-    /// InfiniBand's address.
+    /// The port's InfiniBand address (local identifier).
     pub lid: u16,
     /// Path MTU.
     pub mtu: Mtu,
-    /// Of one work request.
+    /// The maximum size of one work request, in bytes.
     pub largest_message: u32,
 }
 
-/// Something that a person should know.
+/// A problem that the operator should know about, with its remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// `memlock`, `library`, `driver`, `device`, `link`, `gid` or `mtu`: stable, for programs.
+    /// The category: `memlock`, `library`, `driver`, `device`, `link`, `gid` or `mtu`. Programs may rely on these.
     pub what: &'static str,
-    /// What is the matter, where.
+    /// What is wrong, and on which device or port.
     pub problem: String,
-    /// What to do.
+    /// How the operator can fix the problem.
     pub remedy: String,
-    /// Whether it keeps a port, or all of it, from being used.
+    /// Whether the problem prevents the use of a port, or of RDMA altogether.
     pub fatal: bool,
 }
 
@@ -64,19 +64,19 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What can be used, and what is the matter.
+/// The usable ports of this host, and the problems that were found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Usable ports, by device name and port.
+    /// The usable ports, sorted by device name and port number.
     pub ways: Vec<UsableWay>,
-    /// In the order in which to mend them.
+    /// The problems, in the order in which they should be fixed.
     pub findings: Vec<Finding>,
-    /// Whether somebody may wonder why RDMA is not used: there is, or was, a device, or one is named.
+    /// Whether the operator probably expects RDMA to work: a device is or was present, or the settings name one.
     pub is_expected: bool,
 }
 
 impl Report {
-    /// Of a node whose devices could not be looked at for so long.
+    /// The report of a node whose drivers have not responded for `waited`.
     pub(crate) fn unanswered(waited: std::time::Duration) -> Self {
         Self {
             ways: Vec::new(),
@@ -98,7 +98,7 @@ impl Report {
         !self.ways.is_empty()
     }
 
-    /// Why nothing can be used, in one word for a table; `None` if something can.
+    /// The category of the problem that prevents the use of RDMA, as one word for a table. `None` if RDMA is usable.
     pub fn hindrance(&self) -> Option<&'static str> {
         match self.is_usable() {
             true => None,
@@ -111,8 +111,8 @@ impl Report {
         }
     }
 
-    /// What keeps RDMA from being used or, where it is used, from being as good as it could be; each with what to do about it.
-    /// Empty where nobody expects it.
+    /// The problems that prevent the use of RDMA or, if it is usable, all problems, each with its remedy. The list is
+    /// empty on a host where RDMA is not expected.
     pub fn problems(&self) -> Vec<String> {
         let matters = |f: &&Finding| self.is_expected && (f.fatal || self.is_usable());
         let findings = self.findings.iter().filter(matters);
@@ -135,7 +135,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// Judges what was seen by what a person wants.
+/// Builds the report from the results of a scan and the operator's settings.
 pub fn judge(facts: &Facts<'_>, config: &Config) -> Report {
     let mut report = Report {
         is_expected: facts.had_device || !config.devices.is_empty(),
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_port_is_used_without_a_word() {
+    fn healthy_port_is_usable_and_has_no_findings() {
         let report = judged(&[port()], Memlock::Unlimited, &config());
         assert_eq!(report.findings, []);
         let way = &report.ways[0];
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_is_the_matter_is_said_with_its_remedy() {
+    fn each_port_or_memory_problem_is_reported_with_its_remedy() {
         let set = |change: &dyn Fn(&mut Config)| {
             let mut c = config();
             change(&mut c);
@@ -386,7 +386,8 @@ mod tests {
             p
         };
         let small = Mtu::from_bytes(1024).unwrap();
-        // (port, memlock, config, usable, what, words)
+        // Each case has the port, the memory limit, the settings, whether RDMA is usable, the finding's category, and
+        // text that the report must contain.
         let cases = [
             (
                 port(),
@@ -476,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn no_device_no_library_the_wrong_name() {
+    fn missing_library_and_missing_or_unopened_devices_are_reported() {
         let none = |devices, config: &Config| {
             let facts = Facts {
                 devices,
@@ -515,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_a_device_is_told_why_it_is_not_used() {
+    fn problems_are_listed_only_if_a_device_was_seen_or_configured() {
         let too_little = judged(&[port()], Memlock::Bytes(8 << 20), &config());
         let said = too_little.problems();
         assert_eq!(said.len(), 1);

@@ -21,24 +21,24 @@ use std::{
 };
 use tokio::io::{Interest, unix::AsyncFd};
 
-/// Completions taken in one call.
+/// The maximum number of completions to take in one poll call.
 const POLL_BATCH: usize = 16;
-/// Local acknowledge time-out as the verbs number it: 4.096 µs × 2^17 = 0.54 s. With [`RETRIES`] a peer that answers nothing
-/// is given up after about four seconds; a lost packet costs at most one of them.
+/// The acknowledgment timeout, as a verbs exponent: 4.096 µs × 2^17 = 0.54 s. A lost packet costs at most one timeout.
+/// With [`RETRIES`], a read from an unresponsive peer fails after about four seconds.
 const ACK_TIMEOUT: u8 = 17;
-/// The most that the verbs know.
+/// The number of retransmissions. This is the maximum that the verbs API allows.
 const RETRIES: u8 = 7;
-/// "Receiver not ready" cannot happen with reads; the verbs want a number: 0.64 ms.
+/// The code for a "receiver not ready" delay of 0.64 ms. Reads never cause that condition, but the API needs a value.
 const MIN_RNR_TIMER: u8 = 12;
-/// RoCE v2 packets may cross routers.
+/// The hop limit of outgoing packets. It is above 1 because RoCE v2 packets may cross routers.
 const HOP_LIMIT: u8 = 64;
 
-/// A completion.
+/// The result of a read, taken from a completion queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Completion {
-    /// Number of the read.
+    /// The number with which the read was posted.
     pub number: u64,
-    /// Why it failed; the queue pair is of no use any more then.
+    /// The error, if the read failed. The queue pair is unusable after any error.
     pub error: Option<ReadError>,
 }
 
@@ -46,11 +46,11 @@ pub(crate) struct Completion {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a read ended with '{text}' (status {status}, vendor code {vendor:#x})")]
 pub struct ReadError {
-    /// The verbs' number.
+    /// The `ibv_wc_status` code.
     pub status: i32,
-    /// In words.
+    /// The libibverbs description of the status.
     pub text: String,
-    /// The card's own code.
+    /// The card's vendor-specific error code.
     pub vendor: u32,
 }
 
@@ -58,16 +58,19 @@ pub struct ReadError {
 pub(crate) struct CompletionQueue {
     queue: NonNull<IbvCq>,
     channel: NonNull<IbvCompChannel>,
-    /// A descriptor of its own for the channel's events.
+    /// A duplicate of the completion channel's descriptor, registered with Tokio.
     events: Option<AsyncFd<OwnedFd>>,
-    /// An event will come, or is there and was not taken: arming is a call into the kernel, and this spares most of them.
+    /// Whether a notification has been requested and its event not yet taken. Requesting one is a call into the kernel,
+    /// and this flag avoids most of those calls.
     armed: AtomicBool,
     device: Arc<Device>,
 }
 
-// SAFETY: the library locks what its calls share; this value owns queue and channel.
+// SAFETY: this value owns the libibverbs objects at `queue` and `channel`, and frees them only in `drop`. libibverbs is
+// thread-safe, so any thread may use or free them.
 unsafe impl Send for CompletionQueue {}
-// SAFETY: as above.
+// SAFETY: `queue` and `channel` never change, and libibverbs allows concurrent calls on them, because it locks their
+// shared state itself. `armed` is atomic.
 unsafe impl Sync for CompletionQueue {}
 
 impl fmt::Debug for CompletionQueue {
@@ -79,24 +82,25 @@ impl fmt::Debug for CompletionQueue {
 }
 
 impl CompletionQueue {
-    /// Room for `len` completions. Must be called in a runtime.
+    /// Creates a queue that holds `len` completions, or the device's maximum. Must be called in a runtime.
     pub(crate) fn new(device: &Arc<Device>, len: u32) -> Result<Self, DeviceError> {
         let verbs = device.verbs;
-        // SAFETY: the context is open.
+        // SAFETY: the borrowed `device` keeps its context open during the call.
         let channel = unsafe { (verbs.create_comp_channel)(device.context.as_ptr()) };
         let channel = NonNull::new(channel)
             .ok_or_else(|| device.call_failed("making a completion channel", io::Error::last_os_error()))?;
-        // Another core's interrupt for each, where the device has several.
-        // SAFETY: the context is open.
+        // Spread the queues over the device's interrupt vectors, so that different cores handle them.
+        // SAFETY: `device` keeps its context open. Only `num_comp_vectors` is read, which does not change.
         let vectors = unsafe { device.context.as_ref() }.num_comp_vectors.max(1);
         let vector = Arc::strong_count(device) as i32 % vectors;
         let len = i32::try_from(len.min(device.limits().completions)).unwrap_or(i32::MAX);
-        // SAFETY: context and channel are open.
+        // SAFETY: `device` keeps its context open, and `channel` was just created on that context. The user context may
+        // be null.
         let queue =
             unsafe { (verbs.create_cq)(device.context.as_ptr(), len, null_mut(), channel.as_ptr(), vector) };
         let Some(queue) = NonNull::new(queue) else {
             let error = device.call_failed("making a completion queue", io::Error::last_os_error());
-            // SAFETY: made above, used by nobody.
+            // SAFETY: `channel` was created above, no queue is attached to it, and it is not used again.
             unsafe { (verbs.destroy_comp_channel)(channel.as_ptr()) };
             return Err(error);
         };
@@ -107,19 +111,22 @@ impl CompletionQueue {
             armed: AtomicBool::new(false),
             device: device.clone(),
         };
-        // SAFETY: the channel is open, and so is its descriptor.
+        // SAFETY: `made` owns `channel`, and keeps it and its descriptor open until after `watched` has duplicated
+        // `fd`.
         let fd = unsafe { BorrowedFd::borrow_raw(channel.as_ref().fd) };
         made.events = Some(watched(fd).map_err(|e| device.call_failed("watching a completion channel", e))?);
         Ok(made)
     }
 
-    /// Takes what has completed; how many.
+    /// Appends the available completions to `out`, and returns how many there were. Does not wait.
     pub(crate) fn poll(&self, out: &mut Vec<Completion>) -> io::Result<usize> {
         let mut taken = 0;
         loop {
-            // SAFETY: zeroed is a valid value of this plain structure.
+            // SAFETY: `Wc` contains only integers, so all zeros is a valid value.
             let mut batch: [Wc; POLL_BATCH] = unsafe { std::mem::zeroed() };
-            // SAFETY: the queue is there; its context's table of calls was filled by the library.
+            // SAFETY: `self` owns `self.queue` until `drop`, and `self.device` keeps the queue's context open, whose
+            // `ops` libibverbs has filled. The call writes at most `POLL_BATCH` entries, the length of the local
+            // `batch`.
             let got = unsafe {
                 let poll = (*(*self.queue.as_ptr()).context)
                     .ops
@@ -149,12 +156,13 @@ impl CompletionQueue {
         }
     }
 
-    /// Makes the next completion an event.
+    /// Requests an event on the channel for the next completion.
     fn arm(&self) -> io::Result<()> {
         if self.armed.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // SAFETY: as in `poll`.
+        // SAFETY: `self` owns `self.queue` until `drop`, and `self.device` keeps the queue's context open, whose `ops`
+        // libibverbs has filled.
         let rc = unsafe {
             let arm = (*(*self.queue.as_ptr()).context)
                 .ops
@@ -167,11 +175,12 @@ impl CompletionQueue {
         Ok(())
     }
 
-    /// Takes the events that are there, and acknowledges them: the queue cannot be destroyed before.
+    /// Takes and acknowledges the pending events. The queue cannot be destroyed while an event is unacknowledged.
     fn take_events(&self) -> io::Result<()> {
         loop {
             let (mut queue, mut context) = (null_mut(), null_mut());
-            // SAFETY: the channel is open and does not block.
+            // SAFETY: `self` owns `self.channel` until the end of `drop`, and the call writes only to the two locals.
+            // It does not block, because `watched` made the descriptor non-blocking.
             let rc =
                 unsafe { (self.device.verbs.get_cq_event)(self.channel.as_ptr(), &mut queue, &mut context) };
             if rc != 0 {
@@ -183,12 +192,13 @@ impl CompletionQueue {
                 };
             }
             self.armed.store(false, Ordering::Relaxed);
-            // SAFETY: the event is of this queue: the channel has no other.
+            // SAFETY: `queue` is `self.queue`, the channel's only queue, which `self` keeps alive. Exactly one event
+            // was just taken from it.
             unsafe { (self.device.verbs.ack_cq_events)(queue, 1) };
         }
     }
 
-    /// Waits until something has completed, first looking again and again for `spin`. Cancel safe.
+    /// Waits for at least one completion, and appends it to `out`. Busy-polls for `spin` before sleeping. Cancel safe.
     pub(crate) async fn wait(&self, spin: Duration, out: &mut Vec<Completion>) -> io::Result<()> {
         if self.poll(out)? > 0 {
             return Ok(());
@@ -205,7 +215,7 @@ impl CompletionQueue {
         let events = self.events.as_ref().expect("set where it is made");
         loop {
             self.arm()?;
-            // What completed before it was armed makes no event.
+            // Poll again, because a completion that arrived before the queue was armed raises no event.
             if self.poll(out)? > 0 {
                 return Ok(());
             }
@@ -218,12 +228,13 @@ impl CompletionQueue {
 
 impl Drop for CompletionQueue {
     fn drop(&mut self) {
-        // An event that nobody took would be one that nobody acknowledged. What is not watched has not been armed, and reading
-        // from it would wait.
+        // Take and acknowledge the pending events before destroying the queue. If `events` is `None`, the queue was
+        // never armed, and reading from its channel could block.
         if self.events.take().is_some() {
             let _ = self.take_events();
         }
-        // SAFETY: made here, and the queue pair that uses it is gone (its owner drops it first).
+        // SAFETY: `self` owns `queue` and `channel`, and destroys each only here, the queue first. The queue pair that
+        // used the queue is already destroyed, because `Asking`, which owns both, drops the pair first.
         let rcs = unsafe {
             let queue = (self.device.verbs.destroy_cq)(self.queue.as_ptr());
             [
@@ -243,29 +254,31 @@ fn incomplete() -> io::Error {
 
 fn watched(fd: BorrowedFd<'_>) -> io::Result<AsyncFd<OwnedFd>> {
     let own = fd.try_clone_to_owned()?;
-    // The original descriptor shares the flag.
+    // This also makes the original descriptor non-blocking, because duplicates share their status flags.
     set_nonblocking(own.as_raw_fd())?;
-    // SAFETY: the descriptor is owned by what is registered, and nothing closes or replaces it before.
+    // SAFETY: the `AsyncFd` takes ownership of `own`, so nothing can close or replace the descriptor while it is
+    // registered.
     unsafe { AsyncFd::register_with_interest(own, Interest::READABLE | Interest::ERROR) }
         .map_err(io::Error::from)
 }
 
-/// By which of this node's ports and addresses a connection goes.
+/// The local port and addresses that a connection uses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Way {
-    /// The port.
+    /// The port number.
     pub port: u8,
-    /// The address.
+    /// The GID that addresses the port.
     pub gid: Gid,
-    /// InfiniBand's.
+    /// The port's InfiniBand address (local identifier).
     pub lid: u16,
-    /// In effect.
+    /// The largest path MTU that this end will use.
     pub mtu: Mtu,
-    /// Traffic class of its packets; where a network keeps RoCE apart by DSCP, four times the code point.
+    /// The traffic class of outgoing packets. If the network classifies RoCE by DSCP, this is four times the code
+    /// point.
     pub traffic_class: u8,
 }
 
-/// A reliable connection's end.
+/// A reliable-connected queue pair: one end of an RDMA connection.
 pub(crate) struct QueuePair {
     pair: NonNull<IbvQp>,
     phase: Phase,
@@ -275,9 +288,11 @@ pub(crate) struct QueuePair {
     pub(crate) grh_required: bool,
 }
 
-// SAFETY: the library locks what its calls share; this value owns the pair.
+// SAFETY: this value owns the libibverbs object at `pair` until `destroy` or `drop`. libibverbs is thread-safe, so any
+// thread may use or destroy it.
 unsafe impl Send for QueuePair {}
-// SAFETY: as above.
+// SAFETY: methods that take `&self` only read `qp_num` through `pair`, and that never changes. Every call that modifies
+// the queue pair needs `&mut self` or `self`.
 unsafe impl Sync for QueuePair {}
 
 impl fmt::Debug for QueuePair {
@@ -290,7 +305,7 @@ impl fmt::Debug for QueuePair {
 }
 
 impl QueuePair {
-    /// One that asks: `reads` work requests at once, which complete in `queue`.
+    /// Creates a queue pair for the reading end, with up to `reads` work requests in flight that complete in `queue`.
     pub(crate) fn asking(
         device: &Arc<Device>,
         way: Way,
@@ -300,7 +315,7 @@ impl QueuePair {
         Self::new(device, way, queue.queue, reads)
     }
 
-    /// One that only answers.
+    /// Creates a queue pair for the serving end, which posts no work requests.
     pub(crate) fn answering(device: &Arc<Device>, way: Way) -> Result<Self, DeviceError> {
         Self::new(device, way, device.sink, 1)
     }
@@ -330,7 +345,8 @@ impl QueuePair {
             qp_type: sys::QPT_RC,
             sq_sig_all: 0,
         };
-        // SAFETY: domain and queue are there for as long as the pair is: it keeps the device, its owner the queue.
+        // SAFETY: `init` is a local that outlives the call. The protection domain and `queue` outlive the new pair: the
+        // pair holds an `Arc` of the device, and `queue` belongs to that device or to the pair's owner.
         let pair = unsafe { (device.verbs.create_qp)(device.domain.as_ptr(), &mut init) };
         let pair = NonNull::new(pair)
             .ok_or_else(|| device.call_failed("making a queue pair", io::Error::last_os_error()))?;
@@ -345,7 +361,7 @@ impl QueuePair {
             qp_state: sys::QPS_INIT,
             pkey_index,
             port_num: way.port,
-            // Peers may read, what they were given the key of; nobody may ever write.
+            // Peers may read the memory whose key they were given. No peer may ever write.
             qp_access_flags: sys::ACCESS_REMOTE_READ as u32,
             ..QpAttr::default()
         };
@@ -367,20 +383,22 @@ impl QueuePair {
         what: &'static str,
     ) -> Result<(), DeviceError> {
         assert!(self.phase.may_become(next), "{next:?} after {:?}", self.phase);
-        // SAFETY: the pair is there, the structure is the library's (its layout is tested).
+        // SAFETY: `self` owns `self.pair` until `destroy` or `drop`, and is borrowed exclusively. So is `attr`, which
+        // has the layout of `struct ibv_qp_attr` (a test checks that).
         let rc = unsafe { (self.device.verbs.modify_qp)(self.pair.as_ptr(), attr, mask) };
         check(rc).map_err(|e| self.device.call_failed(what, e))?;
         self.phase = next;
         Ok(())
     }
 
-    /// Its number, which the peer must know.
+    /// The queue pair number, which the peer needs in order to connect.
     pub(crate) fn number(&self) -> u32 {
-        // SAFETY: the pair is there.
+        // SAFETY: `self.pair` came from `create_qp`, and stays valid until `self` is destroyed or dropped. Only
+        // `qp_num` is read, which does not change.
         unsafe { self.pair.as_ref() }.qp_num
     }
 
-    /// What the peer must know; its own packets begin with `first_packet`.
+    /// The parameters that the peer needs in order to connect. `first_packet` is this end's initial sequence number.
     pub(crate) fn endpoint(&self, first_packet: u32) -> Endpoint {
         Endpoint {
             queue_pair: self.number(),
@@ -392,7 +410,8 @@ impl QueuePair {
         }
     }
 
-    /// Connects it. `first_packet` is its own, which the peer was told; `asks`: it will post reads.
+    /// Connects this queue pair to `peer`. `first_packet` must be the initial sequence number that the peer is given.
+    /// `asks` says whether this end will post reads.
     pub(crate) fn connect(
         &mut self,
         peer: &Endpoint,
@@ -461,10 +480,11 @@ impl QueuePair {
         )
     }
 
-    /// Posts one read of `len` bytes at `address` of the peer into `slab` from `offset` on.
+    /// Posts a read of `len` bytes from the peer's memory at `address` into `slab` at `offset`.
     ///
     /// # Safety
-    /// The slab stays where it is, and nobody reads or writes it, until the read has completed, or the pair is gone.
+    /// The caller must keep `slab` alive, and must not read or write it, until the read has completed or the queue pair
+    /// has been destroyed.
     pub(crate) unsafe fn post_read(
         &mut self,
         number: u64,
@@ -491,8 +511,9 @@ impl QueuePair {
         };
         let mut request = SendWr::read(number, &mut sge, address, key, signaled);
         let mut bad = null_mut();
-        // SAFETY: the pair is there; request and piece outlive the call, which copies them; the memory is the caller's
-        // promise.
+        // SAFETY: `self` owns `self.pair`, and `self.device` keeps its context open. `request` and `sge` are locals,
+        // which the call copies. The destination lies within `slab` (asserted above), and the caller guarantees that
+        // the slab stays alive and unused until the read ends.
         let rc = unsafe {
             let post = (*(*self.pair.as_ptr()).context)
                 .ops
@@ -503,7 +524,7 @@ impl QueuePair {
         check(rc)
     }
 
-    /// Ends it: what is under way completes with an error, and nothing more is answered.
+    /// Moves the queue pair to the error state. Reads in flight then fail, and the peer's reads are no longer served.
     pub(crate) fn fail(&mut self) {
         if self.phase == Phase::Failed {
             return;
@@ -512,17 +533,19 @@ impl QueuePair {
             qp_state: sys::QPS_ERR,
             ..QpAttr::default()
         };
-        // A device that is gone answers with an error, and has ended it anyway.
+        // This fails on a removed device, but the removal has already stopped the queue pair.
         if let Err(error) = self.modify(&mut attr, sys::QP_STATE, Phase::Failed, "ending a queue pair") {
             tracing::debug!(%error, "a queue pair");
             self.phase = Phase::Failed;
         }
     }
 
-    /// Destroys it. Afterwards the device touches nothing of what it was given any more; an error says that it may.
+    /// Destroys the queue pair. After success, the device no longer accesses the pair's buffers. After an error, it
+    /// still might.
     pub(crate) fn destroy(self) -> io::Result<()> {
         let this = std::mem::ManuallyDrop::new(self);
-        // SAFETY: made here, destroyed once; `this` is not used again but for the device, which is read out once.
+        // SAFETY: `this` owns `pair`, and `ManuallyDrop` keeps `drop` from destroying it a second time. `this` is
+        // neither used nor dropped after `ptr::read`, so the `Arc` of the device is moved out exactly once.
         let (rc, device) = unsafe {
             let rc = (this.device.verbs.destroy_qp)(this.pair.as_ptr());
             (rc, std::ptr::read(&this.device))
@@ -533,7 +556,7 @@ impl QueuePair {
 
 impl Drop for QueuePair {
     fn drop(&mut self) {
-        // SAFETY: made here, destroyed once: `destroy` does not come here.
+        // SAFETY: `self` owns `self.pair`, which has not been destroyed yet, because `destroy` bypasses `drop`.
         let rc = unsafe { (self.device.verbs.destroy_qp)(self.pair.as_ptr()) };
         if let Err(error) = self.device.destroyed(rc) {
             tracing::warn!(device = %self.device.name().name, %error, "a queue pair was not destroyed");
@@ -541,7 +564,7 @@ impl Drop for QueuePair {
     }
 }
 
-/// How packets get to the peer: by its LID within an InfiniBand subnet, by its GID otherwise.
+/// The address vector for the peer: its LID on InfiniBand, and its GID on RoCE or if a global route header is required.
 fn address(way: &Way, peer: &Endpoint, grh_required: bool, service_level: u8) -> AhAttr {
     let infiniband = peer.gid.kind.layer() == Layer::Infiniband;
     let mut address = AhAttr {
@@ -555,7 +578,7 @@ fn address(way: &Way, peer: &Endpoint, grh_required: bool, service_level: u8) ->
         address.grh = GlobalRoute {
             dgid: sys::Gid { raw: peer.gid.raw },
             flow_label: 0,
-            // The table's indices fit: ports have at most 256 entries, and those that are looked at are counted.
+            // The index always fits in a `u8`, because only the first 256 entries of a GID table are read.
             sgid_index: u8::try_from(way.gid.index).unwrap_or(u8::MAX),
             hop_limit: HOP_LIMIT,
             traffic_class: way.traffic_class,
@@ -585,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn infiniband_goes_by_lid_and_roce_by_gid() {
+    fn infiniband_peers_are_addressed_by_lid_and_roce_peers_by_gid() {
         let way = |kind| Way {
             port: 2,
             gid: Gid {

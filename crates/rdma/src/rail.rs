@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 /// Maximum rails per connection.
 pub(crate) const MAX_RAILS: usize = 16;
 
-/// What a peer needs to know about a port, besides its address. The default describes a peer that does not say.
+/// What a peer needs to know about a port, besides its address. The default stands for a peer that does not send this.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PortInfo {
     /// Link speed in Mbit/s; 0 if unknown.
@@ -22,7 +22,7 @@ pub struct PortInfo {
 pub struct RailEnd {
     /// The queue pair and its address.
     pub endpoint: Endpoint,
-    /// Its port.
+    /// The properties of the queue pair's port.
     pub port: PortInfo,
 }
 
@@ -34,7 +34,7 @@ pub struct PortPair {
 }
 
 impl PortPair {
-    /// From the positions of the two ports.
+    /// Creates a pair from the positions of the connecting node's port and the serving node's port.
     pub fn new(dialling: u32, serving: u32) -> Self {
         Self { dialling, serving }
     }
@@ -45,9 +45,9 @@ impl PortPair {
 pub enum PairState {
     /// No recent result.
     Untried,
-    /// Preferred to other pairs of the same speed.
+    /// The pair has worked, so it is preferred to other pairs of the same speed.
     Working,
-    /// Never chosen.
+    /// The pair has failed, so it is not chosen.
     Failed,
 }
 
@@ -136,7 +136,8 @@ pub(crate) fn pair(
                     mbps: ours.mbps.min(theirs.mbps),
                     working,
                     same_speed: ours.mbps == theirs.mbps,
-                    // Among several offers, host bits would outrank the position, which is the better hint.
+                    // With several offers, count only the subnet bits. Otherwise matching host bits would outrank the
+                    // position, which is the better hint.
                     common_prefix_bits: if single && subnet > 0 {
                         common
                     } else {
@@ -193,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn infiniband_pairs_by_position_whatever_the_guids() {
+    fn infiniband_ports_are_paired_by_position_regardless_of_guids() {
         let offered = [("fe80::a:1", 400, 0), ("fe80::b:1", 400, 1)];
         let local = [("fe80::b:2", 400, 0), ("fe80::a:2", 400, 1)];
         assert_eq!(
@@ -208,14 +209,14 @@ mod tests {
     }
 
     #[test]
-    fn speed_outranks_position_and_host_bits() {
+    fn pairing_prefers_equal_speed_to_matching_position_and_host_bits() {
         let offered = [("::ffff:10.0.0.2", 25, 0), ("::ffff:10.0.0.130", 400, 1)];
         let local = [("::ffff:10.0.0.3", 400, 0), ("::ffff:10.0.0.131", 25, 1)];
         assert_eq!(paired(GidKind::RoceV2, &offered, &local, &[]), [(0, 1), (1, 0)]);
     }
 
     #[test]
-    fn subnet_outranks_speed() {
+    fn pairing_prefers_a_shared_subnet_to_speed() {
         let offered = [
             ("::ffff:10.0.1.1", 25, 0),
             ("::ffff:10.0.2.1", 400, 1),
@@ -230,14 +231,14 @@ mod tests {
     }
 
     #[test]
-    fn speed_outranks_a_longer_prefix_between_subnets() {
+    fn pairing_across_subnets_prefers_speed_to_a_longer_common_prefix() {
         let offered = [("::ffff:10.1.0.1", 400, 0)];
         let local = [("::ffff:10.0.0.2", 25, 0), ("::ffff:10.200.0.2", 400, 1)];
         assert_eq!(paired(GidKind::RoceV2, &offered, &local, &[]), [(0, 1)]);
     }
 
     #[test]
-    fn failed_pairs_are_skipped_and_working_ones_yield_only_to_faster_ones() {
+    fn pairing_skips_failed_pairs_and_prefers_working_ones_of_equal_speed() {
         use PairState::{Failed, Working};
         let ports = [("fe80::1", 400, 0), ("fe80::2", 400, 1), ("fe80::3", 25, 2)];
         let with = |known: &[_]| paired(GidKind::Infiniband, &ports, &ports, known);
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_rotate_through_the_ports_beyond_the_limit() {
+    fn offered_ports_rotate_after_failures_if_there_are_more_than_max_rails() {
         let offered = |count, failures| ports_to_offer(Vec::from_iter(0..count), failures);
         assert_eq!(offered(16, 3), Vec::from_iter(0..16));
         assert_eq!(offered(30, 0), Vec::from_iter(0..16));
@@ -257,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn link_speeds() {
+    fn link_speed_is_computed_from_width_and_speed_codes() {
         let speeds = [(1, 32), (16, 64), (2, 128), (3, 1), (2, 0)].map(|(w, s)| link_mbps(w, s));
         assert_eq!(speeds, [25_000, 100_000, 400_000, 0, 0]);
     }

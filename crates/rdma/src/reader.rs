@@ -1,4 +1,4 @@
-//! The end that fetches: reads from where the peer says, several at once.
+//! The reading end of a connection. It reads blocks from the addresses that the peer grants, several concurrently.
 
 use crate::{
     choice::Endpoint,
@@ -15,49 +15,49 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long the reads that are under way may take to come back once their queue pair has ended: the card only has to
-/// look at each of them.
+/// How long to wait for the reads in flight to complete after their queue pair was moved to the error state. This is
+/// short, because the card only has to flush them.
 const DRAIN_TIME: Duration = Duration::from_secs(1);
-/// Pause between two looks while it does.
+/// The pause between two polls while waiting for flushed reads.
 const DRAIN_PAUSE: Duration = Duration::from_millis(1);
 
-/// Why a connection's reads came to an end. It is of no use any more then.
+/// Why reading from a connection failed. The connection is unusable afterwards.
 #[derive(Debug, thiserror::Error)]
 pub enum ReaderError {
     /// A read failed.
     #[error("{device}: {source}")]
     Read {
-        /// This end's device.
+        /// The name of the local device.
         device: String,
-        /// What the card said.
+        /// The error that the card reported.
         source: ReadError,
     },
-    /// The device was taken away.
+    /// The local device was removed.
     #[error("{device} was taken away")]
     Gone {
-        /// This end's device.
+        /// The name of the local device.
         device: String,
     },
-    /// A read did not end.
+    /// A read did not complete by its deadline.
     #[error("{device}: a read did not end in its time")]
     TimedOut {
-        /// This end's device.
+        /// The name of the local device.
         device: String,
     },
-    /// The card reports what nobody asked for.
+    /// The card reported an unexpected completion.
     #[error("{device}: {source}")]
     OutOfOrder {
-        /// This end's device.
+        /// The name of the local device.
         device: String,
-        /// What.
+        /// The reported and the expected read numbers.
         source: OutOfOrder,
     },
-    /// A call failed.
+    /// Posting a read or polling for completions failed.
     #[error("{device}: {source}")]
     Call {
-        /// This end's device.
+        /// The name of the local device.
         device: String,
-        /// As the system said it.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -75,13 +75,14 @@ impl From<ReaderError> for io::Error {
 /// Where a block is in the peer's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Remote {
-    /// Its first byte.
+    /// The address of the block's first byte.
     pub address: u64,
-    /// The key to it.
+    /// The remote key that permits reading the block.
     pub key: u32,
 }
 
-/// Queue pair, completion queue and the reads under way: together, for the memory may only go after the pair.
+/// The queue pair, completion queue and reads in flight of a reading end. They are kept together because the reads'
+/// buffers may be freed only after the queue pair is destroyed.
 #[derive(Debug)]
 pub(crate) struct Asking {
     pair: QueuePair,
@@ -90,7 +91,8 @@ pub(crate) struct Asking {
 }
 
 impl Asking {
-    /// Ends it, in the one order that is safe. Blocks, for [`DRAIN_TIME`] at most and what the kernel needs.
+    /// Stops the queue pair, drains its reads, destroys it, and only then frees the buffers. `gone` says that the
+    /// device was removed, so there is nothing to drain. Blocks for up to [`DRAIN_TIME`], plus the time in the kernel.
     pub(crate) fn bury(mut self, gone: bool) {
         self.pair.fail();
         let until = Instant::now() + DRAIN_TIME;
@@ -115,10 +117,10 @@ impl Asking {
     }
 }
 
-/// One end of a connection that is not connected yet.
+/// The reading end of a connection, before it is connected to a peer.
 #[derive(Debug)]
 pub struct Offer {
-    /// Has the ends' care already: an offer that nobody takes goes to the graveyard, too.
+    /// The future reader. Its `Drop` also cleans up an offer that is never connected.
     reader: Reader,
     way: Way,
     port: PortInfo,
@@ -127,7 +129,7 @@ pub struct Offer {
 }
 
 impl Offer {
-    /// Makes what a connection needs. Blocks; must be called in a runtime.
+    /// Creates the queue pair and completion queue of a connection. Blocks; must be called in a runtime.
     pub(crate) fn new(
         device: &Arc<Device>,
         way: Way,
@@ -141,7 +143,7 @@ impl Offer {
         let requests = requests.min(device.limits().queue_len);
         let queue = CompletionQueue::new(device, requests)?;
         let pair = QueuePair::asking(device, way, &queue, requests)?;
-        // As many as their work requests fit the queue.
+        // Limit the depth to the number of largest blocks whose work requests fit in the queue.
         let depth = depth
             .min(requests / (MAX_SLAB_BYTES as u32).div_ceil(max_read))
             .max(1);
@@ -166,7 +168,7 @@ impl Offer {
         })
     }
 
-    /// What the peer must know.
+    /// The parameters that the peer needs in order to connect.
     pub fn endpoint(&self) -> Endpoint {
         self.reader.asking().pair.endpoint(self.first_packet)
     }
@@ -179,12 +181,12 @@ impl Offer {
         }
     }
 
-    /// Blocks that this end reads at once.
+    /// The maximum number of blocks that this end reads concurrently.
     pub fn depth(&self) -> u32 {
         self.depth
     }
 
-    /// For messages.
+    /// Names the device, port, GID and MTU for log messages.
     pub fn describe(&self) -> String {
         crate::describe(&self.reader.device, &self.way)
     }
@@ -196,7 +198,7 @@ impl Offer {
         self.connect(&peer.endpoint)
     }
 
-    /// Connects to the peer that answered. Blocks.
+    /// Connects to the endpoint that the peer sent in response to this offer. Blocks.
     pub fn connect(mut self, peer: &Endpoint) -> Result<Reader, DeviceError> {
         let asking = self.reader.asking.as_mut().expect("taken in drop only");
         asking.pair.connect(peer, self.first_packet, true)?;
@@ -204,10 +206,10 @@ impl Offer {
     }
 }
 
-/// The end that fetches.
+/// The reading end of a connection.
 #[derive(Debug)]
 pub struct Reader {
-    /// `None` once it is given to the graveyard.
+    /// This is `None` only after `drop` has passed it to the keeper thread.
     asking: Option<Asking>,
     device: Arc<Device>,
     completions: Vec<Completion>,
@@ -221,23 +223,23 @@ impl Reader {
         self.asking.as_ref().expect("taken in drop only")
     }
 
-    /// The device that reads.
+    /// The local device that performs the reads.
     pub fn device(&self) -> &Arc<Device> {
         &self.device
     }
 
-    /// Whether another block may begin.
+    /// Whether the read of another block may start.
     pub fn has_room(&self) -> bool {
         self.asking().reads.has_room()
     }
 
-    /// Blocks under way.
+    /// The number of blocks in flight.
     pub fn under_way(&self) -> usize {
         self.asking().reads.len()
     }
 
-    /// Begins to read `len` bytes into `lease`, which has to be done `within` a time. Blocks come back from
-    /// [`Reader::next`] in the order in which they began.
+    /// Starts reading `len` bytes into `lease`, with a timeout of `within`. [`Reader::next`] returns the blocks in the
+    /// order in which they were started.
     pub fn begin(
         &mut self,
         lease: Lease,
@@ -259,8 +261,9 @@ impl Reader {
         let mut failed = None;
         for part in parts(len, self.max_read) {
             let there = (from.address + u64::from(part.offset), from.key);
-            // SAFETY: the lease goes into `reads` below, whatever becomes of the posting, and leaves it when its read has
-            // completed or when the pair is gone (`bury`).
+            // SAFETY: `lease` is moved into `asking.reads` below, even if posting fails, so nothing else can access its
+            // slab. It is released only when its read has completed, or when `Asking::bury` has destroyed the queue
+            // pair.
             let posted = unsafe {
                 asking
                     .pair
@@ -278,7 +281,8 @@ impl Reader {
         }
     }
 
-    /// The next block that was read: cancel safe. Waits for ever while nothing is under way.
+    /// Waits for the next block that has been read. If no read is in flight, this returns only when the device is
+    /// removed. Cancel safe.
     pub async fn next(&mut self) -> Result<Lease, ReaderError> {
         let device = || self.device.name().name.clone();
         loop {

@@ -108,7 +108,7 @@ impl Server {
         self.grants.lock().contains(id)
     }
 
-    /// The time by which the peer must acknowledge its next grant.
+    /// The earliest time by which the peer must acknowledge one of its grants.
     pub fn deadline(&self) -> Option<Instant> {
         self.grants.lock().deadline()
     }

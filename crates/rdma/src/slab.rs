@@ -1,4 +1,4 @@
-//! Registered memory: pages of its own, one key per device, one purpose.
+//! Slabs: buffers that are registered for RDMA. Each has its own pages, one purpose, and separate keys for each device.
 
 use crate::{
     device::{Device, DeviceError},
@@ -6,16 +6,16 @@ use crate::{
 };
 use std::{fmt, io, ptr::NonNull, sync::Arc};
 
-/// What a slab is for, and with it what the network card may do with it.
+/// What a slab is used for, which determines the network card's access rights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Peers that were given its key may read it, and nobody but this process writes it.
+    /// Peers that have the slab's key may read it. Only this process writes it.
     Serve,
-    /// The card writes what this process reads elsewhere; no peer can reach it.
+    /// The card writes the data that this node reads from peers into the slab. No peer can access it.
     Receive,
 }
 
-/// Anonymous pages that no child process gets.
+/// An anonymous memory mapping that child processes do not inherit.
 struct Pages {
     start: NonNull<u8>,
     len: usize,
@@ -23,7 +23,8 @@ struct Pages {
 
 impl Pages {
     fn map(len: usize) -> io::Result<Self> {
-        // SAFETY: a new private anonymous mapping touches no other memory.
+        // SAFETY: with a null address and without `MAP_FIXED`, `mmap` creates a new mapping and affects no existing
+        // memory.
         let start = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),
@@ -39,9 +40,10 @@ impl Pages {
         }
         let start = NonNull::new(start.cast()).expect("a mapping is not at address zero");
         let pages = Self { start, len };
-        // A child that shared the pages would make the kernel copy them at the next write, and the card would go on with
-        // the old ones.
-        // SAFETY: the range was just mapped.
+        // After a fork, the kernel would copy shared pages on the next write, while the card kept using the old ones.
+        // So keep the pages out of child processes.
+        // SAFETY: `start` and `len` describe the mapping that `pages` owns, and the advice does not change its
+        // contents.
         if unsafe { libc::madvise(start.as_ptr().cast(), len, libc::MADV_DONTFORK) } != 0 {
             return Err(io::Error::last_os_error());
         }
@@ -51,7 +53,8 @@ impl Pages {
 
 impl Drop for Pages {
     fn drop(&mut self) {
-        // SAFETY: mapped by `map`, and whoever had a reference into it borrowed it from the slab.
+        // SAFETY: `self` owns the mapping that `map` created, and unmaps it only here. Every reference into it borrows
+        // the owning `Slab`, so none is left. `Slab::drop` has already ended its registrations.
         unsafe { libc::munmap(self.start.as_ptr().cast(), self.len) };
     }
 }
@@ -64,18 +67,21 @@ struct Region {
     device: Arc<Device>,
 }
 
-/// Registered pages. The registration ends before the pages go, and the device stays open until then. Nothing may be under
-/// way into or out of a slab when it is dropped: who posts a read into one gives it away until the read has ended.
+/// Pages that are registered with one or more devices. On drop, the registrations end before the pages are unmapped,
+/// and the devices stay open until then. No read into or out of a slab may be in flight when it is dropped, so code
+/// that posts a read gives up the slab until the read has ended.
 pub struct Slab {
-    /// The first is that of the device in use.
+    /// The slab's registrations. The first belongs to the currently selected device.
     regions: Vec<Region>,
-    /// `None` only where the kernel would not let go of it.
+    /// This is `None` only in `drop`, which leaks the pages if deregistering them fails.
     pages: Option<Pages>,
 }
 
-// SAFETY: the pages belong to this value alone, and the library's calls may be made by any thread.
+// SAFETY: this value alone owns its mapping and its registration handles, and libibverbs allows any thread to use or
+// free a handle.
 unsafe impl Send for Slab {}
-// SAFETY: a shared reference only reads the pages.
+// SAFETY: the methods that take `&self` only read the pages and the keys. The unsafe code that writes through `address`
+// (`Lease::fill` and `Reader::begin`) owns the lease meanwhile, so no other borrow can exist.
 unsafe impl Sync for Slab {}
 
 impl fmt::Debug for Slab {
@@ -87,7 +93,8 @@ impl fmt::Debug for Slab {
 }
 
 impl Slab {
-    /// `len` bytes (a multiple of the page size), registered with `device`. Blocks while the kernel pins the pages.
+    /// Maps `len` bytes (a multiple of the page size) and registers them with `device`. Blocks while the kernel pins
+    /// the pages.
     pub(crate) fn register(device: &Arc<Device>, len: usize, purpose: Purpose) -> Result<Self, DeviceError> {
         let pages = Pages::map(len).map_err(|e| device.call_failed("mapping memory", e))?;
         let mut slab = Self {
@@ -115,7 +122,8 @@ impl Slab {
             .reg_mr_iova2
             .filter(|_| !device.config.strict_ordering);
         let flags = (access | ACCESS_RELAXED_ORDERING) as u32;
-        // SAFETY: the domain is open, and the pages stay mapped until the registration has ended (`drop`).
+        // SAFETY: `device` keeps `domain` alive, and the new `Region` holds an `Arc` of it. `start` and `len` describe
+        // this slab's mapping, which `drop` unmaps only after ending the registration.
         let handle = unsafe {
             relaxed
                 .and_then(|register| NonNull::new(register(domain, start, len, self.address(), flags)))
@@ -125,7 +133,8 @@ impl Slab {
         let Some(handle) = handle else {
             return Err(device.not_registered(len, io::Error::last_os_error()));
         };
-        // SAFETY: the library made it.
+        // SAFETY: `handle` is the non-null registration that libibverbs just returned, and nothing else refers to it
+        // yet.
         let (lkey, rkey) = unsafe { (handle.as_ref().lkey, handle.as_ref().rkey) };
         self.regions.insert(
             0,
@@ -148,7 +157,7 @@ impl Slab {
         at.is_some()
     }
 
-    /// Whether it keeps a removed device open.
+    /// Whether the slab is registered with a device that has been removed.
     pub(crate) fn is_stale(&self) -> bool {
         self.regions.iter().any(|r| r.device.gone().is_cancelled())
     }
@@ -157,18 +166,18 @@ impl Slab {
         self.pages.as_ref().expect("taken in drop only")
     }
 
-    /// How many bytes.
+    /// The slab's size in bytes.
     #[allow(clippy::len_without_is_empty)]
     pub fn len(&self) -> usize {
         self.pages().len
     }
 
-    /// Where it is, as peers and work requests name it.
+    /// The address of the slab's first byte, as used by peers and work requests.
     pub fn address(&self) -> u64 {
         self.pages().start.as_ptr() as u64
     }
 
-    /// The key that a peer needs.
+    /// The key that a peer needs in order to read the slab through the selected device.
     pub(crate) fn remote_key(&self) -> u32 {
         self.regions[0].rkey
     }
@@ -177,26 +186,27 @@ impl Slab {
         self.regions[0].lkey
     }
 
-    /// The device that its keys are valid for.
+    /// The currently selected device, for which the slab's keys are valid.
     pub fn device(&self) -> &Arc<Device> {
         &self.regions[0].device
     }
 
-    /// Its first `len` bytes.
+    /// The slab's first `len` bytes.
     pub fn bytes(&self, len: usize) -> &[u8] {
         let pages = self.pages();
         assert!(len <= pages.len, "{len} bytes of a slab of {}", pages.len);
-        // SAFETY: mapped and initialised (anonymous pages are zero), and nothing writes there while `self` is borrowed:
-        // reads into it hold the slab itself.
+        // SAFETY: `self` owns the mapping, which covers `len` bytes (asserted above) and was zeroed by the kernel.
+        // Nothing writes to it while `self` is borrowed, because a read in flight owns the lease of its slab.
         unsafe { std::slice::from_raw_parts(pages.start.as_ptr(), len) }
     }
 
-    /// Its first `len` bytes, to be filled.
+    /// The slab's first `len` bytes, for writing.
     pub fn bytes_mut(&mut self, len: usize) -> &mut [u8] {
         let pages = self.pages();
         assert!(len <= pages.len, "{len} bytes of a slab of {}", pages.len);
-        // SAFETY: as in `bytes`, and the borrow is the only one. A peer that still has the key of an earlier block may read
-        // what is being written: that is its loss, and on this side only the card looks.
+        // SAFETY: `self` owns the initialized mapping, which covers `len` bytes (asserted above), and `&mut self`
+        // excludes every other reference. A peer that kept the key of an earlier block can read the bytes while they
+        // change, but only the card makes that access, and only that peer sees inconsistent data.
         unsafe { std::slice::from_raw_parts_mut(pages.start.as_ptr(), len) }
     }
 }
@@ -204,10 +214,11 @@ impl Slab {
 impl Drop for Slab {
     fn drop(&mut self) {
         for Region { handle, device, .. } in &self.regions {
-            // SAFETY: registered once, ended once.
+            // SAFETY: this slab owns `handle`, which `add_device` registered and only this loop deregisters. The
+            // region's `device` keeps the protection domain alive, and the pages are still mapped.
             let rc = unsafe { (device.verbs.dereg_mr)(handle.as_ptr()) };
             if let Err(error) = device.destroyed(rc) {
-                // The card may still reach the pages: losing them is better than giving them to somebody else.
+                // The card may still access the pages, so leak them rather than let them be reused.
                 tracing::warn!(device = %device.name().name, %error, "a registration did not end; keeping its memory");
                 std::mem::forget(self.pages.take());
             }

@@ -1,15 +1,16 @@
-//! The few structures and calls of libibverbs that this crate needs, declared by hand, and the library itself, found at
-//! run time: the same program runs on hosts that have never heard of RDMA.
+//! Handwritten declarations of the libibverbs structures and calls that this crate needs. The library is loaded at run
+//! time, so the same program also runs on hosts without RDMA.
 //!
 //! The layouts are those of the library's ABI `IBVERBS_1.1`, which has been stable since 2008 (later fields went into
-//! former padding or behind the end). They were compared with what a C compiler says of Debian's `verbs.h` (rdma-core
-//! 44, x86-64 and any other 64-bit Linux); the numbers are in this module's tests. Each symbol is asked for by that
-//! version's name where the C library can do so, so that a library with another ABI is refused and not misread.
+//! former padding or were appended). This module's tests compare them with the sizes and offsets that a C compiler
+//! reports for Debian's `verbs.h` (rdma-core 44 on x86-64; other 64-bit Linux targets use the same). Where the C
+//! library supports it, symbols are looked up by version, so a library with another ABI is rejected rather than
+//! misread.
 
 use libc::{c_char, c_int, c_uint, c_void, size_t};
 use std::{ffi::CStr, mem::transmute_copy, ptr::NonNull, sync::OnceLock};
 
-/// `struct ibv_device`: what there is before it is opened.
+/// `struct ibv_device`: a device that is listed but not yet opened.
 #[repr(C)]
 pub(crate) struct IbvDevice {
     _ops: [*mut c_void; 2],
@@ -25,7 +26,7 @@ pub(crate) type PollCq = unsafe extern "C" fn(*mut IbvCq, c_int, *mut Wc) -> c_i
 pub(crate) type ReqNotifyCq = unsafe extern "C" fn(*mut IbvCq, c_int) -> c_int;
 pub(crate) type PostSend = unsafe extern "C" fn(*mut IbvQp, *mut SendWr, *mut *mut SendWr) -> c_int;
 
-/// `struct ibv_context_ops`: the data path does not go through exported symbols but through these pointers.
+/// `struct ibv_context_ops`: the function pointers of the data path, which does not use exported symbols.
 #[repr(C)]
 pub(crate) struct ContextOps {
     _before_poll: [*mut c_void; 11],
@@ -36,7 +37,7 @@ pub(crate) struct ContextOps {
     _after_send: [*mut c_void; 6],
 }
 
-/// `struct ibv_context`, as far as it is used (it is only ever made by the library).
+/// The leading fields of `struct ibv_context`. The rest can be omitted, because only the library allocates it.
 #[repr(C)]
 pub(crate) struct IbvContext {
     _device: *mut IbvDevice,
@@ -73,13 +74,13 @@ pub(crate) struct IbvCompChannel {
     _refcnt: c_int,
 }
 
-/// `struct ibv_cq`, as far as it is used.
+/// The leading field of `struct ibv_cq`, which is the only one that this crate uses.
 #[repr(C)]
 pub(crate) struct IbvCq {
     pub(crate) context: *mut IbvContext,
 }
 
-/// `struct ibv_qp`, as far as it is used.
+/// The leading fields of `struct ibv_qp`, up to the last one that this crate uses.
 #[repr(C)]
 pub(crate) struct IbvQp {
     pub(crate) context: *mut IbvContext,
@@ -259,7 +260,7 @@ pub(crate) struct SendWr {
 }
 
 impl SendWr {
-    /// A one-sided read into `sge`.
+    /// Creates the work request for an RDMA read into `sge`.
     pub(crate) fn read(wr_id: u64, sge: *mut Sge, remote_addr: u64, rkey: u32, signaled: bool) -> Self {
         Self {
             wr_id,
@@ -340,30 +341,30 @@ pub(crate) const QP_MAX_DEST_RD_ATOMIC: c_int = 1 << 17;
 pub(crate) const QP_DEST_QPN: c_int = 1 << 20;
 pub(crate) const WC_SUCCESS: c_int = 0;
 
-/// Why there is no libibverbs.
+/// Why libibverbs could not be loaded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
-    /// No such library.
+    /// The dynamic loader could not open the library.
     #[error(
         "libibverbs.so.1 cannot be loaded: {0}; install it (Debian, Ubuntu: libibverbs1 and ibverbs-providers; \
          RHEL: libibverbs and rdma-core)"
     )]
     Missing(String),
-    /// It is there, and not what it should be.
+    /// The library lacks a required symbol.
     #[error("libibverbs.so.1 has no {symbol} of version {version}: {why}; install rdma-core 17 or later")]
     Symbol {
-        /// The call.
+        /// The symbol's name.
         symbol: String,
-        /// Its version.
+        /// The required symbol version.
         version: String,
-        /// As the loader said it.
+        /// The dynamic loader's error message.
         why: String,
     },
 }
 
 macro_rules! verbs {
     ($($(#[$doc:meta])* $name:ident: fn($($arg:ty),*) $(-> $ret:ty)?;)*) => {
-        /// The library's calls.
+        /// Pointers to the functions of libibverbs.
         pub(crate) struct Verbs {
             /// Registration with optional access flags. Old libraries lack it.
             pub(crate) reg_mr_iova2: Option<RegMrIova2>,
@@ -375,13 +376,15 @@ macro_rules! verbs {
                 let library = open_library()?;
                 Ok(Self {
                     reg_mr_iova2: symbol(library, "ibv_reg_mr_iova2").ok().map(|found| {
-                        // SAFETY: as below.
+                        // SAFETY: `found` is the address of `ibv_reg_mr_iova2`, whose signature is `RegMrIova2`, in a
+                        // library that is never unloaded. Function and data pointers have the same size.
                         unsafe { transmute_copy::<NonNull<c_void>, RegMrIova2>(&found) }
                     }),
                     $($name: {
                         let found = symbol(library, concat!("ibv_", stringify!($name)))?;
-                        // SAFETY: a function pointer has the size of a pointer, and the symbol of this name and
-                        // version is a function of this type (see the module's documentation).
+                        // SAFETY: `found` is the address of the function of this name and ABI version, which has this
+                        // signature (see the module documentation), in a library that is never unloaded. Function and
+                        // data pointers have the same size.
                         unsafe {
                             transmute_copy::<NonNull<c_void>, unsafe extern "C" fn($($arg),*) $(-> $ret)?>(&found)
                         }
@@ -420,7 +423,7 @@ verbs! {
 }
 
 impl Verbs {
-    /// The library, loaded at the first call and never unloaded; the outcome of the first call stays.
+    /// Loads the library on the first call, and returns that call's result ever after. The library is never unloaded.
     pub(crate) fn get() -> Result<&'static Self, LoadError> {
         static VERBS: OnceLock<Result<Verbs, LoadError>> = OnceLock::new();
         VERBS.get_or_init(Self::load).as_ref().map_err(Clone::clone)
@@ -428,7 +431,8 @@ impl Verbs {
 }
 
 fn loader_error() -> String {
-    // SAFETY: dlerror gives null or a C string that lives until this thread's next call of the loader.
+    // SAFETY: `dlerror` returns null, or a C string that is valid until this thread next calls the dynamic loader. The
+    // string is checked for null and copied before then.
     let text = unsafe {
         let text = libc::dlerror();
         (!text.is_null()).then(|| CStr::from_ptr(text).to_string_lossy().into_owned())
@@ -437,12 +441,13 @@ fn loader_error() -> String {
 }
 
 fn open_library() -> Result<NonNull<c_void>, LoadError> {
-    // SAFETY: the name is a C string; the library's constructors only read its configuration.
+    // SAFETY: the name is a static C string. Loading runs the library's constructors, which only read its
+    // configuration.
     let library = unsafe { libc::dlopen(c"libibverbs.so.1".as_ptr(), libc::RTLD_NOW | libc::RTLD_LOCAL) };
     NonNull::new(library).ok_or_else(|| LoadError::Missing(loader_error()))
 }
 
-/// The version of a call's symbol. The two that make and destroy channels never needed a new one.
+/// The ABI version of the symbol `name`. The two completion channel calls have not changed since version 1.0.
 fn version_of(name: &str) -> &'static CStr {
     match name {
         "ibv_create_comp_channel" | "ibv_destroy_comp_channel" => c"IBVERBS_1.0",
@@ -454,10 +459,12 @@ fn version_of(name: &str) -> &'static CStr {
 fn symbol(library: NonNull<c_void>, name: &str) -> Result<NonNull<c_void>, LoadError> {
     let c_name = std::ffi::CString::new(name).expect("a name has no zero byte");
     let version = version_of(name);
-    // SAFETY: the library is open for good, and both are C strings.
+    // SAFETY: `library` is a `dlopen` handle that is never closed. `c_name` and `version` are C strings that outlive
+    // the call.
     #[cfg(target_env = "gnu")]
     let found = unsafe { libc::dlvsym(library.as_ptr(), c_name.as_ptr(), version.as_ptr()) };
-    // SAFETY: as above; other C libraries do not know versions.
+    // SAFETY: `library` is a `dlopen` handle that is never closed, and the C string `c_name` outlives the call. Only
+    // glibc has `dlvsym`, so the version is not checked here.
     #[cfg(not(target_env = "gnu"))]
     let found = unsafe { libc::dlsym(library.as_ptr(), c_name.as_ptr()) };
     NonNull::new(found).ok_or_else(|| LoadError::Symbol {
@@ -472,10 +479,10 @@ mod tests {
     use super::*;
     use std::mem::{offset_of, size_of};
 
-    /// What a C compiler said of rdma-core 44's header.
+    /// The expected numbers are what a C compiler reports for the header of rdma-core 44.
     #[test]
     #[cfg(target_pointer_width = "64")]
-    fn layouts_are_those_of_the_header() {
+    fn struct_layouts_match_the_c_header() {
         assert_eq!(size_of::<IbvDevice>(), 664);
         assert_eq!(offset_of!(IbvDevice, node_type), 16);
         assert_eq!(offset_of!(IbvDevice, name), 24);
@@ -538,10 +545,10 @@ mod tests {
         assert_eq!(offset_of!(Wc, qp_num), 28);
     }
 
-    /// The machine of whoever runs this may have the library or not: both answers are good ones, a crash is not, and a
-    /// second call says the same.
+    /// The test machine may or may not have libibverbs, so both results are accepted. A second call must return the
+    /// same result.
     #[test]
-    fn the_library_is_found_or_said_to_be_missing() {
+    fn library_loads_or_is_reported_as_missing() {
         let first = Verbs::get().map(|_| ());
         match &first {
             Ok(()) => {}

@@ -1,4 +1,4 @@
-//! Connections over devices of this process.
+//! Tests of connections over fake in-process devices.
 
 use crate::{
     Offer, Rdma, Reader, Remote, Server,
@@ -26,7 +26,7 @@ fn connect(from: &Rdma, to: &Rdma) -> (Reader, Server) {
     (offer.connect(&endpoint).unwrap(), server)
 }
 
-/// Grants a block of this byte as the answer to request `id`.
+/// Grants a block filled with `byte` in response to request `id`.
 async fn grant(node: &Arc<Rdma>, server: &Server, id: u64, byte: u8) -> Remote {
     let room = node.serving().room(LEN as usize).await;
     let mut lease = room.take(server.device()).unwrap();
@@ -41,7 +41,7 @@ async fn begin(node: &Arc<Rdma>, reader: &mut Reader, from: Remote) {
 }
 
 #[tokio::test]
-async fn blocks_are_read_and_nothing_is_left_of_a_connection() {
+async fn blocks_are_read_and_closed_connections_leak_no_objects() {
     let device = FakeDevice::new();
     let node = device.start();
     let before = device.objects();
@@ -57,7 +57,7 @@ async fn blocks_are_read_and_nothing_is_left_of_a_connection() {
             server.done(id).unwrap();
         }
     }
-    // Two slabs each way are kept for the next one.
+    // Only two serving and two receiving slabs remain, which the pools keep for reuse.
     eventually("the objects are released", async || {
         Ok(device.objects() == before + 4)
     })
@@ -66,9 +66,9 @@ async fn blocks_are_read_and_nothing_is_left_of_a_connection() {
     assert_eq!(node.serving().bytes(), 4 * MIN_SLAB_BYTES);
 }
 
-/// A driver that is unbound and bound again: the names are the same ones, and were there at every look.
+/// Simulates rebinding a driver: every scan finds a device with the same names.
 #[tokio::test]
-async fn a_device_that_went_and_came_back_between_two_looks_is_opened_anew() {
+async fn device_that_is_replugged_between_two_scans_is_reopened() {
     let device = FakeDevice::new();
     let node = device.start();
     let (mut reader, server) = connect(&node, &node);
@@ -80,7 +80,7 @@ async fn a_device_that_went_and_came_back_between_two_looks_is_opened_anew() {
     let ended = tokio::time::timeout(PATIENCE, reader.next()).await.unwrap();
     std::assert_matches!(ended, Err(ReaderError::Gone { .. }));
     drop((reader, server));
-    // What it had is not kept as if the card could still reach it.
+    // The old device's memory must be freed, not leaked as if the card could still access it.
     eventually("its memory is released", async || {
         Ok(node.serving().bytes() + node.receiving().bytes() == 0)
     })
@@ -96,7 +96,7 @@ async fn a_device_that_went_and_came_back_between_two_looks_is_opened_anew() {
 }
 
 #[tokio::test]
-async fn a_device_that_only_gives_errors_is_let_go_of_and_tried_anew() {
+async fn device_that_returns_only_errors_is_closed_and_reopened() {
     let device = FakeDevice::new();
     let node = device.start();
     let (mut reader, _server) = connect(&node, &node);
@@ -116,9 +116,9 @@ async fn a_device_that_only_gives_errors_is_let_go_of_and_tried_anew() {
         .unwrap();
 }
 
-/// The first of several reads fails, and the others with it: all of them have completed before anybody buries them.
+/// The first of several reads fails, and the others fail with it. So all have completed before the reader is dropped.
 #[tokio::test]
-async fn what_has_completed_is_not_waited_for() {
+async fn dropped_reader_does_not_poll_for_reads_that_already_completed() {
     let device = FakeDevice::new();
     let node = device.start();
     let before = device.objects();
@@ -132,7 +132,7 @@ async fn what_has_completed_is_not_waited_for() {
     assert!(error.to_string().contains("remote access error"), "{error}");
     let polls = device.polls();
     drop((reader, server));
-    // One slab to serve from, three to receive into.
+    // Only one serving slab and three receiving slabs remain.
     eventually("the objects are released", async || {
         Ok(device.objects() == before + 4)
     })
@@ -156,7 +156,8 @@ async fn memory_that_a_card_may_still_write_is_never_lent_again() {
         eventually("the queue is polled", async || Ok(device.polls() > polls))
             .await
             .unwrap();
-        // The thread that buries is the one that looks: when it has seen this, it is done with the reader.
+        // The keeper thread both cleans up readers and scans devices. Once it reports the removal, it has finished
+        // cleaning up the reader.
         device.plug(false);
         eventually("it is reported as unusable", async || {
             Ok(!node.report().is_usable())
@@ -168,9 +169,9 @@ async fn memory_that_a_card_may_still_write_is_never_lent_again() {
     }
 }
 
-/// Ending a registration hangs: on the keeper's thread, not on that of whoever had the memory.
+/// Deregistering memory hangs here. That must block the keeper thread, not the thread that drops the lease.
 #[tokio::test]
-async fn no_connection_is_made_while_the_keeper_hangs() {
+async fn connections_are_refused_while_the_keeper_thread_hangs() {
     let device = FakeDevice::new();
     let node = device.start();
     let (_reader, server) = connect(&node, &node);
@@ -193,7 +194,7 @@ async fn no_connection_is_made_while_the_keeper_hangs() {
 }
 
 #[tokio::test]
-async fn whoever_is_past_the_limit_of_locked_memory_is_told_how_to_raise_it() {
+async fn registration_beyond_the_locked_memory_limit_says_how_to_raise_it() {
     let device = FakeDevice::new();
     let node = device.start();
     let (_reader, server) = connect(&node, &node);
@@ -213,7 +214,7 @@ async fn whoever_is_past_the_limit_of_locked_memory_is_told_how_to_raise_it() {
 }
 
 #[tokio::test]
-async fn a_port_that_few_can_reach_is_not_offered_in_turn() {
+async fn offers_alternate_between_routable_ports_and_skip_a_link_local_one() {
     let octets = |text: &str| text.parse::<Ipv6Addr>().unwrap().octets();
     let reachable = [[10, 0, 0, 5], [10, 1, 0, 5]].map(|ip| Ipv4Addr::from(ip).to_ipv6_mapped().octets());
     let device = FakeDevice::with_ports(&[octets("fe80::5"), reachable[0], reachable[1]]);

@@ -1,7 +1,8 @@
-//! The library's objects and calls, for the devices of this process.
+//! The libibverbs objects and calls of the fake devices.
 
-// One reason for all of them: the pointers are those that this module gave out, its caller keeps to the order in which the
-// library wants things destroyed, and nobody else has them.
+// All unsafe code here has the same justification. Each object pointer comes from a `Box` that this module handed out,
+// and only the caller holds it. The caller destroys objects in the order that libibverbs requires, so an object's
+// parent is still alive whenever the object is used.
 #![allow(unsafe_op_in_unsafe_fn, clippy::undocumented_unsafe_blocks)]
 
 use super::{Card, DEVICES, State};
@@ -22,12 +23,12 @@ use std::{
 };
 
 const WC_WR_FLUSH_ERR: c_int = 5;
-/// What a read with a wrong key comes to, and one that nobody answers.
+/// The completion statuses of a read with a wrong key, and of a read that gets no response.
 const WC_REM_ACCESS_ERR: c_int = 10;
 const WC_RETRY_EXC_ERR: c_int = 12;
 
 static NEXT_NUMBER: AtomicUsize = AtomicUsize::new(1);
-/// Registered memory by key. Held while something is read, so that it stays.
+/// The registered memory regions, by key. A read holds the lock, so that its regions cannot be deregistered meanwhile.
 static REGIONS: Mutex<BTreeMap<u32, Registered>> = Mutex::new(BTreeMap::new());
 /// Connected queue pairs by number.
 static ROUTES: Mutex<BTreeMap<u32, Route>> = Mutex::new(BTreeMap::new());
@@ -53,7 +54,7 @@ impl Route {
     }
 }
 
-/// The device at the other end of a queue pair, if packets get there and back.
+/// The number of the device at the other end of a queue pair, if packets can travel in both directions.
 fn peer_device(pair: u32) -> Option<u64> {
     let routes = ROUTES.lock();
     let out = routes.get(&pair)?;
@@ -61,7 +62,7 @@ fn peer_device(pair: u32) -> Option<u64> {
     (back.peer == pair && out.reaches(back) && back.reaches(out)).then_some(back.device)
 }
 
-// ---- the library's objects: what the caller knows of each comes first ---------------------------------------
+// ---- Fake objects. Each starts with the libibverbs structure that callers see, so pointers can be cast. ----
 
 #[repr(C)]
 struct Context {
@@ -71,7 +72,7 @@ struct Context {
 }
 
 impl Context {
-    /// The error number of every call: none, unless the device was taken away or fails.
+    /// The error number for calls on this context: `EIO` if the device was unplugged or set to fail, and otherwise 0.
     fn answer(&self) -> c_int {
         match self.birth == self.state.birth() && !self.state.fails.load(SeqCst) {
             true => 0,
@@ -126,7 +127,7 @@ struct Pair {
     known: IbvQp,
     queue: *mut Queue,
     state: AtomicI32,
-    /// Read requests that were swallowed.
+    /// The ids of the read requests that were left hanging. They complete with an error when the pair is flushed.
     swallowed: Mutex<Vec<u64>>,
 }
 
@@ -135,13 +136,13 @@ unsafe fn state<'a>(context: *mut Context) -> &'a State {
     &context.state
 }
 
-/// Gives an object out, and counts it.
+/// Moves `object` to the heap for the caller, and counts it as a live object of the device.
 unsafe fn made<T>(context: *mut Context, object: T) -> *mut T {
     state(context).objects.fetch_add(1, SeqCst);
     Box::into_raw(Box::new(object))
 }
 
-/// Takes it back.
+/// Frees an object that `made` returned, and returns the context's error number.
 unsafe fn destroyed<T>(context: *mut Context, object: *mut T) -> c_int {
     state(context).objects.fetch_sub(1, SeqCst);
     drop(Box::from_raw(object));
@@ -161,7 +162,7 @@ fn text<const N: usize>(text: &str) -> [c_char; N] {
     out
 }
 
-// ---- the library's calls -------------------------------------------------------------------------------------
+// ---- Fake libibverbs calls ----
 
 pub(super) static VERBS: Verbs = Verbs {
     get_device_list,
@@ -249,7 +250,7 @@ unsafe extern "C" fn query_device(context: *mut IbvContext, attr: *mut DeviceAtt
 }
 
 unsafe extern "C" fn query_port(context: *mut IbvContext, _port: u8, attr: *mut PortAttr) -> c_int {
-    // Active, 4096 bytes, Ethernet.
+    // Report an active Ethernet port with an MTU of 4096 bytes.
     (
         (*attr).state,
         (*attr).max_mtu,

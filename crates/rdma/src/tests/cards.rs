@@ -28,7 +28,7 @@ async fn alternate(node: &Rdma, devices: &[FakeDevice; 2]) -> [usize; 2] {
 }
 
 #[tokio::test]
-async fn slabs_are_registered_once_per_device_and_release_a_removed_one() {
+async fn slabs_are_registered_once_per_device_and_freed_when_a_device_is_removed() {
     let devices = [FakeDevice::new(), FakeDevice::new()];
     let node = fake::start(&devices, |_| {});
     assert_eq!(alternate(&node, &devices).await, [2, 2]);
