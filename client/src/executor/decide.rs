@@ -1,8 +1,8 @@
 //! Decides how to handle a task assignment. It is a pure function, so that fencing can be tested as a table.
 //!
-//! An assignment below an accepted fencing token changes nothing, a repeated one never restarts work, and a higher
-//! token replaces the running task. The store persists the token before an action is carried out, and so refuses a
-//! lower one after a restart too.
+//! An assignment with a lower fencing token than one already accepted changes nothing, a repeated assignment never
+//! restarts work, and a higher token replaces the running task. The store persists the token before an action is
+//! carried out, and so refuses a lower one after a restart too.
 
 use crate::store::Fence;
 
@@ -11,12 +11,12 @@ use crate::store::Fence;
 pub(crate) enum TaskKind {
     /// Downloads from the source (the job's `MODEL_DOWNLOAD` task).
     Acquire,
-    /// Replicates from peers (all of the job's copy tasks for one artifact).
+    /// Replicates from peers. One such task covers all of the job's copy tasks for one model version.
     Replicate,
 }
 
 impl TaskKind {
-    /// For logs and metric labels.
+    /// The name used in logs and metric labels.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Acquire => "acquire",
@@ -32,18 +32,18 @@ pub(crate) enum Ask {
     Task(TaskKind),
     /// The task has a new list of peers.
     PeersChanged,
-    /// The artifact's seal was committed.
+    /// The model version's seal was committed.
     Sealed,
     /// Stop, and keep the verified blocks.
     Revoke,
-    /// Stop, remove staging.
+    /// Stop the task, and remove its staging directory.
     Delete,
 }
 
 /// The fields of an assignment that [`decide`] needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// The artifact's generation.
+    /// The generation of the model version.
     pub generation: u64,
     /// The attempt's fencing token.
     pub fence: Fence,
@@ -51,7 +51,7 @@ pub(crate) struct Head {
     pub ask: Ask,
 }
 
-/// The state of an artifact's latest task.
+/// The state of the latest task for a model version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// Transferring, or waiting for the seal.
@@ -62,10 +62,10 @@ pub(crate) enum Phase {
     Revoked,
 }
 
-/// The artifact's latest task since the process started.
+/// The latest task for a model version since the process started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Current {
-    /// The artifact's generation.
+    /// The generation of the model version.
     pub generation: u64,
     /// The attempt's fencing token.
     pub fence: Fence,
@@ -80,7 +80,7 @@ pub(crate) struct Current {
 pub(crate) enum Refusal {
     /// A higher fencing token was accepted.
     StaleFence,
-    /// The same fencing token, but an older generation of the artifact.
+    /// The assignment has the same fencing token, but an older generation of the model version.
     StaleGeneration,
     /// This attempt has been revoked.
     Revoked,
@@ -105,7 +105,7 @@ pub(crate) enum Action {
     Stop,
     /// Stop the task if one runs, then remove staging.
     Remove,
-    /// No task needs this update, which is not an error.
+    /// Do nothing, because no running task needs this update. This is not an error.
     Ignore,
     /// Change nothing, and report the reason.
     Refuse(Refusal),
@@ -118,7 +118,8 @@ impl Action {
     }
 }
 
-/// `accepted` is the highest fencing token that the caller knows this node to have accepted for the artifact.
+/// Decides what to do with the assignment `head`. `accepted` is the highest fencing token that the caller knows this
+/// node to have accepted for the model version.
 pub(crate) fn decide(current: Option<&Current>, accepted: Fence, head: &Head) -> Action {
     let floor = current.map_or(accepted, |c| accepted.max(c.fence));
     if head.fence < floor {
@@ -132,7 +133,7 @@ pub(crate) fn decide(current: Option<&Current>, accepted: Fence, head: &Head) ->
             } else {
                 Action::Start
             };
-            // Any other attempt is a later one, since it is not below the floor.
+            // Lower tokens were refused above, so a different token means a later attempt.
             let Some(same) = current.filter(|c| c.fence == head.fence) else {
                 return start;
             };
@@ -193,8 +194,8 @@ mod tests {
         let f = fence;
         #[rustfmt::skip]
         let rows: &[Row] = &[
-            // current                          token    gen  head    ask              action
-            // Nothing known of the artifact.
+            // Columns: current task, accepted token, generation, assignment's token, kind of assignment, expected
+            // action. In the first group, the node has no task for the model version.
             (None,                              f(0, 0), 5, f(1, 1), Task(Acquire),    Start),
             (None,                              f(1, 1), 5, f(1, 1), Task(Acquire),    Start), // after a restart
             (None,                              f(1, 2), 5, f(1, 1), Task(Acquire),    Refuse(Refusal::StaleFence)),
@@ -215,7 +216,7 @@ mod tests {
             (current(3, Replicate, Ended),      f(1, 3), 5, f(1, 4), Task(Replicate),  Start),
             (current(3, Replicate, Revoked),    f(1, 3), 5, f(1, 4), Task(Replicate),  Start),
             (current(3, Acquire, Running),      f(1, 3), 5, f(2, 1), Task(Acquire),    Replace), // a new epoch
-            // Another kind or generation under the same fence.
+            // Another task kind or generation under the same fencing token.
             (current(3, Acquire, Running),      f(1, 3), 5, f(1, 3), Task(Replicate),  Replace),
             (current(3, Acquire, Ended),        f(1, 3), 5, f(1, 3), Task(Replicate),  Start),
             (current(3, Acquire, Running),      f(1, 3), 6, f(1, 3), Task(Acquire),    Replace),

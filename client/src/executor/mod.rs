@@ -1,14 +1,14 @@
 //! Runs the leader's task assignments and reports their outcomes.
 //!
-//! A task stages one artifact (a model version): it downloads it from the source or replicates it from peers, checks
-//! it against the seal (the committed root digest), and moves it to its final directory. Each assignment carries a
-//! fencing token, which rises with every attempt.
+//! A task stages one model version: it downloads it from the source or replicates it from peers, checks it against the
+//! seal (the committed root digest), and moves it to its final directory. Each assignment carries a fencing token,
+//! which rises with every attempt.
 //!
 //! Guarantees:
-//! - Each artifact has one task at a time. A later attempt starts after the earlier one has stopped.
-//! - An assignment below an accepted fencing token changes nothing, even after a restart.
-//! - A repeated assignment (after a reconnect, or from the next leader) restarts nothing while its outcome is kept
-//!   ([`MAX_OUTCOMES`] artifacts).
+//! - Each model version has one task at a time. A later attempt starts after the earlier one has stopped.
+//! - An assignment with a lower fencing token than one already accepted changes nothing, even after a restart.
+//! - A repeated assignment (after a reconnect, or from the next leader) restarts nothing while its outcome is kept.
+//!   Outcomes are kept for [`MAX_OUTCOMES`] model versions.
 //! - A task continues while no master is reachable, and its outcome is kept ([`Reports`]).
 //!
 //! Assignments do not survive a restart, but verified blocks do. The master sees them in the local inventory and
@@ -49,8 +49,8 @@ pub(crate) fn blocking_calls(limits: &crate::budget::Limits) -> usize {
     fixed + limits.rehashes() + limits.local_copies() + limits.signature_readers()
 }
 
-/// Beyond this many workers, the oldest idle one is dropped, since each takes some kilobytes. The store still has its
-/// fencing token and blocks, and the reports have its outcome.
+/// Beyond this many workers, the oldest idle one is dropped, since each takes some kilobytes. Nothing is lost: the
+/// store keeps its model's fencing token and blocks, and the reports keep its outcome.
 const MAX_WORKERS: usize = 128;
 
 struct Handle {
@@ -79,7 +79,8 @@ pub(crate) struct Executor {
 }
 
 impl Executor {
-    /// Tasks will run on the current runtime. `download_limit` is the one that `transfer` obeys.
+    /// Starts the executor, whose tasks will run on the current runtime. `download_limit` must be the limiter that
+    /// `transfer` uses.
     ///
     /// With a `publisher`, deletions remove a model's links first, and eviction leaves linked models alone. If it has
     /// trusted keys, tasks stage only signed models.

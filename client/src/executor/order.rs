@@ -25,13 +25,13 @@ pub(crate) struct Assignment {
     pub(crate) payload: Payload,
     /// Set if this node is one of several seeds.
     pub(super) share: Option<Share>,
-    /// The versions to accept deltas against, the best first.
+    /// The model versions that may serve as the base for deltas, best first.
     pub(super) bases: Vec<ModelRef>,
-    /// The source of one file, which selects the trusted keys.
+    /// The source location of one of the model's files. It selects the keys that are trusted to sign the model.
     pub(super) origin: String,
     /// The scope of the token that requested the model.
     pub(super) scope: Option<Scope>,
-    /// The versions that may have some of the same objects.
+    /// Other versions downloaded from a bucket, whose local copies may have some of the same objects.
     pub(crate) bucket_copies: Vec<pb::BucketCopy>,
 }
 
@@ -46,16 +46,17 @@ pub(crate) enum Payload {
     PeersChanged(Vec<pb::Peer>),
     /// The committed seal.
     Sealed(Seal),
-    /// Stop the task, for this reason.
+    /// Stop the task. The string gives the reason.
     Revoke(String),
-    /// Remove staging, for this reason.
+    /// Remove the staging directory. The string gives the reason.
     Delete(String),
 }
 
-/// An artifact's files and their division into blocks. The task decodes the manifest, since that can take long.
+/// A model's files and their division into blocks. The manifest stays encoded until the task decodes it, since that can
+/// take long.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
-    /// [`mooncake_proto::manifest::Manifest::encode`].
+    /// The manifest, as encoded by [`mooncake_proto::manifest::Manifest::encode`].
     pub manifest: Bytes,
     /// The block size in bytes.
     pub block_size: u32,
@@ -63,12 +64,13 @@ pub(crate) struct Layout {
     pub algorithm: Algorithm,
 }
 
-/// See [`Payload::Acquire`].
+/// An assignment to download a model from its source. See [`Payload::Acquire`].
 #[derive(Clone, Debug)]
 pub(crate) struct AcquireOrder {
-    /// The artifact's files and blocks.
+    /// The model's files and blocks.
     pub layout: Layout,
-    /// [`mooncake_proto::manifest::Sources::encode`]: may hold signed URLs, never shown.
+    /// The source list, as encoded by [`mooncake_proto::manifest::Sources::encode`]. It may hold signed URLs, so it is
+    /// never logged.
     pub sources: Redacted,
     /// The seal that the download must reproduce.
     pub expected_seal: Option<Seal>,
@@ -76,10 +78,10 @@ pub(crate) struct AcquireOrder {
     pub require_checksums: bool,
 }
 
-/// See [`Payload::Replicate`].
+/// An assignment to replicate a model from peers. See [`Payload::Replicate`].
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicateOrder {
-    /// The artifact's files and blocks.
+    /// The model's files and blocks.
     pub layout: Layout,
     /// The nodes that have, or will have, blocks.
     pub peers: Vec<pb::Peer>,
@@ -191,7 +193,8 @@ impl Assignment {
     }
 }
 
-/// Adds an assignment to one artifact's queue and drops those that it supersedes. Returns it if it is stale.
+/// Adds an assignment to one model version's queue, and drops those that it supersedes. If the new assignment is stale,
+/// it is returned instead.
 ///
 /// The queue holds at most one assignment of each kind, all with the same fencing token. So it stays bounded however
 /// much a master sends while a task is slow to stop.
@@ -202,7 +205,7 @@ pub(super) fn enqueue(queue: &mut VecDeque<Assignment>, new: Assignment) -> Opti
     queue.retain(|q| q.fence == new.fence);
     let ask = new.head().ask;
     match queue.iter_mut().find(|q| q.head().ask == ask) {
-        // Keep the position: a seal must not overtake the task that waits for it.
+        // Replace it in place, so that a queued seal cannot overtake the task that needs it.
         Some(same) => *same = new,
         None => queue.push_back(new),
     }

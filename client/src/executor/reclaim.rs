@@ -1,4 +1,5 @@
-//! Frees space for a task: first quarantine, then staging that no job needs, then (with `--evict`) unused models.
+//! Frees disk space for a task. It removes quarantined files first, then staging directories that no job needs, and
+//! then (with `--evict`) unused models.
 
 use super::{Executor, Outcome, run::Shared, store_failure};
 use crate::{
@@ -10,18 +11,19 @@ use prost::Message;
 use std::{sync::Arc, time::Duration};
 use tokio::sync::{Mutex, watch};
 
-/// The candidates of one request must fit into a frame.
+/// The size limit for the eviction candidates in one request, which must fit into a frame.
 const MAX_CANDIDATES_BYTES: usize = MAX_SESSION_FRAME_BYTES * 3 / 4;
-/// How often the store is compared with its limits, and the pause after nothing could be freed.
+/// How often the store's usage is compared with its limits. `LIMIT_RETRY` is the pause after nothing could be freed.
 const LIMIT_INTERVAL: Duration = Duration::from_secs(2);
 const LIMIT_RETRY: Duration = Duration::from_secs(30);
 
-/// The exchange with the leader. The session sends `request`, again after each reconnect, and sets `response`.
+/// Carries requests for space to the leader, and its responses. The session sends `request`, again after each
+/// reconnect, and sets `response`.
 #[derive(Default)]
 pub(crate) struct Reclaimer {
     pub(crate) request: watch::Sender<Option<pb::Reclaim>>,
     pub(crate) response: watch::Sender<pb::Reclaimed>,
-    /// Held by the one task that is freeing space, until it has taken that space.
+    /// Held by the one task that is freeing space, until it has allocated that space.
     pub(super) lock: Mutex<()>,
 }
 
@@ -58,8 +60,8 @@ impl Executor {
 }
 
 impl Shared {
-    /// Takes one step towards `needed_bytes` more free space, and returns whether another may help. Waits for as long
-    /// as the leader takes, which can include rereading a copy on another node. The caller holds [`Reclaimer::lock`].
+    /// Runs one round of freeing `needed_bytes`, and returns whether another round may help. Waits for as long as the
+    /// leader takes, which can include rereading a copy on another node. The caller holds [`Reclaimer::lock`].
     pub(super) async fn reclaim(
         self: &Arc<Self>,
         needed_bytes: u64,
@@ -97,7 +99,8 @@ impl Shared {
         Ok(progress)
     }
 
-    /// The remedy to append to an error, after [`Shared::reclaim`] has freed too little, and its private detail.
+    /// Returns the remedy to append to an error after [`Shared::reclaim`] has freed too little, and further detail that
+    /// only callers without a team scope may see.
     pub(super) fn space_advice(&self) -> (String, String) {
         if !self.store.evicts() {
             return (
@@ -115,7 +118,7 @@ impl Shared {
         match names.is_empty() {
             true => (format!("{why}. See `mooncakectl models get`"), String::new()),
             false => (
-                // A team is not shown the names, which may be another team's.
+                // The names go in the private detail, because they may belong to another team.
                 format!("{why}. Look for unneeded versions with `mooncakectl models list`"),
                 format!("{}{}", mooncake_proto::scope::LAST_COPIES, names.join(", ")),
             ),
@@ -134,7 +137,8 @@ impl Shared {
             })
     }
 
-    /// A link stays on an old version until the node has the pin's current one.
+    /// Whether a pin's link points to this version. A link stays on an old version until the node has the pin's current
+    /// one.
     pub(super) fn is_linked(&self, model: &ModelRef) -> bool {
         self.publisher.as_ref().is_some_and(|publisher| {
             let catalog = publisher.catalog().borrow().clone();
@@ -143,7 +147,8 @@ impl Shared {
         })
     }
 
-    /// The request for space that staging this version would cause now. It needs no bytes if the version fits.
+    /// Returns the request for space that staging this version would cause now. Its `needed_bytes` is 0 if the version
+    /// fits.
     pub(super) async fn preview_reclaim(
         self: &Arc<Self>,
         wanted: pb::Reclaimable,
@@ -176,7 +181,8 @@ impl Shared {
         blocking(preview).await?
     }
 
-    /// Staging first, then models by last use. `None` if the store is empty.
+    /// Lists the copies that could be removed: staging copies first, then published ones, least recently used first.
+    /// Returns `None` if the store is empty.
     fn candidates(&self) -> Option<Vec<pb::Reclaimable>> {
         if let Some(publisher) = &self.publisher {
             publisher.catch_up();

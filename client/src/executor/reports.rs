@@ -42,24 +42,25 @@ pub(crate) const MAX_BAD_SOURCES: usize = 64;
 /// The state that a running task shares with its transfer and its reports.
 #[derive(Debug, Default)]
 pub(crate) struct Live {
-    /// Set once the store has created or resumed the artifact.
+    /// The local copy, set once the store has created or resumed it.
     pub artifact: OnceLock<Arc<LocalCopy>>,
     /// The byte counts of this attempt.
     pub counters: Arc<TransferCounters>,
     pub(crate) savings: Arc<Savings>,
-    /// See [`activity::BEFORE_FILES`].
+    /// Records the source's failures before the local copy exists. See [`activity::BEFORE_FILES`].
     pub(crate) before_files: Arc<activity::Activity>,
     /// The task is copying files from other models on this node.
     pub(crate) is_copying: AtomicBool,
-    /// The most that the store was seen to have reread after a restart.
+    /// The highest count seen so far of the bytes that the store has reread after a restart.
     rescanned_bytes: AtomicU64,
     /// The download limit that all tasks share.
     limit: Arc<Rate>,
     /// The scope of the token that requested the model.
     pub(crate) scope: Option<Arc<Scope>>,
-    /// See [`Transfer::bucket_location`](super::Transfer::bucket_location). Set by a task that reads the source.
+    /// Identifies the bucket directory that the model comes from. Set only by a task that reads the source. See
+    /// [`Transfer::bucket_location`](super::Transfer::bucket_location).
     pub(super) bucket_location: OnceLock<String>,
-    /// Peers that the transfer gave up on, newest last. Locked only for a push or a copy.
+    /// The peers that the transfer gave up on, newest last. The lock is held only to add an entry or to clone the list.
     bad_sources: Mutex<VecDeque<pb::BadSource>>,
 }
 
@@ -76,7 +77,7 @@ impl Live {
         }
     }
 
-    /// The bytes that were read to check them. It only grows, which tells the leader that the task has not stalled.
+    /// The number of bytes read for verification. It only grows, which tells the leader that the task has not stalled.
     fn checked_bytes(&self) -> u64 {
         if let Some((read, _)) = self
             .artifact
@@ -113,7 +114,7 @@ pub(crate) enum Outcome {
 }
 
 impl Outcome {
-    /// For logs and metric labels.
+    /// The name used in logs and metric labels.
     pub(crate) fn name(&self) -> &'static str {
         match self {
             Self::Running => "running",
@@ -134,7 +135,7 @@ struct Entry {
     fence: Fence,
     kind: TaskKind,
     outcome: Outcome,
-    /// Dropped when the task ends, so that a report does not keep the artifact open.
+    /// The running task's state. It is dropped when the task ends, so that a report does not keep the local copy open.
     live: Option<Arc<Live>>,
     /// The final report, once `live` is gone.
     final_report: Option<Box<pb::TaskReport>>,
@@ -143,7 +144,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// `None` once the task has ended.
+    /// What the task is currently waiting for, or `None` once it has ended.
     fn wait(&self) -> Option<pb::Wait> {
         let live = self.live.as_ref().filter(|_| !self.outcome.is_final())?;
         let Some(artifact) = live.artifact.get() else {
@@ -248,7 +249,7 @@ impl Entry {
             }
         };
         report.outcome = outcome as i32;
-        // A final report is built only once.
+        // Taking the traffic counters is safe here, because a final report is built only once.
         if self.outcome.is_final() {
             let artifact = live.and_then(|live| live.artifact.get());
             report.traffic = artifact.map_or(Some(pb::Traffic::default()), |it| it.traffic.take());
@@ -278,17 +279,17 @@ pub(crate) fn wire_failure(failure: &TaskFailure) -> pb::Failure {
     }
 }
 
-/// The latest task of each artifact, indexed so that a report does not read the thousands that ended earlier.
+/// The latest task of each model version, indexed so that a report does not read the thousands that ended earlier.
 #[derive(Debug, Default)]
 struct Entries {
     all: BTreeMap<ModelRef, Entry>,
     running: BTreeSet<ModelRef>,
-    /// By [`Entry::version`].
+    /// The tasks that have ended, keyed by [`Entry::version`].
     ended: BTreeMap<u64, ModelRef>,
 }
 
 impl Entries {
-    /// Returns the entry that it replaces.
+    /// Inserts an entry, and returns the one that it replaces.
     fn insert(&mut self, model: &ModelRef, entry: Entry) -> Option<Entry> {
         let old = self.remove(model);
         if entry.outcome.is_final() {
@@ -321,7 +322,8 @@ impl Entries {
 struct Inner {
     entries: Entries,
     refusals: VecDeque<pb::TaskReport>,
-    /// Revoked attempts, which must not start again. The lowest version is the oldest.
+    /// Revoked attempts, which must not start again. Each has the `version` at which it was revoked, so that the oldest
+    /// can be dropped.
     revoked: HashMap<ModelRef, (u64, Current)>,
     version: u64,
     /// The bytes of tasks that have ended or left `entries`.
@@ -340,7 +342,7 @@ impl Inner {
 /// Transferred payload bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Moved {
-    /// From sources and peers.
+    /// The bytes received from sources and peers.
     pub fetched_bytes: u64,
     /// The part of `fetched_bytes` that was fetched again.
     pub refetched_bytes: u64,
@@ -362,7 +364,7 @@ impl Moved {
 pub(crate) struct Totals {
     /// The bytes of all tasks.
     pub moved: Moved,
-    /// Changes of outcome by kind and name.
+    /// How many times tasks have reached each outcome, by task kind and outcome name.
     pub outcomes: BTreeMap<(TaskKind, &'static str), u64>,
     /// Tasks that have not ended, by kind.
     pub running: BTreeMap<TaskKind, u64>,
@@ -371,7 +373,7 @@ pub(crate) struct Totals {
 /// All reports of this node. Shared by the executor, which writes, and the session, which sends.
 #[derive(Debug)]
 pub(crate) struct Reports {
-    /// Held briefly. An artifact's locks may be taken while holding it, never the other way round.
+    /// The lock is held briefly. A local copy's locks may be taken while holding it, never the other way round.
     inner: Mutex<Inner>,
     /// Incremented when an outcome changes, so that the session sends it immediately.
     changed: watch::Sender<u64>,
@@ -394,7 +396,7 @@ pub(crate) struct Cursor {
 }
 
 impl Reports {
-    /// Records the start of a task, which replaces the artifact's earlier report.
+    /// Records the start of a task, which replaces the model version's earlier report.
     pub(crate) fn start(
         &self,
         model: &ModelRef,
@@ -422,8 +424,8 @@ impl Reports {
         self.notify(inner);
     }
 
-    /// Sets the outcome of the task under `fence`. Does nothing if the artifact has another task by now.
-    /// `private_detail` continues a failure's message for callers without a scope.
+    /// Sets the outcome of the task with the token `fence`. Does nothing if the model version has another task by now.
+    /// `private_detail` is appended to a failure's message, but only for callers without a team scope.
     pub(crate) fn record(&self, model: &ModelRef, fence: Fence, outcome: Outcome, private_detail: &str) {
         let mut inner = self.inner.lock();
         if inner.entries.all.get(model).is_none_or(|e| e.fence != fence) {
@@ -451,7 +453,7 @@ impl Reports {
         self.notify(inner);
     }
 
-    /// Makes the artifact's report due again.
+    /// Marks the model version's report to be sent again.
     pub(crate) fn repeat(&self, model: &ModelRef) {
         let mut inner = self.inner.lock();
         inner.version += 1;
@@ -462,7 +464,7 @@ impl Reports {
         self.notify(inner);
     }
 
-    /// Drops the artifact's report, and remembers the revoked attempt if there was one.
+    /// Drops the model version's report, and remembers the revoked attempt if there was one.
     pub(crate) fn forget(&self, model: &ModelRef, revoked: Option<Current>) {
         let mut inner = self.inner.lock();
         if let Some(old) = inner.entries.remove(model) {
@@ -480,7 +482,7 @@ impl Reports {
         }
     }
 
-    /// The artifact's latest task, if it has ended or was revoked.
+    /// The model version's latest task, if it has ended or was revoked.
     pub(crate) fn settled(&self, model: &ModelRef) -> Option<Current> {
         let inner = self.inner.lock();
         let ended = inner.entries.all.get(model).filter(|e| e.outcome.is_final());
@@ -529,7 +531,7 @@ impl Reports {
         self.changed.subscribe()
     }
 
-    /// The outcome of an artifact's task.
+    /// The outcome of the model version's latest task.
     pub(crate) fn outcome(&self, model: &ModelRef) -> Option<Outcome> {
         self.inner
             .lock()
@@ -539,7 +541,7 @@ impl Reports {
             .map(|e| e.outcome.clone())
     }
 
-    /// The tasks that have not ended, without their pins.
+    /// Lists the tasks that have not ended. The pins of each transfer are not filled in.
     pub(crate) fn transfers(&self) -> NodeTransfers {
         let mut all = NodeTransfers::default();
         all.transfers
@@ -556,7 +558,7 @@ impl Reports {
         all
     }
 
-    /// For metrics.
+    /// The cumulative byte and task counts, for metrics.
     pub(crate) fn totals(&self) -> Totals {
         let inner = self.inner.lock();
         let mut totals = Totals {

@@ -21,21 +21,22 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Concurrent starts of checks, concurrent inspections and concurrent deletions. Each occupies a thread.
+/// The concurrency limit for each of: starting checks, inspections and deletions. Each of these occupies a thread.
 pub(super) const MAX_CHECKS: usize = 4;
-/// Models whose headers are read concurrently for a summary.
+/// The maximum number of models whose file headers are read concurrently to build a summary.
 pub(super) const MAX_SUMMARIES: usize = 2;
 /// A request fails if the disk makes no progress for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// The leader waits two seconds for an inspection, so a slow signer or summary is left out.
+/// The timeout for finding a copy's signer or summary. The leader waits only two seconds for an inspection, so a slow
+/// detail is omitted.
 const DETAILS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a deletion waits for the model's task to stop, and the polling interval.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 const STOP_POLL: Duration = Duration::from_millis(10);
 
 impl Executor {
-    /// Returns the response's data. Dropping the future abandons the request.
-    /// `progress` is signaled whenever a check has read something.
+    /// Handles one request, and returns the response's data. Dropping the future abandons the request. `progress` is
+    /// signaled whenever a check has read something.
     pub(crate) async fn handle(
         &self,
         request: Option<Body>,
@@ -78,7 +79,7 @@ impl Executor {
         Ok(listing)
     }
 
-    /// Text to append to the failure's message for callers without a scope.
+    /// Text to append to the failure's message, which only callers without a team scope may see.
     pub(crate) fn private_detail(&self, failure: &TaskFailure) -> Option<String> {
         self.shared.private_detail(failure)
     }
@@ -92,7 +93,7 @@ impl Executor {
             if check.reread {
                 self.join_check(&model, Depth::Full, &progress).await?;
             }
-            // Also after a reread, which can take hours.
+            // Check for changed files even after a full reread, because the reread can take hours.
             let artifact = self.join_check(&model, Depth::Changed, &progress).await?;
             let (copy, slot) = (artifact.clone(), self.shared.checks.clone().acquire_owned().await);
             blocking(move || {
@@ -247,7 +248,8 @@ impl Executor {
                     return Ok(());
                 }
                 let _exclusion = exclusion.map_err(|why| TaskFailure::transient(Code::DeleteFailed, why))?;
-                // The masters protect only the pins that they know.
+                // Refuse if an old pin still links to the copy. The masters cannot check this, because they protect
+                // only the pins that they know.
                 if let Some(link) = publisher.and_then(|publisher| publisher.inherited_link(&model)) {
                     let why = format!(
                         "a pin from before the masters were lost links to it. Delete {} first",

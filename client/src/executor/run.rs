@@ -41,18 +41,21 @@ use std::{
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Tasks that prepare their staging concurrently. Each blocks a thread, and more would not make the disk faster.
+/// The maximum number of tasks that prepare their staging concurrently. Each blocks a thread, and more would not make
+/// the disk faster.
 pub(crate) const MAX_BEGINS: usize = 4;
-/// Concurrent commits. Those of repairs can take hours, and must leave slots for the others.
+/// The maximum number of concurrent commits. The commit of a repair can take hours, so there must be enough slots left
+/// for the others.
 pub(crate) const MAX_PUBLISHES: usize = 16;
-/// Fencing tokens that are persisted concurrently. Each waits for a sync of the same file.
+/// The maximum number of fencing tokens that are persisted concurrently. Each waits for a sync of the same file.
 pub(super) const MAX_FENCE_SYNCS: usize = 4;
 /// Concurrent removals of staging directories.
 pub(super) const MAX_REMOVALS: usize = 2;
-/// Repairs of a complete copy that does not reproduce the seal, before the attempt fails. A peer sending corrupt
-/// blocks costs one. A second may be bad luck, but a third points to a defect.
+/// How often a complete copy that does not reproduce the seal is repaired before the attempt fails. A peer that sends
+/// corrupt blocks causes one repair. A second may be bad luck, but a third points to a defect.
 const MAX_REPAIRS: u32 = 3;
-/// Rounds of freeing space for one task, and those among them that report no progress.
+/// The maximum number of rounds of freeing space for one task. At most `MAX_IDLE_RECLAIMS` of them may make no
+/// progress.
 pub(super) const MAX_RECLAIMS: u32 = 64;
 const MAX_IDLE_RECLAIMS: u32 = 3;
 
@@ -61,8 +64,8 @@ pub(super) struct Shared {
     pub(super) store: Store,
     pub(super) transfer: Arc<dyn Transfer>,
     pub(super) reports: Arc<Reports>,
-    /// Downloads depend only on their sources, so queueing them cannot deadlock. Replications can wait for each other
-    /// across nodes, and therefore have no limit.
+    /// Limits concurrent downloads. They depend only on their sources, so queueing them cannot deadlock. Replications
+    /// can wait for each other across nodes, and therefore have no limit.
     pub(super) downloads: Semaphore,
     pub(super) begins: Semaphore,
     pub(super) rehashes: Semaphore,
@@ -86,7 +89,7 @@ impl Shared {
             .then(|| self.transfer.allowed_sources())
     }
 
-    /// Set if the node has trusted keys.
+    /// The signature verifier, if the node has trusted keys.
     pub(super) fn verifier(&self) -> Option<&Arc<Verifier>> {
         self.publisher.as_ref()?.verifier()
     }
@@ -103,16 +106,16 @@ pub(super) struct Task {
     pub(super) cancel: CancellationToken,
     pub(super) share: Option<Share>,
     pub(super) origin: String,
-    /// The node had published the model before, and only restores what it had.
+    /// Whether the task repairs a damaged copy that the node had published before.
     pub(super) is_repair: bool,
     pub(super) bucket_copies: Vec<pb::BucketCopy>,
-    /// What is left to copy from other local models.
+    /// The data that remains to be copied from other local models.
     pub(super) reuse: parking_lot::Mutex<Option<Reuse>>,
 }
 
 pub(super) struct Failure {
     pub(super) public: TaskFailure,
-    /// Continues the message for callers without a scope. It can name other teams' models.
+    /// Text to append to the message, only for callers without a team scope, because it can name other teams' models.
     pub(super) private_detail: String,
 }
 
@@ -141,7 +144,7 @@ impl Work {
 }
 
 impl Task {
-    /// Returns the seal and the final directory.
+    /// Runs the task to completion. Returns the seal and the copy's final directory.
     pub(super) async fn run(mut self, work: Work) -> Result<(Seal, PathBuf), Failure> {
         self.finish_check().await?;
         self.is_repair = self
@@ -181,8 +184,8 @@ impl Task {
             .ok_or_else(TaskFailure::canceled)
     }
 
-    /// A copy that predates the node's trusted keys is restored for the engines that use it, but no job may count it
-    /// if it is unsigned.
+    /// Checks the signature of a copy after its repair. A copy that predates the node's trusted keys is repaired for
+    /// the engines that use it, but no job may count it if it is unsigned.
     async fn check_repaired(&mut self) -> Result<(), TaskFailure> {
         let was_repair = std::mem::take(&mut self.is_repair);
         let Some(artifact) = self.live.artifact.get().filter(|_| was_repair) else {
@@ -205,7 +208,8 @@ impl Task {
             let decoded =
                 blocking(move || Sources::decode(&sources).map_err(|_| undecodable("source list"))).await??;
             drop(slot);
-            // The masters may name the source of an earlier download.
+            // Prefer this download's own source as the origin, because the masters may have sent that of an earlier
+            // download.
             if let Some(own) = decoded.0.iter().find(|url| Sources::is_place(url)) {
                 self.origin.clone_from(own);
             }
@@ -247,7 +251,7 @@ impl Task {
             (artifact, own)
         };
         let committed = match work.expected_seal {
-            // Already committed, and `Transfer::acquire` has compared it.
+            // The seal is already committed, and `Transfer::acquire` has compared the copy with it.
             Some(seal) => seal,
             None => {
                 tracing::info!(model = %self.model, fence = %self.fence, root = %own.root, "acquired, waiting for the seal to be committed");
@@ -335,7 +339,7 @@ impl Task {
             }
             match self.publish(artifact.clone(), committed).await? {
                 Ok(path) => return Ok((committed, path)),
-                // The fetch knows the seal by now, and finds out which blocks are wrong.
+                // Fetch again. The fetch knows the seal by now, and finds out which blocks are wrong.
                 Err(e @ (PublishError::RootMismatch { .. } | PublishError::NotWhole { .. }))
                     if !matches!(artifact.state(), CopyState::Staged { .. }) =>
                 {
@@ -359,7 +363,8 @@ impl Task {
             .map(Arc::as_ref)
     }
 
-    /// Refuses a model before it takes any space: if it has no signature, or a download can read a bad one.
+    /// Refuses a model before it takes any space, if it has no signature or if the signature read from its source is
+    /// invalid.
     async fn check_source_signature(
         &self,
         manifest: &Arc<Manifest>,
@@ -373,7 +378,8 @@ impl Task {
             return Ok(());
         };
         let check = async {
-            // The download reports a source that cannot be read, and may not need it.
+            // Ignore read errors here. The download reports an unreadable source itself, and may not need to read it at
+            // all.
             let read = self
                 .shared
                 .transfer
@@ -410,7 +416,8 @@ impl Task {
             Ok(signer) => tracing::info!(model = %self.model, signer, "signature verified"),
             Err(failure) => {
                 if failure.is(Code::ChecksumMismatch) && !artifact.is_published() {
-                    // A retry must not resume these bytes. Should that fail, it refuses them again.
+                    // Discard the blocks, so that a retry does not resume from them. If discarding fails, the retry
+                    // rejects them again.
                     let artifact = artifact.clone();
                     let _ = blocking(move || artifact.forget(&Vec::from_iter(0..artifact.blocks().len())))
                         .await?;
@@ -421,7 +428,7 @@ impl Task {
         Ok(())
     }
 
-    /// Reports the source's failures for as long as `requests` runs.
+    /// Awaits `requests`, and meanwhile reports the source's failures as the task's reason for waiting.
     async fn observed<T>(&self, requests: impl Future<Output = T>) -> T {
         let result = crate::activity::BEFORE_FILES
             .scope(self.live.before_files.clone(), requests)
@@ -474,7 +481,8 @@ impl Task {
         drop(slot);
         self.observed(self.check_source_signature(&new.manifest, sources))
             .await?;
-        // A download never reads an empty file, and a bucket lists an empty object as a directory.
+        // Pick a non-empty file as the source to probe: a download never reads an empty file, and a bucket lists an
+        // empty object as a directory.
         let mut files = new.manifest.files.iter().zip(sources);
         let source =
             files.find_map(|(file, url)| (file.size_bytes > 0 && Sources::is_place(url)).then_some(url));
@@ -501,7 +509,7 @@ impl Task {
         Ok(artifact)
     }
 
-    /// The files that this task may take from other models.
+    /// Determines which other local models this task may reuse files from.
     async fn reusable(
         &self,
         manifest: Arc<Manifest>,
@@ -527,7 +535,7 @@ impl Task {
         })
     }
 
-    /// What a download from these `sources` may take from the downloads that have ended without a seal.
+    /// Determines which files a download from `sources` may reuse from earlier downloads that ended without a seal.
     async fn salvageable(
         &self,
         manifest: Arc<Manifest>,
@@ -579,8 +587,8 @@ impl Task {
         }
     }
 
-    /// Takes the artifact's space, freeing some first if necessary. A download frees none for a `source` that it
-    /// cannot read.
+    /// Allocates the copy's disk space, freeing some first if necessary. A download frees none if it cannot read
+    /// `source`.
     async fn allocate(
         &self,
         new: NewCopy,
@@ -618,12 +626,14 @@ impl Task {
                     if let Some(source) = source {
                         self.observed(self.probe(source)).await?;
                     }
-                    // Eviction takes what was used least recently, which should not be this task's base.
+                    // Mark this task's delta base as used, so that eviction, which removes the least recently used
+                    // copies, spares it.
                     let base = self.live.savings.candidates.first();
                     if let Some(base) = base.and_then(|base| self.shared.store.find(base)) {
                         blocking(move || base.note_use()).await?;
                     }
-                    // Measure again afterwards: the task ahead of this one changes the free space.
+                    // Retry the allocation once the lock is held, because the previous holder may have changed the free
+                    // space.
                     reclaiming = Some(self.shared.reclaimer.lock.lock().await);
                     return Ok(());
                 }
@@ -648,7 +658,7 @@ impl Task {
             .flat_map(|reuse| std::iter::repeat_n(reuse, limits.disk_workers() / 2));
         let copies = Vec::from_iter(copies.map(|reuse| self.copy(reuse.clone())));
         drop(reuse);
-        // Await all of them even if one fails, so that nothing touches the artifact after the task ends.
+        // Await all of them even if one fails, so that nothing touches the copy after the task ends.
         let (rehashes, copies) = tokio::join!(rehashes, join_all(copies));
         rehashes.into_iter().chain(copies).collect::<Result<(), _>>()?;
         artifact.check_open().map_err(|e| store_failure(&e))
@@ -663,7 +673,8 @@ impl Task {
         }
     }
 
-    /// Rehashes blocks from before a restart. It queues for each step, so that tasks alternate.
+    /// Rehashes the blocks that were stored before a restart. It takes a new slot for each step, so that concurrent
+    /// tasks alternate.
     async fn rehash(&self, artifact: &Arc<LocalCopy>) -> Result<(), TaskFailure> {
         let mut progress = artifact.progress();
         while !artifact.rehashed() {
@@ -676,7 +687,7 @@ impl Task {
                 tokio::select! {
                     biased;
                     () = self.cancel.cancelled() => return Err(TaskFailure::canceled()),
-                    // Its sender lives in the artifact.
+                    // This cannot fail, because the copy owns the sender.
                     _ = progress.changed() => {}
                 }
             }

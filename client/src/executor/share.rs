@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 /// The main seed stops waiting for the others when no block arrives for this long.
 const STALL: Duration = Duration::from_secs(2);
 
-/// This node's part in the download.
+/// The part of a download that is assigned to this node, as one of several seeds.
 #[derive(Debug)]
 pub(super) struct Share {
     plan: pb::Share,
@@ -40,7 +40,7 @@ impl Share {
 }
 
 impl Task {
-    /// An extra seed: downloads its share while `fetch` replicates.
+    /// Runs an extra seed's task: it downloads its share from the source while it replicates the rest from peers.
     pub(super) async fn fetch_with_share(
         &self,
         artifact: &Arc<LocalCopy>,
@@ -55,12 +55,14 @@ impl Task {
         tokio::join!(fetch, self.download_share(artifact, &share, &stop)).0
     }
 
-    /// The main seed: downloads its share and collects the others', waiting at most as long again as its own took.
+    /// Runs the main seed's part: it downloads its own share, and collects the other shares from peers. It waits for
+    /// those for about as long as its own share took.
     pub(super) async fn collect_shares(&self, artifact: &Arc<LocalCopy>, share: Share, sources: &Sources) {
         let files = artifact.manifest().files.iter().zip(&sources.0).enumerate();
         let files = Vec::from_iter(files.filter(|(_, (file, source))| listed::can_share(file, source)));
         let blocks = |index: usize| artifact.blocks().of_file(index);
-        // These files have no checksum to verify. Only blocks that the seeds deliver now are trusted as the source's.
+        // Some files have no checksum to verify. Of those, only the blocks that the seeds deliver from now on are
+        // trusted as coming from the source.
         let objects = files.iter().filter(|(_, (file, _))| !file.checksum.is_digest());
         let objects = objects.flat_map(|(index, _)| blocks(*index));
         let awaited = Vec::from_iter(objects.filter(|block| !artifact.has(*block)));

@@ -82,7 +82,8 @@ fn seal_of(manifest: &Manifest) -> Seal {
     }
 }
 
-/// Writes the content when the gate opens. The next `corrupt_runs` transfers write corrupt blocks.
+/// A fake transfer that writes the model's content when `gate` opens. The next `corrupt_runs` transfers write corrupt
+/// blocks.
 struct FakeTransfer {
     gate: watch::Sender<bool>,
     started: AtomicUsize,
@@ -396,7 +397,7 @@ async fn stale_assignment_is_refused_across_restarts() {
         "stale_fence"
     );
     assert_eq!(fixture.transfer.started.load(Ordering::SeqCst), 0);
-    // The accepted attempt resumes.
+    // The attempt that was accepted before the restart can resume.
     fixture.submit(&m, 3, download(&m));
     fixture.started(1, &m).await;
     fixture.executor.shutdown().await;
@@ -410,7 +411,7 @@ async fn revoke_keeps_blocks_and_delete_removes_them() {
     fixture.submit(&m, 1, download(&m));
     fixture.started(1, &m).await;
     fixture.submit(&m, 1, Payload::Revoke("canceled".into()));
-    fixture.submit(&m, 1, download(&m)); // late: refused
+    fixture.submit(&m, 1, download(&m)); // Refused: attempt 1 was revoked.
     fixture.submit(&m, 2, download(&m));
     fixture.started(2, &m).await;
     assert!(fixture.store.find(&m.model).unwrap().has(0));
@@ -429,7 +430,7 @@ async fn revoke_keeps_blocks_and_delete_removes_them() {
 }
 
 #[tokio::test]
-async fn a_copy_that_does_not_reproduce_the_seal_is_repaired() {
+async fn copy_that_never_matches_the_seal_fails_after_three_repairs() {
     let folder = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(&folder);
     let m = plain("a");
@@ -439,7 +440,7 @@ async fn a_copy_that_does_not_reproduce_the_seal_is_repaired() {
     let failed = fixture
         .report(|r| matches!(r.outcome(), pb::TaskOutcome::Staged | pb::TaskOutcome::Failed))
         .await;
-    // Block 2 stays damaged in this fake: repaired in vain, and never published.
+    // The fake never rewrites the corrupt block 2, so every repair fails and the copy is never published.
     assert_eq!(failed.failure.unwrap().code, "root_mismatch");
     assert_eq!(
         fixture.transfer.started.load(Ordering::SeqCst),
@@ -532,7 +533,7 @@ async fn invalid_assignments_fail_with_their_error_code() {
 }
 
 #[tokio::test]
-async fn shutdown_fails_nothing_and_starts_nothing() {
+async fn shutdown_stops_tasks_without_failing_them_and_ignores_new_assignments() {
     let folder = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(&folder);
     let m = plain("a");
@@ -577,14 +578,14 @@ async fn repeated_assignment_restarts_nothing_after_its_worker_was_dropped() {
         2,
         "neither starts again"
     );
-    // A later attempt does.
+    // A later attempt does start.
     fixture.submit(&revoked, 2, replicate(&revoked, Some(seal_of(&revoked))));
     fixture
         .report(|r| r.outcome() == pb::TaskOutcome::Staged && r.fence == Some(fence(2).into()))
         .await;
 }
 
-/// What was recorded before a restart may take hours to hash.
+/// Rehashing the blocks that were stored before a restart may take hours.
 #[tokio::test]
 async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
     let folder = tempfile::tempdir().unwrap();
@@ -654,7 +655,7 @@ async fn long_rehash_blocks_no_other_task_and_can_be_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stages_many_artifacts_concurrently() {
+async fn stages_many_models_concurrently() {
     let folder = tempfile::tempdir().unwrap();
     let fixture = Fixture::new(&folder);
     fixture.transfer.gate.send_replace(true);

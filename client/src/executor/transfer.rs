@@ -23,7 +23,7 @@ pub(crate) type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// A download of all missing blocks from the source.
 pub(crate) struct AcquireJob {
-    /// The artifact to write to.
+    /// The local copy to write to.
     pub artifact: Arc<LocalCopy>,
     /// One source for each file, in the manifest's order.
     pub sources: Sources,
@@ -35,7 +35,7 @@ pub(crate) struct AcquireJob {
 
 /// A replication of all missing blocks from peers.
 pub(crate) struct FetchJob {
-    /// The artifact to write to.
+    /// The local copy to write to.
     pub artifact: Arc<LocalCopy>,
     /// The nodes that may have blocks. The leader updates the list during the transfer.
     pub peers: watch::Receiver<Vec<PeerAddress>>,
@@ -45,7 +45,7 @@ pub(crate) struct FetchJob {
     pub live: Arc<Live>,
 }
 
-/// Fills an artifact. Transfers end soon after `cancel`, and do not touch the artifact after they return.
+/// Fills a local copy with blocks. Transfers end soon after `cancel`, and do not touch the copy after they return.
 pub(crate) trait Transfer: Send + Sync + 'static {
     /// Returns the copy's seal once it has every block and has verified every declared checksum.
     fn acquire(&self, job: AcquireJob, cancel: CancellationToken) -> Boxed<Result<Seal, TaskFailure>>;
@@ -68,7 +68,8 @@ pub(crate) trait Transfer: Send + Sync + 'static {
     fn bucket_location(&self, _manifest: &Manifest, _sources: &Sources) -> Option<String> {
         None
     }
-    /// The identity of each of the manifest's files, by which a download finds those that an earlier one finished. Blocking.
+    /// The identity of each of the manifest's files. A download uses it to find files that an earlier download has
+    /// finished. Blocking.
     fn file_identities(&self, _manifest: &Manifest, _sources: &Sources) -> Vec<Option<Digest>> {
         Vec::new()
     }

@@ -11,15 +11,16 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// The least time between two periodic samples.
+/// The minimum pause between two periodic samples.
 const MIN_PAUSE: Duration = Duration::from_secs(3);
-/// A store with many models is sampled less often, so that this takes at most about 1% of a core.
+/// The pause is this multiple of the time that a sample took, so that sampling a large store takes at most about 1% of
+/// a core.
 const PAUSE_FACTOR: u32 = 100;
-/// A sample that a stalled disk has delayed must not postpone the next one for hours.
+/// The maximum pause, so that a sample delayed by a stalled disk does not postpone the next one for hours.
 const MAX_PAUSE: Duration = Duration::from_secs(300);
 
 impl Executor {
-    /// Never returns.
+    /// Periodically samples which copies are in use. Never returns.
     pub(crate) async fn keep_sampling_usage(self) {
         loop {
             let began = Instant::now();
@@ -55,7 +56,8 @@ impl Shared {
     }
 }
 
-/// The time of a prune by this node's clock. Of its two forms the earlier one counts, because a later time would hide a use.
+/// Converts the time of a prune to this node's clock. The request gives both a wall-clock time and an age. The earlier
+/// result is used, because a later time could hide a use of the copy after the prune.
 pub(super) fn local_time(prune: pb::PruneTime, now: SystemTime) -> SystemTime {
     let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     let by_age = now.saturating_sub(Duration::from_millis(prune.age_ms));

@@ -1,21 +1,22 @@
-//! Manifests and source lists that come in parts, put together and proven by their digest.
+//! Reassembles blobs (manifests and source lists) that the master sends in parts, and verifies them against their
+//! digests.
 //!
-//! Kept across reconnects: bytes that match their digest do not go stale. Bounded by
-//! [`MAX_BLOBS_BYTES`]; the least recently used go first.
+//! Blobs are kept across reconnects, because bytes that match their digest never go stale. The cache is bounded by
+//! [`MAX_BLOBS_BYTES`], and evicts the least recently used blobs first.
 
 use bytes::{Bytes, BytesMut};
 use mooncake_proto::{digest::Digest, pb::session::BlobPart};
 use sha2::Digest as _;
 use std::collections::HashMap;
 
-/// Most bytes kept, whole and partial blobs together: one largest manifest with its sources (they come from one
-/// request body of at most 64 MiB), and many of the usual size. A blob that went is sent again in the next
+/// The limit on the total size of complete and partial blobs. It fits the largest manifest with its sources (they come
+/// from one request body of at most 64 MiB), and many of the usual size. An evicted blob is sent again in the next
 /// session.
 pub(crate) const MAX_BLOBS_BYTES: usize = 96 << 20;
-/// Most parts of one blob: a manifest comes from a request body of at most 64 MiB and parts are about half a
-/// frame.
+/// The maximum number of parts of one blob. A manifest comes from a request body of at most 64 MiB, and a part is about
+/// half a frame.
 const MAX_PARTS: u32 = 4096;
-/// Blobs that are arriving concurrently: the master sends one after the other.
+/// The maximum number of partially received blobs. The master normally sends one after the other.
 const MAX_ARRIVING: usize = 64;
 
 struct Whole {
@@ -32,21 +33,21 @@ struct Arriving {
     used: u64,
 }
 
-/// Why a part is not taken: the master is at fault, the session starts anew.
+/// Why a part was rejected. Each case is an error of the master, and makes the session reconnect.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub(crate) enum BlobError {
-    /// The digest is not 32 bytes, or the numbers make no sense.
+    /// The digest is not 32 bytes, the part's index or count is invalid, or too many blobs are arriving.
     #[error("a blob part is malformed: {0}")]
     Malformed(&'static str),
-    /// Too much.
+    /// The blob exceeds [`MAX_BLOBS_BYTES`].
     #[error("a blob of more than {MAX_BLOBS_BYTES} bytes arrives")]
     TooLarge,
-    /// The whole is not what its digest says.
+    /// The reassembled blob does not match its digest.
     #[error("a blob does not match its digest {0}")]
     Mismatch(Digest),
 }
 
-/// The blobs of one node.
+/// The node's cache of complete and partially received blobs.
 #[derive(Default)]
 pub(crate) struct Blobs {
     whole: HashMap<Digest, Whole>,
@@ -56,14 +57,14 @@ pub(crate) struct Blobs {
 }
 
 impl Blobs {
-    /// A new session: what was arriving starts anew.
+    /// Discards partially received blobs. Called at the start of a new session.
     pub(crate) fn restart(&mut self) {
         for (_, gone) in self.arriving.drain() {
             self.total_bytes -= gone.bytes.len();
         }
     }
 
-    /// Takes the next part of a blob; parts come in order.
+    /// Adds the next part of a blob. Parts must arrive in order.
     pub(crate) fn add(&mut self, part: BlobPart) -> Result<(), BlobError> {
         let digest = Digest::try_from(part.digest.as_ref())
             .map_err(|_| BlobError::Malformed("its digest is not 32 bytes"))?;
@@ -121,13 +122,13 @@ impl Blobs {
         Ok(())
     }
 
-    /// The blob of this digest.
+    /// Returns the complete blob with this digest, if it is cached.
     pub(crate) fn get(&self, digest: &[u8]) -> Option<Bytes> {
         let digest = Digest::try_from(digest).ok()?;
         self.whole.get(&digest).map(|w| w.bytes.clone())
     }
 
-    /// An order named it: it was useful just now.
+    /// Marks a blob as recently used, because a task assignment referred to it.
     pub(crate) fn touch(&mut self, digest: &[u8]) {
         self.clock += 1;
         if let Ok(digest) = Digest::try_from(digest)
@@ -180,12 +181,12 @@ mod tests {
     }
 
     #[test]
-    fn put_together() {
+    fn parts_are_reassembled_into_a_blob() {
         let mut blobs = Blobs::default();
         for data in [&b"0123456789"[..], b"x", b""] {
             let digest = Digest::sha256(data);
             assert_eq!(blobs.get(digest.as_bytes()), None);
-            // Once, and again: the second time changes nothing.
+            // Adding the same blob a second time changes nothing.
             add_all(&mut blobs, parts(data, 3));
             add_all(&mut blobs, parts(data, 3));
             assert_eq!(blobs.get(digest.as_bytes()).as_deref(), Some(data));
@@ -194,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn two_at_once_and_a_restart_in_the_middle() {
+    fn interleaved_partial_blobs_are_discarded_on_restart_and_can_be_resent() {
         let mut blobs = Blobs::default();
         let (a, b) = (parts(b"aaaaaa", 2), parts(b"bbbbbb", 2));
         blobs.add(a[0].clone()).unwrap();
@@ -203,14 +204,14 @@ mod tests {
         blobs.restart();
         assert_eq!(blobs.total_bytes, 0);
         add_all(&mut blobs, b);
-        // The first part again starts anew.
+        // Sending the first part again restarts the blob.
         blobs.add(a[0].clone()).unwrap();
         add_all(&mut blobs, a);
         assert_eq!(blobs.total_bytes, 12);
     }
 
     #[test]
-    fn faults_are_refused() {
+    fn malformed_parts_and_digest_mismatches_are_rejected() {
         let mut blobs = Blobs::default();
         let good = parts(b"0123456789", 3);
         let bad = |change: fn(&mut BlobPart)| {
@@ -238,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_recently_used_goes_first() {
+    fn least_recently_used_blob_is_evicted_first() {
         let mut blobs = Blobs::default();
         let data: Vec<Vec<u8>> = (0..4u8).map(|n| vec![n; MAX_BLOBS_BYTES / 3 - 1]).collect();
         for d in &data[..3] {

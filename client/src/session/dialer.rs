@@ -1,4 +1,4 @@
-//! Which master to dial next, and after which pause: a pure policy.
+//! Decides which master to dial next, and how long to pause first. Does no I/O.
 //!
 //! Every address is retried for ever. A few consecutive redirects are followed immediately. After a lost session the
 //! masters are tried in turn without a pause, the lost one last. A failed round or a short-lived session is followed by
@@ -10,59 +10,61 @@ use std::time::Duration;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 /// The longest pause while masters cannot be reached.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// The longest pause while masters respond that there is no leader yet: an election takes well under a second
-/// and the node should be there soon after it.
+/// The longest pause while masters respond that there is no leader yet. An election takes well under a second, and the
+/// node should register soon after it.
 const LONGEST_PAUSE_IN_ELECTION: Duration = Duration::from_millis(250);
-/// The pause after every responding master refused the node, which needs an operator.
+/// The pause after every responding master refused the node. It is long, because a refusal needs an operator.
 const PAUSE_WHEN_REFUSED: Duration = Duration::from_secs(5);
-/// A shorter session counts as failed. Each costs the masters a commit, so consecutive ones are separated by growing
-/// pauses.
+/// A session that is shorter than this counts as failed. Each session costs the masters a commit, so consecutive short
+/// ones are separated by growing pauses.
 const LEAST_SESSION: Duration = Duration::from_secs(5);
-/// Redirects followed without a pause. A redirect loop indicates an election.
+/// The number of consecutive redirects that are followed without a pause. More indicate a redirect loop during an
+/// election.
 const MAX_REDIRECTS: u32 = 3;
-/// Rounds (about one election) in which a silent master is skipped while others report no leader. A frozen master
-/// accepts connections, so detecting it takes seconds.
+/// The number of rounds (about one election's worth) in which a lost leader is skipped while the others report no
+/// leader. A frozen master still accepts connections, so each attempt at it would waste seconds.
 const SUSPECT_SKIPS: u32 = 8;
-/// For this long, a node joins no other cluster while a member of its own responds. A wrongly restored master would otherwise
-/// take it away for good during an election.
+/// For this long after losing its session, a node joins no other cluster while a master of its own cluster responds.
+/// Otherwise a wrongly restored master could capture the node permanently during an election.
 const MEMBER_PATIENCE: Duration = Duration::from_secs(10);
-/// Addresses learned from a welcome: a cluster has at most a handful of masters.
+/// The limit on master addresses learned from the leader. A cluster has at most a handful of masters.
 const MAX_LEARNED: usize = 64;
 
-/// How an attempt or a session ended, as far as the next one is concerned.
+/// How a connection attempt or a session ended. It determines the next attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It was registered, then the connection was lost, silent or closed.
+    /// The node was registered, and then the connection broke, fell silent or was closed.
     Lost,
-    /// The leader is elsewhere.
+    /// The master named the leader's address.
     Redirected(String),
     /// The master responds, but knows no leader.
     NoLeader,
-    /// It cannot be reached, or does not respond.
+    /// The master cannot be reached, or does not respond.
     Unreachable,
-    /// It refuses this node.
+    /// The master refuses this node.
     Refused,
 }
 
-/// The policy's state.
+/// Chooses the master to dial next, and the pause before dialing it.
 #[derive(Debug)]
 pub struct Dialer {
     configured: Vec<String>,
     learned: Vec<String>,
-    /// Whether a member of the node's cluster has responded in this round, and in the last.
+    /// Whether a master of the node's own cluster has responded in this round. `members_respond` records the same for
+    /// the previous round.
     met_member: bool,
     members_respond: bool,
-    /// The time since the last session.
+    /// The time spent looking for the leader since the last session.
     searched: Duration,
-    /// Position in the round's addresses.
+    /// The index of the next address to dial in the rotation.
     cursor: usize,
     hint: Option<String>,
-    /// The last lost master, and how many more times it may be skipped.
+    /// The address of the master that was lost last, and how many more times it may be skipped.
     suspect: Option<(String, u32)>,
     /// The address dialled last.
     dialled: String,
     redirects: u32,
-    /// Attempts since the last registration, and their results.
+    /// The number of failed attempts in the current round over all addresses.
     attempts: usize,
     rounds: u32,
     met_election: bool,
@@ -72,13 +74,14 @@ pub struct Dialer {
     /// A master refused the node in the last round.
     was_refused: bool,
     pause: Option<Duration>,
-    /// Consecutive short-lived sessions, and the pause after the last.
+    /// The number of consecutive short-lived sessions. `short_pause` is the pause due after the latest one.
     short_sessions: u32,
     short_pause: Option<Duration>,
 }
 
 impl Dialer {
-    /// `masters` is not empty; `start` spreads the nodes of a cluster over the masters.
+    /// Creates a dialer for `masters`, which must not be empty. `start` selects the first address, so that the nodes of
+    /// a cluster spread over the masters.
     pub fn new(masters: Vec<String>, start: usize) -> Self {
         assert!(
             !masters.is_empty(),
@@ -107,18 +110,19 @@ impl Dialer {
         }
     }
 
-    /// All addresses: as configured, then as learned.
+    /// All known master addresses: first the configured ones, then the learned ones.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let learned = self.learned.iter().filter(|a| !self.configured.contains(a));
         self.configured.iter().chain(learned).cloned().collect()
     }
 
-    /// Whether the node's own cluster may still be there, so that it must not join another.
+    /// Whether the node's own cluster may still be running, in which case the node must not join another.
     pub(super) fn expects_members(&self) -> bool {
         (self.met_member || self.members_respond) && self.searched < MEMBER_PATIENCE
     }
 
-    /// Whether a member is likely to accept the node soon, so that dialing a dead address would only delay that.
+    /// Whether to skip addresses that are known to be dead. That is the case while a master of the node's cluster is
+    /// likely to accept it soon, because dialing them would only delay that.
     pub(super) fn skips_dead_addresses(&self) -> bool {
         self.expects_members() && !self.was_refused
     }
@@ -167,7 +171,7 @@ impl Dialer {
         }
     }
 
-    /// Adds addresses to those of the last welcome.
+    /// Adds master addresses to those learned at the last registration.
     pub(super) fn learn(&mut self, masters: Vec<String>) {
         for address in masters {
             if !self.learned.contains(&address) && self.learned.len() < MAX_LEARNED {
@@ -195,7 +199,7 @@ impl Dialer {
         (self.met_refusal, self.was_refused) = (false, false);
         self.suspect = None;
         (self.members_respond, self.searched) = (true, Duration::ZERO);
-        // If it is lost, the others come first.
+        // If this master is lost, the others are tried first.
         let all = self.addresses();
         if let Some(at) = all.iter().position(|a| a == address) {
             self.cursor = (at + 1) % all.len();
@@ -212,8 +216,8 @@ impl Dialer {
         self.short_sessions = self.short_sessions.saturating_add(1);
     }
 
-    /// Records the duration of an attempt that got no session. It counts as skipped rounds, so that a slow address does
-    /// not keep the node away from a lost leader that has recovered.
+    /// Records the duration of an attempt that got no session. The time is deducted from the rounds in which the lost
+    /// leader is skipped, so that a slow address does not keep the node from a leader that has recovered.
     pub(super) fn failed_after(&mut self, elapsed: Duration) {
         self.searched += elapsed;
         if let Some((_, skips)) = &mut self.suspect {
@@ -221,14 +225,15 @@ impl Dialer {
         }
     }
 
-    /// Records the outcome.
+    /// Records how an attempt or a session ended, which determines the next address and pause.
     pub fn ended(&mut self, ended: &Ended) {
         match ended {
             Ended::Lost => {
                 self.suspect = Some((std::mem::take(&mut self.dialled), SUSPECT_SKIPS));
                 return;
             }
-            // That master has not yet noticed that its leader is lost.
+            // A redirect to the lost leader means that this master has not noticed the loss yet, so treat it as an
+            // election.
             Ended::Redirected(to)
                 if self
                     .suspect
@@ -246,7 +251,7 @@ impl Dialer {
                 }
                 self.redirects = 0;
                 self.met_election = true;
-                // The redirect may be right, but pause first.
+                // There were too many redirects in a row. This one may be right, so follow it, but after a pause.
                 self.hint = Some(to.clone());
                 self.pause = Some(self.grown(LONGEST_PAUSE_IN_ELECTION));
                 self.rounds = self.rounds.saturating_add(1);
@@ -293,14 +298,14 @@ mod tests {
         Dialer::new(["a:1", "b:1", "c:1"].map(str::to_owned).into(), 0)
     }
 
-    /// Mid-range jitter leaves the pause unchanged.
+    /// Returns the next address and the pause in ms. A jitter of 0.5 leaves the pause unchanged.
     fn next(dialer: &mut Dialer) -> (String, u64) {
         let (address, pause) = dialer.next(0.5);
         (address, pause.as_millis() as u64)
     }
 
     #[test]
-    fn members_are_expected_until_they_are_gone_or_stay_without_a_leader() {
+    fn own_cluster_is_awaited_until_it_is_unreachable_or_leaderless_for_too_long() {
         for (ended, attempts) in [(Ended::Unreachable, 2..3), (Ended::NoLeader, 120..130)] {
             let mut dialer = dialer();
             let last = (0..200).position(|_| {
@@ -315,7 +320,8 @@ mod tests {
         }
     }
 
-    /// The refusal may come from a superseded master, whose successor has an address that was dead a moment ago.
+    /// The refusal may come from a master that a recovery has superseded, and its successor may be at an address that
+    /// was dead a moment ago.
     #[test]
     fn no_address_is_skipped_after_a_refused_round() {
         let mut dialer = dialer();
@@ -390,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn masters_in_an_election_are_asked_often() {
+    fn pauses_stay_short_during_an_election() {
         let mut d = dialer();
         let mut longest = 0;
         for n in 0..60 {
@@ -405,19 +411,19 @@ mod tests {
     }
 
     #[test]
-    fn a_frozen_leader_is_not_asked_while_the_others_elect() {
+    fn lost_leader_is_skipped_during_the_election_and_retried_later() {
         let mut d = dialer();
         assert_eq!(next(&mut d).0, "a:1");
         d.registered("a:1", &[]);
         d.ended(&Ended::Lost);
-        // The others still name the frozen one.
+        // The other masters still redirect to the frozen leader.
         let mut dialled = Vec::new();
         for _ in 0..7 {
             dialled.push(next(&mut d).0);
             d.ended(&Ended::Redirected("a:1".into()));
         }
         assert!(!dialled.contains(&"a:1".to_owned()), "{dialled:?}");
-        // Not for ever: it may have thawed.
+        // The lost leader is retried eventually, because it may have recovered.
         for _ in 0..20 {
             dialled.push(next(&mut d).0);
             d.ended(&Ended::NoLeader);
@@ -483,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn jitter_spreads_by_half() {
+    fn jitter_varies_the_pause_by_half_in_each_direction() {
         for (jitter, want) in [(0.0, 25), (1.0, 75)] {
             let mut d = dialer();
             (0..3).for_each(|_| {

@@ -1,10 +1,11 @@
-//! Which cluster a node belongs to, and where its masters are. Pure.
+//! Tracks which cluster a node belongs to, and where its masters are. Does no I/O.
 //!
-//! A node knows only its configured addresses and the current members, and stays with its cluster while that gives it a session.
-//! Otherwise it accepts a later recovery epoch at any of them, or another cluster at a member's address or a newly configured
-//! one. It leaves such a stand-in when its own cluster returns.
+//! A node knows only its configured addresses and its cluster's current masters (the *members*). It stays with its
+//! cluster while that gives it a session. Otherwise it accepts a later recovery epoch of its cluster at any of those
+//! addresses, or a different cluster at a member's address or a newly configured one. Such a cluster is a *stand-in*,
+//! which the node leaves when its own cluster returns.
 //!
-//! Clusters are the same if their identities or members have a disk id in common.
+//! Two clusters count as the same if their identities or their members have a disk id in common.
 
 use mooncake_proto::{
     pb::session::Master,
@@ -15,11 +16,11 @@ use std::collections::{BTreeMap, BTreeSet};
 /// How many disk ids of former masters a node remembers.
 const MAX_FORMER_DISKS: usize = 64;
 
-/// What a master's cluster is to this node.
+/// How a master's cluster relates to this node's cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Relation {
     Own,
-    /// The node may join it while its own cluster is silent.
+    /// A cluster that the node may join while its own cluster does not respond.
     Successor,
     Foreign,
 }
@@ -30,15 +31,16 @@ pub(super) struct Directory {
     identity: Vec<String>,
     epoch: u64,
     members: Vec<Master>,
-    /// The disk id that last responded at each configured address. It may be a member's, as behind NAT.
+    /// The disk id of the master that last responded at each configured address. It reveals addresses that are aliases
+    /// of a member, as behind NAT.
     responders: BTreeMap<String, String>,
     /// The addresses at which the last attempt failed.
     unreachable: BTreeSet<String>,
-    /// The newly configured addresses, until a member responds there.
+    /// The newly configured addresses at which no member has responded yet.
     added: BTreeSet<String>,
-    /// The configured addresses of removed members. Only clusters without an identity are judged by this.
+    /// The configured addresses of removed members. This matters only when the cluster found there reports no identity.
     vacated: BTreeSet<String>,
-    /// Of the clusters that the node has left because they were silent, oldest first.
+    /// The disk ids of the clusters that the node left because they did not respond, oldest first.
     former_disks: Vec<String>,
     /// The disk ids of the cluster that the node is joining, whose leader may be at any address.
     joining: Vec<String>,
@@ -53,7 +55,8 @@ pub(super) fn overlap(a: &[String], b: &[String]) -> bool {
 }
 
 impl Directory {
-    /// `stored` is the last policy from before the node started.
+    /// Creates the directory from the configured addresses and from `stored`, the last policy saved before the node
+    /// started.
     pub(super) fn new(configured: &[String], stored: &Policy) -> Self {
         let known = |role| {
             stored
@@ -81,7 +84,8 @@ impl Directory {
         if configured != stored.configured_masters && !directory.is_new() {
             let mut added = configured.to_vec();
             added.retain(|address| !stored.configured_masters.contains(address));
-            // Taking every member out of the list chooses the addresses that remain.
+            // If the operator only removed addresses, and no member is left in the list, the remaining addresses count
+            // as newly configured.
             let is_narrowed = added.is_empty() && !directory.lists_a_member();
             directory
                 .added
@@ -90,7 +94,7 @@ impl Directory {
         directory
     }
 
-    /// The part of the stored policy that changes during a session.
+    /// The role of each configured address. This is the part of the stored policy that changes during a session.
     pub(super) fn known_addresses(&self) -> Vec<KnownAddress> {
         Vec::from_iter(self.configured.iter().filter_map(|address| {
             let (role, disk_id) = match self.member_at(address) {
@@ -138,7 +142,7 @@ impl Directory {
             .any(|address| self.member_at(address).is_some())
     }
 
-    /// Its advertised address, and then the other configured ones at which it has responded.
+    /// The addresses of a member: its advertised one first, and then the configured ones at which it has responded.
     fn addresses_of(&self, member: &Master) -> Vec<String> {
         let is_alias =
             |address: &&String| **address != member.rpc_address && self.member_at(address) == Some(member);
@@ -149,12 +153,13 @@ impl Directory {
             .collect()
     }
 
-    /// Whether the address is no member's and did not respond, so that dialing it would probably only cost a timeout.
+    /// Whether the address belongs to no member and did not respond to the last attempt, so that dialing it would
+    /// probably only time out.
     pub(super) fn is_stale(&self, address: &str) -> bool {
         !self.is_new() && self.member_at(address).is_none() && self.unreachable.contains(address)
     }
 
-    /// The configured addresses that are no member's.
+    /// The configured addresses that belong to no member of the node's cluster.
     pub(super) fn outside_addresses(&self) -> BTreeSet<String> {
         self.configured
             .iter()
@@ -174,7 +179,8 @@ impl Directory {
             .unwrap_or(address.into())
     }
 
-    /// The member's address to try after `failed`, in rotation. If that is none of them, the best one.
+    /// The member's next address after `failed`, in rotation. If `failed` is not one of its addresses, returns the
+    /// preferred one.
     pub(super) fn next_address_of(&self, member: &Master, failed: &str) -> String {
         let own = self.addresses_of(member);
         match own.iter().position(|address| address == failed) {
@@ -183,7 +189,7 @@ impl Directory {
         }
     }
 
-    /// Records which disk responded at an address, if any.
+    /// Records the disk id of the master that responded at an address, or `None` if none responded.
     pub(super) fn record(&mut self, address: &str, disk_id: Option<&str>) {
         let Some(disk_id) = disk_id else {
             if self.member_at(address).is_some() || self.outside_addresses().contains(address) {
@@ -193,7 +199,7 @@ impl Directory {
         };
         self.unreachable.remove(address);
         let is_member = self.members.iter().any(|member| member.disk_id == disk_id);
-        // A member's address remains that while another cluster responds there.
+        // An alias of a member stays assigned to that member, even while another cluster responds there.
         if self.configured.iter().any(|known| known == address)
             && (is_member || self.member_at(address).is_none())
         {
@@ -208,7 +214,8 @@ impl Directory {
         let is_open = self.member_at(address).is_some() || self.added.contains(address);
         let is_vacated = self.vacated.contains(address);
         let (disks, is_later) = (disk_ids(found), found.recovery_epoch > self.epoch);
-        // Without an identity, or from a backup without one, the own cluster may show no disk id that this node knows.
+        // If the node's own cluster has no identity, or was restored from a backup without one, it may show no disk id
+        // that this node knows. Look for other evidence.
         let may_be_own = match found.identity.is_empty() && !is_vacated && !self.is_new() {
             true => found.knows_node || is_later,
             false => found.knows_node && is_later,
@@ -223,7 +230,8 @@ impl Directory {
         }
     }
 
-    /// Whether the node is with a stand-in, and this master belongs to the cluster that it stands in for.
+    /// Whether this master belongs to a cluster that the node left because it did not respond, and to which the node
+    /// can now return.
     pub(super) fn has_returned(&self, found: &MasterIdentity) -> bool {
         overlap(&disk_ids(found), &self.former_disks)
             && found.recovery_epoch >= self.epoch
@@ -246,7 +254,8 @@ impl Directory {
         self.joining = disk_ids(found);
     }
 
-    /// Takes the cluster from the policy of a leader in this epoch, and adds what [`Self::new`] needs to the policy.
+    /// Adopts the cluster membership from the policy of a leader in `epoch`, and adds to the policy what [`Self::new`]
+    /// needs after a restart.
     pub(super) fn adopt(&mut self, policy: &mut Policy, epoch: u64) {
         self.set_cluster(policy);
         // A restore, recovery or rebuild has replaced the clusters of earlier epochs.
@@ -264,16 +273,17 @@ impl Directory {
         let disks = [&policy.identity[..], &members].concat();
         self.joining.clear();
         if let Some(at) = self.former_disks.iter().position(|id| disks.contains(id)) {
-            // The node has returned, and must not go back to the clusters that stood in meanwhile.
+            // The node has returned to a former cluster. Forget the clusters that it joined meanwhile, so that it never
+            // goes back to them.
             self.former_disks.truncate(at);
         } else if !overlap(&disks, &self.own_disks()) {
             match self.lists_a_member() {
                 true => self.former_disks.extend(self.own_disks()),
-                // The node has moved, so this is no stand-in.
+                // No old member is configured any more, so the operator has moved the node, and it must not return.
                 false => self.former_disks.clear(),
             }
         }
-        // This covers a member that has moved. Its aliases count again once it responds there.
+        // A member whose address changed counts as gone too. Its aliases are learned again once it responds at them.
         for gone in self
             .members
             .iter()

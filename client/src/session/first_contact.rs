@@ -1,4 +1,5 @@
-//! A new node joins the cluster that most of its addresses lead to, in the recovery epoch that most of those lead to.
+//! Chooses the cluster for a new node: the one that most of its configured addresses lead to. Within that cluster, it
+//! chooses the recovery epoch that most addresses report.
 
 use super::{
     directory::{Directory, disk_ids, overlap},
@@ -42,11 +43,12 @@ pub(super) async fn ask_all(
     all
 }
 
-/// The masters to try first, or why no cluster can be chosen.
+/// Returns the masters of the chosen cluster to try first, or the reason why no cluster can be chosen.
 pub(super) fn choose(mut all: Vec<Found>) -> Result<Vec<Found>, String> {
     all.sort_by(|a, b| a.0.cmp(&b.0));
     let mut all = largest_group(all, |a, b| overlap(&disk_ids(a), &disk_ids(b)))?;
-    // If all are superseded, their refusal says why the node waits.
+    // Superseded masters are kept only if there are no others, because their refusal then tells the node why it must
+    // wait.
     keep_best(&mut all, |master| !master.is_superseded);
     let mut all = largest_group(all, |a, b| a.recovery_epoch == b.recovery_epoch)?;
     keep_best(&mut all, |master| master.is_leader);
@@ -59,7 +61,7 @@ fn keep_best(all: &mut Vec<Found>, is_good: fn(&MasterIdentity) -> bool) {
     }
 }
 
-/// Fails in a tie.
+/// Returns the largest group of masters that `belong_together`. Fails if two groups tie.
 fn largest_group(
     mut all: Vec<Found>,
     belong_together: fn(&MasterIdentity, &MasterIdentity) -> bool,
@@ -87,7 +89,8 @@ fn largest_group(
 mod tests {
     use super::*;
 
-    /// `ap5` is the cluster `p` at the address `a`, in epoch 5. With `*` it is the leader, and with `!` it is superseded.
+    /// Runs `choose`, and returns the chosen addresses. In `words`, `ap5` is a master at address `a`, of cluster `p`,
+    /// in epoch 5. A trailing `*` marks the leader, and `!` a superseded master.
     fn chosen(words: &str) -> Result<String, String> {
         let found = words.split_whitespace().map(|word| {
             let master = MasterIdentity {
@@ -106,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn most_addresses_choose_the_cluster_and_then_its_epoch() {
+    fn majority_of_addresses_decides_the_cluster_and_then_the_epoch() {
         for (found, expected) in [
             ("", ""),
             ("ct0", "c"),

@@ -38,46 +38,48 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// For the response to the registration. The master waits for a commit, and up to 10 s for an earlier session with this
-/// node id to end.
+/// The timeout for the response to the registration. The master waits for a commit, and up to 10 s for an earlier
+/// session with this node id to end.
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(12);
-/// Frames that wait for the connection: at most a few MiB, and a slow master slows the pump, not the node.
+/// The capacity of the outgoing frame queue, which amounts to a few MiB at most. A slow master blocks only the task
+/// that sends reports (the pump), not the node.
 const OUTBOUND_FRAMES: usize = 8;
-/// Heartbeat intervals without any frame from the master after which it counts as dead.
+/// The master counts as dead after this many heartbeat intervals without any frame from it.
 const SILENT_INTERVALS: u32 = 3;
-/// A busy machine can delay frames for almost this long.
+/// The minimum silence after which the master counts as dead. A busy machine can delay frames for almost this long.
 const LEAST_SILENCE: Duration = Duration::from_secs(1);
-/// What a master may ask for as heartbeat interval.
+/// The shortest and longest heartbeat interval that a master may request.
 const HEARTBEAT_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(30));
-/// Used if the master sets none.
+/// The heartbeat interval to use if the master sets none.
 const DEFAULT_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// For the store's part of a registration, which may wait for the disk. The fencing token is required, and the free
-/// space falls back to the latest sample.
+/// The timeout for the store calls of a registration, which may wait for the disk. Registration fails without the
+/// fencing token, while the free space falls back to the latest sample.
 const FACTS_TIMEOUT: Duration = Duration::from_secs(2);
-/// For sending the goodbye.
+/// The timeout for sending the goodbye message at shutdown.
 const GOODBYE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Room for the framing around the largest frame.
+/// The allowance for framing overhead, on top of the largest frame.
 const FRAME_SLACK_BYTES: usize = 64 << 10;
 
-/// What does not change between connections.
+/// The settings and handles that all connections to the masters share.
 pub(super) struct Fixed {
-    /// As configured.
+    /// The configured master addresses.
     pub(super) masters: Vec<String>,
     pub(super) hello: Arc<HelloConfig>,
-    /// The registration, without the fields that change.
+    /// The registration message, without the fields that are filled in for each connection.
     pub(super) register: pb::Register,
     pub(super) facts: Facts,
     pub(super) executor: Executor,
     pub(super) leader: super::Leader,
-    /// Sampled elsewhere: asking a disk may block.
+    /// The latest sample of the store's free space. Another task samples it, because querying a disk may block.
     pub(super) free_bytes: Arc<AtomicU64>,
-    /// The latest sample.
+    /// The latest sample of the store's capacity.
     pub(super) capacity_bytes: Arc<AtomicU64>,
-    /// One call of each kind at a time, so that a hung disk occupies a bounded number of threads.
+    /// This and `fence_slot` allow one store call of each kind at a time, so that a hung disk occupies a bounded number
+    /// of threads.
     pub(super) space_slot: Arc<Semaphore>,
     pub(super) fence_slot: Arc<Semaphore>,
     pub(super) round_trips: super::RoundTrips,
-    /// Where the pump runs.
+    /// The node's main runtime, on which reports are sent and the leader's requests are handled.
     pub(super) main: tokio::runtime::Handle,
     pub(super) stop: CancellationToken,
 }
@@ -87,9 +89,9 @@ pub(super) struct Fixed {
 pub(super) enum LinkEnd {
     /// This process is stopping, and has sent its goodbye.
     Stopped,
-    /// The outcome for the dialer, and what to log.
+    /// The outcome to pass to the dialer, and a message for the log.
     Ended(Ended, String),
-    /// The master belongs to another cluster, with what to log.
+    /// The master belongs to another cluster. The string is a message for the log.
     Foreign(String),
     /// The master refuses this node.
     Refused { code: String, message: String },
@@ -99,7 +101,8 @@ fn unreachable(why: impl ToString) -> LinkEnd {
     LinkEnd::Ended(Ended::Unreachable, why.to_string())
 }
 
-/// One connection. `registered` is called with the welcome.
+/// Connects to `address`, registers, and runs the session until it ends. `registered` is called with the master's
+/// welcome.
 pub(super) async fn run(
     fixed: &Fixed,
     masters: &mut Masters,
@@ -238,7 +241,7 @@ pub(super) async fn run(
     );
     let stored = super::pump::stored_revocations(fixed.leader.revocations.stored_ms(), data.downgrade());
     let downlink = &fixed.facts.store.resources().downlink;
-    // The ranks of the previous session may be out of date.
+    // Clear the transfer ranks, because those from the previous session may be out of date.
     downlink.set_levels(Vec::new());
     let _lists =
         AbortOnDrop(fixed.main.spawn(async {
@@ -256,8 +259,8 @@ pub(super) async fn run(
                 return LinkEnd::Stopped;
             }
             message = inbound.message() => message,
-            // The pump ends with the stream, which `inbound` also reports, or through a bug. Without it the master
-            // would get only heartbeats.
+            // The pump ends only if the stream closes, which `inbound` also reports, or through a bug. End the session,
+            // because the master would otherwise get only heartbeats.
             ended = &mut pump.0 => {
                 return lost(match ended {
                     Ok(()) => "the stream to the master closed".into(),
@@ -316,7 +319,8 @@ pub(super) async fn run(
                 downlink.set_levels(serde_json::from_slice(&json).unwrap_or_default())
             }
             Some(MasterBody::Welcome(_)) => {}
-            // From a newer master, which learns the outcome from the reports.
+            // A frame type from a newer master. It can be ignored, because the master learns the node's state from its
+            // reports.
             None => tracing::debug!("a frame that this version does not know"),
         }
     }
@@ -345,7 +349,7 @@ fn take_assignment(fixed: &Fixed, blobs: &mut Blobs, mut order: pb::Order) -> Re
             Err(format!("an order for {model} cannot be read: {e}"))
         }
         Err(e @ OrderError::Malformed(_)) => {
-            // A new session would resend the same frame.
+            // Do not reconnect, because a new session would resend the same frame.
             let model = model.map(|m| m.to_string()).unwrap_or_default();
             tracing::error!(%model, "ignored a task assignment that cannot be read: {e}; are the masters a newer version?");
             Ok(())
@@ -357,7 +361,8 @@ fn lost(why: String) -> LinkEnd {
     LinkEnd::Ended(Ended::Lost, why)
 }
 
-/// Not `Lost`: the next dial must not come without a pause.
+/// Ends a session whose master sent invalid frames. It counts as `Unreachable` rather than `Lost`, so that the next
+/// dial does not skip the pause.
 fn confused(why: &str) -> LinkEnd {
     LinkEnd::Ended(
         Ended::Unreachable,
@@ -404,7 +409,8 @@ fn refusal(error: &(dyn Error + 'static)) -> Option<(String, String)> {
     None
 }
 
-/// The innermost cause says what happened ("Connection refused"); the outer ones only who noticed.
+/// Describes an error by its innermost cause, such as "Connection refused". The outer errors only name the layer that
+/// noticed it.
 fn describe(status: &tonic::Status) -> String {
     if status.source().is_none() && !status.message().is_empty() {
         return status.message().into();
@@ -449,7 +455,7 @@ async fn goodbye(data: mpsc::Sender<pb::NodeFrame>, inbound: &mut tonic::Streami
         };
         let _ = data.send(node_frame(NodeBody::Goodbye(bye))).await;
         drop(data);
-        // The master closes its half when it has read ours.
+        // Wait until the master closes its half of the stream, which it does after reading ours.
         while let Ok(Some(_)) = inbound.message().await {}
     };
     let _ = tokio::time::timeout(GOODBYE_TIMEOUT, farewell).await;
@@ -509,7 +515,7 @@ async fn ask<T: Send + 'static>(
     tokio::time::timeout(patience, answer).await.ok().flatten()
 }
 
-/// Ends a task with the connection it belongs to.
+/// Aborts a task on drop, so that it ends with the connection that it belongs to.
 struct AbortOnDrop(tokio::task::JoinHandle<()>);
 
 impl Drop for AbortOnDrop {
@@ -518,7 +524,8 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// Heartbeats first, then everything else. Ends with the data; heartbeats alone do not keep it open.
+/// The outgoing stream of a session. Heartbeats take priority over other frames. The stream ends when `data` closes,
+/// even if `beats` is still open.
 struct Outbound {
     beats: mpsc::Receiver<pb::NodeFrame>,
     data: mpsc::Receiver<pb::NodeFrame>,
@@ -545,7 +552,7 @@ mod tests {
     use futures_util::StreamExt;
 
     #[tokio::test]
-    async fn heartbeats_overtake_and_the_data_ends_the_stream() {
+    async fn heartbeats_are_sent_first_and_the_stream_ends_when_data_closes() {
         let (data, data_rx) = mpsc::channel(8);
         let (beats, beats_rx) = mpsc::channel(1);
         let mut stream = Outbound {

@@ -16,11 +16,12 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::Instant};
 use tonic::{Status, transport::Channel};
 
-/// For connecting, the handshake and the first call. A frozen master's kernel still accepts connections, so each attempt at
-/// one takes this long.
+/// The timeout for connecting, the handshake and the first call. A frozen master's kernel still accepts connections, so
+/// each attempt at one takes this long.
 pub(super) const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A node's way to its masters. An attempt is [`Self::next_address`], [`Self::connect`] and [`Self::ended`].
+/// Finds and connects to a node's masters. Each attempt calls [`Self::next_address`], [`Self::connect`] and
+/// [`Self::ended`], in that order.
 pub struct Masters {
     hello: Arc<HelloConfig>,
     dialer: Dialer,
@@ -35,7 +36,8 @@ pub struct Masters {
 }
 
 impl Masters {
-    /// `configured` is not empty. `stored` is the last policy that [`Self::adopt`] has completed, or the default.
+    /// `configured` must not be empty. `stored` is the last policy that was passed to [`Self::adopt`] and saved, or the
+    /// default.
     pub fn new(configured: Vec<String>, hello: Arc<HelloConfig>, stored: &Policy) -> Self {
         Self {
             hello,
@@ -49,7 +51,8 @@ impl Masters {
         }
     }
 
-    /// Waits until the next attempt is due. `learned` are the masters' addresses from the policy.
+    /// Waits until the next attempt is due, and returns the address to dial. `learned` holds the masters' addresses
+    /// from the policy.
     pub async fn next_address(&mut self, learned: Vec<String>) -> String {
         self.dialer.learn(learned);
         self.is_redirected = self.dialer.has_redirect();
@@ -72,7 +75,8 @@ impl Masters {
         directory.route(&address)
     }
 
-    /// Connects, if the node may register with the master at this address. A foreign cluster is a `FailedPrecondition`.
+    /// Connects to `address`, if the node may register with the master there. Fails with `FailedPrecondition` if that
+    /// master belongs to a foreign cluster.
     pub async fn connect(&mut self, address: &str) -> Result<Channel, Status> {
         if let Some(why) = self.undecided.take() {
             return Err(Status::failed_precondition(why));
@@ -89,10 +93,10 @@ impl Masters {
         let found = identify(&self.directory, address, channel.clone(), None).await?;
         let relation = self.directory.borrow().relation(address, &found);
         match relation {
-            // It refuses the node, and its response says why.
+            // A superseded master will refuse the node. Connect anyway, because its response gives the reason.
             Relation::Own if found.is_superseded => {}
             Relation::Own => self.dialer.met_member(),
-            // It accepts no node, and its response says why.
+            // A master that is in no cluster accepts no node. Connect anyway, because its response gives the reason.
             _ if is_new && found.member_disk_ids.is_empty() => {}
             _ if expects_members || (!is_new && !self.is_redirected && self.has_working_cluster().await) => {
                 return Err(Status::unavailable(
@@ -115,7 +119,8 @@ impl Masters {
         Ok(channel)
     }
 
-    /// Asks all masters at once, because a round of failed attempts may only have shown an outage of this node's network.
+    /// Whether the node's own cluster has a leader. It asks all masters concurrently, because a round of failed
+    /// attempts may only have reflected an outage of this node's network.
     async fn has_working_cluster(&self) -> bool {
         let all = ask_all(&self.directory, &self.hello, self.dialer.addresses()).await;
         all.iter()
@@ -152,7 +157,7 @@ impl Masters {
     }
 }
 
-/// Asks who is at an address, and records the result.
+/// Asks the master at `address` for its identity, and records the result in the directory.
 pub(super) async fn identify(
     directory: &watch::Sender<Directory>,
     address: &str,

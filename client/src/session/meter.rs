@@ -1,4 +1,4 @@
-//! How long heartbeats take from this node to its master and back.
+//! Measures the round-trip time of heartbeats between this node and its master.
 //!
 //! A master echoes each heartbeat immediately, on the stream of its own heartbeats, so the time includes both processes'
 //! queues and the network. A heartbeat that gets no response is not counted.
@@ -7,18 +7,20 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
 use std::{collections::VecDeque, sync::Arc, time::Instant};
 
-/// Upper ends in seconds. What operators ask about is whether it stays below 0.1, and how far from it.
+/// The upper bounds of the histogram's buckets, in seconds. Operators mainly want to know whether round trips stay
+/// below 0.1 s, and by what margin.
 const BUCKETS: [f64; 12] = [
     0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0,
 ];
-/// Heartbeats remembered until their response: more than a session lets pass in silence.
+/// The limit on heartbeats that await a response. A session times out before this many go unanswered.
 const MAX_WAITING: usize = 64;
 
-/// Of all sessions of this process; clones share their numbers.
+/// The heartbeat round-trip times of all sessions of this process. Clones share the same data.
 #[derive(Clone, Debug)]
 pub(crate) struct RoundTrips {
     seconds: Histogram,
-    /// Sequence and when it was sent. For a moment at a time, by the session's own thread only.
+    /// The sequence number and send time of each heartbeat that awaits a response. Only the session's thread takes the
+    /// lock, and briefly.
     waiting: Arc<Mutex<VecDeque<(u64, Instant)>>>,
 }
 
@@ -32,12 +34,12 @@ impl Default for RoundTrips {
 }
 
 impl RoundTrips {
-    /// For `/metrics`.
+    /// The histogram of round-trip times, for `/metrics`.
     pub(crate) fn seconds(&self) -> Histogram {
         self.seconds.clone()
     }
 
-    /// A session begins: responses to the last one's heartbeats do not come any more.
+    /// Forgets the unanswered heartbeats of the previous session. Called when a new session begins.
     pub(super) fn restart(&self) {
         self.waiting.lock().clear();
     }
@@ -81,14 +83,15 @@ mod tests {
     }
 
     #[test]
-    fn each_answer_counts_once_and_for_its_own_heartbeat() {
+    fn each_response_is_counted_once_and_timed_from_its_own_heartbeat() {
         let trips = RoundTrips::default();
         let start = Instant::now();
         let at = |ms| start + Duration::from_millis(ms);
         for (sequence, ms) in [(1, 0), (2, 1_000), (3, 2_000)] {
             trips.sent(sequence, at(ms));
         }
-        // The first response was lost; the second is counted from its own heartbeat; nothing twice; nothing unknown.
+        // The response to heartbeat 1 is lost, and that to 2 is timed from heartbeat 2. Duplicate, late and unknown
+        // responses are ignored.
         for sequence in [2, 2, 1, 7] {
             trips.answered(sequence, at(1_030));
         }

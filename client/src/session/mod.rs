@@ -1,12 +1,13 @@
 //! The session with the leader: registers, reports inventory and progress, and receives task assignments.
 //!
-//! It runs on a thread of its own with a runtime of its own: nothing that blocks or starves the node's other
-//! work (a slow disk, a lock, hashing) delays its heartbeats.
+//! The session has its own thread and runtime, so that nothing that blocks or starves the node's other work (a slow
+//! disk, a lock, hashing) delays its heartbeats.
 //!
 //! Guaranteed:
 //! - Every configured or learned master is tried until one accepts the node; see [`dialer`].
-//! - Each session begins with the registration, then the whole inventory, then every outcome that is kept.
-//! - A master that falls silent is left after a few heartbeat intervals, or as soon as another [takes over](standby).
+//! - Each session begins with the registration, then the whole inventory, then every stored task outcome.
+//! - The node disconnects from a silent master after a few heartbeat intervals, or as soon as another master [takes
+//!   over](standby).
 //! - On shutdown the master is notified, so it skips the grace period.
 //!
 //! Not guaranteed: that a report arrives. Nothing is acknowledged; the next session resends everything.
@@ -48,23 +49,23 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How often an outage that goes on is logged again.
+/// How often a continuing outage of the masters is logged again.
 const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const PREFETCH_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The session's settings.
 pub(crate) struct SessionConfig {
-    /// Not empty; each `host:port`.
+    /// The masters' addresses, each as `host:port`. Must not be empty.
     pub masters: Vec<String>,
     /// Handshake settings.
     pub hello: Arc<HelloConfig>,
-    /// Id, addresses, labels; the rest is filled in.
+    /// The registration message with the node's id, addresses and labels. The session fills in the other fields.
     pub register: pb::Register,
-    /// Free bytes, for heartbeats; sampled elsewhere.
+    /// The store's free space, which heartbeats report. Another task samples it.
     pub free_bytes: Arc<AtomicU64>,
 }
 
-/// What the node's ports need from the leader, or tell it.
+/// The state that the rest of the node receives from the leader, or reports to it, through the session.
 #[derive(Clone)]
 pub(crate) struct Leader {
     pub(crate) policy: Policy,
@@ -74,7 +75,7 @@ pub(crate) struct Leader {
     pub(crate) awaited: crate::awaited::Awaited,
     pub(crate) passed_over: watch::Sender<Vec<mooncake_proto::ids::ModelRef>>,
     pub(crate) unconfirmed_links: watch::Sender<Vec<(String, mooncake_proto::ids::ModelRef)>>,
-    /// As in the registration.
+    /// The node's URL for pushes, which is sent to the leader in the registration.
     pub(crate) push_url: String,
     pub(crate) push_secret: bytes::Bytes,
 }
@@ -87,11 +88,11 @@ pub enum Status {
     Connecting,
     /// A master accepted the node.
     Registered {
-        /// Its id.
+        /// The master's id.
         master_id: String,
         /// The dialled address.
         address: String,
-        /// Its term.
+        /// The master's Raft term.
         term: u64,
         /// This node's incarnation, as counted by the masters.
         incarnation: u64,
@@ -144,7 +145,7 @@ impl Session {
         };
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            // A registration makes two calls to the disk.
+            // One thread for each of the two disk calls that a registration makes.
             .max_blocking_threads(2)
             .build()?;
         std::thread::Builder::new()
@@ -185,7 +186,8 @@ impl Session {
     }
 }
 
-/// Keeps every master's name resolved, because a node needs the others' only when the leader has failed.
+/// Keeps every master's DNS name resolved. The node needs the other masters only after the leader has failed, and
+/// should not wait for DNS then.
 async fn prefetch_masters(configured: Vec<String>, policy: Policy) {
     let mut changes = policy.subscribe();
     loop {
@@ -198,7 +200,7 @@ async fn prefetch_masters(configured: Vec<String>, policy: Policy) {
     }
 }
 
-/// Keeps the stored policy current as the node finds its members at further addresses.
+/// Updates the stored policy whenever the node learns which masters respond at its configured addresses.
 async fn store_addresses(mut directory: watch::Receiver<directory::Directory>, policy: Policy) {
     while directory.changed().await.is_ok() {
         policy.set_known_addresses(directory.borrow().known_addresses());
@@ -243,7 +245,8 @@ async fn stay_registered(fixed: &Fixed, mut masters: Masters, status: &watch::Se
             });
         });
         let end = end.await;
-        // After a reload of the certificate, it is unknown which key the master has refused.
+        // Record the key as revoked, unless the certificate was reloaded during the attempt. It is then unknown which
+        // key the master refused.
         if let LinkEnd::Refused { code, .. } = &end
             && code == KEY_REVOKED
             && let Some(key) = key.filter(|_| key == revocations.own_key())
@@ -264,7 +267,8 @@ async fn stay_registered(fixed: &Fixed, mut masters: Masters, status: &watch::Se
                 });
                 continue;
             }
-            // That is no reason to try the other addresses less often.
+            // A foreign cluster counts as unreachable, not as a refusal, so that the other addresses are not tried less
+            // often.
             LinkEnd::Foreign(message) => (Ended::Unreachable, "foreign_cluster".into(), message),
             LinkEnd::Refused { code, message } => (Ended::Refused, code, message),
         };
@@ -284,11 +288,11 @@ struct Log {
     registered: bool,
     since: Instant,
     said_at: Instant,
-    /// What was logged per address in this outage.
+    /// The last message logged for each address during this outage.
     said: Vec<(String, String)>,
 }
 
-/// Addresses remembered by [`Log`].
+/// The maximum number of addresses that [`Log`] remembers.
 const MAX_SAID: usize = 64;
 
 impl Log {
@@ -313,7 +317,7 @@ impl Log {
         self.said.clear();
     }
 
-    /// Whether the message is new for this address.
+    /// Records `what` as the latest message for this address, and returns whether it differs from the previous one.
     fn news(&mut self, address: &str, what: &str) -> bool {
         match self.said.iter_mut().find(|(a, _)| a == address) {
             Some((_, said)) if said == what => return false,

@@ -7,7 +7,7 @@ use mooncake_proto::{
 use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
 
-/// Long enough for a failover.
+/// How long a pull waits for a session with a leader. It is long enough for a failover.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const MAX_ATTEMPTS: usize = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -42,8 +42,9 @@ impl Pulls {
         self.session.borrow().as_ref().is_some_and(|out| !out.is_closed())
     }
 
-    /// Returns the listing, if the leader sent one, when every job has ended on this node. `resolved` is called with
-    /// the model when a job exists, and again when the last has ended.
+    /// Asks the leader to stage a model on this node, and waits until every job for it has ended here. Returns the file
+    /// listing, if the leader sent one. `resolved` is called with the model when a job exists, and again when the last
+    /// job has ended.
     pub(crate) async fn pull<F: Future>(
         &self,
         request: &pb::Pull,

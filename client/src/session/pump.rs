@@ -1,7 +1,8 @@
-//! The facts of this node, sent to the master of one session: its transports, the inventory, then what changes, and reports.
+//! Sends this node's state to the master during one session: its transports, its full inventory, later changes to the
+//! inventory, and task reports.
 //!
-//! Runs on the node's main runtime, apart from the session's thread: whatever it waits for (a disk, a lock of
-//! the store) never delays a heartbeat.
+//! This task, the *pump*, runs on the node's main runtime instead of the session's thread, so that its waits for the
+//! disk or for a store lock never delay a heartbeat.
 
 use crate::{
     executor::{Cursor, Reports, wire_failure},
@@ -19,27 +20,30 @@ use tokio::{
     time::Instant,
 };
 
-/// Most bytes of holdings or reports in one frame: well below [`mooncake_proto::MAX_SESSION_FRAME_BYTES`].
+/// The maximum bytes of inventory entries or reports in one frame. It is well below
+/// [`mooncake_proto::MAX_SESSION_FRAME_BYTES`].
 const BATCH_BYTES: usize = 256 << 10;
 /// How often progress is reported while it changes.
 pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
-/// The least time between two versions of a list. A trainer may be waiting for that of the engines.
+/// The minimum time between two updates of a list. It is short, because a trainer may be waiting for the list of
+/// engines.
 const LIST_INTERVAL: Duration = Duration::from_millis(50);
-/// Changes of holdings within this time are sent together: computing an inventory costs a hash per artifact.
+/// Inventory changes within this time are sent together, because computing the inventory costs a hash per copy.
 const HOLDINGS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What the pump reads.
+/// The sources of the state that the node reports to the master.
 #[derive(Clone)]
 pub(crate) struct Facts {
-    /// Holdings.
+    /// The store, which provides the local inventory.
     pub store: Store,
-    /// Reports.
+    /// The progress and outcomes of tasks.
     pub reports: Arc<Reports>,
-    /// How blocks can go to and from this node.
+    /// The transports by which this node can send and receive blocks.
     pub transports: TransportStatus,
 }
 
-/// Sends until the session ends (`out` closes). A frame from `responses` follows the inventory changes before it.
+/// Sends the node's state until the session ends, which closes `out`. A frame from `responses` is sent after the
+/// inventory changes that preceded it.
 pub(crate) async fn pump(
     facts: Facts,
     mut responses: mpsc::Receiver<Body>,
@@ -92,7 +96,8 @@ pub(crate) async fn pump(
                     })
                     .set_state(pb::HoldingState::Staged);
             } else {
-                // Outcomes are repeated to each new leader, possibly long after the task.
+                // Outcomes are resent to each new leader, possibly long after the task. This copy is no longer staged,
+                // so report a failure instead.
                 report.set_outcome(pb::TaskOutcome::Failed);
                 report.failure = Some(wire_failure(&TaskFailure::transient(
                     Code::CopyLost,
@@ -141,7 +146,7 @@ pub(crate) async fn pump(
                     holdings_due = Some(Instant::now());
                 }
             }
-            // Both senders live as long as `facts`.
+            // These channels cannot close, because both senders live as long as `facts`.
             _ = reports_changed.changed() => {}
             _ = holdings_changed.changed(), if holdings_due.is_none() => {
                 holdings_due = Some(Instant::now() + HOLDINGS_INTERVAL.max(mooncake_proto::time::batch_interval(said.len())));
@@ -150,7 +155,7 @@ pub(crate) async fn pump(
     }
 }
 
-/// Sends a list in JSON, unless it starts empty, and then each new one.
+/// Sends a list to the master as JSON, and again whenever it changes. An initially empty list is not sent.
 pub(super) async fn list<T: Serialize>(
     mut list: watch::Receiver<Vec<T>>,
     body: fn(Bytes) -> Body,
@@ -237,7 +242,8 @@ fn inventory(store: &Store) -> Vec<pb::Holding> {
     lines.collect()
 }
 
-/// The lines that differ from what was said; `said` is brought up to date. Gone ones become `ABSENT`.
+/// Returns the inventory entries that differ from `said`, the inventory last sent, and updates `said`. Entries that
+/// have disappeared are returned as `ABSENT`.
 fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<pb::Holding>) -> Vec<pb::Holding> {
     let now: BTreeMap<_, _> = now
         .into_iter()
@@ -268,7 +274,7 @@ fn difference(said: &mut BTreeMap<ModelRef, pb::Holding>, now: Vec<pb::Holding>)
     out
 }
 
-/// The wire form of one line of the inventory.
+/// Converts one inventory entry to its wire form.
 pub(crate) fn wire_holding(h: Holding) -> pb::Holding {
     let (state, local_path) = match h.state {
         CopyState::Partial => (pb::HoldingState::Partial, String::new()),
@@ -295,13 +301,13 @@ pub(crate) fn wire_holding(h: Holding) -> pb::Holding {
     }
 }
 
-/// Cuts a list into frames of at most `limit` bytes; one item alone may be larger (items are bounded where
-/// they are made, far below a frame's limit).
+/// Splits a list into batches of at most `limit` encoded bytes. A single larger item gets a batch of its own. Items are
+/// bounded where they are created, far below a frame's limit.
 fn batches<M: Message>(items: Vec<M>, limit: usize) -> Vec<Vec<M>> {
     let mut out: Vec<Vec<M>> = Vec::new();
     let mut room = 0;
     for item in items {
-        // Tag and length of a repeated field.
+        // Allow 8 bytes for the tag and length prefix of a repeated field.
         let len = item.encoded_len() + 8;
         match out.last_mut() {
             Some(last) if len <= room => {
@@ -343,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn only_changes_are_said() {
+    fn only_inventory_changes_are_reported() {
         let mut said = BTreeMap::new();
         assert_eq!(
             difference(&mut said, vec![holding("a", 0), holding("b", 1)]).len(),

@@ -19,7 +19,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) struct Requests {
     executor: Executor,
     runtime: Handle,
-    /// Read by the pump, which sends inventory changes first.
+    /// The queue of frames to the leader. The pump reads it, and sends any pending inventory changes first.
     pub(super) out: mpsc::Sender<Body>,
     running: HashMap<u64, AbortOnDropHandle<()>>,
     _relay: AbortOnDropHandle<()>,
@@ -85,7 +85,7 @@ impl Requests {
     }
 }
 
-/// Tells the leader that a check advances. Ends with the session.
+/// Periodically tells the leader that a check is making progress. Returns when the session ends.
 async fn report_progress(mut progress: watch::Receiver<()>, id: u64, out: &mpsc::Sender<Body>) {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;

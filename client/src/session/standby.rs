@@ -1,8 +1,9 @@
-//! Waits at the other masters for one of them to take over. A frozen or partitioned leader closes no connection, so
-//! without this a node would stay with it until its heartbeats time out.
+//! Keeps a call open at each of the other masters, which returns when that master becomes the leader. A frozen or
+//! partitioned leader closes no connection, so without this a node would stay with it until its heartbeats time out.
 //!
-//! Meanwhile the node looks at its other addresses. If it finds another recovery epoch, it tells each side that the other has nodes. It
-//! leaves a stand-in for its own cluster if that [has returned](Directory::has_returned).
+//! Meanwhile the node probes its other configured addresses. If it finds its cluster in another recovery epoch, it
+//! tells each epoch's masters that the other epoch has nodes. If it had joined a replacement cluster and its own [has
+//! returned](Directory::has_returned), it goes back.
 
 use super::{
     directory::{Directory, Relation},
@@ -21,15 +22,16 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The mean delay before the first call, which leaves the time after an election to the sessions.
+/// The mean delay before the first call. It lets the masters handle the nodes' new sessions first after an election.
 const START_DELAY: Duration = Duration::from_millis(300);
 /// The mean delay after a failed call.
 const RETRY_DELAY: Duration = Duration::from_millis(1500);
-/// Each delay is at least this long per node, so that a master gets about 500 handshakes per second from a fleet of any size.
+/// The minimum mean delay per node in the cluster, so that a master gets about 500 handshakes per second from a fleet
+/// of any size.
 const DELAY_PER_NODE: Duration = Duration::from_millis(2);
-/// Twice as long as a master holds a call.
+/// The timeout of a standby call. It is twice as long as a master holds the call open.
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// More addresses than a cluster has masters are ignored.
+/// The maximum number of masters to call. It exceeds the size of any real cluster.
 const MAX_MASTERS: usize = 16;
 /// The mean delay between calls to an address at which no member has responded.
 const SURVEY_DELAY: Duration = Duration::from_secs(3);
@@ -38,7 +40,7 @@ pub(super) struct Standby {
     pub hello: Arc<HelloConfig>,
     pub directory: watch::Sender<Directory>,
     pub welcome: Welcome,
-    /// The address of the master that has the session.
+    /// The address of the master that this node is registered with.
     pub leader: String,
 }
 
@@ -92,7 +94,8 @@ impl Standby {
                         }
                     }
                     result => {
-                        // Another master is at the member's address.
+                        // A different master now responds at this member's address. It may belong to the node's former
+                        // cluster.
                         if matches!(result, Ok(Err(status)) if status.code() == tonic::Code::FailedPrecondition)
                             && let Some(found) = self.identify(&address).await
                             && let Some(leader) = self.returned_leader(&address, &found).await
@@ -108,7 +111,8 @@ impl Standby {
         }
     }
 
-    /// Calls an address for as long as it is no member's. Returns the leader of a cluster that has returned there.
+    /// Periodically probes an address for as long as it belongs to no member. Returns the leader's address if the
+    /// node's former cluster has returned there.
     async fn survey(&self, address: &String) -> String {
         self.pause(START_DELAY).await;
         while self.directory.borrow().outside_addresses().contains(address) {
@@ -126,7 +130,8 @@ impl Standby {
         std::future::pending().await
     }
 
-    /// The node gives up its session only for a leader that it has reached.
+    /// If `found` belongs to the node's former cluster, returns the address of that cluster's leader. The leader is
+    /// contacted first, because the node gives up its session only for one that it can reach.
     async fn returned_leader(&self, address: &str, found: &MasterIdentity) -> Option<String> {
         let has_returned = |found: &MasterIdentity| self.directory.borrow().has_returned(found);
         if !has_returned(found) {

@@ -1,7 +1,7 @@
 //! Memory for received blocks.
 //!
-//! A connection never waits for it, because each block is paid for when it is requested. So a connection keeps reading
-//! however slow the disk is, and control messages never wait behind a write.
+//! A connection never waits for this memory, because it is reserved in the budget when a block is requested. So a
+//! connection keeps reading however slow the disk is, and control messages never wait behind a write.
 
 use crate::memory::Payload;
 use mooncake_proto::digest::{Algorithm, Digest};
@@ -11,7 +11,7 @@ use std::{ops::Deref, time::Duration};
 #[derive(Debug)]
 enum Memory {
     Received(Payload<'static>),
-    /// A slab that a network card wrote, and the length of the block in it.
+    /// A slab of RDMA-registered memory that a network card wrote, and the length of the block in it.
     Registered(Lease, usize),
 }
 
@@ -37,12 +37,12 @@ impl BlockBuffer {
         }
     }
 
-    /// From its first byte to its last, over TCP.
+    /// The time from the arrival of the block's first byte to its last. Zero for a block received over RDMA.
     pub(crate) fn arrival_time(&self) -> Duration {
         self.arrival_time
     }
 
-    /// Its digest, if that was computed while it arrived.
+    /// The block's digest, if it was computed while the block arrived.
     pub(crate) fn known_digest(&self, algorithm: Algorithm) -> Option<Digest> {
         match &self.bytes {
             Memory::Received(payload) => payload.known_digest(algorithm),

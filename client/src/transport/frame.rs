@@ -86,7 +86,7 @@ impl Header {
 pub struct Batch(pub(super) Vec<u8>);
 
 impl Batch {
-    /// One block frame whose body `write` appends, and the length of that body.
+    /// Builds a batch of one block frame, whose body `write` appends. Returns the batch and the body's length.
     pub(crate) fn of_block(id: u64, write: impl FnOnce(&mut Vec<u8>) -> Option<()>) -> Option<(Self, usize)> {
         let mut frame = vec![0; HEADER_BYTES];
         write(&mut frame)?;

@@ -47,8 +47,8 @@ pub(crate) fn block_time(len: u32) -> Duration {
 /// Handshake feature bit: the dialling node wants no `Have` messages on this connection, because it gets them on
 /// another.
 pub(crate) const FEATURE_BLOCKS_ONLY: u64 = 1 << 8;
-/// Handshake feature bit: the accepting node takes as many such connections as its own limits allow. Always set, because
-/// a 0.6.0 peer opens only a few without it.
+/// Handshake feature bit: the accepting node takes as many lanes (blocks-only connections) as its own limits allow.
+/// Always set, because a 0.6.0 peer opens only a few without it.
 pub(crate) const FEATURE_MANY_LANES: u64 = 1 << 9;
 
 pub(crate) use mooncake_proto::transport::{RDMA, TCP};
@@ -58,7 +58,7 @@ pub(crate) use mooncake_proto::transport::{RDMA, TCP};
 pub(crate) struct PeerAddress {
     /// The node id that the peer must present in the handshake.
     pub node_id: String,
-    /// `host:port` of its data port.
+    /// The `host:port` of the peer's data port.
     pub data_address: String,
     /// Labels such as `rack` and `zone`.
     pub labels: BTreeMap<String, String>,
@@ -120,7 +120,8 @@ pub(crate) enum ConnectError {
 }
 
 impl ConnectError {
-    /// Tells a peer that refuses the handshake from one that cannot be reached.
+    /// The wait reason to report for this error. It distinguishes a peer that refuses the handshake from one that
+    /// cannot be reached.
     pub(crate) fn wait_reason(&self) -> WaitReason {
         let Self::Hello {
             source: HelloError::Refused { code, .. },
@@ -245,9 +246,10 @@ pub(crate) trait FrameReceiver: Send {
 pub(crate) struct Connection {
     /// The peer's identity and features, from the handshake.
     pub peer: PeerInfo,
-    /// Which transport carries its blocks: [`TCP`] or [`RDMA`].
+    /// The transport that carries the connection's blocks: [`TCP`] or [`RDMA`].
     pub transport: &'static str,
-    /// If both ends support a better transport, the time from which a new connection may try it again.
+    /// If both ends support a better transport than this connection uses, the earliest time at which a new connection
+    /// may try it.
     pub better_from: Option<std::time::Instant>,
     /// The sending half.
     pub sender: Box<dyn FrameSender>,

@@ -1,4 +1,4 @@
-//! What this node tells the masters about its transports, which they show to operators.
+//! The transport status that this node reports to the masters, which show it to operators.
 
 use super::{RDMA, TCP};
 use mooncake_proto::pb::session as pb;
@@ -13,22 +13,22 @@ pub(crate) const RDMA_OFF_UNDER_TLS: &str = "RDMA is off, because TLS would not 
 /// The node's transports, and why it does not use a device that it has.
 #[derive(Clone, Debug, Default)]
 pub(crate) enum TransportStatus {
-    /// It uses only TCP, and nobody expects otherwise.
+    /// The node uses only TCP, and is not expected to use RDMA.
     #[default]
     Tcp,
-    /// It has devices, and uses only TCP because it has TLS.
+    /// The node has RDMA devices, but uses only TCP because TLS is enabled.
     RdmaOffUnderTls,
-    /// It uses RDMA whenever these reports allow.
+    /// The node uses RDMA whenever the latest device report shows that it is usable.
     Rdma(watch::Receiver<Arc<Report>>),
 }
 
 impl TransportStatus {
-    /// For a node that may use RDMA.
+    /// The status of a node that may use RDMA.
     pub(crate) fn new(rdma: &Rdma) -> Self {
         Self::Rdma(rdma.reports())
     }
 
-    /// For a node that does not, because it has TLS.
+    /// The status of a node that does not use RDMA because TLS is enabled.
     pub(crate) fn under_tls(has_devices: bool) -> Self {
         if has_devices {
             Self::RdmaOffUnderTls

@@ -26,8 +26,8 @@ use tokio_rustls::TlsStream;
 /// Longest wait for a TCP connection inside a cluster.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A slower block ends its connection, because it holds a buffer at one end and an upload slot at the other. With 64 peers,
-/// this is a link of 8 Mbit/s.
+/// The minimum rate of a block. A slower block ends its connection, because it holds a buffer at one end and an upload
+/// slot at the other. With 64 peers, this rate corresponds to a link of 8 Mbit/s.
 const MIN_BYTES_PER_S: f64 = (16 << 10) as f64;
 
 /// Dials over TCP.
@@ -119,7 +119,8 @@ pub(crate) async fn accept(
     }
 }
 
-/// Splits a data connection, and lets its TLS layer take a whole piece of a block.
+/// Splits a data connection into its halves. With TLS, it also sizes the send buffer to hold a frame header and
+/// `TLS_PIECE_BYTES` of a block.
 pub(super) fn split(mut stream: Stream) -> (Reader, WriteHalf) {
     if let Stream::Tls(tls) = &mut stream {
         let limit = Some(HEADER_BYTES + TLS_PIECE_BYTES);
@@ -174,7 +175,8 @@ async fn write_all(half: &mut WriteHalf, mut rest: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Sends what TLS has buffered. Its progress cannot be seen, so it gets the time that it takes at the minimum rate.
+/// Sends what the TLS layer has buffered. A flush reports no progress, so its timeout is the time that a full buffer
+/// takes at the minimum rate.
 async fn flush(half: &mut WriteHalf) -> io::Result<()> {
     let len = TLS_PIECE_BYTES as u32;
     timeout(block_time(len), half.flush())

@@ -4,7 +4,7 @@ fn list(words: &str) -> Vec<String> {
     words.split_whitespace().map(String::from).collect()
 }
 
-/// In `members`, `a1` is the disk `1` at the address `a`.
+/// Makes the directory adopt a cluster. In `members`, `a1` stands for the master with disk id `1` at address `a`.
 fn adopt(directory: &mut Directory, identity: &str, members: &str, epoch: u64) {
     let master = |word: &str| Master {
         rpc_address: word[..1].into(),
@@ -34,7 +34,8 @@ fn unrelated() -> MasterIdentity {
     cluster("9", "9", 0)
 }
 
-/// A node that has seen the master at `c` replaced by one at `d`. `B` and `C` are aliases.
+/// The directory of a node that has seen the master at `c` replaced by one at `d`. The addresses `B` and `C` are
+/// aliases of `b` and `c`.
 fn after_replacement(configured: &str) -> Directory {
     let mut directory = Directory::new(&list(configured), &Policy::default());
     directory.record("C", Some("3"));
@@ -55,13 +56,14 @@ fn restart(mut directory: Directory, configured: &str) -> Directory {
 }
 
 #[test]
-fn a_later_epoch_is_accepted_anywhere_and_another_only_at_the_address_of_a_member() {
+fn later_epoch_is_accepted_at_any_address_and_other_cluster_only_at_a_members() {
     let running = || after_replacement("a c B C s");
     for mut directory in [restart(running(), "a c B C s"), running()] {
         for (addresses, if_unrelated) in [("a d B", Successor), ("c C s", Foreign)] {
             for address in list(addresses) {
                 directory.record(&address, Some("9"));
-                // The last was restored from a backup from before the identity, when master 0 was still a member.
+                // The last cluster was restored from an old backup, taken before clusters had an identity and while
+                // master 0 was still a member.
                 let clusters = [
                     unrelated(),
                     cluster("9", "8", 5),
@@ -139,7 +141,7 @@ fn leader_of_an_accepted_cluster_may_be_at_a_removed_address() {
 }
 
 #[test]
-fn node_leaves_no_session_for_another_epoch() {
+fn other_epoch_of_own_cluster_is_recognized_but_does_not_end_the_session() {
     let mut directory = after_replacement("a");
     adopt(&mut directory, "1 2 3", "a7", 5);
     assert!(directory.outside_addresses().is_empty());
@@ -151,7 +153,7 @@ fn node_leaves_no_session_for_another_epoch() {
 }
 
 #[test]
-fn node_returns_from_a_rebuilt_cluster_unless_that_has_a_later_epoch() {
+fn node_returns_to_its_cluster_unless_the_replacement_has_a_later_epoch() {
     let own = cluster("1 2 3", "1 2 4", 0);
     for (epoch, returns) in [(0, true), (5, false)] {
         let mut directory = after_replacement("a");
@@ -162,14 +164,14 @@ fn node_returns_from_a_rebuilt_cluster_unless_that_has_a_later_epoch() {
         let restored_from_old_backup = cluster("1 2 3", "8", 6);
         assert_eq!(directory.has_returned(&restored_from_old_backup), returns);
 
-        // Only a recovery gets the node back from a later epoch.
+        // From a cluster with a later epoch, the node returns only if its own cluster recovers into an even later one.
         adopt(&mut directory, "1 2 3", "a1 b2 d4", if returns { 0 } else { 6 });
         assert!(!directory.has_returned(&own) && !directory.has_returned(&cluster("9", "9", epoch)));
     }
 }
 
 #[test]
-fn alias_stands_in_for_an_unreachable_address() {
+fn alias_is_dialed_while_the_advertised_address_is_unreachable() {
     let mut directory = after_replacement("B");
     assert_eq!(directory.route("b"), "b");
     directory.record("b", None);

@@ -1,4 +1,5 @@
-//! Connection set-up on the serving side: pair the offered ports with local ones and grant a trial read on each rail.
+//! RDMA connection set-up on the serving side. It pairs the offered ports with local ones, and grants a trial read on
+//! each pair (a *rail*).
 
 use super::{
     Fabric, Halves, TRIAL_BYTES, TRIAL_ID, endpoints,
@@ -24,11 +25,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A rail, its endpoint and its trial.
+/// A connected rail, its local endpoint, and the grant for its trial read.
 type Answered = (Rail, pb::RdmaEndpoint, pb::RdmaGrant);
 
 enum Refusal {
-    /// Unrelated to the choice of ports.
+    /// RDMA is unavailable for a reason that is unrelated to the choice of ports.
     Unavailable(String),
     /// None of the offered ports could be connected.
     Failed(String),
@@ -74,7 +75,8 @@ impl Fabric {
         })
     }
 
-    /// The rails for an offer and the response to it, which gives the reason if there are none.
+    /// Connects rails for a peer's offer. Returns them with the response message, which gives the reason if there are
+    /// none.
     pub(super) async fn answer(&self, node_id: &str, offered: &pb::RdmaSetUp) -> (Vec<Rail>, pb::RdmaSetUp) {
         let mut said = pb::RdmaSetUp {
             depth: offered.depth.min(self.rdma.config().depth).max(1),
@@ -112,7 +114,8 @@ impl Fabric {
             .record(ports, worked, now);
     }
 
-    /// Pairs the offered ports by the peer's history, and starts over if every possible pair has failed.
+    /// Pairs the offered ports with local ones, using the results of earlier pairings with this peer. If every possible
+    /// pair has failed, forgets those failures and tries again.
     fn choose_rails(&self, node_id: &str, offers: &[RailEnd]) -> Result<Vec<Pairing>, SetUpError> {
         let (mut history, now) = (self.accepted_rails.lock(), Instant::now());
         let peer = history.peer(node_id, now);
@@ -125,7 +128,7 @@ impl Fabric {
         }
     }
 
-    /// The rails that could be connected, and whether others could not.
+    /// Returns the rails that could be connected, and whether any other rail failed to connect.
     async fn answer_rails(
         &self,
         node_id: &str,

@@ -23,17 +23,17 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Longest wait for a trial read: cards give up after about four seconds.
+/// The timeout of a trial read. Network cards give up after about four seconds.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Longest wait for it once another rail works. Allows for one retransmission.
+/// How much longer a trial read may take once another rail has passed its trial. It allows for one retransmission.
 const TRIAL_GRACE: Duration = Duration::from_secs(1);
-/// Pause before the next set-up of a search for rails, in which the peer reads the results of this one.
+/// The pause between two set-ups in a search for working rails. It lets the peer read the results of the previous one.
 const SEARCH_PAUSE: Duration = Duration::from_millis(250);
 
 /// An offered port, and memory for its trial read.
 type Offered = (Offer, Room);
 
-/// How long to wait before another set-up that may find more rails; `None` if every offered port has one.
+/// How long to wait before another set-up that may find more rails, or `None` if every offered port already has a rail.
 fn search_delay(new_failures: bool, unused_ports: bool) -> Option<Duration> {
     match (new_failures, unused_ports) {
         (true, _) => Some(SEARCH_PAUSE),
@@ -95,7 +95,7 @@ impl Fabric {
         };
         // The peer has switched to RDMA, so this connection cannot fall back to TCP.
         let rails = working(node_id, tried).map_err(|why| {
-            // The back-off stays at its minimum while the peer has new pairs to try.
+            // Keep the back-off at its minimum while the peer still has untried pairs of ports.
             let lasted = if new_failures {
                 rests::FORGIVEN_AFTER
             } else {
@@ -143,7 +143,7 @@ impl Fabric {
             let worked = !failed_rails.contains(&number);
             new_failures |= peer.record(PortPair::new(ours.position, theirs.position), worked, now);
             if worked {
-                // A rail of unknown speed still counts for more than none.
+                // Count at least 1 Mbit/s, so that a rail of unknown speed ranks above no rail.
                 mbps += u64::from(ours.mbps.min(theirs.mbps).max(1));
             }
         }
@@ -151,7 +151,8 @@ impl Fabric {
         new_failures
     }
 
-    /// The ports to offer and the message that offers them. The error gives the time of the next attempt and the cause.
+    /// Returns the ports to offer and the message that offers them. The error holds the time of the next attempt and
+    /// the cause.
     async fn offer(&self, peer: &PeerInfo) -> Result<(Vec<Offered>, pb::RdmaSetUp), (Instant, String)> {
         let (node_id, now) = (&*peer.node_id, Instant::now());
         let failures = {

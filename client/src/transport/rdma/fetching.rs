@@ -1,7 +1,8 @@
 //! The fetching end of an RDMA connection.
 //!
-//! Each granted block waits for memory, is read, and is acknowledged immediately. Several reads run concurrently, each
-//! on the rail that its grant names. Rails complete independently of each other.
+//! For each block that the peer grants (offers for an RDMA read), this end waits for memory, reads the block, and
+//! acknowledges it immediately. Several reads run concurrently, each on the rail that its grant names. Rails complete
+//! independently of each other.
 
 use super::{
     super::{

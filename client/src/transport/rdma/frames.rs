@@ -37,7 +37,7 @@ impl Frames {
         }
     }
 
-    /// Panics if a frame is partly read.
+    /// Returns the underlying reader. Panics if a frame is partly read.
     pub(super) fn into_reader(self) -> Reader {
         assert!(
             self.filled == 0 && self.parsed.is_none(),
@@ -107,7 +107,7 @@ impl Writer {
         self.0.into_inner()
     }
 
-    /// Not cancel safe: a caller that cancels it must close the connection.
+    /// Writes one frame. Not cancel safe: a caller that cancels it must close the connection.
     pub(super) async fn write(&self, kind: Kind, id: u64, body: &[u8]) -> io::Result<()> {
         let header = Header {
             kind,
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_block_is_refused_before_it_is_read() {
+    async fn block_frame_is_refused_before_its_body_is_read() {
         let (mut frames, mut peer) = pair().await;
         let header = Header {
             kind: Kind::Block,
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_halves_write_whole_frames() {
+    async fn concurrent_writes_do_not_interleave_frames() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (a, b) = tokio::join!(
             TcpStream::connect(listener.local_addr().unwrap()),

@@ -1,7 +1,7 @@
-//! Which pairs of ports worked or failed with each peer. No I/O and no clock.
+//! Records which pairs of RDMA ports worked or failed with each peer. Does no I/O, and the caller supplies the clock.
 //!
-//! The serving side pairs ports by this history. The dialling side keeps its own to tell new failures, after which another
-//! set-up may find more rails, from repeated ones.
+//! The serving side uses this history to pair ports. The dialling side keeps its own history to distinguish new
+//! failures from repeated ones, because another set-up may find more rails after a new failure.
 
 use mooncake_rdma::rail::{PairState, PortPair};
 use std::{
@@ -10,18 +10,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long a failed pair is skipped.
+/// How long a pair of ports is skipped after it failed.
 pub(super) const FAILURE_LIFETIME: Duration = Duration::from_secs(5 * 60);
-/// How long a working pair is preferred without being used.
+/// How long a pair of ports that worked stays preferred without being used.
 const SUCCESS_LIFETIME: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_PEERS: usize = 1024;
-/// Every pair of 16 offered and 32 local ports.
+/// The limit on remembered pairs per peer. It covers every combination of 16 offered and 32 local ports.
 const MAX_PAIRS_PER_PEER: usize = 512;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Outcome {
     Worked,
-    /// It worked and then failed once. It gets one more attempt, so that a brief outage does not exclude a good rail.
+    /// The pair worked and then failed once. It gets one more attempt, so that a brief outage does not exclude a good
+    /// rail.
     Interrupted,
     Failed,
 }
@@ -32,7 +33,7 @@ struct Entry {
     expires: Instant,
 }
 
-/// The history of one peer.
+/// The results of recent attempts with one peer, by pair of ports.
 #[derive(Debug)]
 pub(super) struct PeerHistory {
     pairs: HashMap<PortPair, Entry>,
@@ -55,7 +56,8 @@ impl PeerHistory {
         }
     }
 
-    /// Records an attempt. Returns whether it is a new failure, that is, of a pair that had not been given up.
+    /// Records the result of an attempt. Returns `true` for a new failure, which is a failure of a pair that was not
+    /// already marked as failed.
     pub(super) fn record(&mut self, ports: PortPair, worked: bool, now: Instant) -> bool {
         let before = self.outcome(ports, now);
         let (outcome, lifetime) = match (worked, before) {
@@ -112,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_new_once_and_expires() {
+    fn only_first_failure_of_a_pair_counts_as_new_and_failures_expire() {
         let (mut history, ports, now) = (History::default(), PortPair::new(0, 1), Instant::now());
         let peer = history.peer("a", now);
         assert!(peer.record(ports, false, now));

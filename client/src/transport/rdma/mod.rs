@@ -44,13 +44,13 @@ use std::{
 };
 use tokio::{sync::Semaphore, time::timeout};
 
-/// Longest wait for the peer's set-up message, which takes it a few driver calls.
+/// The timeout for the peer's set-up message. The peer needs a few driver calls to prepare it.
 const SET_UP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest wait for a driver call, including its time in the queue. A hung driver must not prevent the fallback to TCP.
 const KERNEL_TIMEOUT: Duration = Duration::from_secs(4);
-/// Concurrent driver calls, for set-ups and for memory.
+/// The maximum number of concurrent driver calls, for connection set-up and for registering memory.
 const MAX_DRIVER_CALLS: usize = 8;
-/// Calls that may block in the kernel concurrently: each takes a thread.
+/// The maximum number of calls that may block in the kernel concurrently. Each takes a thread.
 pub(crate) const MAX_KERNEL_CALLS: usize = MAX_DRIVER_CALLS;
 /// Size of a trial read. It spans several packets of the largest MTU, which misconfigured networks often drop.
 const TRIAL_BYTES: u32 = 64 << 10;
@@ -63,7 +63,7 @@ const MAX_SHOWN_CHARS: usize = 256;
 
 type Halves = (tcp::Reader, WriteHalf);
 
-/// This node's RDMA, as its data connections use it.
+/// The RDMA state that this node's data connections share: the devices, and the back-offs and history for each peer.
 #[derive(Debug)]
 pub(crate) struct Fabric {
     rdma: Arc<Rdma>,
@@ -71,16 +71,16 @@ pub(crate) struct Fabric {
     rests: Mutex<Rests>,
     /// Back-off for peers that this node serves, after a local failure.
     own_rests: Mutex<Rests>,
-    /// Rails of the connections that this node dialled.
+    /// The results of each pair of ports on the connections that this node dialled.
     dialled_rails: Mutex<History>,
-    /// Rails of the connections that this node accepted.
+    /// The results of each pair of ports on the connections that this node accepted.
     accepted_rails: Mutex<History>,
     kernel: Arc<Semaphore>,
     fallbacks: AtomicU64,
 }
 
 impl Fabric {
-    /// For all connections of a node.
+    /// Creates the RDMA state that all connections of a node share.
     pub(crate) fn new(rdma: Arc<Rdma>) -> Arc<Self> {
         Arc::new(Self {
             rdma,
@@ -93,7 +93,7 @@ impl Fabric {
         })
     }
 
-    /// The devices and pools.
+    /// The RDMA devices and their pools of registered memory.
     pub(crate) fn rdma(&self) -> &Arc<Rdma> {
         &self.rdma
     }
@@ -226,7 +226,7 @@ fn endpoints(set_up: &pb::RdmaSetUp) -> impl Iterator<Item = &pb::RdmaEndpoint> 
     set_up.endpoint.iter().chain(&set_up.more_endpoints)
 }
 
-/// A peer's text, of bounded length and without control characters.
+/// Sanitizes a peer's text for logs and errors: truncates it, and replaces control characters with spaces.
 fn shown(text: &str) -> String {
     let clean = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     clean.take(MAX_SHOWN_CHARS).collect()

@@ -1,4 +1,4 @@
-//! Per-peer back-off after RDMA failures. No I/O and no clock.
+//! Per-peer back-off after RDMA failures. Does no I/O, and the caller supplies the clock.
 
 use mooncake_runtime::backoff;
 use std::{
@@ -78,7 +78,7 @@ mod tests {
     const S: Duration = Duration::from_secs(1);
 
     #[test]
-    fn rests_double_up_to_a_bound_and_are_forgiven() {
+    fn back_off_doubles_up_to_a_limit_and_resets_after_success_or_time() {
         let start = Instant::now();
         let mut rests = Rests::default();
         assert_eq!(rests.resting("a", start), None);
@@ -101,13 +101,13 @@ mod tests {
         let until = rests.failed("a", "x", S, now);
         assert_eq!(until - now, 2 * FIRST);
         let later = until + FORGIVEN_AFTER;
-        // The count picks the port: the best one has its turn again.
+        // The failure count selects which ports are offered, so its reset lets the best port be tried again.
         assert_eq!([until, later].map(|at| rests.failures("a", at)), [2, 0]);
         assert_eq!(rests.failed("a", "x", S, later) - later, FIRST, "long ago");
     }
 
     #[test]
-    fn peers_that_are_remembered_are_bounded() {
+    fn number_of_remembered_peers_is_bounded() {
         let now = Instant::now();
         let mut rests = Rests::default();
         for n in 0..MAX_PEERS {

@@ -32,15 +32,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How often to check for expired grants, a silent peer and a stalled pool.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a peer without grants waits on a pool that lends no memory, before it falls back to TCP. This equals the
-/// minimum time that the holder of a slab is given to read it ([`block_time`]).
+/// How long a peer with no outstanding grants waits for a pool that hands out no memory, before it falls back to TCP.
+/// This equals the minimum time that a peer is given to read a granted block ([`block_time`]).
 const POOL_STALL_TIMEOUT: Duration = NO_PROGRESS_TIMEOUT;
 
-/// Limits one peer's outstanding grants, in blocks and in bytes.
+/// Limits one peer's outstanding grants (blocks offered for an RDMA read), both in number and in bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Credits {
     blocks: Arc<Semaphore>,
-    /// In units of [`MIN_SLAB_BYTES`].
+    /// The byte limit, with one permit per [`MIN_SLAB_BYTES`].
     units: Arc<Semaphore>,
 }
 
@@ -87,14 +87,14 @@ pub(crate) struct GrantRoom {
     _filling: Arc<()>,
 }
 
-/// The serving end of one rail.
+/// The serving end of one rail, which is a connected pair of RDMA ports.
 pub(super) struct Rail {
     pub(super) server: Server,
     ports: PortPair,
     mbps: u32,
     /// The peer's trial read failed.
     failed: AtomicBool,
-    /// Each block that is being prepared for this rail holds a clone.
+    /// Counts the blocks that are being prepared for this rail: each holds a clone of the `Arc`.
     filling: Arc<()>,
 }
 
@@ -109,7 +109,7 @@ impl Rail {
         }
     }
 
-    /// Proportional to the time this rail would need to deliver one more block.
+    /// A cost that is proportional to the time this rail would need to deliver one more block.
     fn cost(&self) -> u64 {
         (((self.server.granted() + Arc::strong_count(&self.filling)) as u64) << 32)
             / u64::from(self.mbps.max(1))
@@ -127,7 +127,8 @@ pub(super) struct Serving {
     /// Makes the check for a reused request id atomic with the grant.
     granting: Mutex<()>,
     since: Instant,
-    /// The pool's count of slabs ever lent, as last observed, and when it was seen to change. Held briefly.
+    /// The pool's total count of slabs handed out, as last observed, and when that count was seen to change. The lock
+    /// is held briefly.
     lent: Mutex<(u64, tokio::time::Instant)>,
     /// Why RDMA failed, if it has. Kept for callers that were not waiting at the time.
     failure: OnceLock<String>,
@@ -185,7 +186,7 @@ impl Serving {
         Ok(())
     }
 
-    /// Releases a grant. The trial is granted on every rail, a block on one.
+    /// Releases a grant that the peer has read. The trial read is granted on every rail, and a block on only one.
     fn done(&self, id: u64) -> io::Result<()> {
         if id == TRIAL_ID {
             for rail in self
@@ -240,12 +241,13 @@ impl Serving {
         })
     }
 
-    /// Reserves memory in the pool that all peers share in FIFO order. If the pool lends nothing for long, its memory
-    /// is leaked or held by peers that do not read, and falling back to TCP is better than responding `busy` forever.
+    /// Reserves memory in the pool that all peers share in FIFO order. If the pool hands out nothing for a long time,
+    /// its memory is leaked or held by peers that do not read. This then fails, because falling back to TCP is better
+    /// than responding `busy` forever.
     async fn reserve_memory(&self, len: u32) -> io::Result<SlabRoom> {
         let pool = self.fabric.rdma.serving();
         let stuck = async {
-            // While the peer has outstanding grants, it may be the cause of the delay itself.
+            // Do not time out while this peer has outstanding grants, because it may be causing the delay itself.
             while self.servers().any(|s| s.granted() > 0) || self.last_lent().elapsed() < POOL_STALL_TIMEOUT {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
@@ -298,7 +300,7 @@ impl GrantSender {
         else {
             return Ok(Sent::NoRoom);
         };
-        // The source holds the upload slot, which bounds these threads.
+        // `source` holds an upload slot, so the number of slots bounds these blocking threads.
         let filled = tokio::task::spawn_blocking(move || fill(&mut slab, &*source).map(|len| (slab, len)));
         let (mut slab, len) = match filled.await? {
             Ok(filled) => filled,

@@ -33,7 +33,7 @@ fn peer(listener: &TcpListener) -> PeerAddress {
     }
 }
 
-/// Both ends of a connection; `None`: that end is of a version, or a host, without RDMA.
+/// Opens a connection and returns both ends. `None` stands for an end without RDMA support.
 async fn connect(
     dialling: Option<Arc<Fabric>>,
     accepting: Option<Arc<Fabric>>,
@@ -66,7 +66,7 @@ impl BlockGate for Due {
     }
 }
 
-/// A control message one way, a block the other way.
+/// Asserts that a connection carries a control message in one direction and a block in the other.
 async fn works(dialled: Connection, accepted: Connection) {
     let mut file = tempfile::tempfile().unwrap();
     file.write_all(&[7; 5000]).unwrap();
@@ -84,20 +84,21 @@ async fn works(dialled: Connection, accepted: Connection) {
 }
 
 #[tokio::test]
-async fn whoever_has_no_device_or_no_idea_of_rdma_gets_blocks_over_tcp() {
+async fn blocks_use_tcp_if_either_end_lacks_a_device_or_rdma_support() {
     for (dialling, accepting, negotiated) in [(true, true, true), (true, false, false), (false, true, false)]
     {
         let end = |wanted: bool| wanted.then(without_device);
         let (dialled, accepted) = connect(end(dialling), end(accepting)).await;
         let (dialled, accepted) = (dialled.unwrap(), accepted.unwrap());
         assert_eq!((dialled.transport, accepted.transport), (TCP, TCP));
-        // It is tried again only where it was spoken of.
+        // A retry of RDMA is scheduled only if both ends advertised the feature.
         assert_eq!(dialled.better_from.is_some(), negotiated);
         works(dialled, accepted).await;
     }
 }
 
-/// Says hello as a puller that knows RDMA, and then whatever the test wants.
+/// Performs the handshake as a fetching node that supports RDMA. Returns the raw frame reader and writer for the test
+/// to drive, and the task that accepts the connection.
 async fn stranger() -> (
     Frames,
     Writer,
@@ -149,7 +150,7 @@ fn offer() -> pb::RdmaEndpoint {
 }
 
 #[tokio::test]
-async fn an_offer_that_cannot_be_taken_is_answered_with_the_reason_and_the_connection_goes_on() {
+async fn unusable_offer_is_refused_with_a_reason_and_the_connection_uses_tcp() {
     let bad = pb::RdmaEndpoint {
         gid: vec![1; 15].into(),
         ..offer()
@@ -170,7 +171,7 @@ async fn an_offer_that_cannot_be_taken_is_answered_with_the_reason_and_the_conne
         writer.write(Kind::Control, 0, b"and now").await.unwrap();
         let heard = accepted.receiver.receive(&NoBlocks).await.unwrap();
         std::assert_matches!(heard, Frame::Control(c) if c == "and now");
-        // What belongs to RDMA has no place on it.
+        // RDMA frames are invalid on a connection that fell back to TCP.
         writer.write(Kind::Done, 1, &[]).await.unwrap();
         let error = accepted.receiver.receive(&NoBlocks).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
@@ -178,7 +179,7 @@ async fn an_offer_that_cannot_be_taken_is_answered_with_the_reason_and_the_conne
 }
 
 #[tokio::test]
-async fn anything_else_before_the_set_up_ends_the_connection() {
+async fn unexpected_or_malformed_first_frame_fails_the_connection() {
     let (_frames, writer, accepting) = stranger().await;
     writer.write(Kind::Control, 0, b"hello").await.unwrap();
     let error = accepting.await.unwrap().unwrap_err().to_string();
@@ -190,7 +191,7 @@ async fn anything_else_before_the_set_up_ends_the_connection() {
 }
 
 #[test]
-fn endpoints_go_over_the_wire_and_nonsense_does_not_come_back() {
+fn endpoints_round_trip_and_invalid_fields_are_rejected() {
     let good = offer();
     let read = from_wire(&good).unwrap();
     assert_eq!(to_wire(&read), good);
@@ -210,7 +211,7 @@ fn endpoints_go_over_the_wire_and_nonsense_does_not_come_back() {
 }
 
 #[test]
-fn a_failure_rests_one_peer_in_one_direction_and_is_counted() {
+fn failure_is_counted_and_starts_a_back_off_in_one_direction_only() {
     let fabric = without_device();
     let until = fabric.failed("b:1", "no reply", Duration::ZERO, true);
     assert!(until > Instant::now());

@@ -27,24 +27,28 @@ const PIECE_BYTES: usize = 256 << 10;
 /// The reader wakes at least this often per block, so that a slow connection's rate is known early.
 const MIN_WAKES: usize = 8;
 const MIN_WAKE_BYTES: usize = 32 << 10;
-/// On a thin link, the reader takes less than it waits for after this time, so that arriving bytes count as progress.
+/// After this time, the reader accepts fewer bytes than it was waiting for, so that bytes arriving on a slow link count
+/// as progress.
 const MAX_WAKE_DELAY: Duration = Duration::from_secs(1);
-/// TLS may already have taken almost a whole record of the awaited bytes from the socket.
+/// An upper bound on the size of a TLS record. The wake threshold is lowered by this much, because TLS may already have
+/// read almost a whole record of the awaited bytes from the socket.
 const TLS_RECORD_BYTES: usize = 17 << 10;
-/// The low watermark while the reader is behind. Otherwise each segment would wake an idle worker thread for nothing.
-/// Linux raises the socket's buffer limit to match, within `tcp_rmem`. The request window still bounds what is queued.
+/// The socket's `SO_RCVLOWAT` while data arrives faster than it is read. With a lower one, each segment would
+/// needlessly wake an idle worker thread. Linux raises the socket's buffer limit to match, within `tcp_rmem`. The
+/// request window still bounds what is queued.
 const BUSY_WATERMARK_BYTES: usize = 8 << 20;
 
 pub(super) struct TcpReceiver {
     pub(super) reader: Reader,
     pub(super) buffers: Pool,
-    /// The time limit for a block of this length.
+    /// Computes the time limit for a block from its length.
     pub(super) block_time: fn(u32) -> Duration,
 }
 
 impl TcpReceiver {
     async fn frame(&mut self, gate: &dyn BlockGate) -> io::Result<Frame> {
-        // `read_queued` does not yield, so a stream of frames would keep the thread.
+        // Give the scheduler a chance to run other tasks. `read_queued` never yields, so a steady stream of frames
+        // would monopolize the thread.
         tokio::task::coop::consume_budget().await;
         let mut header = [0; HEADER_BYTES];
         self.reader.read_exact(&mut header).await?;
@@ -95,11 +99,12 @@ impl FrameReceiver for TcpReceiver {
     }
 }
 
-/// The read half of a connection. It wakes its task once per piece instead of once per TCP segment.
+/// The read half of a connection. It uses the socket's low watermark to wake its task once per piece of a block,
+/// instead of once per TCP segment.
 #[derive(Debug)]
 pub(in crate::transport) struct Reader {
     pub(in crate::transport) half: ReadHalf,
-    /// The socket that `half` keeps open. A TLS half does not show it.
+    /// The descriptor of the socket, which `half` keeps open. It is stored here because a TLS half does not expose it.
     socket: RawFd,
     /// The socket's `SO_RCVLOWAT`.
     watermark: usize,
@@ -125,10 +130,10 @@ impl Reader {
         }
     }
 
-    /// Reads what has arrived, which may be nothing.
+    /// Reads the bytes that have already arrived, without waiting. Returns 0 if there are none.
     fn read_queued(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut filled = 0;
-        // TLS yields one record at a time.
+        // Loop, because a TLS read returns one record at a time.
         while filled < buffer.len()
             && let Some(count) = unconstrained(self.half.read(&mut buffer[filled..])).now_or_never()
         {
@@ -187,10 +192,12 @@ fn unless_closed(count: usize) -> io::Result<usize> {
     }
 }
 
-/// Sets `SO_RCVLOWAT`. Linux signals readiness again if `bytes` are already queued. Without it, reads wake more often.
+/// Sets `SO_RCVLOWAT`. Linux signals readiness again if `bytes` are already queued. Errors are ignored, because reads
+/// then only wake more often.
 fn set_low_watermark(socket: RawFd, bytes: usize) {
     let (value, size) = (bytes as libc::c_int, size_of::<libc::c_int>() as libc::socklen_t);
-    // SAFETY: the descriptor is open, and the kernel only reads `size` bytes of `value`.
+    // SAFETY: `value` is a local `c_int` that outlives the call, and the kernel only reads its `size` bytes. `socket`
+    // is open, because the calling `Reader` owns the read half.
     unsafe {
         libc::setsockopt(
             socket,

@@ -24,7 +24,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// The bytes that are read, encrypted and sent together. They fit a core's cache.
+/// The number of bytes that are read, encrypted and sent together. They fit in a core's cache.
 pub(super) const TLS_PIECE_BYTES: usize = 256 << 10;
 /// How long a sending thread polls a full socket before it leaves the wait to the runtime. On a fast link, polling is
 /// cheaper than switching threads twice.
@@ -33,7 +33,7 @@ const DRAIN_WAIT_MS: libc::c_int = 5;
 pub(super) struct TcpSender {
     /// `None` while a block is being sent, and after an error.
     pub(super) half: Option<WriteHalf>,
-    /// The time limit for a block of this length.
+    /// Computes the time limit for a block from its length.
     pub(super) block_time: fn(u32) -> Duration,
 }
 
@@ -166,7 +166,7 @@ impl Open {
             let written = half.write_vectored(&parts).now_or_never().unwrap_or(Ok(0))?;
             self.at += written.saturating_sub(header.len()) as u64;
             self.header_sent += written.min(header.len());
-            // Reading on while TLS still holds a part would be in vain.
+            // Stop while TLS still has unsent data, because it could not accept the next piece.
             if written < len || half.flush().now_or_never().transpose()?.is_none() {
                 return Ok(Pushed::Full);
             }
@@ -226,13 +226,13 @@ impl Upload {
                 }
                 sent
             } else {
-                // MORE: header and first bytes of the block share a segment.
+                // `MORE` lets the header share a TCP segment with the first bytes of the block.
                 let flags = SendFlags::MORE | SendFlags::NOSIGNAL;
                 let sent = attempt(socket, || rustix::net::send(socket, rest, flags))?;
                 open.header_sent += sent.unwrap_or(0);
                 sent
             };
-            // Under memory pressure, a socket can be writable and still take nothing.
+            // Poll only once in a row: under memory pressure, a socket can be writable and still accept nothing.
             if step.is_none() && (was_full || !drains_soon(socket)) {
                 break true;
             }
@@ -276,6 +276,7 @@ fn drains_soon(socket: &TcpStream) -> bool {
         events: libc::POLLOUT,
         revents: 0,
     };
-    // SAFETY: the descriptor is open, and the call writes only to `wanted`.
+    // SAFETY: `wanted` is a local `pollfd`, borrowed exclusively for the call, and the count of 1 matches it. The
+    // borrow of `socket` keeps its descriptor open.
     unsafe { libc::poll(&mut wanted, 1, DRAIN_WAIT_MS) == 1 }
 }

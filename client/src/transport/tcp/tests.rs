@@ -195,11 +195,12 @@ async fn short_message_wakes_a_reader_that_has_caught_up() {
     let (mut sender, mut receiver) = (a.sender, b.receiver);
     let source = file(&vec![9; LEN as usize]);
     let gate = Due(7, LEN);
-    // The socket's buffer grows with each round, until whole pieces queue in it.
+    // The socket's buffer grows with each round, until it holds enough for a full-size read, which raises the
+    // watermark.
     for _ in 0..4 {
         let block = Box::new(Part(source.clone(), 0, LEN));
         let receiving = async {
-            // Nothing signals that the sender has filled the socket.
+            // Sleep, because there is no signal for when the sender has filled the socket.
             tokio::time::sleep(Duration::from_millis(20)).await;
             receiver.receive(&gate).await
         };

@@ -1,10 +1,10 @@
-//! Connections between nodes whose devices are in this process.
+//! Tests of RDMA connections between nodes with fake, in-process devices.
 
 use super::*;
 use crate::transport::NO_PROGRESS_TIMEOUT;
 use mooncake_rdma::{fake::FakeDevice, pool::MAX_SLAB_BYTES};
 
-/// More than what a connection is tried out with: a slab for it has yet to be registered.
+/// A block length above that of the trial read, so that a new slab has to be registered for it.
 const LARGE: u32 = 1 << 20;
 
 /// Two nodes with a device each.
@@ -30,11 +30,11 @@ impl Pair {
         connect(Some(self.dialling.1.clone()), Some(self.accepting.1.clone())).await
     }
 
-    /// The end that serves, and the other one, which has to stay.
+    /// Connects the nodes, and returns the serving end and the fetching end. The caller must keep the latter alive.
     async fn serving(&self) -> (Connection, Connection) {
         let (dialled, accepted) = self.connect().await;
         let (mut dialled, mut accepted) = (dialled.unwrap(), accepted.unwrap());
-        // After it comes what says that the connection was tried out.
+        // Exchange a control message, so that the server has processed the earlier acknowledgement of the trial read.
         dialled
             .sender
             .send_control(Bytes::from_static(b"x"))
@@ -46,7 +46,7 @@ impl Pair {
 }
 
 #[tokio::test]
-async fn blocks_go_by_rdma_where_both_can() {
+async fn blocks_use_rdma_if_both_ends_support_it() {
     let nodes = Pair::new();
     let (dialled, accepted) = nodes.connect().await;
     let (dialled, accepted) = (dialled.unwrap(), accepted.unwrap());
@@ -66,9 +66,9 @@ async fn a_block_without_reserved_memory_is_declined_and_the_connection_stays_us
     works(dialled, accepted).await;
 }
 
-/// The set-up does not need the network that blocks take.
+/// The set-up messages travel over TCP, so only the trial read reveals that the RDMA network is broken.
 #[tokio::test]
-async fn a_connection_by_which_nothing_can_be_read_is_never_used() {
+async fn failed_trial_read_fails_the_dial_and_the_next_connection_uses_tcp() {
     let nodes = Pair::new();
     nodes.dialling.0.deafen(true);
     let (dialled, _accepted) = nodes.connect().await;
@@ -76,7 +76,7 @@ async fn a_connection_by_which_nothing_can_be_read_is_never_used() {
     for word in ["transport retry counter exceeded", "UDP port 4791"] {
         assert!(error.contains(word), "{error}");
     }
-    // A longer rest than this test takes on a slow machine.
+    // Extend the back-off beyond the time that this test takes on a slow machine.
     for _ in 0..4 {
         nodes.dialling.1.failed("b:1", "again", Duration::ZERO, true);
     }
@@ -88,7 +88,7 @@ async fn a_connection_by_which_nothing_can_be_read_is_never_used() {
 }
 
 #[tokio::test]
-async fn a_node_that_cannot_register_memory_says_so_before_anybody_relies_on_it() {
+async fn failure_to_register_memory_during_set_up_falls_back_to_tcp() {
     let nodes = Pair::new();
     nodes.accepting.0.refuse_memory(libc::ENOMEM);
     let (dialled, accepted) = nodes.connect().await;
@@ -97,10 +97,10 @@ async fn a_node_that_cannot_register_memory_says_so_before_anybody_relies_on_it(
     works(dialled, accepted).await;
 }
 
-/// A block is only asked for room once it is at the head of its queue, and an upload slot only once it has room: others wait
-/// for those.
+/// Memory is reserved only for the block at the head of a queue, and an upload slot only after the memory, because
+/// other uploads wait for both.
 #[tokio::test]
-async fn memory_is_registered_before_a_slot_is_taken_and_a_failure_ends_the_connection() {
+async fn failure_to_register_memory_for_a_block_fails_the_connection() {
     let nodes = Pair::new();
     let (serves, _other) = nodes.serving().await;
     nodes.accepting.0.refuse_memory(libc::ENOMEM);
@@ -111,9 +111,10 @@ async fn memory_is_registered_before_a_slot_is_taken_and_a_failure_ends_the_conn
     assert_eq!(dialled.unwrap().transport, TCP);
 }
 
-/// Whoever waits for room gives up sooner than the driver is given up, and tells the peer `busy`: not for ever.
+/// A caller that reserves memory gives up and responds `busy` before the driver call times out. The timeout must still
+/// be recorded, or the peer would get `busy` forever.
 #[tokio::test]
-async fn a_driver_that_hangs_is_noticed_though_nobody_waits_for_it() {
+async fn hung_driver_is_detected_after_the_caller_has_stopped_waiting() {
     let nodes = Pair::new();
     let (serves, _other) = nodes.serving().await;
     nodes.accepting.0.stall_memory(true);
@@ -134,7 +135,7 @@ async fn a_driver_that_hangs_is_noticed_though_nobody_waits_for_it() {
 }
 
 #[tokio::test]
-async fn a_peer_that_gets_no_memory_for_long_is_sent_to_tcp() {
+async fn server_falls_back_to_tcp_if_its_memory_stays_exhausted() {
     let nodes = Pair::new();
     let (serves, _other) = nodes.serving().await;
     let pool = nodes.accepting.1.rdma().serving().clone();
@@ -143,13 +144,13 @@ async fn a_peer_that_gets_no_memory_for_long_is_sent_to_tcp() {
         held.push(pool.room(MAX_SLAB_BYTES).await);
     }
     tokio::time::pause();
-    // As the swarm does it: `busy` after two seconds, and asked again.
+    // Act like the swarm, which responds `busy` after two seconds and then gets the request again.
     let busy = Duration::from_secs(2);
     let ask = async || timeout(busy, serves.sender.room(5000)).await;
     for _ in 0..5 {
         assert!(ask().await.is_err(), "it is still waited for");
     }
-    // Some comes: that counts anew.
+    // Free some memory once, which restarts the timeout.
     held.pop();
     drop(ask().await.unwrap().unwrap());
     held.push(pool.room(MAX_SLAB_BYTES).await);
@@ -162,7 +163,7 @@ async fn a_peer_that_gets_no_memory_for_long_is_sent_to_tcp() {
 }
 
 #[tokio::test]
-async fn a_receiver_that_gets_no_memory_for_long_goes_to_tcp() {
+async fn receiver_falls_back_to_tcp_if_its_memory_stays_exhausted() {
     let nodes = Pair::new();
     let (mut serves, mut fetches) = nodes.serving().await;
     let pool = nodes.dialling.1.rdma().receiving();
@@ -178,10 +179,10 @@ async fn a_receiver_that_gets_no_memory_for_long_goes_to_tcp() {
 }
 
 #[tokio::test]
-async fn nothing_is_left_of_a_thousand_connections() {
+async fn thousand_connections_leak_no_device_objects() {
     let nodes = Pair::new();
     let objects = || [&nodes.dialling, &nodes.accepting].map(|(device, _)| device.objects());
-    // Each end keeps the slab that connections are tried out with.
+    // Each end keeps one slab, which was registered for the trial reads.
     let expected = objects().map(|before| before + 1);
     for _ in 0..1000 {
         assert_eq!(nodes.serving().await.0.transport, RDMA);
@@ -195,7 +196,7 @@ async fn nothing_is_left_of_a_thousand_connections() {
     assert!(waited.is_ok(), "{:?} objects, not {expected:?}", objects());
 }
 
-/// Opens only when another block is being opened too.
+/// A block source whose `open` waits until another block is being opened too.
 struct Together(Part, Arc<std::sync::Barrier>);
 
 impl BlockSource for Together {
@@ -206,7 +207,7 @@ impl BlockSource for Together {
 }
 
 #[tokio::test]
-async fn one_peers_blocks_are_filled_concurrently() {
+async fn blocks_for_one_peer_are_copied_into_slabs_concurrently() {
     let nodes = Pair::new();
     let (serves, _fetches) = nodes.serving().await;
     let (file, barrier) = (
@@ -222,7 +223,7 @@ async fn one_peers_blocks_are_filled_concurrently() {
         sender.send_block(id, Box::new(block), room).await
     };
     std::assert_matches!(tokio::join!(send(1), send(2)), (Ok(Sent::Done), Ok(Sent::Done)));
-    // A peer that reuses an id ends its connection, however the fills interleave.
+    // Of two grants with the same request id, exactly one fails, however their copies interleave.
     let (first, second) = tokio::join!(send(3), send(3));
     assert_ne!(first.is_ok(), second.is_ok());
 }

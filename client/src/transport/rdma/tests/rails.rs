@@ -1,4 +1,4 @@
-//! Connections between nodes with several cards.
+//! Tests of connections between nodes with several cards. A *rail* is a connected pair of ports.
 
 use super::*;
 use mooncake_rdma::fake::{self, Card, FakeDevice};
@@ -37,7 +37,8 @@ impl Host {
         )
     }
 
-    /// The fetching and the serving end. Skips the back-off after earlier failures.
+    /// Dials `server`, and returns the fetching and the serving end, or `None` if the set-up failed. Clears any
+    /// back-off from earlier failures first.
     async fn dial(&self, server: &Self) -> Option<(Connection, Connection)> {
         *self.fabric.rests.lock() = Rests::default();
         let (dialled, accepted) = connect(Some(self.fabric.clone()), Some(server.fabric.clone())).await;
@@ -157,7 +158,7 @@ async fn rails_that_fail_during_set_up_are_left_out() {
 }
 
 #[tokio::test]
-async fn a_stuck_rail_does_not_delay_others_and_its_removal_costs_one_connection() {
+async fn stuck_rail_delays_no_other_and_its_removal_fails_only_one_connection() {
     let (a, b) = (Host::on(&[0, 1]), Host::on(&[0, 1]));
     let (mut fetches, mut serves) = a.dial(&b).await.unwrap();
     a.devices[0].swallow_reads(true);
@@ -208,7 +209,7 @@ async fn a_port_beyond_the_limit_is_offered_after_a_failure() {
 }
 
 #[tokio::test]
-async fn crossed_rails_are_found_and_remembered() {
+async fn ports_cabled_in_different_order_are_paired_correctly_and_remembered() {
     let (a, b) = (Host::on(&[0, 1, 2, 3]), Host::on(&[1, 2, 3, 0]));
     assert!(a.dial(&b).await.is_none());
     assert!(a.settle(&b).await <= 7);
@@ -217,7 +218,7 @@ async fn crossed_rails_are_found_and_remembered() {
 }
 
 #[tokio::test]
-async fn crossed_rails_are_found_while_the_front_end_card_works() {
+async fn ports_cabled_in_different_order_are_paired_although_a_slow_card_works() {
     let (a, b) = (Host::with_front_end(&[0, 1, 2]), Host::with_front_end(&[2, 0, 1]));
     assert!(a.settle(&b).await > 1);
     assert_eq!(a.fetch(&b, 6).await.unwrap(), [0, 2, 2, 2]);
@@ -232,7 +233,7 @@ async fn a_port_that_the_server_cannot_connect_is_replaced() {
 }
 
 #[tokio::test]
-async fn a_dead_port_is_tried_once() {
+async fn failed_port_is_skipped_on_the_next_dial_and_retried_later() {
     let (a, b) = (Host::on(&[0, 1]), Host::on(&[0, 1]));
     a.devices[1].deafen(true);
     a.dial(&b).await.unwrap();
