@@ -1,5 +1,5 @@
-//! `mooncake_master` as its next release may be: the same, but for a newer cluster version that it supports. Tests run it
-//! beside the real one, as in a rolling upgrade.
+//! A stand-in for the next release of `mooncake_master`: the same program, except that it supports one more cluster
+//! version. Tests run it beside the real one, as in a rolling upgrade.
 
 fn main() -> std::process::ExitCode {
     mooncake_master::program::main(mooncake_state::SUPPORTED_CLUSTER_VERSION + 1)

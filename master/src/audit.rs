@@ -5,7 +5,7 @@ use mooncake_proto::{ids::NodeId, text::cut};
 use mooncake_state::{DeleteScope, State, log::Mutation};
 use serde_json::{Value, json};
 
-/// Nodes listed in an entry.
+/// The maximum number of nodes that an entry lists.
 const MAX_NODES: usize = 16;
 
 /// Records a command that has taken effect, if it changes what a node stores or serves.

@@ -1,6 +1,7 @@
-//! Takes a backup of the applied state, and encodes it as the file of [`mooncake_proto::backup`] while it is being sent.
+//! Takes a backup of the applied state, and encodes it as the file of [`mooncake_proto::backup`] while it is being
+//! sent.
 //!
-//! Guaranteed: it is the state at one log index, with the membership of that index. Not guaranteed: that it is current;
+//! A backup is the state at one log index, with the membership of that index. It is not guaranteed to be current:
 //! confirm a read index first where that matters.
 
 use bytes::Bytes;
@@ -12,24 +13,24 @@ use tokio::sync::mpsc;
 
 use crate::consensus::{Handle, SOFTWARE};
 
-/// The most that is handed to the connection at once.
+/// The maximum size of one piece of the file that is handed to the connection.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
-/// How far the encoding may get ahead of the caller.
+/// How many pieces the encoder may get ahead of the caller.
 const QUEUED_PIECES: usize = 16;
 
 /// A backup, ready to be sent.
 pub(crate) struct Taken {
-    /// The last entry in it.
+    /// The index of the last log entry that the backup includes.
     pub(crate) index: u64,
-    /// Of the whole file.
+    /// The size of the whole backup file.
     pub(crate) size_bytes: u64,
     head: Vec<u8>,
     state: State,
 }
 
-/// Blocking, because it measures the state.
+/// Takes a backup. This blocks, because it computes the encoded size of the state.
 pub(crate) fn take(consensus: &Handle) -> Taken {
-    // A copy is cheap; it is encoded without the lock.
+    // Copying the state is cheap, and the copy is encoded without holding the lock.
     let (meta, state) = consensus.copy_state();
     let (info, state_bytes) = (describe(&meta, &state, consensus), state.snapshot_bytes());
     let head = backup::head(&info, &encode_snapshot_meta(&meta), state_bytes);

@@ -81,7 +81,7 @@ pub(crate) struct Access {
     membership: Option<Arc<Membership>>,
     /// The model that the request acts on, for its audit entry.
     subject: Arc<Mutex<Option<ModelRef>>>,
-    /// Also for the audit entry, which cannot parse a large body again.
+    /// Whether the request is a dry run. It is recorded for the audit entry, which cannot parse a large body again.
     is_dry_run: Arc<AtomicBool>,
 }
 
@@ -114,7 +114,7 @@ impl Access {
         Some(Member::new(self.scope()?, self.membership.as_deref()))
     }
 
-    /// Whatever the caller does not see must look as if it did not exist.
+    /// Whether the model is in the caller's scope. A model that is not must look as if it did not exist.
     pub fn sees(&self, model: &ModelRef) -> bool {
         self.scope().is_none_or(|scope| scope.has_model(&model.model_id))
     }
@@ -136,7 +136,7 @@ impl Access {
         self.member().is_none_or(|member| state.sees_pin(&member, name))
     }
 
-    /// `None` for a caller without a scope.
+    /// How the caller's team relates to the pin. `None` for a caller without a scope.
     pub fn pin_team(&self, state: &State, name: &str) -> Option<PinTeam> {
         Some(state.pin_access(&self.member()?, name))
     }
@@ -154,7 +154,8 @@ impl Access {
 
     /// Fails unless the caller may create a pin with this name, or change the one that has it.
     pub fn check_pin_name(&self, state: &State, name: &str) -> Result<(), ApiError> {
-        // Where a name can mean either, as in `wait`, a pin goes before a model.
+        // Where a name can mean a pin or a model, as in `wait`, the pin wins. So a new pin must not shadow a model that
+        // the caller cannot see.
         let is_shadowed =
             |(model, _): (&ModelRef, _)| model.model_id.eq_ignore_ascii_case(name) && !self.sees(model);
         match state.pin(name) {
@@ -177,13 +178,13 @@ impl Access {
         }
     }
 
-    /// Whether the caller may use the models with this id, but not add or remove any of its own.
+    /// Whether the caller may use the models with this id, but may not add or remove versions under it.
     pub fn only_uses(&self, state: &State, model_id: &str) -> bool {
         self.member()
             .is_some_and(|member| state.only_uses(&member, model_id))
     }
 
-    /// The refusal of something that would change what a shared id means. `remedy` is a sentence.
+    /// The error for a request that would change what a shared model id refers to. `remedy` is a whole sentence.
     pub fn shared_denied(&self, model_id: &str, remedy: &str) -> ApiError {
         let id = cut(model_id);
         self.denied(&format!(
@@ -197,7 +198,7 @@ impl Access {
             .is_none_or(|scope| state.is_name_in_scope(scope, model_id))
     }
 
-    /// [`Access::sees`] for the model that the request changes.
+    /// Like [`Access::sees`], for the model that the request changes. Also records the model for the audit entry.
     pub fn acts_on(&self, model: &ModelRef) -> bool {
         *self.subject.lock() = Some(model.clone());
         self.sees(model)
@@ -259,13 +260,13 @@ impl Access {
         })
     }
 
-    /// `what` continues a sentence about the token.
+    /// A `Forbidden` error. `what` continues a sentence that starts with the token's name.
     pub fn denied(&self, what: &str) -> ApiError {
         let name = self.name().unwrap_or_default();
         ApiError::new(ProblemCode::Forbidden, format!("token '{}' {what}", cut(name)))
     }
 
-    /// The entry, on this caller's behalf.
+    /// Records this caller as the author of the log entry.
     pub fn sign(&self, entry: Entry) -> Entry {
         Entry {
             author: self.author.as_deref().cloned(),

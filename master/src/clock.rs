@@ -40,7 +40,8 @@ fn agreed_ms(me: NodeId, clocks: &WallClocks, voter_sets: &[BTreeSet<NodeId>]) -
 
 /// The time at which a term starts. `previous_ms` is the previous leader's time, if this master knows it.
 fn start_ms(agreed_ms: Option<u64>, previous_ms: Option<u64>, log_ms: u64, clocks: &WallClocks) -> u64 {
-    // A new cluster has no time to continue from. The earliest clock is the one that can still be corrected.
+    // A new cluster has no time to continue from. Take the earliest clock, because the time can later step forward but
+    // never back.
     let first_ms = clocks.values().copied().min().filter(|_| log_ms == 0);
     agreed_ms.or(previous_ms).or(first_ms).unwrap_or(0).max(log_ms)
 }
@@ -65,7 +66,7 @@ impl Reading {
     }
 }
 
-/// See the module docs.
+/// A master's cluster time. See the module docs.
 pub(crate) struct Clock {
     me: NodeId,
     state: Mutex<State>,
@@ -73,18 +74,19 @@ pub(crate) struct Clock {
 
 #[derive(Default)]
 struct State {
-    /// `None` until this master leads or a leader reports its time.
+    /// The cluster time. `None` until this master leads or a leader reports its time.
     time: Option<Reading>,
     /// The last term that this master led.
     led_term: u64,
-    /// No majority has agreed on the time in `led_term` yet.
+    /// Whether no majority has agreed on the time in `led_term` yet.
     provisional: bool,
     /// Each master's last reported wall clock, with the term of the request.
     reports: BTreeMap<NodeId, (u64, Reading)>,
 }
 
 impl State {
-    /// Ignores old reports: a clock that has since been corrected must not form a majority with one that is wrong now.
+    /// The wall clocks of this master and of those that reported recently in this term. Old reports are ignored: a
+    /// clock that has since been corrected must not form a majority with one that is wrong now.
     fn wall_clocks(&self, me: NodeId) -> WallClocks {
         self.reports
             .iter()
@@ -199,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_majority_sets_the_time() {
+    fn time_is_agreed_only_by_a_majority_of_voters() {
         for (count, known, expected) in [
             (1, &[NOW + YEAR][..], Some(NOW + YEAR)),
             (3, &[NOW + YEAR; 3], Some(NOW + YEAR)),

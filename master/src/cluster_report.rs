@@ -26,7 +26,7 @@ pub(crate) fn cluster_report(ctx: &MasterContext, with_digest: bool) -> ClusterR
                 report.healthy_voters(&stopping),
                 voters.len() / 2 + 1,
             ),
-            // A membership change needs two quorums.
+            // During a membership change two quorums are needed, so report no tolerance.
             _ => 0,
         }
     });

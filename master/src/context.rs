@@ -20,7 +20,8 @@ use std::{
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
-/// Concurrent writes, and as many reads, probes excepted: beyond it callers get 429 rather than a growing queue.
+/// The maximum number of concurrent writes, and separately of reads. Probes do not count. Beyond it, callers get 429
+/// rather than a growing queue.
 pub const MAX_REQUESTS: usize = 1024;
 /// Maximum concurrent long polls, which all masters forward to the leader. Higher than the request limit, since each
 /// costs only a task and tens of KiB with its connection, and no body buffer. Both limits together fit the HTTP
@@ -33,7 +34,7 @@ pub(crate) const LEADER_WITHIN: Duration = Duration::from_secs(5);
 /// The master's settings.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Shown by the cluster status.
+    /// The cluster's name, which the cluster status shows.
     pub cluster_id: String,
     /// Which callers are served while there are no tokens.
     pub anonymous: AnonymousFlags,
@@ -41,11 +42,11 @@ pub struct Options {
     pub own_addresses: Vec<String>,
     /// Refuse manifests whose checksums are not digests.
     pub require_checksums: bool,
-    /// Block digest algorithm for new artifacts.
+    /// The block digest algorithm for new model versions.
     pub algorithm: Algorithm,
     /// Retention limits, committed on becoming leader if they differ.
     pub limits: Limits,
-    /// How long a request is held while there is no leader: one election.
+    /// How long a request is held while there is no leader: about the duration of one election.
     pub hold: Duration,
     /// Interval of the session's heartbeats.
     pub heartbeat_interval: Duration,
@@ -84,7 +85,7 @@ impl Default for Options {
     }
 }
 
-/// See the module docs.
+/// The state that all parts of one master share.
 pub struct MasterContext {
     pub(crate) consensus: Handle,
     pub(crate) options: Options,
@@ -101,14 +102,15 @@ pub struct MasterContext {
     pub(crate) pin_counts: crate::metrics::PinCounts,
     pub(crate) pin_watchers: crate::waiters::PinWatchers,
     pub(crate) manifests: ManifestCache,
-    /// Separate from reads, so that an operator can still inspect a backlog of writes.
+    /// The permits for concurrent writes. They are separate from those for reads, so that an operator can still inspect
+    /// a backlog of writes.
     pub(crate) writes: Arc<Semaphore>,
     pub(crate) reads: Arc<Semaphore>,
     pub(crate) long_polls: Arc<Semaphore>,
     pub(crate) slots: WorkSlots,
     pub(crate) stalls: Stalls,
     draining: AtomicBool,
-    /// Makes long polls return immediately.
+    /// Canceled when the master stops, which makes long polls return immediately.
     pub(crate) stopping: CancellationToken,
 }
 
@@ -152,7 +154,8 @@ impl MasterContext {
         const POLL: Duration = Duration::from_millis(20);
         while self.consensus.clock().is_provisional() && self.consensus.leadership().borrow().is_serving {
             {
-                // Locked across the step, so that no plan counts it against a node's grace period.
+                // Hold the lock while the time steps forward, so that no plan counts the step against a node's grace
+                // period.
                 let mut facts = self.sessions.facts_mut();
                 if self.consensus.confirm_clock() {
                     facts.observed.begin_again(self.now_ms());
@@ -183,12 +186,12 @@ impl MasterContext {
             && self.consensus.readiness(LEADER_WITHIN).is_ok()
     }
 
-    /// Turns not ready, so that a load balancer removes this master while it still responds.
+    /// Makes the readiness probe fail, so that a load balancer removes this master while it still responds.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::Release);
     }
 
-    /// See [`MasterContext::drain`].
+    /// Whether [`MasterContext::drain`] has been called.
     pub(crate) fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Acquire)
     }

@@ -31,13 +31,13 @@ impl fmt::Display for Process {
 /// A process that is connected to the leader, or the leader itself.
 pub(crate) struct Connected {
     pub process: Process,
-    /// `None` if it connects in plaintext.
+    /// The process's certificate, or `None` if it connects in plaintext.
     pub certificate: Option<Arc<Certificate>>,
     pub enforces_revocations: bool,
 }
 
 impl Connected {
-    /// The entry that records its key, unless the state has that already.
+    /// The mutation that records the process's key, unless the state already has that key.
     fn unrecorded_key(&self, state: &State) -> Option<Mutation> {
         let certificate = self.certificate.as_deref()?;
         let (key, enforces_revocations) = (fingerprint(certificate), self.enforces_revocations);
@@ -73,7 +73,7 @@ pub(crate) fn masters(ctx: &MasterContext) -> Vec<u64> {
     Vec::from_iter(ctx.consensus.stored_membership().nodes().map(|(id, _)| *id))
 }
 
-/// The masters by id, and then the nodes by id.
+/// Lists the connected processes: the masters in order of id, and then the nodes in order of id.
 pub(crate) fn connected(ctx: &MasterContext) -> Vec<Connected> {
     let masters = masters(ctx).into_iter().filter_map(|id| {
         let tls = match id == ctx.consensus.identity().node_id {
@@ -112,14 +112,14 @@ pub(crate) async fn record(ctx: &MasterContext, processes: &[Connected]) {
 pub(crate) async fn keep_recording(ctx: &MasterContext) {
     loop {
         tokio::time::sleep(RECORD_INTERVAL).await;
-        // Without a certificate, this master sees nobody's key.
+        // Without TLS, this master cannot see the keys of other processes.
         if ctx.tls.is_some() {
             record(ctx, &connected(ctx)).await;
         }
     }
 }
 
-/// Follows the applied state for as long as the master runs.
+/// Keeps the enforced revocations in step with the applied state, for as long as the master runs.
 pub(crate) async fn enforce(ctx: Arc<MasterContext>) {
     let mut applied = ctx.consensus.applied();
     loop {

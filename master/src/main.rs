@@ -1,6 +1,6 @@
 //! `mooncake_master`.
 
-/// glibc's allocator takes a tenth of a busy master's time.
+/// mimalloc replaces glibc's allocator, which takes a tenth of a busy master's time.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

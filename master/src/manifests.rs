@@ -1,16 +1,16 @@
-//! Decoded manifests, kept while there is room: object lookups would else decode every manifest each time.
+//! A bounded cache of decoded manifests. Without it, every object lookup would decode every manifest.
 
 use mooncake_proto::{digest::Digest, manifest::Manifest};
 use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc};
 
-/// Encoded bytes of the manifests kept; decoded they take a small multiple of it.
+/// The maximum total encoded size of the cached manifests. Decoded, they take a small multiple of that.
 const MAX_CACHED_BYTES: usize = 16 << 20;
 
-/// Keeps the most recently used.
+/// Decoded manifests by digest. The least recently used one is evicted first.
 #[derive(Default)]
 pub(crate) struct ManifestCache {
-    /// Held for a map operation only; decoding happens outside.
+    /// The lock is held only for map operations, never while decoding.
     inner: Mutex<Inner>,
 }
 
@@ -37,7 +37,7 @@ impl ManifestCache {
         Some(entry.manifest.clone())
     }
 
-    /// Decodes `encoded` and keeps it if it is small enough. `None`: it does not decode.
+    /// Decodes `encoded`, and caches the manifest if it is small enough. Returns `None` if decoding fails.
     pub(crate) fn decode(&self, digest: Digest, encoded: &[u8]) -> Option<Arc<Manifest>> {
         let manifest = Arc::new(Manifest::decode(encoded).ok()?);
         let bytes = encoded.len();

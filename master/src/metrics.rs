@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The ready and wanted nodes of each pin, and until when scrapes reuse them.
+/// By pin: the numbers of ready and of wanted nodes. Scrapes reuse them until the given instant.
 pub(crate) type PinCounts = parking_lot::Mutex<(BTreeMap<String, (usize, usize)>, Option<Instant>)>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -72,17 +72,17 @@ pub(crate) struct Metrics {
     job_seconds: Family<StatusLabels, Histogram>,
     proposals: Family<ProposalLabels, Counter>,
     fetched_bytes: Family<FromLabels, Counter>,
-    /// Other masters came to lead.
+    /// The number of leader changes that this master has seen.
     pub leader_changes: Counter,
-    /// Requests answered by the leader for this master.
+    /// Requests that this master forwarded, and to which the leader responded.
     pub forwarded: Counter,
-    /// Sends to a leader that did not bring an answer.
+    /// Attempts to forward a request to the leader that got no response.
     pub forward_failures: Counter,
     /// Jobs this master created.
     pub jobs_created: Counter,
-    /// Orders handed to sessions.
+    /// Task messages that were handed to node sessions.
     pub orders: Counter,
-    /// Times this process noticed that it had been standing still.
+    /// The number of times that this process noticed that it had been frozen.
     pub stalls: Counter,
     /// Bytes that nodes fetched again although they had fetched them before.
     pub refetched_bytes: Counter,
@@ -124,7 +124,7 @@ impl Metrics {
         let job_seconds = Family::<StatusLabels, Histogram>::new_with_constructor(|| {
             Histogram::new(exponential_buckets(0.25, 2.0, 18))
         });
-        // A rate misses the first job of a series that did not exist before it.
+        // Create each series now, because a rate query misses the first job of a series that did not exist before.
         for (_, status) in FINAL_STATUSES {
             drop(job_seconds.get_or_create(&StatusLabels { status }));
         }
@@ -194,7 +194,7 @@ impl Metrics {
         }
     }
 
-    /// One request was answered.
+    /// Records one served HTTP request.
     pub(crate) fn request(
         &self,
         path: &str,
@@ -203,7 +203,7 @@ impl Metrics {
         elapsed: Duration,
         long_poll: bool,
     ) {
-        // Callers choose the method: only those that HTTP knows become labels.
+        // Callers choose the method, so only these standard methods become labels.
         let known = [
             Method::GET,
             Method::POST,
@@ -229,14 +229,14 @@ impl Metrics {
         }
     }
 
-    /// One command of the sessions or the reconciler went through the log, or did not.
+    /// Counts one command that the sessions or the reconciler proposed, with its outcome.
     pub(crate) fn proposal(&self, command: &'static str, outcome: &'static str) {
         self.proposals
             .get_or_create(&ProposalLabels { command, outcome })
             .inc();
     }
 
-    /// A job ended, this long after its creation.
+    /// Records that a job ended `took` after its creation.
     pub(crate) fn job_ended(&self, status: JobStatus, took: Duration) {
         if let Some((_, status)) = FINAL_STATUSES.into_iter().find(|(other, _)| *other == status) {
             let labels = StatusLabels { status };
@@ -246,7 +246,7 @@ impl Metrics {
         }
     }
 
-    /// Nodes reported that they fetched bytes.
+    /// Counts bytes that nodes reported as fetched.
     pub(crate) fn fetched(&self, from: From, bytes: u64) {
         let from = match from {
             From::Source => "source",
@@ -257,10 +257,10 @@ impl Metrics {
             .inc_by(bytes);
     }
 
-    /// The OpenMetrics text.
+    /// Encodes all metrics as OpenMetrics text.
     pub(crate) fn encode(&self, ctx: &MasterContext) -> String {
         let mut text = String::new();
-        // Writing into a string has no failure of its own.
+        // Writing into a string cannot fail.
         let _ = text::encode_registry(&mut text, &self.registry);
         let _ = text::encode(&mut text, &scrape::read(ctx));
         text

@@ -9,10 +9,11 @@ use prometheus_client::{
 };
 use std::{collections::BTreeMap, time::Instant};
 
-/// Counts are reused for this multiple of the time that they took, which bounds what scrapes can cost.
+/// The counts are cached for this multiple of the time that computing them took, which bounds the cost of scrapes.
 const REUSE_FACTOR: u32 = 20;
 
-/// Without `access`, all pins are summed under an empty name, which reveals none of them. Blocking.
+/// Encodes the metrics of pins, and may block. Without `access`, all pins are summed under an empty name, so that no
+/// pin name is revealed.
 pub(crate) fn encode(
     cache: &PinCounts,
     state: &State,
@@ -48,7 +49,7 @@ pub(crate) fn encode(
                 .model_ref
                 .as_ref()
                 .filter(|model| access.is_some_and(|access| access.sees(model)));
-            // The encoder writes label values as they are.
+            // Replace special characters, because the encoder does not escape label values.
             let revision = model.map_or_default(|model| model.revision.replace(['\\', '"', '\n'], "_"));
             let status = serde_json::json!(group.status)
                 .as_str()

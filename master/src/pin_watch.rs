@@ -14,10 +14,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The pause between two looks is this multiple of their duration, and at least the minimum.
+/// The pause between two passes over the watched pins is this multiple of a pass's duration, and at least `MIN_PAUSE`.
 const PAUSE_FACTOR: u32 = 9;
 const MIN_PAUSE: Duration = Duration::from_millis(50);
-/// How soon the task notices that nobody waits.
+/// How soon the task notices that no long poll is waiting any more.
 const IDLE_CHECK: Duration = Duration::from_secs(5);
 
 fn version(state: &State, name: &str) -> Option<u64> {
@@ -29,7 +29,7 @@ fn publish(sender: &watch::Sender<Seen>, new: Seen) {
     sender.send_if_modified(|old| old.0 <= new.0 && std::mem::replace(old, new).1 != new.1);
 }
 
-/// Returns once the pin's version differs from `since`, or by default from what it is now.
+/// Returns once the pin's rollout version differs from `since`, which defaults to its current value.
 pub(crate) async fn changed(ctx: &Arc<MasterContext>, name: &str, since: Option<u64>) {
     let state = ctx.consensus.state();
     let now = (state.applied_index, version(&state, name));

@@ -8,26 +8,27 @@ use mooncake_proto::{
 };
 use mooncake_state::{Cause, Reply};
 
-/// Marks a response (as an extension) that another master may answer better: this one lost the leadership
-/// while it served the request.
+/// A response extension that marks an error after which another master may be able to serve the request: this master
+/// lost the leadership while it served the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Elsewhere {
-    /// The write may have happened.
+    /// Whether the write may have taken effect.
     pub maybe_done: bool,
 }
 
-/// An error answer.
+/// An error response.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiError {
     pub problem: Box<Problem>,
     pub elsewhere: Option<Elsewhere>,
-    /// The applied index of the state that refused it.
+    /// The applied index of the state that refused the request.
     pub read_at: Option<u64>,
-    /// Set if a node's failure is behind it.
+    /// The cause, if the error comes from a node's failure.
     pub cause: Option<Box<Cause>>,
-    /// Set if a source's error response is behind that failure.
+    /// The source's error response, if that caused the node's failure.
     pub refusal: Option<Box<Refusal>>,
-    /// When the same request may succeed, in seconds, if the status does not say that it can.
+    /// The seconds after which the same request may succeed. Set only if the status code does not already imply a
+    /// retry.
     pub retry_after_s: Option<u64>,
 }
 
@@ -56,14 +57,14 @@ impl ApiError {
         Self::new(ProblemCode::InvalidRequest, detail).with_errors(errors)
     }
 
-    /// One validation error.
+    /// An error with a single validation error.
     pub fn invalid(pointer: &str, detail: impl Into<String>) -> Self {
         let mut faults = Faults::default();
         faults.push(pointer, "invalid", detail.into());
         Self::faults(faults)
     }
 
-    /// A command that the state machine refused.
+    /// The error for a command that the state machine refused.
     pub fn refused(reply: Reply) -> Self {
         use ProblemCode as Code;
         let (code, detail) = match reply {
@@ -112,7 +113,7 @@ impl ApiError {
         self
     }
 
-    /// The state said so at this applied index.
+    /// Records the applied index of the state that refused the request.
     pub fn at(mut self, index: u64) -> Self {
         self.read_at = Some(index);
         self
@@ -132,7 +133,7 @@ impl ApiError {
         ))
     }
 
-    /// With the whole text, where it is not about a job.
+    /// Like [`Self::outcome_unknown`], but takes the whole message, for requests that are not about a job.
     pub fn outcome_unknown_with(detail: String) -> Self {
         Self {
             elsewhere: Some(Elsewhere { maybe_done: true }),

@@ -1,5 +1,5 @@
-//! The program `mooncake_master`: reads its configuration and runs; or works on a data folder, if the first argument says
-//! so.
+//! The program `mooncake_master`. It reads its configuration and runs a master, or runs an offline command on a data
+//! directory if the first argument names one.
 
 use std::process::ExitCode;
 
@@ -11,12 +11,13 @@ use mooncake_runtime::{
     process::{ignore_hangups, raise_open_files},
 };
 
-/// openraft tells of every failed heartbeat, twenty a second, and calls requests that meet a stop errors; what matters
-/// of it is logged by the consensus module, when it changes, and storage failures by the store.
+/// The default log filter, which quiets openraft: it logs every failed heartbeat, twenty a second, and logs requests
+/// that meet a shutdown as errors. The consensus module logs the changes that matter, and the store logs storage
+/// failures.
 const DEFAULT_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off";
 
-/// Runs the program with this process's arguments. `supported_cluster_version`: the newest cluster version that this build
-/// can run under.
+/// Runs the program with this process's arguments. `supported_cluster_version` is the newest cluster version that this
+/// build can run under.
 pub fn main(supported_cluster_version: u32) -> ExitCode {
     let mut resources = Resources::default();
     resources.versions.supported = supported_cluster_version;
@@ -27,7 +28,7 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
     ignore_hangups();
     let config = match Config::load(arguments) {
         Ok(config) => config,
-        // Help and version go to stdout and are no failure; clap knows which is which.
+        // clap prints help and version to stdout and exits with code 0, and reports real usage errors as failures.
         Err(ConfigError::Usage(error)) => error.exit(),
         Err(ConfigError::Invalid(reason)) => {
             eprintln!("error: {reason}");
@@ -74,8 +75,9 @@ pub fn main(supported_cluster_version: u32) -> ExitCode {
         }
     };
     logging::flush();
-    // Everything durable was waited for. Threads of the store may still be at work, after a failure or when it was
-    // stopped while it opened: `exit` would run RocksDB's destructors under them, and now and then die of a signal.
-    // SAFETY: `_exit` only ends the process.
+    // All durable writes have completed. The store's threads may still be running, after a failure or if the master was
+    // stopped while the store opened. `exit` would run RocksDB's destructors under those threads, and sometimes die of
+    // a signal.
+    // SAFETY: `_exit` takes no pointers, and ends the process without running any more of its code.
     unsafe { libc::_exit(code.into()) }
 }

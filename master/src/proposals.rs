@@ -219,7 +219,7 @@ fn log_applied(ctx: &MasterContext, command: &Mutation) {
     }
 }
 
-/// Groups commands into chains that must stay in order: one per artifact, one per node, and one for the rest.
+/// Groups commands into chains that must stay in order: one per model version, one per node, and one for the rest.
 fn chains(commands: Vec<Entry>) -> BTreeMap<String, Vec<Entry>> {
     let mut chains: BTreeMap<String, Vec<Entry>> = BTreeMap::new();
     for command in commands {
@@ -227,7 +227,7 @@ fn chains(commands: Vec<Entry>) -> BTreeMap<String, Vec<Entry>> {
             Mutation::AuthoriseAcquire { model, .. } | Mutation::AuthoriseReplicate { model, .. } => {
                 format!("m {model}")
             }
-            // Nothing else depends on their place in the log.
+            // Nothing else depends on the position of these commands in the log, so each placement gets its own chain.
             Mutation::ReportStaged { report, .. } | Mutation::StopTask { report, .. } => {
                 format!("s {} {}", report.model, report.node)
             }
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_of_one_artifact_stay_in_order() {
+    fn commands_of_one_model_version_stay_in_order() {
         let model = |id: &str| ModelRef {
             model_id: id.into(),
             revision: "r".into(),

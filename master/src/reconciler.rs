@@ -27,11 +27,12 @@ use tokio_util::sync::CancellationToken;
 
 /// The minimum time between two cycles, so that one cycle handles a burst of reports.
 const MIN_PAUSE: Duration = Duration::from_millis(5);
-/// After a long plan the pause is this multiple of its duration, up to the maximum, which leaves the sessions their turn.
+/// After a long scheduler round, the pause is this multiple of the round's duration, up to `MAX_PAUSE`. That gives the
+/// sessions time to run.
 const PAUSE_FACTOR: u32 = 2;
 const MAX_PAUSE: Duration = Duration::from_millis(250);
-/// Orders go out at about 2,500 a second, which the sessions absorb together with the reports that follow. Heartbeats
-/// would otherwise queue behind a whole fleet's.
+/// Assignments are sent in batches, at about 2,500 a second, which the sessions can absorb together with the reports
+/// that follow. Heartbeats would otherwise queue behind the assignments of a whole fleet.
 const ORDERS_PER_BATCH: usize = 32;
 const BATCH_PAUSE: Duration = Duration::from_millis(12);
 /// A tick that comes this late means that this process was frozen.
@@ -111,7 +112,7 @@ fn frozen_for(elapsed: Duration, accounted: Duration, tick: Duration) -> Option<
     (rest > tick + OWN_STALL).then_some(rest)
 }
 
-/// Accounts for all of the time that `work` takes, because it waits for others.
+/// Runs `work`, and adds its whole duration to `accounted`, because it waits for other tasks or masters.
 async fn awaited<T>(accounted: &mut Duration, work: impl Future<Output = T>) -> T {
     let began = Instant::now();
     let done = work.await;
@@ -119,7 +120,7 @@ async fn awaited<T>(accounted: &mut Duration, work: impl Future<Output = T>) -> 
     done
 }
 
-/// Accounts only for the CPU time of `work`. For the rest, the process was frozen.
+/// Runs `work`, and adds only its CPU time to `accounted`. Any other time in it counts as the process being frozen.
 fn computed<T>(accounted: &mut Duration, work: impl FnOnce() -> T) -> T {
     let began = thread_time();
     let done = work();
@@ -127,7 +128,8 @@ fn computed<T>(accounted: &mut Duration, work: impl FnOnce() -> T) -> T {
     done
 }
 
-/// The retention of this master's configuration becomes the cluster's. All masters should have the same.
+/// Makes the retention limits of this master's configuration those of the cluster. All masters should be configured
+/// with the same limits.
 async fn set_limits(ctx: &MasterContext) {
     let limits = ctx.options.limits;
     let differs = *ctx.consensus.state().limits() != limits;
@@ -171,7 +173,7 @@ async fn cycle(
         }
     }
     let busy = ctx.consensus.health().busy();
-    // Nodes leave a leader that has no quorum, and must not be blamed for it.
+    // Nodes disconnect from a leader that has no quorum, so that time must not count against them.
     if ctx
         .consensus
         .health()
@@ -233,7 +235,7 @@ async fn send(ctx: &MasterContext, assignments: Vec<(NodeId, Order)>, now_ms: u6
 
 /// Fails the overdue jobs, each with what it was waiting for.
 fn expire(ctx: &MasterContext, now_ms: u64) -> Entry {
-    /// Their causes must fit into one log entry.
+    /// The number of jobs that get a cause is limited, because all causes must fit into one log entry.
     const MAX_EXPLAINED: usize = 512;
     const MAX_CAUSE_BYTES: usize = 600;
     let facts = ctx.sessions.facts();
@@ -256,13 +258,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_time_that_nothing_accounts_for_is_a_stall() {
+    fn only_unaccounted_time_counts_as_a_process_freeze() {
         let s = Duration::from_secs_f64;
         let cases = [
             (0.3, 0.0, None),
             (1.25, 0.0, None),
             (1.26, 0.0, Some(1.26)),
-            // A quorum that is slow, a plan that is large.
+            // The time is accounted for, as with a slow quorum or a large plan.
             (9.0, 8.7, None),
             (9.0, 4.0, Some(5.0)),
             (1.0, 1.1, None),

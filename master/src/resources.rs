@@ -4,7 +4,7 @@ use mooncake_raft_store::engine::AsyncEngine;
 use mooncake_state::SUPPORTED_CLUSTER_VERSION;
 use std::sync::Arc;
 
-/// The default is that of `mooncake_master`.
+/// A master's storage engine, runtime and versions. The default is what `mooncake_master` uses.
 #[derive(Clone, Default)]
 pub struct Resources {
     /// Stores the Raft log. Default: RocksDB in the data directory.
@@ -17,9 +17,9 @@ pub struct Resources {
 /// The cluster versions that a master accepts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Versions {
-    /// The newest that its program can run under.
+    /// The newest cluster version that the master's program can run under.
     pub supported: u32,
-    /// Its `--max-cluster-version`, which keeps the cluster from rising further while it is a member.
+    /// The master's `--max-cluster-version`. The cluster version does not rise above it while the master is a member.
     pub hold: Option<u32>,
 }
 

@@ -27,7 +27,7 @@ use mooncake_runtime::audit_log::AuditLog;
 /// Leadership transfer attempts at shutdown; after that the others hold an election.
 const TRANSFER_ATTEMPTS: u32 = 3;
 
-/// Raft never stops if its disk hangs.
+/// The time limit for stopping Raft, which would otherwise never stop if its disk hangs.
 const SHUTDOWN_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(15);
 
 /// Why the process ends with an error.
@@ -66,7 +66,8 @@ pub enum RunError {
 }
 
 impl RunError {
-    /// 1 if a supervisor may restart the process, 3 if only an operator can help. (2 is a usage error.)
+    /// The exit code: 1 if a supervisor may restart the process, or 3 if only an operator can help. Code 2 is for usage
+    /// errors.
     pub const fn exit_code(&self) -> u8 {
         match self {
             Self::Removed(_) | Self::Start(StartError::Removed(_)) => 3,
@@ -151,7 +152,7 @@ fn advertised(config: &Config, rpc: SocketAddr, http: SocketAddr) -> MemberAddre
     }
 }
 
-/// Refuses a hold under which this master could never serve, before Raft writes anything.
+/// Refuses a `--max-cluster-version` under which this master could never serve, before Raft writes anything.
 fn check_hold(config: &Config, resources: &Resources) -> Result<(), RunError> {
     let Some(hold) = config.max_cluster_version else {
         return Ok(());
@@ -260,7 +261,7 @@ impl Running {
             Some(name) = signals.next() => name,
             reason = removed => {
                 tracing::error!("{reason}: stopping");
-                // A restart would not help even if the disk keeps it from stopping cleanly.
+                // Report the removal even if the disk prevents a clean stop, because a restart would not help.
                 if let Err(error) = self.stop(&handle).await {
                     tracing::error!("{error}");
                 }
@@ -284,7 +285,7 @@ impl Running {
         self.serving.context().drain();
         handle.health().record_stopping();
         if handle.cluster().members.len() > 1 {
-            // Load balancers notice that this master is not ready before anything changes.
+            // Give load balancers time to notice that this master is not ready, before leadership moves.
             tokio::time::sleep(self.config.drain).await;
             transfer_before_exit(handle).await;
         }
@@ -371,7 +372,8 @@ fn warn_if_address_changed(handle: &Handle, own: &MemberAddress) {
     }
 }
 
-/// With the default of 128, a busy master drops new connections as a firewall would. `net.core.somaxconn` caps it.
+/// The listen backlog. With the default of 128, a busy master silently drops new connections. `net.core.somaxconn` caps
+/// it.
 const LISTEN_BACKLOG: i32 = 16_384;
 
 /// Resolves the address of a port, and checks that it may be used with these credentials.

@@ -24,7 +24,7 @@ impl MasterContext {
             };
             match event {
                 Ok(Change::Jobs(jobs)) => jobs.iter().for_each(|job| self.waiters.wake(job)),
-                // Only the leader counts them, so that the sum over all masters has each job once.
+                // Only the leader counts ended jobs, so that the sum over all masters has each job once.
                 Ok(Change::Ended(jobs)) => {
                     if self.consensus.leadership().borrow().is_serving {
                         jobs.iter()

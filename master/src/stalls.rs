@@ -13,7 +13,7 @@ use std::{
 };
 
 const TICK: Duration = Duration::from_millis(100);
-/// The shortest pause that counts as a stall. Callers are advised to wait twice as long before they give up.
+/// The shortest pause that counts as a stall. API callers are advised to use a timeout that is twice as long.
 const MIN_STALL: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
@@ -46,7 +46,8 @@ impl Stalls {
         }
     }
 
-    /// This observes the time too, because a request may run before the first tick after a stall.
+    /// When the latest stall ended. This also records that the process is running now, because a request may run before
+    /// the first tick after a stall.
     fn latest_end(&self) -> Option<Instant> {
         let mut timeline = self.0.lock();
         if let Some(stall) = timeline.observe(Instant::now()) {

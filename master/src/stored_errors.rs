@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_an_error_counts_only_without_a_cause() {
+    fn signature_refusal_is_detected_by_text_only_if_there_is_no_cause() {
         let cause = |code: Code| Cause::new(code.name(), "");
         assert!(is_signature_refusal(
             Some(&cause(Code::SignatureRefused)),

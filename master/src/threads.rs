@@ -6,7 +6,7 @@ use crate::resources::Resources;
 use std::{io, time::Duration};
 use tokio::runtime::{Handle, Runtime};
 
-/// A runtime that may be dropped anywhere.
+/// A Tokio runtime that may be dropped anywhere, including in async code.
 pub(crate) struct Threads {
     handle: Handle,
     owned: Option<Runtime>,
@@ -43,17 +43,18 @@ impl Drop for Threads {
     }
 }
 
-/// Time that this thread has computed for.
+/// The CPU time that this thread has used.
 pub(crate) fn thread_time() -> Duration {
     let mut time = libc::timespec {
         tv_sec: 0,
         tv_nsec: 0,
     };
-    // SAFETY: the call fills the structure that it is given.
+    // SAFETY: the pointer refers to the local `time`, an initialized `timespec` that is borrowed exclusively for the
+    // call. `clock_gettime` only writes to it, and does not keep the pointer.
     let failed = unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &mut time) };
     match failed {
         0 => Duration::new(time.tv_sec as u64, time.tv_nsec as u32),
-        // A system without such a clock: a long plan counts as a stall then.
+        // The system has no such clock, so a long scheduler round will count as a stall.
         _ => Duration::ZERO,
     }
 }

@@ -1,11 +1,11 @@
-//! Who waits for which job or pin.
+//! The long polls that wait for a job or a pin to change.
 
 use mooncake_proto::ids::JobId;
 use parking_lot::Mutex;
 use std::{collections::HashMap, sync::Arc};
 use tokio::sync::{Notify, watch};
 
-/// A log index, and a pin's version there. `None` if the pin does not exist.
+/// A log index, and a pin's rollout version at that index. The version is `None` if the pin does not exist.
 pub(crate) type Seen = (u64, Option<u64>);
 /// Long polls by pin. The task that serves them runs exactly while this is not empty.
 pub(crate) type PinWatchers = Mutex<HashMap<String, watch::Sender<Seen>>>;
@@ -13,11 +13,11 @@ pub(crate) type PinWatchers = Mutex<HashMap<String, watch::Sender<Seen>>>;
 /// Long polls by job. An entry lives as long as someone waits.
 #[derive(Default)]
 pub(crate) struct JobWaiters {
-    /// Taken by the applier's observer for each changed job and by each poll twice; never across an await.
+    /// The lock is taken once for each changed job and twice by each poll, and is never held across an await.
     jobs: Mutex<HashMap<JobId, Arc<Notify>>>,
 }
 
-/// A registration: create it *before* looking at the job, so that no change falls between.
+/// A long poll's registration. Create it *before* reading the job, so that no change is missed in between.
 pub(crate) struct Waiting<'a> {
     all: &'a JobWaiters,
     job: JobId,
@@ -58,7 +58,7 @@ impl Waiting<'_> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let mut jobs = self.all.jobs.lock();
-        // The map's and this registration's: nobody else waits.
+        // Only the map and this registration hold a reference, so no other poll waits for the job.
         if Arc::strong_count(&self.notify) == 2 {
             jobs.remove(&self.job);
         }
@@ -71,7 +71,7 @@ mod tests {
     use std::pin::pin;
 
     #[tokio::test]
-    async fn a_change_after_enabling_is_seen_and_entries_go() {
+    async fn enabled_waiter_is_woken_and_its_entry_is_removed_after_the_last_drop() {
         let waiters = JobWaiters::default();
         let job = JobId::parse("a").unwrap();
         let one = waiters.register(&job);

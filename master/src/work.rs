@@ -14,29 +14,30 @@ const SMALL_PARSE_BYTES: usize = 1 << 20;
 /// How much of each kind of work one master does concurrently.
 pub(crate) struct WorkSlots {
     small_parses: Arc<Semaphore>,
-    /// Each parse of a body, listing or manifest needs several times its size in memory.
+    /// Large parses of a body, listing or manifest. Each needs several times the input's size in memory.
     pub large_parses: Arc<Semaphore>,
-    /// Each can be as large as a request body.
+    /// Listings of sources. Each can be as large as a request body.
     pub listings: Arc<Semaphore>,
-    /// Separate, so that pulls do not queue behind slow buckets.
+    /// Listings for pulls. They have their own slots, so that pulls do not queue behind slow buckets.
     pub pull_listings: Arc<Semaphore>,
-    /// Each visits every node for every pin.
+    /// Requests that list pins. Each visits every node for every pin.
     pub pin_lists: Arc<Semaphore>,
     pub pin_metrics: Arc<Semaphore>,
-    /// Open dashboards can occupy one core at most.
+    /// Overviews. With one slot, open dashboards can occupy one core at most.
     pub overviews: Arc<Semaphore>,
-    /// Each may decode every manifest, of up to about 100 MB.
+    /// Object lookups. Each may decode every manifest, of up to about 100 MB.
     pub object_lookups: Arc<Semaphore>,
-    /// Each calls every node that has the model, and a node serves a limited number of calls.
+    /// Inspections of a model's copies. Each calls every node that has the model, and a node serves a limited number of
+    /// calls.
     pub inspections: Arc<Semaphore>,
-    /// Each may compute the digest of the state.
+    /// Cluster status requests. Each may compute the digest of the state.
     pub statuses: Arc<Semaphore>,
-    /// Each makes every member compute that digest.
+    /// Requests for the members' digests. Each makes every member compute the digest of its state.
     pub member_digests: Arc<Semaphore>,
-    /// Each holds a thread and a version of the state until its caller has received it.
+    /// Backups. Each holds a thread and a copy of the state until its caller has received it.
     pub backups: Arc<Semaphore>,
     pub backup_encodings: Arc<Semaphore>,
-    /// Each replaces the same file.
+    /// Writes of the record of the latest backup. Each replaces the same file.
     pub backup_records: Arc<Semaphore>,
     /// Requests that wait for the leader to check a token. They must not use up all request slots.
     pub unknown_tokens: Arc<Semaphore>,

@@ -1,4 +1,4 @@
-//! Addresses as they stand in flags: where masters are reached, and where this one listens.
+//! Parses the addresses in flags: where masters are reached, and where this one listens.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,7 +7,8 @@ use std::str::FromStr;
 
 use mooncake_raft_store::NodeId;
 
-/// Most masters in `--initial-cluster`: every one more makes every write slower, and nobody needs to lose five.
+/// The maximum number of masters in `--initial-cluster`. Each additional master slows every write, and nine already
+/// tolerate four failures.
 pub(crate) const MAX_MEMBERS: usize = 9;
 
 /// Where a master is reached.
@@ -80,17 +81,18 @@ impl fmt::Display for InitialCluster {
     }
 }
 
-/// An address that others dial: `host:port`, IPv6 in brackets, port not 0.
+/// Checks an address that others dial: it must be `host:port`, with an IPv6 address in brackets and a port other
+/// than 0.
 pub(crate) fn check_address(text: &str) -> Result<(), String> {
     mooncake_proto::ids::NodeId::parse(text).map(drop)
 }
 
-/// Where to listen: host and, perhaps, port.
+/// An address to listen on: a host, and optionally a port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListenAddress {
-    /// A name or a literal, IPv6 without brackets.
+    /// A host name or an IP address. An IPv6 address has no brackets.
     pub host: String,
-    /// 0: any free one.
+    /// The port, if one was given. 0 means any free port.
     pub port: Option<u16>,
 }
 
@@ -99,7 +101,7 @@ impl FromStr for ListenAddress {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = text.trim();
-        // A literal without a port, IPv6 with or without brackets.
+        // First try an IP address without a port. An IPv6 address may have brackets.
         let bare = text
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
@@ -146,9 +148,9 @@ impl FromStr for ListenAddress {
 /// A listen address with its port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Listen {
-    /// A name or a literal, IPv6 without brackets.
+    /// A host name or an IP address. An IPv6 address has no brackets.
     pub host: String,
-    /// 0: any free one.
+    /// The port. 0 means any free port.
     pub port: u16,
 }
 

@@ -1,4 +1,4 @@
-//! The flags as they are typed.
+//! The command-line flags, as parsed and before they are checked.
 
 use std::path::PathBuf;
 

@@ -41,66 +41,66 @@ pub struct Config {
     pub node_id: NodeId,
     /// The cluster's name.
     pub cluster_id: String,
-    /// Folder of the Raft log and snapshots.
+    /// The directory of the Raft log and snapshots.
     pub data_dir: PathBuf,
-    /// The members of a new cluster; empty: this master alone.
+    /// The members of a new cluster. If it is empty, this master is the only member.
     pub initial_cluster: BTreeMap<NodeId, MemberAddress>,
-    /// Make a new cluster if the data folder is empty.
+    /// Whether to create a new cluster if the data directory is empty.
     pub bootstrap: bool,
-    /// The cluster's secret.
+    /// The file with the cluster's secret.
     pub cluster_secret_file: Option<PathBuf>,
     /// The certificate files.
     pub tls: TlsFlags,
-    /// Enables bearer tokens.
+    /// The file with the admin tokens. Setting it enables bearer tokens.
     pub admin_token_file: Option<PathBuf>,
     /// Which callers are served while there are no tokens.
     pub anonymous: AnonymousFlags,
     /// Where API changes are recorded.
     pub audit_log: Option<PathBuf>,
-    /// RPC: Raft and node sessions.
+    /// The listen address for Raft and the node sessions.
     pub rpc: Listen,
-    /// The HTTP API.
+    /// The listen address of the HTTP API.
     pub http: Listen,
     /// What others dial for the RPC port, if it is not the address listened on.
     pub advertise_rpc: Option<String>,
     /// What others dial for the HTTP port, if it is not the address listened on.
     pub advertise_http: Option<String>,
-    /// From suspected to down.
+    /// How long a suspected node may stay away before it is down.
     pub node_grace: Duration,
-    /// How long an attempt may stand still; zero: for ever.
+    /// How long an attempt may stall before it fails. Zero means no limit.
     pub no_progress: Duration,
-    /// For nodes, after an election.
+    /// How long a new leader waits for nodes to reconnect.
     pub reconnect_window: Duration,
-    /// Refuse manifests whose checksums are no digests.
+    /// Whether to refuse manifests whose checksums are not digests.
     pub require_checksums: bool,
-    /// Digest of the blocks of new models.
+    /// The block digest algorithm for new model versions.
     pub digest_algorithm: Algorithm,
-    /// What is kept for how long; replicated, the leader proposes it.
+    /// The retention limits. They are replicated state, so the leader proposes its own.
     pub limits: Limits,
     /// Raft's timers.
     pub timers: Timers,
-    /// A snapshot after this many entries.
+    /// The number of log entries between two snapshots.
     pub snapshot_every: u64,
-    /// Entries kept behind a snapshot.
+    /// The number of log entries that are kept although a snapshot covers them.
     pub snapshot_keep: u64,
-    /// Not ready for this long before leadership is handed over at a stop.
+    /// How long a stopping master reports not ready before it transfers leadership.
     pub drain: Duration,
     /// Form of the log lines.
     pub log_format: LogFormat,
-    /// What is logged.
+    /// The filter that selects what is logged.
     pub log_filter: Option<String>,
-    /// The hold, which keeps the cluster version from rising further.
+    /// The `--max-cluster-version`, above which the cluster version does not rise.
     pub max_cluster_version: Option<u32>,
     /// Only check the configuration.
     pub check_config: bool,
 }
 
-/// Why there is no configuration.
+/// Why the configuration could not be loaded.
 #[derive(Debug)]
 pub enum ConfigError {
-    /// clap's own: also `--help` and `--version`.
+    /// A usage error from clap, which also reports `--help` and `--version` this way.
     Usage(clap::Error),
-    /// Anything else.
+    /// The settings were parsed, but are invalid.
     Invalid(String),
 }
 
@@ -116,7 +116,7 @@ impl fmt::Display for ConfigError {
 impl std::error::Error for ConfigError {}
 
 impl Config {
-    /// From command line, environment and file.
+    /// Loads the configuration from the command line, the environment and the configuration file.
     pub fn load(arguments: impl IntoIterator<Item = OsString>) -> Result<Self, ConfigError> {
         let loaded = config::load::<Flags>(arguments, ENV_PREFIX).map_err(ConfigError::Usage)?;
         Ok(Self {

@@ -17,7 +17,7 @@ fn refused(arguments: &[&str]) -> String {
 const THREE: &str = "1=127.0.0.1:50051/127.0.0.1:9003,2=[::1]:50061/h2:9013,3=h3:50071/h3:9023";
 
 #[test]
-fn clap_agrees_with_itself() {
+fn flag_definitions_pass_claps_assertions() {
     Flags::command().debug_assert();
 }
 
@@ -31,7 +31,7 @@ fn defaults_listen_on_loopback() {
 }
 
 #[test]
-fn underscores_and_mooncakes_names_are_taken() {
+fn flags_accept_underscores_and_mooncakes_flag_names() {
     let config = load(&[
         "--rpc_port",
         "7",
@@ -158,7 +158,7 @@ fn files_of_both_kinds_and_flags_win() {
 }
 
 #[test]
-fn faults_of_a_file_name_the_file() {
+fn errors_in_a_config_file_name_the_file() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("m.toml");
     let path = file.to_str().unwrap();

@@ -64,7 +64,7 @@ pub(crate) struct Reloader {
 }
 
 impl Reloader {
-    /// Blocking.
+    /// Reads the file again, and keeps the previous tokens if that fails. This blocks.
     pub fn reload(&self) {
         let (sessions, mut last_error) = (&self.ctx.sessions, self.last_error.lock());
         let read = AdminFile::read(&self.path);
@@ -90,7 +90,7 @@ impl Reloader {
     }
 }
 
-/// Errors never quote the file.
+/// Returns the hashes of the file's tokens. Errors never quote the file's content.
 fn parse(text: &str) -> Result<Vec<Digest>, String> {
     let mut hashes = Vec::new();
     for (number, line) in (1..).zip(text.lines().map(str::trim)) {

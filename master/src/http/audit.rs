@@ -67,7 +67,7 @@ const TARGET_FIELDS: &[&str] = &[
 ];
 /// Larger bodies are manifests. They are not parsed again; the response identifies their job.
 const MAX_BODY_BYTES: usize = 512 << 10;
-/// Items copied from a list or object.
+/// The maximum number of items that are copied from a list or object.
 const MAX_ITEMS: usize = 16;
 /// How long a response waits for its entry to be written.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -94,7 +94,7 @@ pub(super) fn attach_body(parts: &Parts, body: &Bytes) {
 pub(super) struct Entry<'a> {
     ctx: &'a MasterContext,
     log: &'a AuditLog,
-    /// Null once the entry is finished.
+    /// The entry's fields, or null once the entry is finished.
     fields: Value,
     body: BodySlot,
     access: Access,
@@ -172,7 +172,7 @@ impl<'a> Entry<'a> {
     fn target(&self, response: Option<&Response>) -> Map<String, Value> {
         let body = self.body.0.get().and_then(|body| Some(read_json(body).ok()?.0));
         let mut target: Map<String, Value> = body.unwrap_or_default();
-        // A pin's targets are nested.
+        // A pin request has its targets under `settings`.
         if let Some(Value::Object(settings)) = target.remove("settings") {
             target.extend(settings);
         }

@@ -39,7 +39,7 @@ use url::{Host, Url};
 #[derive(Clone, Copy)]
 pub(super) struct Rule {
     pub role: Role,
-    /// Scoped tokens may call it, because its handler applies the request's [`Access`].
+    /// Whether scoped tokens may call the route, because its handler applies the request's [`Access`].
     pub takes_scoped: bool,
 }
 

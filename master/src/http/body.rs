@@ -24,7 +24,7 @@ use tokio::{
     time::Instant,
 };
 
-/// Bodies up to this size reserve no memory. Nearly all are this small: the RFC's example has 1 KiB.
+/// Bodies up to this size reserve no memory. Nearly all are this small: a simple job request has about 1 KiB.
 const SMALL_BYTES: usize = 64 << 10;
 /// Bodies up to this size share the medium pool.
 const MEDIUM_BYTES: usize = 2 << 20;
@@ -187,7 +187,7 @@ impl BodyBudget {
             if size > reserved {
                 reserved = match size {
                     0..=MEDIUM_BYTES => MEDIUM_BYTES.min(most),
-                    // The declared size, unless more than that has arrived.
+                    // Reserve the declared size, unless more than that has arrived.
                     _ => most.max(size),
                 };
                 // A request that holds memory of the large pool never waits for the medium pool, so this cannot deadlock.
@@ -476,7 +476,7 @@ mod tests {
             error.problem().detail
         );
         assert!((READ_GRACE..READ_GRACE * 2).contains(&began.elapsed()));
-        // One byte every second never pauses for long, and would take months.
+        // A body that sends one byte every second never pauses for long, but would take months.
         let drip = || {
             let bytes = futures_util::stream::unfold((), async |()| {
                 tokio::time::sleep(Duration::from_secs(1)).await;

@@ -1,4 +1,4 @@
-//! The masters themselves: members, leadership, backup.
+//! Routes that manage the masters themselves: membership, leadership and backups.
 
 use super::{
     ReadAt,
@@ -39,10 +39,11 @@ use tokio::{sync::mpsc, time::Instant};
 use tokio_stream::wrappers::ReceiverStream;
 use utoipa_axum::routes;
 
-/// Longest time in which a caller takes no piece: then it has gone, and the copy of the state with it.
+/// How long a caller may take to accept one piece of a backup. After that it counts as gone, and the backup's copy of
+/// the state is dropped.
 const PIECE_PATIENCE: Duration = Duration::from_secs(60);
-/// What a caller may take for a whole backup: this, and the time of its size at [`LEAST_BYTES_PER_S`]. There is room for few
-/// callers at once, and two that take a piece now and then must not keep the others out for hours.
+/// A caller may take this long to download a backup, plus the time that its size takes at [`LEAST_BYTES_PER_S`]. Only
+/// two backups run concurrently, so two very slow callers must not block all others for hours.
 const DOWNLOAD_GRACE: Duration = Duration::from_secs(60);
 
 pub(super) fn register(api: &mut Routes) {
@@ -142,7 +143,7 @@ async fn transfer(
                       would move leadership twice";
         return Err(ApiError::new(ProblemCode::InvalidRequest, detail));
     }
-    // The leader runs this.
+    // This handler runs on the leader, so `me` is the current leader.
     let me = ctx.consensus.identity().node_id;
     let done = match (wish.to, wish.from) {
         (Some(to), _) => to == me,
@@ -169,7 +170,7 @@ fn transfer_error(error: TransferError) -> ApiError {
         TransferError::NoCandidate | TransferError::Behind { .. } => {
             ApiError::new(ProblemCode::MemberBehind, refusal)
         }
-        // On a retry, the master that leads now transfers to the right one.
+        // Another master won the leadership. On a retry, that master transfers it to the requested one.
         TransferError::Elsewhere { .. } => {
             ApiError::outcome_unknown_with(format!("{error}; retry the request"))
         }
@@ -253,7 +254,7 @@ async fn snapshot(State(ctx): Context) -> Result<Response, ApiError> {
     tokio::spawn(async move {
         let _permit = permit;
         if let Err(why) = send(made.pieces(), size_bytes, pieces).await {
-            // What was sent is too short, and the reader sees that.
+            // The caller notices the failure, because the body is shorter than its `Content-Length`.
             tracing::warn!(index, why, "a backup did not reach its caller");
         }
     });
@@ -329,7 +330,8 @@ async fn send(
 mod tests {
     use super::*;
 
-    /// Takes a piece each `pause`; gives how the sending ended, after how long, and how many bytes came.
+    /// Receives one piece of a backup every `pause`. Returns the sender's result, how long it ran, and how many bytes
+    /// arrived.
     async fn taken_every(pause: Duration, size_bytes: usize) -> (Result<(), &'static str>, Duration, usize) {
         let (pieces, mut taken) = mpsc::channel(2);
         let begin = Instant::now();
@@ -352,14 +354,14 @@ mod tests {
     async fn slow_download_releases_its_slot() {
         let size_bytes = 30 * LEAST_BYTES_PER_S as usize;
         let limit = DOWNLOAD_GRACE + Duration::from_secs(30);
-        // Always within the patience for one piece.
+        // The caller is slow overall, but accepts each piece within the timeout for one piece.
         let (ended, after, bytes) = taken_every(PIECE_PATIENCE / 2, size_bytes).await;
         assert_eq!(ended, Err("the caller is too slow"));
         assert_eq!(after, limit);
         assert!(bytes < size_bytes);
         let (ended, after, _) = taken_every(PIECE_PATIENCE * 2, size_bytes).await;
         assert_eq!((ended, after), (Err("the caller stood still"), PIECE_PATIENCE));
-        // A little above the least pace.
+        // The caller reads slightly faster than the minimum rate.
         let (ended, _, bytes) = taken_every(Duration::from_millis(1900), size_bytes).await;
         assert_eq!((ended, bytes), (Ok(()), size_bytes));
     }

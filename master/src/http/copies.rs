@@ -22,7 +22,7 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::time::timeout;
 use utoipa_axum::routes;
 
-/// How long the nodes have to say what holds their copies.
+/// How long the nodes have to report what keeps their copies from eviction.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) fn register(api: &mut Routes) {
@@ -59,7 +59,7 @@ async fn copies(
         Some(((node, info.holds().collect()), (info.signer, info.summary)))
     };
     let local = join_all(artifact.placements.keys().cloned().map(ask)).await;
-    // Each inspection has also updated the use that its node reports.
+    // Each inspection has also refreshed the usage that its node reports.
     let reported = |model: &ModelRef, node: &NodeId| sessions.facts().usage(model, node);
     let retention = Retention::new(&state, &access, &reported, ctx.now_ms());
     let view = model_view(

@@ -95,7 +95,7 @@ async fn create(
     create_job(&ctx, &access, identity, async { Ok((job.request, job.version)) }).await
 }
 
-/// [`intake::create_job`] and its response.
+/// Calls [`intake::create_job`], and builds its HTTP response.
 pub(super) async fn create_job(
     ctx: &MasterContext,
     access: &Access,
@@ -122,7 +122,8 @@ pub(super) fn identity(
     Ok(Identity { id, digests, dry_run })
 }
 
-/// Takes time and memory by the size of the body, not by the chunks and ids that it asks for.
+/// Parses and validates the body. Its time and memory depend on the size of the body, not on how many chunks and ids
+/// the body asks for.
 fn parse(bytes: &[u8], options: ValidateOptions, state: &Replicated) -> Result<Body, ApiError> {
     Ok(match JobRequest::parse(bytes)? {
         (JobRequest::Source(job), unknown) => Body::Source(job, unknown),
@@ -132,7 +133,7 @@ fn parse(bytes: &[u8], options: ValidateOptions, state: &Replicated) -> Result<B
     })
 }
 
-/// `state` only adds unknown nodes to the errors of an invalid request.
+/// Validates a job that has a manifest. `state` is used only to add unknown nodes to the errors of an invalid request.
 fn validate(
     mut job: ManifestJob,
     warnings: Vec<Warning>,
@@ -219,7 +220,7 @@ fn validate(
     })
 }
 
-/// How the job's nodes are or were chosen, and the pointer to the fields that say so.
+/// Returns how the job's nodes are or were chosen, and the JSON pointer to the request fields that specify it.
 fn choice(job: &mut ManifestJob) -> Result<(ChosenBy, &'static str), ApiError> {
     if job.selector.is_none() && job.count.is_none() {
         return Ok((job.chosen_by.take().unwrap_or_default(), "/chosen_by"));
@@ -241,8 +242,9 @@ fn choice(job: &mut ManifestJob) -> Result<(ChosenBy, &'static str), ApiError> {
     Ok((chosen_by, ""))
 }
 
-/// For a job whose nodes the masters choose. Its digest has the selector in place of the nodes, so a retry finds the job
-/// whichever nodes are up. A job that 0.7.0 stored for the same command has the nodes that the command chose.
+/// The request digests of a job whose nodes the masters choose. The canonical digest has the selector in place of the
+/// nodes, so a retry finds the job whichever nodes are up. `as_sent` matches a job that release 0.7.0 stored for the
+/// same command, which has the nodes that the command chose.
 fn selection_digests(
     job: &ValidJob,
     digests: Digests,
@@ -267,7 +269,8 @@ fn selection_digests(
     Digests { canonical, as_sent }
 }
 
-/// Rewrites the job, because the order of its files and the spelling of a SHA-256 are no part of the canonical digest.
+/// Computes the request's digests. This normalizes `job`, because the canonical digest does not depend on the order of
+/// the files or on how a SHA-256 is spelled.
 fn digests(job: &mut ValidJob, extra_seeds: u32) -> Digests {
     let digest = |job: &ValidJob| match extra_seeds {
         0 => job.request_digest(),

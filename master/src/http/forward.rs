@@ -58,12 +58,13 @@ pub(super) const HEADER_GENERATED_JOB_ID: &str = "x-mooncake-generated-job-id";
 /// The disk id of the master that a forwarded request is meant for, whose address another may have taken over.
 const HEADER_FORWARDED_TO: &str = "x-mooncake-forwarded-to";
 const HEADER_FORWARDED_FOR: &str = "x-forwarded-for";
-/// Addresses kept from that header.
+/// The maximum number of addresses that are kept from the `X-Forwarded-For` header.
 const MAX_FORWARDED_FOR: usize = 4;
 
 /// The response timeout, excluding a long poll's wait. Parsing and committing the largest body takes a few seconds.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// After a transfer, the old leader's response may arrive later than the new leader's first heartbeat.
+/// How long a forwarded request still waits for the old leader after a leadership change. After a transfer, that
+/// response may arrive later than the new leader's first heartbeat.
 const TRANSFER_GRACE: Duration = Duration::from_millis(250);
 /// After the leader was unreachable for this long, TCP's backoff may delay a request well beyond the outage.
 const BRIEF_OUTAGE: Duration = Duration::from_secs(1);
@@ -78,15 +79,15 @@ const MAX_EMPTY_BODY_BYTES: usize = 64 << 10;
 const STALLED: &str =
     "this master has stalled for seconds since the request arrived, so its caller may have moved on";
 
-/// Enough to name some 25,000 versions.
+/// The largest body of a prune request, which is enough to name about 25,000 versions.
 const MAX_PRUNE_BYTES: usize = 4 << 20;
 
 /// How a route is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Changes nothing; may be read stale.
+    /// Changes nothing, and may be served from stale state if the caller asks for that.
     Read,
-    /// Creates a job: has a body.
+    /// Creates a job or applies a pin, with a body that can be large.
     Create,
     /// Cancels a job.
     Cancel,
@@ -110,12 +111,12 @@ impl Kind {
     }
 }
 
-/// A request extension that the first master prepares for the handler.
+/// A request extension that the forwarding middleware prepares for the handler.
 #[derive(Clone, Debug)]
 pub(super) struct Prepared {
-    /// Ignored unless the route takes a body.
+    /// The request's body. It is ignored unless the route takes one.
     pub body: HeldBody,
-    /// Used if the body has no job id.
+    /// The job id to use if the body has none.
     pub generated_job_id: JobId,
 }
 
@@ -143,7 +144,7 @@ enum Decision {
     Forward(String),
     /// No leader is known: retry.
     Wait,
-    /// Already forwarded: the first master retries.
+    /// The request was already forwarded once, so refuse it. The master that forwarded it retries.
     Refuse,
 }
 
@@ -156,7 +157,8 @@ fn decide(own_id: u64, view: &Leadership, forwarded: bool) -> Decision {
     }
     match &view.leader {
         Some(leader) if leader.id != own_id => Decision::Forward(leader.http_address.clone()),
-        // No leader; or this master was elected and has not applied all that its predecessors acknowledged.
+        // There is no leader, or this master was elected but has not yet applied all that its predecessors
+        // acknowledged.
         _ => Decision::Wait,
     }
 }
@@ -271,7 +273,7 @@ async fn dispatch(
                             );
                         }
                         None => return Ok(response),
-                        // The forwarding master decides.
+                        // The master that forwarded the request decides whether to retry it.
                         Some(_) if forwarded => return Ok(response),
                         Some(elsewhere) => {
                             maybe_done |= elsewhere.maybe_done;
@@ -287,7 +289,7 @@ async fn dispatch(
                     let detail = "too many reads wait for the quorum; retry the request later";
                     return Err(ApiError::new(ProblemCode::Overloaded, detail));
                 }
-                // The first master holds the request.
+                // The master that forwarded the request holds it until there is a leader.
                 Err(why) if forwarded => return Err(ApiError::new(ProblemCode::NoLeader, why.to_string())),
                 Err(why) => last = why.to_string(),
             },
@@ -343,7 +345,8 @@ async fn dispatch(
                     }
                     Sent::NotDone(why) => last = why,
                     Sent::Declined(why) => {
-                        // A long poll or a listing may have waited there while it still had a quorum.
+                        // A long poll or a listing may have waited at the leader while that still had a quorum. Do not
+                        // count that time against the wait for a new leader.
                         if own_wait.is_some() {
                             hold_until += began.elapsed().saturating_sub(ctx.consensus.leaderless_for());
                         }
@@ -411,7 +414,7 @@ pub(super) fn refuse_if_superseded(ctx: &MasterContext) -> Result<(), ApiError> 
     ctx.consensus.superseded().map(unavailable).map_or(Ok(()), Err)
 }
 
-/// The response of a master that this problem keeps from serving.
+/// The error with which a master responds while this problem keeps it from serving.
 pub(super) fn unavailable(problem: MasterProblem) -> ApiError {
     ApiError::new(
         ProblemCode::NotCaughtUp,
@@ -528,7 +531,7 @@ async fn leader_changed(watch: &mut tokio::sync::watch::Receiver<Leadership>, fr
         (view.is_serving && !from.is_serving) || (view.leader.is_some() && view.leader != from.leader)
     });
     if changed.await.is_err() {
-        // Consensus has stopped; the caller's other futures decide.
+        // Consensus has stopped. Never resolve, so that the caller's other `select!` branches decide.
         std::future::pending::<()>().await;
     }
 }
@@ -583,7 +586,7 @@ async fn given_up(
                 .await
                 .unwrap_or_else(|| prepared.generated_job_id.to_string()),
         ),
-        // `…/jobs/{job_id}/cancel`
+        // The job id is in the path: `…/jobs/{job_id}/cancel`.
         _ => {
             let id = parts.uri.path().rsplit('/').nth(1).unwrap_or_default();
             JobId::parse(id).ok().map(|id| id.to_string())

@@ -24,7 +24,8 @@ use std::{pin::pin, time::Duration};
 use tokio::time::Instant;
 use utoipa_axum::routes;
 
-/// Jobs looked at for one page: a rare filter gives a short page and a token rather than a long wait.
+/// The maximum number of jobs that are scanned for one page. A filter that rarely matches gives a short page and a page
+/// token, rather than a long wait.
 const MAX_SCAN: usize = 20_000;
 
 pub(super) fn register(api: &mut Routes) {
@@ -111,8 +112,8 @@ async fn one(
     }
 }
 
-/// Responds once the job's version is above `since` (none: above what it is now), the job has ended, or `wait`
-/// is over.
+/// Responds once the job's version is above `since` (default: its current version), the job has ended, or `wait` has
+/// passed.
 async fn long_poll(
     ctx: &MasterContext,
     access: &Access,
@@ -144,18 +145,18 @@ async fn long_poll(
             () = notified => {}
             () = tokio::time::sleep_until(deadline) => break,
             () = ctx.stopping.cancelled() => break,
-            // The next leader knows what happens from here on.
+            // This master no longer leads, so only the next leader can report further changes.
             _ = watch.wait_for(|view| !view.is_serving), if linearizable => return Err(ApiError::not_leader()),
         }
     }
-    // "Nothing happened" is a read too: a leader that was cut off does not know.
+    // Confirm the leadership before reporting that nothing changed, because a leader that was cut off cannot know that.
     if linearizable && ctx.consensus.read_index().await.is_err() {
         return Err(ApiError::not_leader());
     }
     status_response(ctx, access, id, linearizable)
 }
 
-/// The job status as applied here, with live progress if this master leads.
+/// The job's status from this master's applied state, with live progress if this master leads.
 pub(super) fn status_response(
     ctx: &MasterContext,
     access: &Access,
@@ -180,7 +181,7 @@ pub(super) fn status_response(
                 access.disclose(error, state.cause(id, node));
             }
         }
-        // A copy that this job only checked has the figures of an earlier one.
+        // Skip copies that this job only checked: their transfer figures belong to an earlier job.
         let views = job
             .nodes()
             .zip(&job.views)
@@ -225,7 +226,8 @@ pub(super) fn entry(
     })
 }
 
-/// A job's id can contain the name of its model.
+/// Removes from the wait the id of a job that the caller may not see, because a job's id can contain the name of its
+/// model.
 pub(super) fn visible(state: &Replicated, access: &Access, mut wait: Wait) -> Wait {
     wait.behind_job
         .take_if(|id| state.job(id).is_none_or(|job| !access.sees(&job.model)));
@@ -260,7 +262,7 @@ fn list(
     let is_filtered = status.is_some() || node.is_some() || model_id.is_some() || !prefix.is_empty();
     Ok(with_waits(ctx, consistency, |state, live, waits| {
         let (mut page, mut last) = (Page::new("jobs", limit), None);
-        // A page token contains a job's id, so it must be one that the caller sees.
+        // Filter before paging: a page token contains a job's id, so that job must be one that the caller sees.
         let jobs = state
             .jobs_newest_first(after)
             .take_while(|(_, job)| job.created_ms() >= since_ms)
@@ -331,7 +333,7 @@ async fn cancel(
     match reply {
         Reply::JobNotFound => Err(not_found(&id)),
         Reply::JobTerminal { status } => Err(terminal(&id, status)),
-        // Also if another cancel came between the check and the entry.
+        // The reply is also `Done` if another cancel was committed between the check and this entry.
         Reply::Done => {
             tracing::info!(job = %id, "job canceled");
             status_response(&ctx, &access, &id, true)

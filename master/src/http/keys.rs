@@ -115,7 +115,7 @@ async fn find(ctx: &MasterContext, request: &ChangeKey, intent: Intent) -> Resul
             required: SUPPORTED_CLUSTER_VERSION,
         }));
     }
-    // A master may have got a new key within the last second.
+    // Record the current keys first, because a master may have connected with a new key within the last second.
     keys::record(ctx, &keys::connected(ctx)).await;
     Target::find(&ctx.consensus.state(), request, intent)
 }

@@ -20,9 +20,9 @@ use mooncake_proto::{
 use mooncake_state::{Reply, log::Mutation};
 use utoipa_axum::routes;
 
-/// Of a key or a value. The longest Kubernetes key has 317 bytes.
+/// The maximum size of a label's key or value. The longest Kubernetes key has 317 bytes.
 const MAX_TEXT_BYTES: usize = 320;
-/// Keeps the command below the size of a log entry.
+/// The maximum size of a request body, which keeps the command below the size limit of a log entry.
 const MAX_BODY_BYTES: usize = 256 << 10;
 
 pub(super) fn register(api: &mut Routes) {
@@ -88,7 +88,7 @@ fn show(ctx: &MasterContext, node: NodeId) -> Result<Response, ApiError> {
     }
 }
 
-/// Accepts what `--selector` can name.
+/// Checks that the label is one that `--selector` can express.
 fn check(key: &str, value: &str) -> Result<(), String> {
     let is_plain = |text: &str| {
         text.len() <= MAX_TEXT_BYTES

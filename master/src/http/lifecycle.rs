@@ -143,7 +143,7 @@ async fn retry(
     create_job(&ctx, &access, identity, resolve).await
 }
 
-/// The request that created the job `old`, without what happened in its run.
+/// Rebuilds the request that created the job `old`, without anything that happened while the job ran.
 fn retry_request(state: &Replicated, access: &Access, old: &JobId) -> Result<(Request, Resolved), ApiError> {
     let job = own_job(state, access, old)?;
     let refuse = |why: &str| {
@@ -277,7 +277,8 @@ async fn delete(
     ))
 }
 
-/// What would keep a prune from making this deletion. Pins and jobs that it affects have refused it already.
+/// The reasons for which a prune would not make this deletion. Pins and jobs that the deletion affects have already
+/// caused it to be refused.
 fn holds(
     ctx: &MasterContext,
     state: &Replicated,
@@ -326,7 +327,7 @@ async fn deletions(State(ctx): Context, Extension(access): Extension<Access>) ->
     ))
 }
 
-/// A refusal is an error.
+/// Commits the change, and turns a refusal by the state machine into an error.
 pub(super) async fn commit(ctx: &MasterContext, change: Mutation) -> Result<(), ApiError> {
     match ctx.consensus.commit(&change.at(ctx.now_ms())).await? {
         reply if reply.is_refusal() => Err(ApiError::refused(reply)),

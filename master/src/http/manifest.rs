@@ -70,7 +70,7 @@ async fn manifest(
         };
         json_at(index, &body)
     };
-    // A few stored bytes can stand for a full page of ids.
+    // Count at least a full page as the size of the work, because a few stored bytes can expand to a page of ids.
     ctx.slots.parse(bytes.max(MAX_PAGE_BYTES), respond).await
 }
 

@@ -91,15 +91,15 @@ fn finish(ctx: Arc<MasterContext>, routes: Router<Arc<MasterContext>>) -> Router
     routes
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
-        // Bodies are bounded by `body`, with a better error.
+        // The `body` module limits the size of bodies instead, with a better error.
         .layer(DefaultBodyLimit::disable())
         .layer(from_fn_with_state(ctx.clone(), around))
         .layer(from_fn_with_state(ctx.clone(), ui::cors))
         .with_state(ctx)
 }
 
-/// A response's extension: the applied index that its body was read at. The header then says exactly that, and
-/// not what was applied a moment later.
+/// A response extension with the applied index at which the body was read. The response header then reports that index,
+/// and not a later one.
 #[derive(Clone, Copy, Debug)]
 struct ReadAt(u64);
 
@@ -131,7 +131,7 @@ async fn method_not_allowed(request: Request) -> ApiError {
     ApiError::new(ProblemCode::MethodNotAllowed, detail)
 }
 
-/// Around every request: admission, the three headers, metrics.
+/// The middleware around every request: admission control, the headers that [`stamp`] adds, and metrics.
 async fn around(State(ctx): State<Arc<MasterContext>>, mut request: Request, next: Next) -> Response {
     let began = Instant::now();
     let method = request.method().clone();
@@ -140,7 +140,8 @@ async fn around(State(ctx): State<Arc<MasterContext>>, mut request: Request, nex
         .get::<MatchedPath>()
         .map(|p| p.as_str().to_owned());
     let is_read = matches!(method, Method::GET | Method::HEAD);
-    // As the handlers read it, however it is spelled; they refuse what cannot be read.
+    // Parse the query as the handlers do, so that every spelling of a long poll counts. The handlers refuse an invalid
+    // query.
     let long = is_read && Params::parse(request.uri().query()).is_ok_and(|params| params.is_long_poll());
     let probe = !request.uri().path().starts_with("/api/");
     let permits = match (long, is_read) {
@@ -203,7 +204,7 @@ async fn caught(handler: impl Future<Output = Response>) -> Response {
                 .downcast_ref::<String>()
                 .map(String::as_str)
                 .or_else(|| panic.downcast_ref::<&str>().copied());
-            // Logged as an error where it becomes a response.
+            // The panic is logged as an error when the `ApiError` becomes a response.
             let detail = format!(
                 "the handler of this request panicked: {}; this is a fault of the program, please report it",
                 cut(text.unwrap_or("it did not say why"))
@@ -213,7 +214,8 @@ async fn caught(handler: impl Future<Output = Response>) -> Response {
     }
 }
 
-/// A forwarded response keeps its headers, which name the master that served it.
+/// Adds the headers with this master's id, term and applied index. A forwarded response keeps its own, which name the
+/// master that served it.
 fn stamp(ctx: &MasterContext, response: &mut Response) {
     let term = ctx.consensus.leadership().borrow().term;
     let read_at = response.extensions().get::<ReadAt>().map(|at| at.0);

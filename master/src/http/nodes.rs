@@ -81,7 +81,7 @@ async fn drain_several(
     Ok(json_at(ctx.consensus.state().applied_index, &DrainList { nodes }))
 }
 
-/// Every node is draining before the copies of any are checked.
+/// Marks all nodes as draining before the copies of any are checked, so that they cannot be each other's keepers.
 async fn drain_together(ctx: &MasterContext, nodes: Vec<NodeId>) -> Result<Vec<DrainProgress>, ApiError> {
     let state = ctx.consensus.state();
     let new = Vec::from_iter(nodes.iter().filter(|node| !state.is_draining(node)).cloned());
@@ -146,7 +146,8 @@ async fn remove_node(
         node: node.clone(),
         force,
     };
-    // Never proposed unchecked, because the node may be down by the time that the command is applied.
+    // Try the removal on a copy of the state first. A removal that is refused now must not be proposed: the node may be
+    // down by the time that it is applied, and would then be removed unchecked.
     let reply = mooncake_state::State::clone(&state)
         .apply_entry(state.applied_index + 1, removal.clone().at(ctx.now_ms()))
         .reply;
@@ -204,7 +205,8 @@ async fn check(ctx: &MasterContext, node: &NodeId) -> Result<Departure, ApiError
 
 fn progress(ctx: &MasterContext, node: NodeId, departure: Departure) -> DrainProgress {
     let state = ctx.consensus.state();
-    // A copy may have been staged, or a job may have ended, since the planner looked.
+    // Add what the current state shows, because a copy may have been staged, or a job may have ended, since the last
+    // plan.
     let mut pending: BTreeSet<_> = state.only_copies(&node).cloned().collect();
     pending.extend(
         departure

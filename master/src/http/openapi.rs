@@ -58,7 +58,7 @@ impl Document {
     pub fn add_path(&mut self, path: &str, item: &PathItem, rule: Option<Rule>) {
         let role = rule.map(|rule| rule.role);
         for (method, operation) in json!(item).as_object_mut().into_iter().flatten() {
-            // The segment after /api/v1/.
+            // The tag is the path segment after `/api/v1/`.
             operation["tags"] = json!([path.split('/').nth(3).unwrap_or("probes")]);
             operation["security"] = role.iter().map(|role| json!({"token": [role]})).collect();
             if let Some(rule) = rule {
@@ -113,7 +113,7 @@ fn add_base_schemas(schemas: &mut Value) {
         }));
         schemas[name] = json!({"allOf": all_of, "description": schema["description"]});
     }
-    // No route refers to this one.
+    // No route refers to this schema, so it is added explicitly.
     schemas["CreateJobRequest"] = base_schema(
         &schemas["ManifestJobRequest"],
         "selector count seeds chosen_by base dry_run incomplete",
@@ -155,7 +155,8 @@ fn parts(schema: &Value, keeps: impl Fn(&str) -> bool) -> Vec<Value> {
     parts
 }
 
-/// OpenAPI Generator pastes the default of an object or a union into Go and Java code, which then does not compile.
+/// Removes the defaults of objects and unions. OpenAPI Generator pastes them into Go and Java code, which then does not
+/// compile.
 fn remove_composite_defaults(schema: &mut Value) {
     match schema {
         Value::Object(fields) => {

@@ -1,4 +1,4 @@
-//! Query parameters: strict, so that a misspelt filter is an error and not a different answer.
+//! Parses query parameters strictly, so that a misspelled filter is an error instead of giving a different result.
 
 use super::error::ApiError;
 use axum::{
@@ -12,16 +12,16 @@ use mooncake_proto::{
 };
 use std::{sync::Arc, time::Duration};
 
-/// Entries of a page where the caller does not say.
+/// The default number of entries in a page.
 const DEFAULT_LIMIT: usize = 100;
-/// Most entries of a page: bounds an answer to about a megabyte.
+/// The maximum number of entries in a page, which bounds a response to about a megabyte.
 const MAX_LIMIT: usize = 1000;
-/// Longest long poll; a longer wish is cut to it.
+/// The longest long poll. A longer `wait` is reduced to this.
 pub(super) const MAX_WAIT: Duration = Duration::from_secs(60);
-/// Most parameters looked at.
+/// The maximum number of parameters in a query string.
 const MAX_PARAMETERS: usize = 32;
 
-/// Parameters every read takes.
+/// The parameters that every read accepts.
 const COMMON: [&str; 2] = ["consistency", "min_index"];
 
 /// A parsed query string.
@@ -36,7 +36,7 @@ impl<S: Sync> FromRequestParts<S> for Params {
     }
 }
 
-/// The middleware of every read.
+/// The middleware of every read. It refuses parameters that the route does not declare, and an invalid `consistency`.
 pub(super) async fn check_declared(
     State(declared): State<Arc<[String]>>,
     params: Params,
@@ -46,7 +46,7 @@ pub(super) async fn check_declared(
     params.consistency().map(|_| request)
 }
 
-/// The one variable segment of a path. What is no UTF-8 behind its percent signs is a problem document too.
+/// The one variable segment of a path. If it is not UTF-8 after percent-decoding, the response is a problem document.
 pub(super) struct Segment(pub String);
 
 impl<S: Send + Sync> FromRequestParts<S> for Segment {
@@ -69,12 +69,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Segment {
 pub(super) enum Consistency {
     /// Reflects every write acknowledged before the request.
     Linearizable,
-    /// What this master has applied, at least up to an index.
+    /// Reflects what this master has applied, which must be at least `min_index`.
     Stale { min_index: u64 },
 }
 
 impl Params {
-    /// Splits and decodes; refuses a parameter given twice.
+    /// Splits and decodes the query string. Refuses a parameter that is given twice.
     pub fn parse(query: Option<&str>) -> Result<Self, ApiError> {
         let mut out: Vec<(String, String)> = Vec::new();
         for (name, value) in url::form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
@@ -136,7 +136,7 @@ impl Params {
     pub fn consistency(&self) -> Result<Consistency, ApiError> {
         let min_index = self.number("min_index")?;
         match self.get("consistency") {
-            // A caller that wants a lower bound and does not get it must know.
+            // Refuse `min_index` here instead of silently ignoring it.
             None | Some("linearizable") if min_index.is_some() => Err(ApiError::parameter(
                 "min_index: only with consistency=stale; a linearizable read is never behind",
             )),
@@ -165,7 +165,7 @@ impl Params {
         }
     }
 
-    /// Whether a read with these may be held back for longer than any other request.
+    /// Whether the request is a long poll: it has a `wait` other than zero.
     pub fn is_long_poll(&self) -> bool {
         self.wait()
             .is_ok_and(|wait| wait.is_some_and(|wait| !wait.is_zero()))
@@ -212,7 +212,7 @@ impl Params {
         pairs.map(parse).collect()
     }
 
-    /// An RFC 3339 time, in milliseconds.
+    /// Parses the parameter as an RFC 3339 time, and returns it in milliseconds since the epoch.
     pub fn time_ms(&self, name: &str) -> Result<Option<u64>, ApiError> {
         let parse = |text: &str| {
             let detail = || {
@@ -295,12 +295,12 @@ pub(super) fn bad_token() -> ApiError {
     )
 }
 
-/// The token after this job.
+/// The page token that continues a list after this job.
 pub(super) fn job_token(created_ms: u64, id: &JobId) -> String {
     format!("j1.{created_ms}.{id}")
 }
 
-/// The token after this model.
+/// The page token that continues a list after this model.
 pub(super) fn model_token(model: &ModelRef) -> String {
     let json = serde_json::to_vec(model).expect("four strings encode");
     json.iter().fold("m1.".to_owned(), |mut token, byte| {
@@ -310,8 +310,8 @@ pub(super) fn model_token(model: &ModelRef) -> String {
     })
 }
 
-/// The query string of a long poll that is sent again: with `wait` cut to what is left of it, and with `since` if
-/// the caller gave none.
+/// The query string of a retried long poll: `wait` is reduced to the remaining time, and `since` is added if the caller
+/// gave none.
 pub(super) fn again(query: &str, left: Duration, since: Option<u64>) -> String {
     let mut out = url::form_urlencoded::Serializer::new(String::new());
     let mut has_since = false;
@@ -373,7 +373,7 @@ mod tests {
         );
         assert!(params("consistency=eventual").consistency().is_err());
         assert!(params("consistency=stale&min_index=x").consistency().is_err());
-        // Never silently ignored.
+        // `min_index` is never silently ignored.
         assert!(params("min_index=7").consistency().is_err());
         assert!(
             params("consistency=linearizable&min_index=7")
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_round_trip() {
+    fn page_tokens_round_trip_and_malformed_ones_are_refused() {
         let id = JobId::parse("a.b_c-1").unwrap();
         let token = job_token(12, &id);
         assert_eq!(
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wait_of_a_repeated_poll_is_what_is_left() {
+    fn retried_long_poll_waits_only_for_the_remaining_time() {
         let left = Duration::from_millis(1234);
         let query = again("since=4&w%61it=60s&x=a%26b", left, Some(7));
         assert_eq!(query, "since=4&wait=1234ms&x=a%26b");

@@ -39,7 +39,7 @@ use mooncake_state::{
 use std::sync::Arc;
 use utoipa_axum::routes;
 
-/// Tries of a change that races with another one, such as the leader's switch to a staged update.
+/// How often a change is tried if it races with another one, such as the leader's switch to a staged update.
 const MAX_TRIES: usize = 3;
 
 pub(super) fn register(api: &mut Routes) {
@@ -151,7 +151,7 @@ async fn get(
             () = ctx.stopping.cancelled() => {}
             _ = leadership.wait_for(|view| !view.is_serving), if linearizable => {}
         }
-        // A leader that was cut off does not know that nothing has happened.
+        // Confirm the leadership, because a leader that was cut off cannot know that nothing has changed.
         if linearizable && ctx.consensus.read_index().await.is_err() {
             return Err(ApiError::not_leader());
         }
@@ -279,7 +279,8 @@ async fn put(
         request.check_access(&state, access)?;
         let mut change = Box::new(request.change(&state));
         if let Err(conflict) = check_owner(&state, name, request.body.owner.as_deref()) {
-            // These change nothing that an owner declares, and a Pin object cannot ask for them.
+            // Anyone may release the good version or resume reloads: that changes nothing that the pin's owner
+            // declares, and a Kubernetes Pin object cannot ask for it.
             let is_upkeep = std::mem::take(&mut change.release_good_version) || change.resume_reloads;
             change.retry = false;
             let is_allowed = is_upkeep && content.is_none() && state.is_pin_unchanged_by(&change);
@@ -578,7 +579,7 @@ fn show(
     Ok(json_at(state.applied_index, &Warned { body, warnings }))
 }
 
-/// Adds how far the jobs of the wanted version are, which only the leader knows.
+/// Adds the progress of the wanted version's jobs, which only the leader knows.
 fn with_progress(ctx: &MasterContext, access: &Access, mut details: PinDetails) -> PinDetails {
     let (wanted, nodes) = (
         details.rollout.ahead.as_ref().unwrap_or(details.pin.wanted()),
@@ -626,7 +627,7 @@ fn latest_request(state: &Replicated, access: &Access, name: &str, pin: &Pin) ->
         .then_some(request)
 }
 
-/// The branch or tag by which the pin asked for a version that it keeps.
+/// Adds the state of the pin's engines to `details`, without the versions that the caller may not see.
 fn with_engines(mut details: PinDetails, access: &Access, engines: Option<PinEngines>) -> PinDetails {
     let engines = engines.unwrap_or_default();
     (details.engines, details.engine_health) = (engines.groups, engines.health);
@@ -638,7 +639,7 @@ fn with_engines(mut details: PinDetails, access: &Access, engines: Option<PinEng
         };
     }
     for group in &mut details.engines {
-        // As after a hand-over.
+        // An engine can have a version outside the caller's scope, as after the pin has moved to another team.
         for version in [&mut group.model_ref, &mut group.wanted] {
             if version.take_if(|model| !access.sees(model)).is_some() {
                 group.detail.clear();
@@ -666,7 +667,7 @@ pub(super) fn details(state: &Replicated, access: &Access, name: &str, pin: &Pin
     let is_hidden = |source: &mut String| match (access.scope(), source.strip_prefix(PIN_SCHEME)) {
         (None, _) => false,
         (Some(_), Some(other)) => !access.sees_pin(state, other),
-        // A `model://` source names no more than the version itself.
+        // A `model://` source reveals nothing beyond the version itself, so it is never hidden.
         (Some(scope), None) => !source.starts_with(MODEL_SCHEME) && !scope.has_source(source),
     };
     for version in &mut details.versions {
@@ -703,7 +704,7 @@ fn check_generation(name: &str, expected: Option<u64>, actual: u64) -> Result<()
     }
 }
 
-/// Returns false if the state moved on after the change was prepared.
+/// Commits a change of the pin. Returns false if the state has changed since the change was prepared.
 pub(super) async fn commit(
     ctx: &MasterContext,
     access: &Access,

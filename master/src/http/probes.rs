@@ -1,5 +1,5 @@
-//! Probes, and what monitoring scripts written for Mooncake ask. All of them answer for *this* master and are
-//! never passed on.
+//! Health probes, and the routes that monitoring scripts written for Mooncake call. All of them describe *this* master,
+//! and are never forwarded.
 
 use super::{error::ApiError, routes::Routes};
 use crate::{
@@ -245,7 +245,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn follower_names_the_leader() {
+    fn followers_not_leader_error_has_the_leaders_address() {
         let master = |id| Master {
             id,
             rpc_address: "127.0.0.1:50052".into(),

@@ -77,7 +77,7 @@ async fn prune(
         return Err(ApiError::new(ProblemCode::ModelNotFound, detail));
     }
     let sampled = ctx.sessions.sample_usage(&state, &versions, SAMPLE_TIMEOUT).await;
-    // The nodes may have taken seconds.
+    // Read the state again, because sampling the nodes may have taken seconds.
     let state = ctx.consensus.state().state;
     let versions = asked(&state);
     let decide = {
@@ -119,7 +119,8 @@ async fn prune(
     Ok(json_at(ctx.consensus.state().applied_index, &report))
 }
 
-/// Returns the groups, and the nodes whose unknown use keeps some of them. Only the reports of `sampled` are recent enough.
+/// Decides for each group of versions whether it stays. Also returns the nodes whose unknown usage keeps some of the
+/// groups. Only the usage reports of the `sampled` nodes are recent enough to count.
 fn judge(
     ctx: &MasterContext,
     state: &Replicated,
@@ -136,7 +137,7 @@ fn judge(
     };
     let retention = Retention::new(state, access, &reported, ctx.now_ms());
     let passed_over = BTreeSet::from_iter(ctx.sessions.facts().passed_over().into_keys());
-    // One that an earlier prune is removing has nothing left to decide.
+    // Skip the versions that an earlier prune is already removing.
     let versions = Vec::from_iter(versions.iter().filter(|model| !state.is_pruned(model)));
     let of_models = versions.chunk_by(|a, b| a.model_id == b.model_id);
     let (mut judged, mut unknown_nodes) = (Vec::new(), BTreeSet::new());
@@ -166,7 +167,7 @@ fn judge(
     (judged, unknown_nodes.into_iter().collect())
 }
 
-/// Returns why the versions stay, if something has come to need one of them.
+/// Prunes the versions. Returns the reason if they stay after all, because something now needs one of them.
 async fn delete(
     ctx: &MasterContext,
     state: &Replicated,
@@ -186,7 +187,7 @@ async fn delete(
                     unused_since_ms,
                 }),
         ),
-        // Nodes cannot refuse these, so those that are down get none.
+        // Older cluster versions have only plain deletions. Nodes cannot refuse those, so nodes that are down get none.
         false => Vec::from_iter(
             known
                 .into_iter()
@@ -211,7 +212,8 @@ async fn delete(
     Ok(None)
 }
 
-/// The age of such a copy is unknown, and it may be the only one of its content.
+/// Whether some node has other content under the model's name. The age of such a copy is unknown, and it may be the
+/// only one with its content.
 fn has_other_content(state: &Replicated, model: &ModelRef) -> bool {
     let mut placements = state
         .artifact(model)

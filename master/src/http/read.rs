@@ -1,4 +1,4 @@
-//! Nodes, models and objects.
+//! Routes that list nodes and models, and look up objects.
 
 use super::{
     auth::scoped,
@@ -26,7 +26,8 @@ use mooncake_state::{Bytes, Live};
 use std::collections::HashMap;
 use utoipa_axum::routes;
 
-/// Looks at the state for one look-up: another one is needed only if a model version came during the last.
+/// The maximum number of passes over the state for one object lookup. Another pass is needed only if a model version
+/// was added during the last one.
 const MAX_LOOKS: usize = 16;
 
 pub(super) fn register(api: &mut Routes) {
@@ -87,7 +88,7 @@ async fn node(
     })
 }
 
-/// Reads with live facts where this master leads.
+/// Runs `read` on the state, together with the nodes' reported state if this master leads.
 pub(super) fn with_live<T>(
     ctx: &MasterContext,
     consistency: Consistency,
@@ -96,7 +97,7 @@ pub(super) fn with_live<T>(
     with_waits(ctx, consistency, |state, live, _| read(state, live))
 }
 
-/// [`with_live`], and the reasons of unfinished placements.
+/// Like [`with_live`], and also passes the reasons for which unfinished placements wait.
 pub(super) fn with_waits<T>(
     ctx: &MasterContext,
     consistency: Consistency,
@@ -140,7 +141,7 @@ async fn models(
     let retention = Retention::new(&state, &access, &reported, now_ms);
     let wanted = |model: &&ModelRef| {
         access.sees(model)
-            // The planner is about to forget it.
+            // Hide a pruned model that the planner is about to forget.
             && !(state.is_pruned(model) && state.can_forget(model))
             && node.as_ref().is_none_or(|node| {
                 state
@@ -154,7 +155,7 @@ async fn models(
     };
     let (mut page, mut last) = (Page::new("models", limit), None);
     for (judged, model) in state.models_after(after.as_ref()).filter(wanted).enumerate() {
-        // A version costs as much if the filter by use rejects it, so that does not make room for another.
+        // Versions that the usage filter rejects also count toward the limit, because evaluating them costs as much.
         if page.is_full() || judged == limit {
             page.next_page_token = last.map(model_token);
             break;
@@ -197,11 +198,12 @@ async fn objects(
     Ok(json_at(index, &found))
 }
 
-/// Where in a model version an object is: its file's path, offset and size in it.
+/// The location of an object in a model version: the path of its file, its offset in that file, and its size.
 type Place = (String, u64, u64);
 
-/// The answer, and the applied index it holds at: all of it is read at that one, from one copy of the state. Manifests may be
-/// large and many, so they are decoded before; what came meanwhile takes another look.
+/// Looks up an object. Returns an applied index and the result, all of which is read from one copy of the state at that
+/// index. Manifests may be large and many, so they are decoded beforehand. A version that is added meanwhile needs
+/// another pass.
 fn look_up(ctx: &MasterContext, key: String) -> Result<(u64, ObjectLookup), ApiError> {
     let mut places: HashMap<Digest, Option<Place>> = HashMap::new();
     for _ in 0..MAX_LOOKS {

@@ -1,4 +1,4 @@
-//! What jobs and models show beyond the state: their source, and how a model is used.
+//! Adds to the views of jobs and models their source and usage, as far as the caller may see them.
 
 use crate::{
     caller::Access,
@@ -44,7 +44,8 @@ pub(super) fn model_view(
     Some(view)
 }
 
-/// Decodes only the start of the two blobs, because a list shows many sources.
+/// The source to show, unless it is outside the caller's scope. Decodes only the start of the two blobs, because a list
+/// shows many sources.
 fn shown(state: &State, access: &Access, manifest: &Digest, sources: &Digest) -> Option<String> {
     let source = Sources::first(state.blob(sources)?)?;
     let path = state.blob(manifest).and_then(|bytes| Manifest::first_path(bytes));

@@ -1,4 +1,4 @@
-//! Routes that list teams, set their quotas and hand pins over.
+//! Routes that list teams, set their quotas and transfer pins to them.
 
 use super::{
     auth::scoped,
@@ -24,7 +24,7 @@ use mooncake_state::{Pin, State as Replicated, log::Mutation};
 use std::cmp::Reverse;
 use utoipa_axum::routes;
 
-/// Versions in a [`TeamView`].
+/// The maximum number of versions that a [`TeamView`] lists.
 const MAX_LISTED: usize = 100;
 
 pub(super) fn register(api: &mut Routes) {

@@ -174,7 +174,7 @@ fn restriction(request: &CreateToken, now_ms: u64) -> Result<Restriction, ApiErr
     Ok(restriction)
 }
 
-/// Returns false if exactly this token is stored already.
+/// Stores the token. Returns false if exactly this token is stored already.
 async fn store(
     ctx: &MasterContext,
     name: &str,
@@ -185,7 +185,7 @@ async fn store(
     let conflict = |detail| Err(ApiError::new(ProblemCode::TokenConflict, detail));
     let state = ctx.consensus.state();
     let known = state.restriction(name).cloned().unwrap_or_default();
-    // A retry comes later, and so would expire later.
+    // Compare only whether the token expires, because a retry comes later and so computes a later expiry.
     let has_same_limits = known.scope == restriction.scope
         && known.expires_ms.is_some() == restriction.expires_ms.is_some()
         && state.membership(name) == membership.as_ref();

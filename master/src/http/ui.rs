@@ -40,7 +40,7 @@ const FILES: &[(&str, &str)] = embed![
     "widgets.js"
 ];
 
-/// Trusted Types make the browser refuse any string that a script assigns as markup.
+/// The content security policy. Trusted Types make the browser refuse any string that a script assigns as markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; base-uri 'none'; \
                       form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
 
@@ -50,7 +50,7 @@ const COMMON_HEADERS: [(&str, &str); 2] = [
 ];
 
 pub(super) fn register(api: &mut Routes) {
-    // Relative, so that it also works below a proxy's path prefix.
+    // The redirect is relative, so that it also works below a proxy's path prefix.
     for path in ["/", "/ui"] {
         api.static_file(path, get(async || Redirect::temporary("ui/")));
     }
@@ -67,7 +67,7 @@ async fn index(State(ctx): State<Arc<MasterContext>>, headers: HeaderMap) -> Res
         .is_some_and(|host| is_member(&ctx, host))
     {
         for member in ctx.consensus.cluster().members {
-            // The policy's grammar has no other characters, and no IPv6 addresses.
+            // The grammar of a content security policy allows no other characters in a host, and so no IPv6 addresses.
             if member
                 .http_address
                 .chars()

@@ -79,13 +79,14 @@ impl Authorized {
         Ok(Self(version))
     }
 
-    /// [`Resolved::adopt_stored`], after another request has taken the name.
+    /// Calls [`Resolved::adopt_stored`], after another request has stored a version under the same name.
     pub(super) async fn adopt_stored(&mut self, ctx: &MasterContext) -> Result<Option<Mismatch>, ApiError> {
         self.0.adopt_stored(ctx).await
     }
 }
 
-/// An earlier request's sources keep that request's scope, so only the model is checked.
+/// Authorizes a version that an earlier request stored. Its sources keep that request's scope, so only the model is
+/// checked.
 fn check_earlier(state: &State, access: &Access, model: &ModelRef) -> Result<(), ApiError> {
     if !access.acts_on(model) {
         return Err(ApiError::refused(Reply::ModelNotFound));
@@ -118,8 +119,8 @@ fn refuse_contradicted(state: &State, version: &Resolved, used_for: Use<'_>) -> 
     }
 }
 
-/// Keeps a scoped caller from changing what other teams' names mean. Of a model that it only uses, it can ask for the hub's
-/// versions, and for those that the cluster has.
+/// Keeps a scoped caller from changing what other teams' names mean. For a model that it may only use, the caller can
+/// request the hub's versions and the versions that the cluster already has.
 fn confine_name(state: &State, access: &Access, version: &mut Resolved) -> Result<(), ApiError> {
     let model = &version.model;
     let is_shared = version.origin != Origin::Hub && access.only_uses(state, &model.model_id);
@@ -140,14 +141,15 @@ fn confine_name(state: &State, access: &Access, version: &mut Resolved) -> Resul
     if repository.contains('/') {
         access.check_sources([&*format!("hf://{repository}")].into_iter())?;
     }
-    // The model would share its branches and tags with the repository that it came from.
+    // Drop the link to a repository outside the caller's scope, because the model would share its branches and tags
+    // with it.
     if !repository.is_empty() && !access.has_name(state, repository) {
         (name.naming.hub, name.tree) = (None, None);
     }
     Ok(())
 }
 
-/// A base is only a hint, so one that cannot be used gives a warning.
+/// Records the base version for deltas. A base is only a hint, so one that cannot be used gives a warning.
 fn set_base(state: &State, access: &Access, version: &mut Resolved, base: ModelRef) {
     let (name, why) = match &mut version.name {
         _ if !access.sees(&base) => ("this model".into(), "its id is outside the token's scope"),

@@ -1,8 +1,10 @@
-//! Lists a source, and has a node compare its bytes with a seal where the listing leaves open whether it is a stored version.
+//! Lists a source. If the listing leaves open whether the source is a stored version, a node compares the source's
+//! bytes with that version's seal.
 //!
-//! There are two such cases. The caller repeats a revision, but the files have other times: then other bytes refuse the request.
-//! Or a pin's source has a new default revision, but the paths, sizes and ETags of its current version: then the same bytes keep
-//! that version, and anything else is an update.
+//! There are two such cases. In the first, the caller repeats a revision, but the files have other modification times:
+//! the request is refused if the bytes differ. In the second, a pin's source has a new default revision, but the same
+//! paths, sizes and ETags as the pin's current version: the pin keeps that version if the bytes are the same, and is
+//! updated otherwise.
 
 use super::{
     listing::{self, Listed, Seeding},
@@ -41,7 +43,8 @@ impl Proofs {
     }
 }
 
-/// The listing for a job, or for `pin`. It has the name and the recorded facts of the stored version that it turns out to be.
+/// Returns the listing for a job, or for `pin`. If the source turns out to be a stored version, the listing gets that
+/// version's revision and recorded file metadata.
 pub(super) async fn list_and_compare(
     ctx: &MasterContext,
     proofs: &Proofs,
@@ -54,7 +57,7 @@ pub(super) async fn list_and_compare(
         doubt.take_if(|it| it.sealed.is_some() && !request.is_detailed && !proofs.has(it, &listed.0));
     if let Some(Doubt { sealed, reason, .. }) = unproven {
         seeding.named = listed.1.first().cloned();
-        // The second listing needs this one's permit.
+        // Release this listing's permit, because the second listing needs it.
         drop(listed);
         let mut comparison = request.clone();
         comparison.compare_with = sealed;
@@ -68,7 +71,7 @@ pub(super) async fn list_and_compare(
             Err(error) if !is_update => return Err(error),
             _ => {}
         }
-        // The proof counts only if the source has not changed while it was read.
+        // List again, because the proof counts only if the source has not changed while it was read.
         (listed, doubt) = list(ctx, pin, request, &seeding).await?;
     }
     if let Some(doubt) = doubt {
@@ -98,7 +101,8 @@ async fn list(
         (listed, doubt)
     };
     let (listed, doubt) = at_most(ctx.slots.large_parses.clone(), "manifest comparison", find).await?;
-    // A model outside the caller's scope is refused later, without a word about its content.
+    // A model outside the caller's scope is refused later. Drop the doubt, so that no error reveals anything about its
+    // content.
     let scope = request.scope.as_ref();
     let doubt = doubt.filter(|it| scope.is_none_or(|scope| scope.has_model(&it.stored.model.model_id)));
     Ok((listed, doubt))
@@ -111,7 +115,8 @@ fn other_content(doubt: &Doubt) -> ApiError {
     ApiError::new(ProblemCode::ArtifactConflict, detail)
 }
 
-/// Ends a doubt. Without a proof, the caller's word stands unless a time contradicts it.
+/// Decides whether the listing is the stored version, and if so gives it that version's revision and file metadata.
+/// Without a proof, the caller's revision is trusted unless a modification time contradicts it.
 fn settle(proofs: &Proofs, doubt: Doubt, listing: &mut SourceListing, is_dry_run: bool) {
     let mut is_same = proofs.has(&doubt, listing);
     if !is_same && is_dry_run && doubt.sealed.is_some() {

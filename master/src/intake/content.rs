@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const MAX_NAMED: usize = 10;
 const STORED_ADVICE: &str = "GET /api/v1/models/manifest shows the stored manifest";
 
-/// The manifest that the name stands for. A pin reserves its name before any job exists. A manifest that has failed, and that
-/// nothing holds, is there to be corrected.
+/// The digest of the manifest that the model's name stands for. A pin reserves its name before any job exists. An
+/// unsealed manifest that no pin or live job uses does not count, so that a failed request can be corrected.
 pub(super) fn stored_manifest(state: &State, model: &ModelRef) -> Option<Digest> {
     let known = state.artifact(model).map(|artifact| artifact.manifest);
     let pinned = || {
@@ -38,14 +38,14 @@ pub(super) fn stored_manifest(state: &State, model: &ModelRef) -> Option<Digest>
 /// Why a request cannot use the stored manifest.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Mismatch {
-    /// A sentence that names the files.
+    /// The content differs. Holds a sentence that names the files.
     Content(String),
     /// The files for which the request lists other object ids.
     ObjectIds(String),
 }
 
 impl Mismatch {
-    /// Completes the state machine's refusal, which knows only that the manifests differ.
+    /// Adds the details to the state machine's refusal, which says only that the manifests differ.
     pub(crate) fn explain(&self, model: &ModelRef, refusal: &mut String) {
         *refusal = match self {
             Self::Content(files) => format!("{refusal}. {files}. {STORED_ADVICE}"),
@@ -94,7 +94,7 @@ pub(super) fn match_sources(
             differences.push((&file.path, "added"));
             continue;
         };
-        // Validation has checked any other digest of an empty file.
+        // An empty file needs no digest: validation has already checked any digest of one, except an extra digest.
         let is_empty = file.size_bytes == 0 && ExtraDigest::of(&file.checksum).is_none();
         let has_digest = is_empty || implies(&known.checksum, extra_match, &file.checksum);
         if known.size_bytes != file.size_bytes {
@@ -166,14 +166,14 @@ fn read(checksum: &Checksum) -> Option<(Algorithm, String)> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Overlap {
     Same,
-    /// One of them lacks a file, or has another kind of checksum for it.
+    /// The commit or the manifest lacks a file, or has another kind of checksum for it.
     Compatible,
     /// A file has other bytes.
     Contradictory,
 }
 
 impl Overlap {
-    /// `extra_match` is [`State::matches_extra_digests`].
+    /// Compares the `listed` files with the stored manifest. `extra_match` is [`State::matches_extra_digests`].
     pub(super) fn of(stored: &Manifest, extra_match: Option<bool>, listed: &[Entry]) -> Self {
         let known = BTreeMap::from_iter(stored.files.iter().map(|file| (&file.path, file)));
         let compare = |file: &Entry| {
@@ -198,7 +198,7 @@ impl Overlap {
     }
 }
 
-/// Unequal checksums show that the content differs only if they use the same algorithm.
+/// Describes how two checksums differ. They show that the content differs only if they use the same algorithm.
 fn checksum_difference(stored: &Checksum, requested: &Checksum) -> &'static str {
     let algorithm = |checksum| read(checksum).map(|(algorithm, _)| algorithm);
     match algorithm(stored) == algorithm(requested) {
@@ -209,7 +209,8 @@ fn checksum_difference(stored: &Checksum, requested: &Checksum) -> &'static str 
 
 /// Whether a file that was staged under the `stored` checksum has the `requested` digest. A placeholder proves nothing.
 fn implies(stored: &Checksum, extra_match: Option<bool>, requested: &Checksum) -> bool {
-    // An earlier release may not have checked an extra digest, so that stands only for another extra digest.
+    // An earlier release may not have verified an extra digest. If that is unknown, the stored one proves only another
+    // extra digest.
     let is_enforced = stored.is_digest() || extra_match.unwrap_or(!requested.is_digest());
     is_enforced && read(stored).is_some_and(|value| read(requested) == Some(value))
 }
@@ -225,7 +226,7 @@ mod tests {
     use mooncake_proto::manifest::{ValidateOptions, validate_manifest};
     use serde_json::json;
 
-    /// Each file has a path, a size and a checksum.
+    /// Builds a manifest from files, each given as its path, size and checksum.
     fn manifest(files: &[(&str, u64, &str)]) -> (Manifest, Sources) {
         let total: u64 = files.iter().map(|file| file.1).sum();
         let files = Vec::from_iter(files.iter().map(|(path, size, checksum)| {
@@ -269,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn only_other_bytes_contradict_a_commit() {
+    fn commit_contradicts_a_stored_manifest_only_if_a_file_has_other_bytes() {
         let [one, two] = ["1", "2"].map(|digit| digit.repeat(64));
         let blob_id = format!("git-blob-sha1:{}", "1".repeat(40));
         let listed = [("a", &one), ("b", &blob_id)].map(|(path, checksum)| Entry {
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn new_time_makes_another_version_only_where_it_pins_the_file() {
+    fn new_modification_time_is_a_mismatch_only_if_both_times_are_pinned() {
         let listed = |key: &str| {
             let (mut manifest, sources) = manifest(&[("a", 1, "source-version:0")]);
             manifest.files[0].artifact_key = key.into();
@@ -316,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_checksum_implies_only_the_same_digest_enforced_as_strictly() {
+    fn stored_checksum_implies_a_requested_digest_only_if_equal_and_verified() {
         let (hex, bare) = (&*"0".repeat(64), &*format!("{}=", "A".repeat(43)));
         for (stored, requested, expected) in [
             (hex, &*format!("SHA-256: {hex}"), [true; 3]),

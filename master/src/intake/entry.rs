@@ -62,7 +62,7 @@ pub(super) async fn submit(
                 return Ok(Outcome::Created(id));
             }
             Ok(Reply::BlobMissing { .. }) => {}
-            // This gives the error, unless the id has become free again.
+            // `exists` returns the matching error, unless the id has become free again.
             Ok(Reply::JobConflict | Reply::JobForgotten) => _ = identity.exists(&ctx.consensus.state())?,
             Ok(Reply::ArtifactConflict { mut detail }) => {
                 let refused = job.version.manifest.digest;
@@ -161,7 +161,8 @@ pub(crate) async fn store_blobs(
     Ok(())
 }
 
-/// The state machine itself decides, so a dry run refuses what the real run would. Also returns the state afterwards.
+/// Applies the entry to a copy of the state, so that a dry run refuses exactly what the real run would. Returns the
+/// reply and the resulting state.
 pub(crate) async fn apply_to_copy(
     ctx: &MasterContext,
     version: Option<&Authorized>,

@@ -1,7 +1,7 @@
 //! Finds the version that a source has resolved to before, so that a request for exactly that content needs no source.
 //!
-//! A commit, a digest or a lock names content exactly. It counts only with the source and the options that the masters have
-//! listed it for, because knowing it must not give access to what was read from another place.
+//! A commit, a digest or a lock names content exactly. It matches only a request with the same source and options that
+//! the masters listed it for, because knowing it must not give access to content that was read from another location.
 
 use super::{Origin, Resolved, lock::name_not_moved};
 use crate::{caller::Access, problem::ApiError};
@@ -27,19 +27,19 @@ pub(super) struct SourceKey {
     moves: Option<RefName>,
 }
 
-/// How a source chooses among the versions in its place.
+/// How a source selects one of the versions at its location.
 #[derive(Debug, PartialEq)]
 enum Selector {
     /// A commit or a digest.
     Exact(String),
     /// A branch or a tag.
     Name(String),
-    /// The place has only its current files.
+    /// The location has no versions, only its current files.
     Current,
 }
 
 impl SourceKey {
-    /// `is_signed`: a target has trusted keys, so the listing selects the files that a signature covers.
+    /// `is_signed` says that a target has trusted keys, so that the listing selects the files that a signature covers.
     pub fn new(list: &ListSource, is_signed: bool) -> Self {
         let (request, source) = (&list.request, list.request.source.trim());
         let (mut parsed, mut redirect_scope) = (Source::parse(source).ok(), None);
@@ -124,8 +124,8 @@ impl SourceKey {
         })
     }
 
-    /// For a source that cannot be listed: a sentence that offers what the cluster has of it. A request for exact content is
-    /// offered only that content.
+    /// For a source that cannot be listed: a sentence for the error that suggests a version of it which the cluster
+    /// has. A request for exact content gets only that content suggested.
     pub fn offer(&self, state: &State, access: &Access, source: &str, lock: Option<&str>) -> Option<String> {
         let id = match (lock, &self.selector) {
             (Some(lock), _) => Lock::value(lock, source).ok()?,
@@ -167,7 +167,8 @@ impl SourceKey {
         let repository = request.repository.as_ref().filter(|id| id.contains('/'));
         access.check_sources(repository.map(|id| format!("hf://{id}")).as_deref().into_iter())?;
         let mut version = Resolved::from_state(state, model, Some(listing.sources))?;
-        // No hub has confirmed it now, so a token that only uses the model moves none of its names.
+        // No hub has confirmed the version for this request, so a token that may only use the model moves none of its
+        // names.
         (version.origin, version.warnings) = (Origin::Caller, request.warnings.clone());
         let keeps_hub_names = model.provider == HUB_PROVIDER && request.repository.is_none();
         version.name = (!keeps_hub_names).then(|| self.moves.clone().unwrap_or_default().into());
@@ -185,7 +186,7 @@ impl SourceKey {
     }
 }
 
-/// A name that is too long to store moves nothing.
+/// The branch or tag that a request moves. A name that is too long to store is not moved.
 fn ref_name(name: String) -> RefName {
     match name.len() <= MAX_MODEL_COMPONENT_BYTES {
         true => RefName::Named(name),
@@ -194,7 +195,7 @@ fn ref_name(name: String) -> RefName {
 }
 
 impl Selector {
-    /// `None` for a single layer.
+    /// The selector of a registry object, or `None` for a single layer.
     fn of(object: &Object) -> Option<Self> {
         match object {
             Object::Tag(tag) => Some(Self::Name(tag.clone())),
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn key_has_the_host_and_path_but_not_the_revision() {
+    fn source_key_depends_on_host_and_path_but_not_on_revision() {
         for (first, second, is_same) in [
             ("hf://org/m", "hf://models/org/m@COMMIT", true),
             ("hf://org/m@v1", "https://huggingface.co/org/m/tree/COMMIT", true),

@@ -33,7 +33,7 @@ const HEDGE_INTERVAL: Duration = Duration::from_secs(3);
 const MAX_HEDGES: usize = 8;
 /// The most nodes that try to list one source. A mistyped name fails on each of them, and hubs limit request rates.
 const MAX_LISTERS: usize = 256;
-/// When a caller should try again after a passing failure, unless the source has named a time.
+/// The seconds after which a caller should retry a transient failure, unless the source has named a time.
 const RETRY_AFTER_S: u64 = 10;
 
 /// Which nodes should list the source.
@@ -50,7 +50,7 @@ impl Seeding<'_> {
     /// Whether a target has trusted keys.
     pub(super) fn wants_signature(&self, ctx: &MasterContext) -> bool {
         match self.targets {
-            // A pin for a pool that is scaled to zero: its nodes are probably like the others.
+            // The pin's pool is scaled to zero, so assume that its nodes will be like the registered ones.
             [] => ctx
                 .sessions
                 .requires_signatures(ctx.consensus.state().nodes().map(|(id, _)| id)),
@@ -156,13 +156,13 @@ async fn ask_until_settled(
             ..Download::default()
         };
         let candidates = ranked(ctx, |ranking| ranking.seeds(&download));
-        // The error of a node that has access matters more than those of the nodes that have none.
+        // Keep the two kinds of error apart: that of a node with access is more useful than those of nodes without.
         let (mut errors, mut without_access) = (Vec::new(), Vec::new());
         let mut rest = &candidates.nodes[..];
         while !rest.is_empty() && is_worth_more_nodes(&errors) {
             let (mut seeds, denied) = ctx.sessions.with_access(rest, &request.request.source).await;
             let listers: Vec<_> = seeds.iter().filter(|node| may_list(node)).cloned().collect();
-            // A node of 0.7.0 takes a Xet pointer's id for the file's, so an upgraded target goes before it.
+            // A node of release 0.7.0 mistakes a Xet pointer's id for the file's, so ask an upgraded target before it.
             let (mut order, outdated) = (listers.clone(), ctx.sessions.lacking_new_formats());
             if order.first().is_some_and(|node| outdated.contains(node)) {
                 order.sort_by_key(|node| outdated.contains(node) || !seeding.targets.contains(node));
@@ -190,7 +190,8 @@ async fn ask_until_settled(
             }
             errors = without_access;
         }
-        // A disconnected node either reconnects or stops being a candidate.
+        // Give up only if no node was disconnected. Otherwise try again: such a node either reconnects or stops being a
+        // candidate.
         if errors.iter().all(|(_, error)| *error != CallError::Disconnected) {
             // The error of a node that got as far as the signature is more useful than that of one without credentials.
             errors.sort_by_key(|(_, error)| error.is(Code::SignatureRefused));
@@ -230,8 +231,9 @@ async fn draining_seed(
         .next()
 }
 
-/// If many nodes cannot reach the source, it is probably down, and each takes seconds to find that out. A rate limit
-/// only lasts longer if every node tries, and nodes mostly have the same trusted keys.
+/// Whether more nodes should be asked after these errors. If many nodes cannot reach the source, it is probably down,
+/// and each takes seconds to find that out. A rate limit only lasts longer if every node tries. A refused signature
+/// will recur, because nodes mostly have the same trusted keys.
 fn is_worth_more_nodes(errors: &[(NodeId, CallError)]) -> bool {
     let count = |codes: &[Code]| {
         errors
@@ -291,7 +293,8 @@ async fn ask(
                     }
                 }
             }
-            // One failure is probably an exception. If several nodes fail, most of the others will too.
+            // One failure is probably an exception, so do not ask more nodes concurrently yet. If several fail, most
+            // others will too.
             if errors.len() == 1 {
                 continue;
             }
@@ -300,7 +303,7 @@ async fn ask(
     }
 }
 
-/// The name in a manifest that has not been validated.
+/// The model reference in a manifest that has not been validated.
 pub(crate) fn model_of(manifest: &ManifestSpec) -> ModelRef {
     let part = |part: &Option<String>| part.clone().unwrap_or_default();
     ModelRef {
@@ -323,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listing_gives_up_sooner_on_a_source_that_is_down_than_on_one_that_refuses() {
+    fn listing_tries_fewer_nodes_if_the_source_is_down_than_if_it_denies_access() {
         let nodes_tried = |code| {
             let errors = vec![(NodeId("n".into()), CallError::failed(code, "")); 1_000];
             (1..errors.len()).find(|tried| !is_worth_more_nodes(&errors[..*tried]))
@@ -335,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn only_targets_list_what_a_target_has_refused() {
+    fn after_a_target_refuses_the_signature_only_other_targets_may_list() {
         let [target, other, outsider] = ["a:1", "b:1", "c:1"].map(|id| NodeId(id.into()));
         let targets = [target.clone(), other.clone()];
         let failed = |node: &NodeId, code| [(node.clone(), CallError::failed(code, ""))];

@@ -20,7 +20,8 @@ use mooncake_proto::{
 use mooncake_state::State;
 use std::sync::Arc;
 
-/// The values that identify the listing's files, the best first. A pin without a stored request has only its revision.
+/// The lock values that identify the listing's files, best first. The revision comes last, because a pin without a
+/// stored request has only that.
 fn locks(listing: &SourceListing) -> impl Iterator<Item = String> {
     let commit = listing.tree.as_ref().map(|tree| &tree.commit);
     let known = [listing.commit.as_ref().or(commit), listing.fingerprint.as_ref()];
@@ -44,7 +45,8 @@ pub(super) fn name_not_moved() -> Warning {
     Warning::new(WarningCode::NameNotMoved, detail)
 }
 
-/// If the source names a branch or tag: the same source at the locked commit, and the name that a hub's listing then lacks.
+/// If the source names a branch or tag, returns the same source at the locked commit. For a hub it also returns the
+/// branch or tag, which a listing of that commit lacks.
 fn behind_name(source: &str, lock: &str) -> Option<(String, Option<String>)> {
     let hub_name = |hub: HubPath| {
         (is_commit(lock) && !is_commit(&hub.revision)).then(|| short_ref(&hub.revision).to_owned())
@@ -123,7 +125,7 @@ pub(super) async fn list_locked(
         return Err(mismatch(listed));
     }
     let listing = &mut listed.0;
-    // Only the caller says that the name once meant this commit, which must not change it for other teams.
+    // Only the caller claims that the branch or tag once meant this commit, so it must not move for other teams.
     if access.only_uses(&state, listing.manifest.model_id.as_deref().unwrap_or_default()) {
         listing.warnings.push(name_not_moved());
     } else if name.is_some() {

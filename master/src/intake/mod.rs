@@ -1,6 +1,6 @@
 //! Turns a request into a committed job, for the HTTP API and for nodes that pull a model.
 //!
-//! | Stage | Type | Knows |
+//! | Stage | Type | What is known at this stage |
 //! |---|---|---|
 //! | Read | [`Identity`], [`Request`] | What the caller asks for |
 //! | Resolved | [`Resolved`] | The manifest, the sources and the name |

@@ -53,8 +53,9 @@ pub(super) fn check_revision(listing: &SourceListing, request: &ListRequest) -> 
     refuse("main", "hf://ORG/NAME@")
 }
 
-/// Gives the listing of a whole commit the revision of a subset, if a caller's manifest with other files or other kinds of
-/// checksum has taken the commit's own. It keeps that revision after the caller's version has gone. Blocking.
+/// If a caller's manifest with other files or other kinds of checksum has taken a commit's revision, gives the listing
+/// of that whole commit a subset revision instead. The listing keeps that revision after the caller's version is gone.
+/// This blocks.
 pub(super) fn avoid_taken_revision(state: &State, listing: &mut SourceListing) {
     let whole = model_of(&listing.manifest);
     if listing.commit.as_ref() != Some(&whole.revision) {
@@ -103,7 +104,8 @@ impl From<RefName> for Name {
 }
 
 impl Name {
-    /// `None` if the version has a hub's provider but another kind of source, and so must not move the hub's names.
+    /// The name that the listing records. `None` if the version has a hub's provider but another kind of source, and so
+    /// must not move the hub's names.
     pub(super) fn of(listing: &SourceListing) -> Option<Self> {
         let Some(tree) = &listing.tree else {
             let tag = listing
@@ -114,7 +116,7 @@ impl Name {
             return (listing.manifest.provider.as_deref() != Some(HUB_PROVIDER)).then_some(name);
         };
         let mut name = Self::of_commit(listing.name.as_deref(), tree);
-        // Stored under another revision, the files are no longer that commit.
+        // Files that are stored under another revision no longer count as that commit.
         let revision = listing.manifest.revision.as_deref();
         if !revision.is_some_and(|revision| revision.starts_with(&tree.commit)) {
             (name.naming.hub, name.tree) = (None, None);

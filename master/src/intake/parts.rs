@@ -1,4 +1,4 @@
-//! Keeps a part of a model from taking the branch or tag of a whole one.
+//! Keeps a partial model from taking over the branch or tag of a complete one.
 //!
 //! The decision is made once, for the request, and the log records its result. So every node and `models refs` agree.
 
@@ -21,7 +21,7 @@ use tokio::time::timeout;
 const MAX_INSPECTED: usize = 3;
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What a node that has the version finds wrong in its files. A manifest shows only their names and sizes.
+/// Asks nodes that have the version for a defect in its files. A manifest shows only the files' names and sizes.
 pub(crate) async fn known_defect(ctx: &MasterContext, state: &State, model: &ModelRef) -> Option<String> {
     for node in Vec::from_iter(state.holders(state.artifact(model)?).take(MAX_INSPECTED)) {
         if let Ok(Ok(info)) = timeout(INSPECT_TIMEOUT, ctx.sessions.inspect(node, model, false)).await
@@ -71,7 +71,8 @@ impl Files {
         manifests.map(add).collect()
     }
 
-    /// Why they are only a part of a model. `warnings` are about the last version, whose shards the others may complete.
+    /// Why these files are only a part of a model, if they are. `warnings` are about the last version added, whose
+    /// missing shards the other versions may supply.
     fn defect(&self, warnings: &[Warning]) -> Option<String> {
         if !self.has_weights {
             return Some("has no weights".into());
@@ -87,8 +88,8 @@ impl Files {
     }
 }
 
-/// Withholds the request's name, with a warning, if it would move from a whole model to a part. A pin has refused or
-/// accepted an incomplete version by itself, so `is_pin` asks only for weights.
+/// Keeps the request from moving its branch or tag from a complete model to a partial one, and adds a warning. A pin
+/// has already refused or accepted an incomplete version, so with `is_pin` the version only needs to have weights.
 pub(super) async fn decide_name(
     ctx: &MasterContext,
     version: &mut Resolved,
@@ -120,7 +121,7 @@ pub(super) async fn decide_name(
         }
         new.add(Manifest::decode(&manifest).ok()?);
         let defect = new.defect(&warnings)?;
-        // Resolving a name reads all of the repository's commits, so only a defective version pays for it.
+        // Resolving a name reads all of the repository's commits, so do that only for a defective version.
         let repository = known.repository(&model.model_id)?;
         let holder = repository
             .named(&requested, |_| false)
@@ -132,7 +133,8 @@ pub(super) async fn decide_name(
     let Some((defect, has_weights, versions)) = verdict else {
         return Ok(());
     };
-    // Between two incomplete versions the later one wins, so a layout that is misjudged every time still gets its updates.
+    // If the earlier version is incomplete too, the name moves. So a model whose layout is always misjudged as
+    // incomplete still gets its updates.
     if let ([only], true) = (&versions[..], has_weights)
         && known_defect(ctx, &state, only).await.is_some()
     {

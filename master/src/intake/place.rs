@@ -61,7 +61,7 @@ impl Placed {
             request
                 .warnings
                 .extend(is_unreadable.then(|| unreadable(source, None)));
-            // A retry must not return to a seed that has failed.
+            // Compare bases only for a new job, because a retry must not return to a seed that has failed.
             compares_bases = is_new;
         }
         let mut seeds = choose_seeds(&request, &targets, readers);
@@ -93,7 +93,8 @@ impl Placed {
             targets,
             seeds,
         };
-        // Only a dry run gets here with an existing job, which the real request would find.
+        // Only a dry run gets here with an existing job. Skip the checks then, because the real request would just
+        // return that job.
         if !identity.exists(&state)? {
             job.admit(&state)?;
         }
@@ -194,7 +195,7 @@ pub(crate) async fn unreadable_path(
         |seed| vec![seed.clone()],
     );
     let (readers, errors) = ctx.sessions.with_access(&nodes, source).await;
-    // A node that did not respond may yet read it.
+    // Warn only if every node refused: a node that did not respond may still be able to read the path.
     let is_refusal = |(_, error): &(NodeId, CallError)| matches!(error, CallError::Failed { .. });
     (!nodes.is_empty() && readers.is_empty() && errors.iter().all(is_refusal))
         .then(|| unreadable(source, seed))
@@ -216,7 +217,7 @@ fn unreadable(source: &str, seed: Option<&NodeId>) -> Warning {
     )
 }
 
-/// Only a seed that has a base can send deltas.
+/// Moves the seed with the best base version to the front, because only a seed that has a base can send deltas.
 fn prefer_base(ctx: &MasterContext, version: &Authorized, targets: &[NodeId], seeds: &mut [NodeId]) {
     let (facts, state) = (ctx.sessions.facts(), ctx.consensus.state());
     let senders = targets.iter().chain(seeds.first()).filter(|node| {
@@ -268,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_replace_the_requested_seeds_and_a_named_seed_has_only_extra_seeds_as_spares() {
+    fn found_readers_replace_requested_seeds_and_named_seed_has_only_extra_seeds() {
         let nodes = |names: &str| Vec::from_iter(names.chars().map(|name| NodeId(name.into())));
         for (choice, requested, readers, expected) in [
             (SeedChoice::Fixed, "", "", "a"),
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_better_base_replaces_the_seed() {
+    fn promote_best_replaces_the_first_seed_only_with_a_higher_rank() {
         for (ranks, expected) in [([1, 1, 0], b"abc"), ([0, 1, 1], b"bac"), ([0, 1, 2], b"cab")] {
             let mut seeds = *b"abc";
             promote_best(&mut seeds, &ranks);
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn seeds_get_a_warning_only_if_extra_ones_cannot_help() {
+    fn fewer_seeds_warns_only_if_requested_extra_seeds_cannot_be_used() {
         let count = |(wanted, usable, can_share)| fewer_seeds(wanted, usable, can_share).count();
         assert_eq!(
             [(0, 0, false), (1, 1, true), (2, 1, true), (2, 1, false)].map(count),

@@ -44,13 +44,14 @@ use tokio::{
     time::timeout,
 };
 
-/// A hub that takes longer counts as down. A node waits a second more for the listing that depends on it.
+/// A hub that takes longer than this to respond to a probe counts as down. A node waits one second longer for the
+/// listing that depends on the probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 const PROBE_TTL: Duration = Duration::from_secs(15);
 
 type SharedListing = OnceCell<Result<Arc<CommitTree>, pb::Failure>>;
 
-/// Requests to the hub that pulls share, by source.
+/// The running listings and recent probes of the hub, by source, so that concurrent pulls share them.
 #[derive(Default)]
 pub(crate) struct Listings {
     running: Mutex<HashMap<String, Weak<SharedListing>>>,
@@ -77,7 +78,7 @@ impl Listings {
     }
 }
 
-/// One request of a node.
+/// One pull, as requested by a node.
 struct Pull {
     ctx: Arc<MasterContext>,
     listings: Arc<Listings>,
@@ -85,7 +86,8 @@ struct Pull {
     request: pb::Pull,
     access: Access,
     frames: mpsc::Sender<master_frame::Body>,
-    /// Kept until the end, so that pulls which overlap agree on the commit even where names cannot be recorded.
+    /// The shared listing is kept until the pull ends, so that overlapping pulls agree on the commit even if its name
+    /// cannot be recorded.
     listing: Option<Arc<SharedListing>>,
 }
 
@@ -114,7 +116,7 @@ pub(crate) async fn serve(
         let cause = Cause::new(&failure.code, std::mem::take(&mut failure.private_detail));
         pull.access.disclose(&mut failure.message, Some(&cause));
     }
-    // An error that 0.2.0 stored has the private detail in its message.
+    // An error that release 0.2.0 stored has the private detail in its message.
     if let (Err(failure), Some(_)) = (&mut result, pull.access.scope()) {
         failure.message = mooncake_proto::scope::without_foreign_details(&failure.message).into();
     }
@@ -136,7 +138,7 @@ pub(crate) async fn serve(
 }
 
 impl Pull {
-    /// Returns the version that it staged, as [`Pull::stage`] does.
+    /// Serves the request. Returns the version that it staged, as [`Pull::stage`] does.
     async fn run(&mut self) -> Result<Option<ModelRef>, pb::Failure> {
         self.authenticate()?;
         if let Some(model) = self.request.pinned.clone() {
@@ -163,7 +165,7 @@ impl Pull {
             PullKind::Whole => self.stage(&found.spelled(&self.request.repo), None).await,
             PullKind::File => {
                 let path = (!found.is_too_large).then_some(self.request.path.as_str());
-                // The seed then copies the small files instead of downloading them again.
+                // Stage a small file first, so that the seed copies the small files instead of downloading them again.
                 if let Some(small) = path.and_then(|path| found.small_file_before(path, &self.node)) {
                     self.stage(&found, Some(small)).await?;
                 }
@@ -235,7 +237,8 @@ impl Pull {
         listing::list(&self.ctx, request, &self.seeding(), slots, listing::PULL_TIMEOUT).await
     }
 
-    /// Probes the hub. Used only where the cluster could replace the hub, since a job takes minutes to give up on it.
+    /// Probes the hub. It is used only if the cluster could supply the files instead, because a job takes minutes to
+    /// give up on a hub that is down.
     async fn is_hub_up(&self, found: &Found) -> bool {
         let mut request = ListSource::default();
         (request.request.source, request.names_only) = (found.probe().unwrap_or_default(), true);
@@ -247,7 +250,7 @@ impl Pull {
                     cause.is(Code::SignatureRefused)
                 }
                 Ok(_) => true,
-                // Other listings may have held it up, which says nothing about the hub.
+                // A probe that timed out may have queued behind other listings, which says nothing about the hub.
                 Err(_) => is_queued,
             }
         };
@@ -283,20 +286,22 @@ impl Pull {
         at_most(self.ctx.slots.large_parses.clone(), "pull", list).await
     }
 
-    /// What the name means in the cluster.
+    /// Resolves the requested repository and revision from what the cluster has.
     async fn find(&self) -> Result<Option<Found>, ApiError> {
         let (state, request) = (self.ctx.consensus.state().state, self.request.clone());
         let find = move || Found::in_cluster(state, &request.repo, &request.revision);
         at_most(self.ctx.slots.large_parses.clone(), "pull", find).await
     }
 
-    /// Lists a commit that a version claims to have whole. If the hub does not, that version is all there is.
+    /// Asks the hub to list a commit that a stored version claims to have in full. If the hub does not list it, only
+    /// that version's files are served.
     async fn confirm(&mut self, known: Found) -> Result<Found, pb::Failure> {
         let found = match self.ask_hub(Some(known.clone())).await {
             Err(_) if !known.is_from_hub => known,
             other => other?,
         };
-        // The node has asked only for the hub's listing, and a failure keeps it from asking at every request.
+        // The node has asked only for the hub's listing. Returning a failure keeps it from asking again at every
+        // request.
         if found.is_presumed_whole && self.request.kind() == PullKind::Tree && found.is_staged_on(&self.node)
         {
             return Err(failure(
@@ -314,11 +319,13 @@ impl Pull {
             None => (&self.request.repo, &self.request.revision),
         };
         let source = plan::source(repo, short_ref(revision))?;
-        // What the cluster has from the hub needs no source, and a job for anything else is checked again.
+        // Content that the cluster has from the hub needs no access to the source. A job for any other content is
+        // checked again.
         if known.as_ref().is_none_or(|found| !found.is_from_hub) {
             self.access.check_sources([&*source].into_iter())?;
         }
-        // Otherwise a caller could use the source policy and credentials of any other node.
+        // The requesting node must itself be allowed to read the source. Otherwise a caller could use the source policy
+        // and credentials of any other node.
         let access = request::Body::Access(source.clone());
         self.ctx.sessions.call(&self.node, access).await?;
         let known = match known {
@@ -336,7 +343,7 @@ impl Pull {
             (Err(_), Some(partial)) if !partial.tree.files.is_empty() => return Ok(partial),
             (Err(error), _) => return Err(error),
         };
-        // Another request may have been first to name a commit.
+        // Resolve the name again, because another request may have recorded a commit for it first.
         let state = self.ctx.consensus.state().state;
         Ok(match self.find().await? {
             Some(found) if !found.tree.is_partial => found,
@@ -462,7 +469,7 @@ impl Pull {
     }
 }
 
-/// Waits until the job has ended on the node. The planner fails a job that stalls.
+/// Waits until the job has ended on the node. It needs no timeout, because the scheduler fails a job that stalls.
 async fn wait(ctx: &MasterContext, node: &NodeId, id: &JobId) -> Result<(), pb::Failure> {
     loop {
         tokio::time::sleep(ctx.options.tick).await;

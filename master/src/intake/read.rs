@@ -16,12 +16,12 @@ pub(crate) const MAX_SEEDS: u32 = 16;
 pub(crate) const TARGETS_ADVICE: &str =
     "give either target_nodes, or selector and/or count (\"selector\": {} matches every node)";
 
-/// Tells a retry from another request with the same job id.
+/// The digests that distinguish a retry from a different request with the same job id.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Digests {
-    /// Equal for all spellings of the request.
+    /// The digest that is equal for all spellings of the request.
     pub canonical: Digest,
-    /// What jobs from before cluster version 15 have stored.
+    /// The digest of the request as it was sent, which jobs from before cluster version 15 have stored.
     pub as_sent: Digest,
 }
 
@@ -82,20 +82,20 @@ impl Identity {
 /// Where and how to stage a model.
 #[derive(Default)]
 pub(crate) struct Request {
-    /// `None` if the intent's selector and count choose them.
+    /// The named targets, or `None` if the intent's selector and count choose them.
     pub targets: Option<Vec<NodeId>>,
     /// The seed, then its spares. Default: the first target.
     pub seeds: Vec<NodeId>,
     pub seed_choice: SeedChoice,
     pub intent: JobIntent,
-    /// Later stages set the spare seeds and the generation.
+    /// The job's options. Later stages set the spare seeds and the generation.
     pub options: JobOptions,
     pub terms: Terms,
-    /// Default: the number of targets.
+    /// The target replica count. Default: the number of targets.
     pub replica_count: Option<u64>,
     pub base: Option<ModelRef>,
     pub warnings: Vec<Warning>,
-    /// Of `--require-checksums`, which refuses only new jobs.
+    /// The violations of `--require-checksums`. They are reported later, because that flag refuses only new jobs.
     pub violations: Faults,
 }
 
@@ -106,16 +106,16 @@ pub(crate) enum SeedChoice {
     Fixed,
     /// The caller named the seed, so the only spares are the extra seeds.
     Named,
-    /// Likewise, but no node was asked about the source, so the first targets are the extra seeds.
+    /// Like `Named`, but no node was asked whether it may read the source, so the first targets are the extra seeds.
     NamedWithTargets,
     /// A spare that has a better base for deltas goes first.
     ByBase,
-    /// The nodes that may read the source replace them, starting with these.
+    /// The seeds are replaced by the nodes that may read the source. The given nodes are asked first.
     Search(Vec<NodeId>),
 }
 
 impl Request {
-    /// A count without a selector chooses among all nodes.
+    /// Sets the selector and count. A count without a selector chooses among all nodes.
     pub fn select(&mut self, selector: Option<BTreeMap<String, String>>, count: Option<u32>) {
         self.intent.selector = selector.or(count.map(|_| BTreeMap::new()));
         self.intent.count = count;

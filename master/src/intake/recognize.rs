@@ -1,8 +1,8 @@
 //! Decides whether a listing without digests is a version that the cluster has stored.
 //!
-//! A default revision means a stored version only if the size, ETag and time of every file show that nothing has changed.
-//! A revision that the caller has named is their word for that: another size or ETag refuses it, and if the times leave a
-//! doubt, the bytes decide.
+//! A default revision matches a stored version only if the size, ETag and modification time of every file show that
+//! nothing has changed. A revision that the caller has named is the caller's claim that nothing has: another size or
+//! ETag refuses the request, and if the times leave a doubt, the bytes are compared.
 
 use super::{content::stored_manifest, model_of};
 use mooncake_model_files::derive_revision;
@@ -18,16 +18,16 @@ use std::{
     collections::{BTreeMap, HashMap},
 };
 
-/// The most versions of the same size that are decoded in search of a name from an earlier release.
+/// The maximum number of same-sized versions that are decoded to find one that an earlier release named differently.
 const MAX_CANDIDATES: usize = 16;
 
 /// How a listing compares with a stored version. The worst file decides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Comparison {
     Unchanged,
-    /// One of them lacks a time or an ETag that the other has.
+    /// The listing or the stored version lacks a modification time or an ETag that the other has.
     Unknown,
-    /// Only the times differ.
+    /// Only the modification times differ.
     Rewritten,
     Different,
 }
@@ -35,25 +35,27 @@ enum Comparison {
 /// A stored version that the listing may or may not be.
 pub(super) struct Doubt {
     pub stored: Manifest,
-    /// `None` until the version is sealed.
+    /// The version's manifest digest and seal, or `None` until it is sealed.
     pub sealed: Option<SealedVersion>,
     pub reason: Reason,
 }
 
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Reason {
-    /// It has the listing's revision, but one of them lacks a time or an ETag.
+    /// The stored version has the listing's revision, but one of the two lacks a modification time or an ETag.
     Unrecorded,
-    /// It has the listing's revision, but other times.
+    /// The stored version has the listing's revision, but other modification times.
     Rewritten,
-    /// It is the pin's current version, and has the listing's paths, sizes and ETags under another revision.
+    /// The stored version is the pin's current one, and has the listing's paths, sizes and ETags under another
+    /// revision.
     Reuploaded,
-    /// As before, and an earlier request has found that this very listing has its bytes.
+    /// Like `Reuploaded`, but an earlier request has already found that this exact listing has the stored version's
+    /// bytes.
     Locked,
 }
 
-/// Gives the listing its default revision, unless the caller has named one, and the recorded facts of the stored version that it
-/// is known to be. Blocking.
+/// Gives the listing its default revision, unless the caller has named one. If it is known to be a stored version, it
+/// also gets that version's file metadata. Returns a [`Doubt`] if that is uncertain. This blocks.
 pub(super) fn recognize(state: &State, listing: &mut SourceListing, is_named: bool) -> Option<Doubt> {
     let (mut model, spec) = (model_of(&listing.manifest), &mut listing.manifest);
     let bases = listing.base_revisions.clone();
@@ -68,7 +70,8 @@ pub(super) fn recognize(state: &State, listing: &mut SourceListing, is_named: bo
     }));
     listing.fingerprint = (bases.is_some() && !listing.is_unversioned).then(|| with_facts(&portable, &facts));
     if !is_named {
-        // Outside the clouds, two endpoints may be two stores.
+        // A revision with times also depends on the endpoint: outside the public clouds, two endpoints may be different
+        // stores.
         model.revision = with_facts(if facts.is_empty() { &portable } else { &at_endpoint }, &facts);
     }
     let decode = |model: &ModelRef| state.manifest(&stored_manifest(state, model)?);
@@ -103,7 +106,8 @@ pub(super) fn recognize(state: &State, listing: &mut SourceListing, is_named: bo
     })
 }
 
-/// The pin's current version, if the listing may have its bytes under a revision that is new to the pin. Blocking.
+/// Returns the pin's current version, if the listing may have the same bytes under a revision that is new to the pin.
+/// This blocks.
 pub(super) fn reuploaded(state: &State, name: &str, listing: &SourceListing) -> Option<Doubt> {
     // Without a fingerprint, either digests have named the version, or nothing can be remembered about the listing.
     listing.fingerprint.as_ref()?;
@@ -132,7 +136,7 @@ pub(super) fn reuploaded(state: &State, name: &str, listing: &SourceListing) -> 
     })
 }
 
-/// `None` until the version is sealed.
+/// The version's manifest digest and seal, or `None` until it is sealed.
 fn sealed_version(state: &State, model: &ModelRef) -> Option<SealedVersion> {
     let version = state.artifact(model)?;
     Some(SealedVersion {
@@ -141,7 +145,7 @@ fn sealed_version(state: &State, model: &ModelRef) -> Option<SealedVersion> {
     })
 }
 
-/// The revision `base`, extended by what was listed about each of these paths.
+/// Derives a revision from `base` and from the listed metadata of each of these paths.
 fn with_facts(base: &str, facts: &[(&str, &str)]) -> String {
     match facts {
         [] => base.into(),
@@ -250,7 +254,7 @@ fn version(checksum: &Checksum) -> Option<&str> {
 /// What a manifest says about one file.
 struct Facts {
     etag: Option<String>,
-    /// The time that stands in the checksum, where there is no strong ETag.
+    /// The modification time that the checksum field holds if there is no strong ETag.
     time: Option<String>,
     listed: Option<Listed>,
 }
@@ -268,7 +272,7 @@ impl Facts {
     }
 }
 
-/// Replaces what was listed about each file by what is stored, so that the two manifests are equal.
+/// Replaces the listed metadata of each file with the stored metadata, so that the two manifests are equal.
 pub(super) fn take_facts(listed: &mut ManifestSpec, stored: &Manifest) {
     let known = HashMap::<_, _>::from_iter(stored.files.iter().map(|file| (&file.path, file)));
     for file in listed.files.iter_mut().flatten() {
@@ -293,7 +297,7 @@ mod tests {
         manifest::{ValidateOptions, validate_manifest},
     };
 
-    /// The manifest of one object, given as its version and its key.
+    /// The manifest of one object. `facts` is its source version and its `artifact_key`, separated by `|`.
     fn spec(facts: &str, revision: &str) -> ManifestSpec {
         let (version, key) = facts.split_once('|').unwrap();
         let entry = Entry {
@@ -324,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_unchanged_only_if_its_etag_and_its_time_are() {
+    fn file_is_unchanged_only_if_its_etag_and_modification_time_match() {
         for (old, new, expected) in [
             ("a|listed-time:5", "a|pinned-time:5", Unchanged),
             ("a|listed-time:5", "a|pinned-time:6", Rewritten),
@@ -351,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_derived_name_can_be_a_default_revision() {
+    fn has_earlier_name_accepts_only_revisions_derived_from_the_bases() {
         let bases = ["base".to_owned()];
         let timed = with_facts("base", &[("w", "pinned-time:5")]);
         assert!(has_earlier_name(&stored("a|listed-time:5", "base"), &bases));

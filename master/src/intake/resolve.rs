@@ -41,7 +41,7 @@ pub(crate) enum Origin {
     Caller,
     /// A node listed the model in the hub repository that has its id.
     Hub,
-    /// The caller uploads the files, and then updates this pin.
+    /// The caller uploads the files, and then updates the named pin, if there is one.
     Push(Option<String>),
     /// The caller named a version that the cluster has.
     Staged,
@@ -56,18 +56,18 @@ pub(crate) struct Resolved {
     pub manifest: Blob,
     pub sources: Blob,
     pub origin: Origin,
-    /// `None` if the request moves no name.
+    /// The branch or tag that the request moves, if any.
     pub name: Option<Name>,
     pub warnings: Vec<Warning>,
-    /// The caller has found that a file is damaged or a shard is missing.
+    /// Whether the caller has found that a file is damaged or a shard is missing.
     pub is_incomplete: bool,
-    /// The listing from which its files were selected.
+    /// The listing from which the version's files were selected.
     pub listing: Option<String>,
-    /// The request whose listing gave it, to be remembered.
+    /// The request whose listing produced this version, which the state will remember.
     pub listed: Option<ListedRequest>,
-    /// A file has a kind of checksum that programs of 0.7.0 do not verify.
+    /// Whether a file has a kind of checksum that release 0.7.0 does not verify.
     pub has_new_checksums: bool,
-    /// How it differs from the version that is stored under its name.
+    /// How the manifest differs from the one that is stored under the same name.
     pub mismatch: Option<Mismatch>,
     /// See [`content::files_with_ids`].
     files_with_ids: Arc<BTreeSet<String>>,
@@ -160,7 +160,7 @@ impl Resolved {
         Sources::first(&self.sources.bytes)
     }
 
-    /// What the seeds for this version are ranked by.
+    /// Describes this version's download, for ranking its seeds.
     pub fn download<'a>(&'a self, targets: &'a [NodeId], preferred: &'a [NodeId]) -> Download<'a> {
         Download {
             model: Some(&self.model),
@@ -215,7 +215,7 @@ impl Resolved {
         };
         match self.inspect(ctx, compare).await? {
             Err(mismatch) => return Ok(Some(mismatch)),
-            // An earlier request's scope and quota were recorded with its own manifest.
+            // Keep an earlier request's own manifest, because its scope and quota were recorded with that.
             Ok(_) if self.generation().is_some() => {}
             Ok((sources, warning)) => {
                 (self.manifest, self.sources) = (stored, sources);

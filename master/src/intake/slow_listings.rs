@@ -26,7 +26,7 @@ use std::{
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// How long one request waits; below the read timeout of the shipped load balancers.
+/// How long one request waits for a listing. It is below the read timeout of the shipped load balancer configurations.
 pub(crate) const REQUEST_WAIT: Duration = Duration::from_secs(50);
 /// How long a listing is kept for a retry to join.
 const RETRY_WAIT: Duration = Duration::from_secs(120);
@@ -77,7 +77,8 @@ pub(super) async fn list_or_join(
     seeding: Seeding<'_>,
 ) -> Result<Listed, ApiError> {
     let running = join(ctx, listings, caller, request, seeding)?;
-    // Without a job id, a caller that disconnects and retries may have changed the source in between.
+    // Keep the listing after a disconnect only for a request with a job id. Any other caller may change the source
+    // before it retries.
     let _keep = matches!(caller, Caller::Job(_)).then(|| KeepForRetry(running.clone()));
     let Ok(response) = timeout(REQUEST_WAIT, running.response.clone()).await else {
         drop(KeepForRetry(running));

@@ -20,7 +20,7 @@ const OPTIONAL_LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// A request for a source that a node can list.
 pub(crate) struct SourceRequest<'a> {
     pub list: ListSource,
-    /// What the source must resolve to. Only a pin has one.
+    /// The lock value that the source must resolve to. Only a pin has one.
     pub lock: Option<&'a str>,
     pub caller: Caller<'a>,
     pub seeding: Seeding<'a>,
@@ -31,9 +31,9 @@ pub(crate) struct FromSource {
     pub version: Resolved,
     /// The node that listed it, followed by spare seeds. Empty if no listing was needed.
     pub seeds: Vec<NodeId>,
-    /// The value that holds a later request at this version.
+    /// The lock value with which a later request gets this same version.
     pub lock: String,
-    /// The source has neither ETags nor times.
+    /// Whether the source has neither ETags nor modification times.
     pub is_unversioned: bool,
 }
 

@@ -16,11 +16,11 @@ use percent_encoding::percent_decode_str;
 const MAX_LISTED: usize = 5;
 
 pub(crate) struct Staged {
-    /// Its name is the branch or tag that a pin on it moves.
+    /// The staged version. Its `name` is the branch or tag that a pin on it moves.
     pub version: Resolved,
-    /// The options that selected its files.
+    /// The options that selected the version's files.
     pub options: SourceOptions,
-    /// The stored request of a pin that has it, so that an export does not depend on that pin.
+    /// The stored request of a pin that has the version, so that an export does not depend on that pin.
     pub request: Option<VersionRequest>,
     pub listed_by: Option<NodeId>,
 }
@@ -36,7 +36,7 @@ pub(crate) fn has_options(list: &ListSource) -> bool {
 }
 
 impl Staged {
-    /// `None` if the source is of another kind.
+    /// Finds the staged version that the source names. Returns `None` if the source is of another kind.
     pub fn find(state: &State, access: &Access, list: &ListSource) -> Result<Option<Self>, ApiError> {
         let source = list.request.source.trim();
         let (model, pin) = if let Some(name) = source.strip_prefix(PIN_SCHEME) {
@@ -74,7 +74,7 @@ impl Staged {
         let (name, options) = request
             .map(|(name, options)| (name.clone(), options.clone()))
             .unzip();
-        // Sources are read with the rights of whoever named them, which must not pass to this caller or from it.
+        // Sources are read with the rights of whoever named them, so reuse them only for a caller with the same scope.
         let sources = sources.filter(|sources| state.source_scope(model, sources) == access.scope());
         let mut version = Resolved::from_state(state, model, sources)?;
         (version.origin, version.name) = (Origin::Staged, Some(name.unwrap_or(default).into()));
@@ -98,7 +98,7 @@ fn inherited_request(
     let mut request = pins
         .filter(|name| pin.is_none_or(|pin| pin == *name) && access.sees_pin(state, name))
         .find_map(|name| state.version_request(name, model))?;
-    // Only a pin passes on its branch or tag.
+    // Only a `pin://` source inherits the branch or tag. Any other gets the source at the version's commit.
     let commit = hub_commit(model).filter(|_| pin.is_none());
     if let Some(source) = commit.and_then(|commit| at_commit(&request.source, commit)) {
         request.source = source;

@@ -19,11 +19,12 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// For requests that read little or nothing from the disk.
+/// The timeout of requests that read little or nothing from the disk.
 const QUICK_TIMEOUT: Duration = Duration::from_secs(30);
-/// A node fails a request itself after ten minutes without progress, and its error says more.
+/// The timeout of requests that work on the disk. It is over ten minutes, because a node fails such a request itself
+/// after ten minutes without progress, with a more detailed error.
 const DISK_TIMEOUT: Duration = Duration::from_secs(660);
-/// Long enough for several of a node's progress reports.
+/// The minimum timeout of a check, which is long enough for several of a node's progress reports.
 const MIN_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why a call produced no data.
@@ -69,7 +70,7 @@ pub(crate) type CallResult = Result<Vec<u8>, CallError>;
 
 /// The calls of one session.
 pub(crate) struct Calls {
-    /// Weak, so that a call does not keep the stream open.
+    /// The sender is weak, so that a call does not keep the stream open.
     frames: mpsc::WeakSender<Body>,
     check_timeout: Duration,
     /// Canceled when the session ends.

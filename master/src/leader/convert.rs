@@ -10,14 +10,15 @@ use mooncake_proto::{
 use mooncake_state::{NodeAbout, NodeTransports};
 use std::num::NonZeroU32;
 
-/// Longest free text that is kept of what a node sends (error messages, paths).
+/// The maximum length of free text from a node, such as an error message or a path. Longer text is truncated.
 const MAX_TEXT_BYTES: usize = 4096;
-/// Labels a node may have, and the longest of their parts.
+/// The maximum number of a node's labels, and (below) the maximum size of a key or value.
 const MAX_LABELS: usize = 64;
 const MAX_LABEL_BYTES: usize = 256;
-/// Bytes of all labels of a node: they are in every snapshot of the state, and some of them in orders.
+/// The maximum total size of a node's labels. They are in every snapshot of the state, and some are in task
+/// assignments.
 const MAX_LABELS_BYTES: usize = 4096;
-/// Transports a node may name.
+/// The maximum number of transports that a node may name.
 const MAX_TRANSPORTS: usize = 8;
 /// The most problems of a node's transports that are kept.
 const MAX_TRANSPORT_PROBLEMS: usize = 8;
@@ -39,7 +40,7 @@ pub(super) fn seal(seal: pb::Seal) -> Result<Seal, String> {
     Seal::try_from(seal).map_err(str::to_owned)
 }
 
-/// Refuses a name that is longer than a job can have.
+/// Converts a model reference, and refuses one whose parts are longer than a job allows.
 pub(super) fn model(model: pb::ModelRef) -> Result<ModelRef, String> {
     let model = ModelRef::from(model);
     let parts = [&model.model_id, &model.revision, &model.format, &model.provider];
@@ -191,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_order_fits_into_a_frame() {
+    fn largest_task_assignment_fits_into_a_frame() {
         use crate::scheduler::{Order, OrderBody, Peer, tests::MAX_PEERS};
         use prost::Message as _;
         let long = "x".repeat(MAX_LABEL_BYTES);

@@ -31,17 +31,17 @@ use std::{
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// See the module docs.
+/// The nodes' reported state and connections, for one term. See the module docs.
 pub(crate) struct Facts {
-    /// The term that these facts belong to, or 0 if this master does not lead.
+    /// The term to which this reported state belongs, or 0 if this master does not lead.
     term: u64,
-    /// The last term that ended: it does not begin again.
+    /// The last term that ended. It cannot begin again.
     ended: u64,
     pub(crate) observed: Observed,
     connections: BTreeMap<NodeId, Connection>,
     /// The entries that wait to be proposed, oldest first.
     pending: VecDeque<Entry>,
-    /// Nodes that said goodbye. Bounded by those that were connected in this term.
+    /// The nodes that have announced their shutdown. Only nodes that were connected in this term can be in it.
     left: BTreeSet<NodeId>,
     next_number: u64,
     began_ms: u64,
@@ -50,23 +50,23 @@ pub(crate) struct Facts {
     /// The nodes for which callers have asked whether they can leave.
     pub(crate) departures: BTreeMap<NodeId, Inquiry>,
     pub(crate) fallbacks: Fallbacks,
-    /// A task's unreachable peers have changed, and the planner has not been woken for it yet.
+    /// Whether a task's unreachable peers have changed, and the planner has not been woken for that yet.
     pub(crate) has_new_routes: bool,
 }
 
 /// The means of reaching the process that has claimed a node id. What the node reports is in its [`Session`], which opens
 /// only once the registration is committed.
 struct Connection {
-    /// The [`Summary::session_number`] of its session.
+    /// The [`Summary::session_number`] of the connection's session.
     number: u64,
     /// Distinguishes client processes, including those whose disks were cloned.
     instance: String,
     orders: mpsc::Sender<Order>,
-    /// The levels of the node's transfers, for the stream to send.
+    /// The rank levels of the node's transfers, for the stream to send.
     levels: watch::Sender<Vec<(Key, Level)>>,
-    /// Set once the node has been welcomed.
+    /// The means of calling the node. Set once its registration has been acknowledged.
     calls: Option<Arc<Calls>>,
-    /// Set if the node accepts pushes.
+    /// The node's upload address, if it accepts pushes.
     push_address: Option<engines::PushAddress>,
     /// The policy revision that the node was last sent, or that changed nothing for it.
     policy_revision: Arc<AtomicU64>,
@@ -78,12 +78,12 @@ struct Connection {
     lost: Option<Instant>,
 }
 
-/// What became of a claim to a node id.
+/// The result of a client's claim to a node id.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
-    /// It is the only client under this id now.
+    /// The client is now the only one with this id.
     Granted { number: u64 },
-    /// Another live client has it.
+    /// Another live client has the id.
     Taken,
     /// This master leads in another term, or not at all.
     NotLeader,
@@ -113,12 +113,12 @@ impl Default for Facts {
 }
 
 impl Facts {
-    /// Whether `term` is new here.
+    /// Whether `term` is later than every term that has begun or ended on this master.
     pub(crate) fn is_new(&self, term: u64) -> bool {
         term > self.term.max(self.ended)
     }
 
-    /// Starts `term` with no facts, unless that term or a later one has already begun.
+    /// Starts `term` with no reported state, unless that term or a later one has already begun.
     pub(crate) fn begin(&mut self, term: u64, now_ms: u64, config: SchedulerConfig) {
         if self.is_new(term) {
             self.clear();
@@ -128,7 +128,7 @@ impl Facts {
         }
     }
 
-    /// Forgets the facts of `term`, in which this master no longer leads.
+    /// Discards the reported state of `term`, in which this master no longer leads.
     pub(crate) fn end(&mut self, term: u64) {
         if self.term == term {
             self.clear();
@@ -200,8 +200,8 @@ impl Facts {
         }
     }
 
-    /// Whether the node said goodbye and has not registered since. Its change of status may not be committed yet, and only
-    /// a later registration in the log undoes that.
+    /// Whether the node announced its shutdown and has not registered since. Its change of status may not be committed
+    /// yet, and only a later registration in the log undoes that change.
     pub(crate) fn has_left(&self, node: &NodeId) -> bool {
         self.left.contains(node)
     }
@@ -214,7 +214,7 @@ impl Facts {
         self.connections.get(node).filter(|c| c.lost.is_none())
     }
 
-    /// `None` if a later connection has replaced this one.
+    /// The node's connection, or `None` if a later one has replaced connection `number`.
     fn connection_mut(&mut self, node: &NodeId, number: u64) -> Option<&mut Connection> {
         self.connections.get_mut(node).filter(|c| c.number == number)
     }
@@ -223,7 +223,7 @@ impl Facts {
         self.observed.sessions.get(node)
     }
 
-    /// `None` if a later connection has replaced that of this session.
+    /// The node's session, or `None` if a later connection has replaced connection `number`.
     fn session_mut(&mut self, node: &NodeId, number: u64) -> Option<&mut Session> {
         let is_current = self.is_current(node, number);
         self.observed.sessions.get_mut(node).filter(|_| is_current)
@@ -293,15 +293,15 @@ impl Facts {
             .is_some_and(|s| s.summary.damaged.contains_key(model))
     }
 
-    /// The stream ended.
+    /// Records that the connection's stream has ended.
     pub(crate) fn lost(&mut self, node: &NodeId, number: u64, now: Instant) {
         if let Some(connection) = self.connection_mut(node, number) {
             connection.lost = Some(now);
         }
     }
 
-    /// Handles a node's goodbye. The node is down immediately if no job needs it. Otherwise it is only suspected, so that it
-    /// can continue if it returns within the grace period.
+    /// Handles a node's announcement of its shutdown. The node is down immediately if no job needs it. Otherwise it is
+    /// only suspected, so that it can continue if it returns within the grace period.
     pub(crate) fn goodbye(&mut self, state: &State, node: &NodeId, number: u64, reason: &str, now_ms: u64) {
         if !self.is_current(node, number) {
             return;
@@ -331,7 +331,7 @@ impl Facts {
 
     /// Puts a disconnected node's last progress into the log, so that its jobs still show it.
     fn keep_progress(&mut self, state: &State, node: &NodeId) {
-        /// With the longest ids, this many jobs fill a quarter of an entry.
+        /// The maximum number of jobs per entry. With the longest ids, they fill a quarter of a log entry.
         const MAX_JOBS: usize = 1_000;
         let jobs = state.live_jobs_on(node).filter(|(_, job)| job.is_open(node));
         let progress =
@@ -349,7 +349,7 @@ impl Facts {
         self.observed.close(node);
     }
 
-    /// Forgets sessions that ended `after` ago and did not come back. Returns their nodes.
+    /// Forgets the sessions whose stream ended at least `after` ago and was not replaced. Returns their nodes.
     pub(crate) fn close_lost(&mut self, state: &State, now: Instant, after: Duration) -> Vec<NodeId> {
         let gone = |c: &Connection| c.lost.is_some_and(|at| now.duration_since(at) >= after);
         let nodes: Vec<_> = self
@@ -372,7 +372,8 @@ impl Facts {
             .is_some_and(|c| c.orders.try_send(order.clone()).is_ok());
         if let Some(session) = self.observed.sessions.get_mut(node).filter(|_| sent) {
             session.sent(order, now_ms);
-            // A new session reports a running task before that is assigned again, and then only when it changes.
+            // Copy the task's wait to the new stall timer: a new session reports a running task before it is assigned
+            // again, and afterwards only when the wait changes.
             if let Some(task) = session.tasks.get(&order.model) {
                 session.set_wait(&order.model, task.fence, task.wait.clone(), now_ms);
             }
@@ -415,7 +416,7 @@ impl Facts {
         }
     }
 
-    /// Takes the reports that wait for the log.
+    /// Takes the entries that are waiting to be proposed.
     pub(crate) fn take_pending(&mut self) -> Vec<Entry> {
         self.pending.drain(..).collect()
     }

@@ -1,13 +1,13 @@
-//! A caller's question whether a node can leave, and the placement planner's answer.
+//! A caller's inquiry whether a node can leave, and the placement planner's result.
 
 use mooncake_proto::ids::ModelRef;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Polls that are further apart than this start over.
+/// A poll that comes this long after the previous one starts a new inquiry.
 const MAX_POLL_GAP_MS: u64 = 600_000;
-/// Checks that began longer ago than this are repeated once before a caller is told the result.
+/// Checks that began longer ago than this are repeated once before a caller gets the result.
 const FRESH_MS: u64 = 60_000;
-/// How long polling can extend the life of a reread.
+/// The maximum time for which continued polling keeps an earlier reread valid.
 const MAX_INQUIRY_MS: u64 = 86_400_000;
 
 /// A series of polls on whether a node can leave. A poll never discards the checks that an earlier one is waiting for.
@@ -45,7 +45,7 @@ impl Inquiry {
         self.polled_ms + MAX_POLL_GAP_MS <= now_ms
     }
 
-    /// Returns whether the latest poll can have this result. If not, the checks are repeated.
+    /// Returns whether this result may be given to the latest poll. If not, the checks are repeated.
     pub fn accept(&mut self, departure: &Departure) -> bool {
         if !departure.checking.is_empty() || !departure.moving.is_empty() {
             return true;
@@ -66,13 +66,13 @@ impl Inquiry {
 /// The models that still depend on a departing node. With none, it can leave.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Departure {
-    /// The time of the request that this answers.
+    /// The time of the request to which this result belongs.
     pub since_ms: u64,
-    /// Another copy is being checked, or a job is about to start.
+    /// The models for which another copy is being checked, or a job is about to start.
     pub checking: BTreeSet<ModelRef>,
-    /// A job is replicating or rereading it, or it waits for such jobs to end.
+    /// The models that a job is replicating or rereading, or that wait for such jobs to end.
     pub moving: BTreeSet<ModelRef>,
-    /// Nothing can be done for now, and why.
+    /// The models for which nothing can be done for now, each with the reason.
     pub blocked: BTreeMap<ModelRef, String>,
 }
 
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_wait_ends_with_one_more_round_of_checks() {
+    fn stale_checks_are_repeated_once_before_the_result_is_accepted() {
         let polls = |from: Inquiry| {
             (1..=100).fold(from, |last, _| {
                 Inquiry::poll(Some(last), last.polled_ms + 120_000)

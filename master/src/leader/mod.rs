@@ -36,12 +36,13 @@ use tokio::{
     time::timeout,
 };
 
-/// Continues a failure that a node of 0.7.0 reports for what may be one of the hub's new formats.
+/// Advice that is appended to a failure which a node of release 0.7.0 reports for what may be one of the hub's new
+/// formats.
 pub(crate) const OUTDATED_NODE_ADVICE: &str = ". This node runs 0.7.0, which cannot read a hub repository with SHA-256 \
                                                commits or Xet storage. For those, upgrade every master and node";
-/// Nodes with access that are found for one download: the seed and its spares.
+/// The maximum number of nodes with access that are collected for one download: the seed and its spares.
 pub(crate) const MAX_SEED_CANDIDATES: usize = 32;
-/// Nodes that are asked concurrently whether they have access, and how long each may take.
+/// The number of nodes that are asked concurrently whether they may read a source, and (below) how long each may take.
 const PROBE_BATCH: usize = 32;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -54,8 +55,8 @@ pub struct Sessions {
     /// The sessions and the reconciler write this, and requests and the planner read it. Nobody holds the lock across an
     /// await.
     facts: RwLock<Facts>,
-    /// The reconciler holds this exclusively while it plans from `facts`, which can take long. Sessions wait here instead
-    /// of on that lock, so that their threads stay free for heartbeats.
+    /// The reconciler holds this lock exclusively while it plans from `facts`, which can take long. Sessions wait here
+    /// instead of on the blocking lock of `facts`, so that their threads stay free for heartbeats.
     pub(crate) planning: tokio::sync::RwLock<()>,
     /// Holds the hashes of the admin tokens, and is notified of every change of the nodes' policy.
     pub(crate) policy: watch::Sender<Vec<Digest>>,
@@ -67,7 +68,7 @@ pub struct Sessions {
     pub(crate) plan_awaited: Notify,
     /// Wakes the task that tests which nodes accept connections.
     pub(crate) reprobe: Notify,
-    /// Wakes the task that orders reloads.
+    /// Wakes the task that schedules the reloads of engines.
     pub(crate) engines_changed: Notify,
     /// The planner's latest results for departing nodes.
     departures: watch::Sender<BTreeMap<NodeId, Departure>>,
@@ -123,7 +124,8 @@ impl Sessions {
         (seeds, errors)
     }
 
-    /// Asks a node that is not down. One that is only looking for a new leader gets until `deadline` to arrive.
+    /// Sends a request to a node that is not down. A node that is reconnecting, as after a change of leader, gets until
+    /// `deadline`.
     pub(crate) async fn call_until(
         &self,
         node: &NodeId,
@@ -223,8 +225,8 @@ impl Sessions {
         }
     }
 
-    /// Has the planner check again whether the node can leave, and waits until it has, but no longer than `max_wait`.
-    /// `None` if it has not even begun.
+    /// Has the planner check again whether the node can leave, and waits for the result for at most `max_wait`. Returns
+    /// `None` if the planner has not even begun by then.
     pub(crate) async fn check_departure(
         &self,
         node: &NodeId,
@@ -259,12 +261,12 @@ impl Sessions {
         }
     }
 
-    /// The node is back in service, or gone.
+    /// Drops the inquiry about the node's departure, because the node is back in service or was removed.
     pub(crate) fn forget_departure(&self, node: &NodeId) {
         self.facts_mut().departures.remove(node);
     }
 
-    /// Takes the results of a plan.
+    /// Publishes a plan's departures to the callers that wait for them, and its fallback links to the sessions.
     pub(crate) fn publish(
         &self,
         state: &State,
@@ -295,7 +297,7 @@ impl Sessions {
         self.policy.send_replace(hashes);
     }
 
-    /// Nodes connected now.
+    /// The number of nodes that are connected.
     pub(crate) fn count(&self) -> usize {
         self.facts.read().count()
     }

@@ -27,7 +27,7 @@ pub(crate) struct NodeReport {
     pub summary: Summary,
     /// The inventory's entries for damaged copies, and for published ones that are not recorded as staged.
     pub unsettled: BTreeMap<ModelRef, Held>,
-    /// The policy revision that its links follow.
+    /// The policy revision that the node's pin links follow.
     pub policy_revision: u64,
 }
 
@@ -56,7 +56,7 @@ impl Deref for NodeReport {
 }
 
 impl Reports {
-    /// A node that is not connected counts as open.
+    /// Whether other nodes can connect to the node. A node without a session counts as open.
     pub fn inbound(&self, node: &NodeId) -> Inbound {
         self.nodes
             .get(node)

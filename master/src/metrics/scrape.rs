@@ -88,7 +88,7 @@ impl Scrape {
 
         let report = cluster_report(ctx, false);
         let status = &report.status;
-        // An empty master has no cluster yet.
+        // A master without members belongs to no cluster yet, and so has no recovery epoch.
         let epoch = (!status.members.is_empty()).then_some(status.recovery_epoch);
         let help = "Recovery epoch of this master's cluster";
         self.optional("master_recovery_epoch", help, epoch);
@@ -184,7 +184,7 @@ const NODE_STATUSES: [(NodeStatus, &str); 3] = [
 ];
 
 fn count_waiting(ctx: &MasterContext) -> HashMap<WaitReason, usize> {
-    /// Placements that are looked at before the node sessions get their lock back.
+    /// The number of placements that are examined before the lock is released for the node sessions.
     const BATCH: usize = 4096;
     let (state, mut counts) = (ctx.consensus.state(), HashMap::new());
     let is_leader = ctx.consensus.leadership().borrow().is_serving;

@@ -8,7 +8,7 @@ use mooncake_runtime::{help::keep_examples, input};
 
 use crate::config::{InitialCluster, dialled, hyphens};
 
-/// What the first argument is for one of these commands.
+/// The names of the offline commands, which appear as the first argument.
 pub(super) const NAMES: [&str; 3] = ["recover", "restore", "snapshot"];
 
 #[derive(Parser, Debug)]
@@ -123,7 +123,7 @@ pub(super) enum SnapshotCommand {
     },
 }
 
-/// Ends the process where the arguments are no such command.
+/// Parses the arguments of an offline command, and exits the process if they are invalid.
 pub(super) fn parse(arguments: Vec<OsString>) -> Offline {
     let matches = keep_examples(Line::command()).get_matches_from(arguments.into_iter().map(hyphens));
     Line::from_arg_matches(&matches)
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clap_agrees_with_itself_and_the_names() {
+    fn command_definitions_pass_claps_assertions_and_match_names() {
         Line::command().debug_assert();
         let mut names: Vec<_> = Line::command()
             .get_subcommands()

@@ -1,10 +1,13 @@
-//! Commands that work on a data folder while no master runs on it: `recover`, `restore`, `snapshot verify`.
+//! Commands that work on a data directory while no master runs on it: `recover`, `restore` and `snapshot verify`.
 //!
-//! Guaranteed: a folder that is in use is refused; nothing is changed before everything was checked; a run that was cut
-//! off leaves a folder that no master starts on until the command has run to its end; both new lives have a recovery
-//! epoch above every older one (by default the time in seconds), so that nodes which have joined them refuse the old one.
+//! Guaranteed:
+//! - A directory that is in use is refused.
+//! - Nothing is changed before everything was checked.
+//! - After an interrupted run, no master starts on the directory until the command has run to its end.
+//! - A recovered or restored cluster has a recovery epoch above every older one (by default the time in seconds), so
+//!   that nodes which have joined it refuse the old cluster.
 //!
-//! The master is then on trial until a node joins it, and stops if it finds that its former cluster works.
+//! The master is then on trial until a node joins it: it stops if it finds that its former cluster still works.
 
 mod cli;
 mod recover;
@@ -39,7 +42,7 @@ pub fn perform(arguments: Vec<OsString>, resources: Resources) -> Result<String,
 pub(crate) fn execute(arguments: Vec<OsString>, resources: Resources) -> ExitCode {
     match perform(arguments, resources) {
         Ok(report) => {
-            // The work is done, even if nobody reads this.
+            // Ignore a write error: the command has succeeded even if stdout is closed.
             let _ = std::io::Write::write_all(&mut std::io::stdout(), format!("{report}\n").as_bytes());
             ExitCode::SUCCESS
         }
@@ -50,11 +53,12 @@ pub(crate) fn execute(arguments: Vec<OsString>, resources: Resources) -> ExitCod
     }
 }
 
-/// How far from now a recovery epoch that is given may be: long enough for one command on each of a few machines.
+/// How far a given recovery epoch may be from the current time. It is long enough to run one command on each of a few
+/// machines.
 const EPOCH_WINDOW_S: u64 = 3600;
 
-/// The next recovery epoch, if none is given: the time in seconds, which is above that of every earlier recovery,
-/// also of one that the state at hand knows nothing of.
+/// Returns the next recovery epoch, and checks one that was given. The default is the time in seconds, which is above
+/// the epoch of every earlier recovery, even of one that this state does not know.
 fn next_epoch(flags: &EpochFlags, current: u64, now_s: u64) -> Result<u64, String> {
     let least = current.checked_add(1).ok_or_else(|| {
         format!("the state has the recovery epoch {current}, above which there is none: nodes can be told of no new life")
@@ -112,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn epochs_only_rise() {
+    fn next_recovery_epoch_is_always_above_the_current_one() {
         let next = |recovery_epoch, current, now_s| {
             let flags = EpochFlags {
                 recovery_epoch,
@@ -129,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn an_epoch_of_an_earlier_restore_is_noticed() {
+    fn recovery_epoch_far_from_the_current_time_requires_force_epoch() {
         let now = 1_800_000_000;
         let next = |epoch, force_epoch| {
             let flags = EpochFlags {
@@ -148,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_told_from_flags() {
+    fn only_the_first_argument_selects_an_offline_command() {
         let is = |arguments: &[&str]| {
             let arguments: Vec<OsString> = arguments.iter().map(OsString::from).collect();
             is_command(&arguments)

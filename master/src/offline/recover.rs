@@ -1,7 +1,7 @@
 //! `recover --force-new-cluster`: one surviving disk becomes a cluster of its own.
 //!
-//! The whole log is kept, its uncommitted end too: what of it was acknowledged cannot be told from here, and the outcome
-//! of the rest was never known to anybody.
+//! The whole log is kept, including its uncommitted tail. This disk cannot tell which of those entries were
+//! acknowledged, and no caller ever learned the outcome of the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -31,7 +31,7 @@ impl From<OpenError> for ReadError {
     }
 }
 
-/// What a folder holds.
+/// The state and the membership that a data directory holds.
 struct Life {
     state: State,
     membership: StoredMembership,
@@ -92,12 +92,13 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
     let voted = folder.vote().map_or(0, |vote| vote.leader_id.term());
     let term = voted.max(last.committed_leader_id().term) + 1;
     let index = last.index() + 1;
-    // Not this machine's clock, which no other master has checked.
+    // Use the state's time rather than this machine's clock, which no other master has checked.
     let time_ms = state.time_ms();
     raise_epoch(&mut state, index, epoch, time_ms)?;
     let held = contents(&state);
 
-    // An interrupted run has written them, and may have replaced the membership since.
+    // Write these files only on the first run. An interrupted run has already written them, and may have replaced the
+    // membership since.
     if folder.begun().is_none() {
         FormerMembers::write(&flags.data_dir, membership.membership())?;
         Lineage::inherit(&flags.data_dir, membership.membership())?;
@@ -144,12 +145,13 @@ pub(super) fn run(flags: &RecoverFlags, resources: Resources) -> Result<String, 
     ))
 }
 
-/// What is kept beside a recovery under way, so that its repeat can still name the old masters.
+/// The note that is stored while a recovery runs, so that a rerun can still name the old masters.
 fn note(before: &[NodeId]) -> String {
     before.iter().map(NodeId::to_string).collect::<Vec<_>>().join(" ")
 }
 
-/// The members of the old life: a recovery that was cut off may have put its own membership over theirs.
+/// The members of the previous recovery epoch. The note comes first, because an interrupted recovery may have
+/// overwritten their membership.
 fn members_before(noted: Option<&str>, now: &StoredMembership) -> Vec<NodeId> {
     let noted: Vec<NodeId> = noted
         .unwrap_or_default()
@@ -250,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_repeat_names_the_masters_of_the_first_run() {
+    fn rerun_of_an_interrupted_recovery_names_the_original_members() {
         let node = Node {
             rpc_address: "h:1".into(),
             http_address: "h:2".into(),

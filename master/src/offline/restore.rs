@@ -1,4 +1,5 @@
-//! `restore`: the folder of a master of a new cluster, from a backup. `snapshot verify`: a look at one.
+//! `restore` creates the data directory of a new cluster's master from a backup. `snapshot verify` checks and describes
+//! a backup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -75,7 +76,7 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
             state.cluster_version()
         ),
     };
-    // The time of the backup, not of now: every master must make the same state of it.
+    // Use the backup's time rather than the current one, because every master must derive the same state.
     let time_ms = state.time_ms();
     raise_epoch(&mut state, index, epoch, time_ms)?;
     let new = new_life(flags, &cluster_id, epoch, term, index, &state)?;
@@ -85,12 +86,13 @@ pub(super) fn run(flags: &RestoreFlags, resources: Resources) -> Result<String, 
         .get_node(&id)
         .map(|node| node.disk_id.clone())
         .unwrap_or_default();
-    // First, so that no finished directory can lack it.
+    // Write the former members and the lineage first, so that no finished directory can lack them.
     if is_vacant(&flags.data_dir) {
         let former = decode_snapshot_meta(&backup.meta).map_err(|error| error.to_string())?;
         create_private_dir(&flags.data_dir)
             .map_err(|error| format!("cannot create {}: {error}", flags.data_dir.display()))?;
-        // Under another cluster id it is no rival of the former members, and they would refuse its calls.
+        // Under another cluster id, this master does not compete with the former members, and they would refuse its
+        // calls.
         if cluster_id == info.cluster_id {
             FormerMembers::write(&flags.data_dir, former.last_membership.membership())?;
         }
@@ -225,8 +227,8 @@ fn new_life(
     })
 }
 
-/// The same on every machine, without the machines talking: each restore computes the ids of all disks. The epoch is
-/// in it, so that another restore has other disks.
+/// The disk id of master `id`. It is the same on every machine, so that each restore can compute the ids of all disks
+/// without communication. It includes the epoch, so that another restore gives other ids.
 fn shared_disk_id(
     cluster_id: &str,
     members: &InitialCluster,
@@ -245,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_machine_computes_the_same_disks() {
+    fn restored_disk_ids_are_deterministic_and_differ_by_master_and_epoch() {
         let members: InitialCluster = "1=a:1/a:2,2=b:1/b:2".parse().unwrap();
         let of = |epoch, id| shared_disk_id("c", &members, epoch, Digest::sha256(b"state"), id);
         assert_eq!(of(5, 1), of(5, 1));

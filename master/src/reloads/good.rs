@@ -1,7 +1,7 @@
-//! Rule 6 of a rollout: which version is the good one.
+//! Decides which version is a pin's good version (rule 6 in `docs/rollouts.md`).
 //!
-//! When versions come faster than engines reload, no rollout ever finishes. So the pin keeps one **candidate**, even after it has
-//! moved on, until most engines are healthy with that version or a later one.
+//! When versions come faster than engines reload, no rollout ever finishes. So the pin keeps one **candidate**, even
+//! after it has switched to a later version, until most engines are healthy with the candidate or a later version.
 
 use super::rules::{Observed, holder, is_down, is_healthy, turns};
 use mooncake_proto::{
@@ -14,22 +14,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long the current version must go without turns. A killed `follow` shows within that time.
+/// How long no engine may want or hold a turn before the current version becomes the good one. A killed `follow` is
+/// noticed within that time.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
-/// The same while a watched engine is down. `follow` needs a minute to call that a failure.
+/// The settling time while a watched engine is down. It is longer because `follow` needs a minute to call that a
+/// failure.
 const SETTLING_TIME_IN_DOUBT: Duration = Duration::from_secs(120);
 
-/// Only the leader's memory has this, so a failover delays a promotion.
+/// The progress toward promoting a version to the good one. It is kept only in the leader's memory, so a failover
+/// delays a promotion.
 #[derive(Default)]
 pub(super) struct Promotion {
-    /// The candidate, and those of the versions since which engines still use.
+    /// The candidate, and the later versions that engines still use.
     recent: BTreeSet<ModelRef>,
     /// The current version, and since when its rollout has been finished.
     finished: Option<(ModelRef, Instant)>,
 }
 
 impl Promotion {
-    /// Updates the candidate and the good version. `is_over`: no engine wants or holds a turn.
+    /// Updates the candidate and the good version. `is_over` says that no engine wants or holds a turn.
     pub(super) fn decide(&mut self, observed: &Observed<'_>, next: &mut Reloads, is_over: bool) {
         let (current, finished) = (observed.current, self.finished.take());
         if next.failure.is_some() {
@@ -70,7 +73,7 @@ impl Promotion {
         self.finished = next.is_finished.then(|| (current.clone(), since));
     }
 
-    /// Whether most engines have passed with a recent version, and one of them with the candidate itself.
+    /// Whether most engines are healthy with a recent version, and at least one of them with the candidate itself.
     fn has_majority(&self, observed: &Observed<'_>, next: &Reloads, candidate: &ModelRef) -> bool {
         let awake = observed.running().filter(|(_, report)| !report.is_asleep());
         let vanished = turns(next).filter(|slot| observed.report(&holder(slot)).is_none());
@@ -83,7 +86,7 @@ impl Promotion {
     }
 }
 
-/// What an engine that may yet prove healthy has, and what it is loading.
+/// The versions that the engine has loaded and is loading, unless the engine is unavailable.
 fn versions_in_use(report: &EngineReport) -> impl Iterator<Item = &ModelRef> {
     let loading = report
         .wanted

@@ -1,7 +1,8 @@
 //! Rolls each pin's current version out to its engines. [`rules`] decides, and this driver commits the result.
 //!
-//! Under `max_reloading`, an engine reports a ticket to ask for a turn. The turn is committed as a **slot** before the engine's
-//! node hears of it, so a new leader knows every reload that may be running.
+//! Under `max_reloading`, an engine reports a ticket to ask for a turn, which is the permission to reload. The turn is
+//! committed as a **slot** before it is sent to the engine's node, so a new leader knows every reload that may be
+//! running.
 
 mod good;
 mod queue;
@@ -28,18 +29,19 @@ use std::{
 };
 use tokio::time::{sleep, timeout};
 
-/// The least and the most time between two rounds.
+/// The minimum and the maximum time between two rounds.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_millis(250);
 /// On a large fleet, the pause is at least this multiple of a round's duration.
 const PAUSE_FACTOR: u32 = 10;
-/// Of each list of changed engines in one log entry.
+/// The maximum size of each list of changed engines in one log entry.
 const MAX_CHANGE_BYTES: usize = 64 << 10;
 
 /// The engines' reports, by pin.
 type Reports = BTreeMap<String, Vec<(NodeId, EngineReport)>>;
 
-/// Also returns the nodes that are offline, or have yet to report their engines.
+/// Collects the engines' reports for the wanted pins. Also returns the nodes that are offline, or have yet to report
+/// their engines.
 fn reports<'a>(
     ctx: &MasterContext,
     state: &'a State,
@@ -55,7 +57,7 @@ fn reports<'a>(
             .or_default()
             .push((node.clone(), report.clone()));
     }
-    // Most clusters have no engines, and should not pay for this.
+    // Most clusters have no engines, so skip the scan of all nodes for them.
     let is_needed = !reports.is_empty() || state.pins().any(|(name, _)| has_engines(state.reloads(name)));
     let nodes = state.nodes().map(|(id, _)| id).take_while(|_| is_needed);
     (reports, nodes.filter(|id| !facts.knows_engines_of(id)).collect())
@@ -75,7 +77,8 @@ fn is_foreign(state: &State, report: &EngineReport) -> bool {
     teams.is_some_and(|(owner, member)| *owner != member.team)
 }
 
-/// A node repeats a report for a while after its token was revoked, when its team can no longer be told.
+/// Whether the token of a report was revoked. A node repeats a report for a while after that, when the engine's team
+/// can no longer be determined.
 fn is_revoked(state: &State, token: &str) -> bool {
     !["", crate::caller::ADMIN_FILE].contains(&token) && state.token(token).is_none()
 }
@@ -86,7 +89,7 @@ fn by_id<'a>(state: &State, reports: &'a [(NodeId, EngineReport)]) -> [Engines<'
     for (node, report) in reports.iter().filter(|(_, it)| !is_revoked(state, &it.caller)) {
         let entry =
             engines[usize::from(is_foreign(state, report))].entry((node.clone(), report.name.clone()));
-        // An engine has two reports for a while after its token was replaced.
+        // An engine has two reports for a while after its token was replaced. Keep the more relevant one.
         let relevance = |it: &EngineReport| {
             let current = state.pin(&it.pin).map(|pin| &pin.current.content.model);
             let has_slot = state
@@ -104,7 +107,8 @@ fn by_id<'a>(state: &State, reports: &'a [(NodeId, EngineReport)]) -> [Engines<'
     engines
 }
 
-/// What the nodes with a pin's engines were last told to wait for.
+/// The reload gates that were last sent to the nodes with a pin's engines. A gate says what those engines must wait
+/// for.
 #[derive(Default)]
 struct Gates {
     nodes: BTreeSet<NodeId>,
@@ -144,7 +148,7 @@ impl Gates {
     }
 }
 
-/// What a pin's round leaves for the next.
+/// What the driver remembers about a pin from one round to the next.
 #[derive(Default)]
 struct PinMemory {
     gates: Gates,
@@ -216,7 +220,7 @@ fn observe<T>(
     })
 }
 
-/// The entry that takes the pin's reloads to `next`, if they differ.
+/// The mutation that changes the pin's reload state to `next`, if the two differ.
 fn change(state: &State, name: &str, current: &ModelRef, mut next: Reloads) -> Option<Mutation> {
     let old = state.reloads(name);
     if sabotage::is_broken("close_turns_on_switch") {
@@ -234,7 +238,8 @@ fn change(state: &State, name: &str, current: &ModelRef, mut next: Reloads) -> O
     let failure = |id: &EngineId| next.engines.get(id).and_then(failure);
     changed.sort_by_key(|id| failure(id).is_none());
     truncate(&mut changed, |id| failure(id).map_or(0, str::len));
-    // An engine must not be left out of the count between the end of its turn and a later entry.
+    // Commit the engines that held a slot first, so that truncation never leaves one uncounted between the end of its
+    // turn and a later entry.
     let holders = BTreeSet::from_iter(old.slots.iter().map(holder));
     let mut reloaded = Vec::from_iter(old.reloaded.symmetric_difference(&next.reloaded));
     reloaded.sort_by_key(|id| !holders.contains(id));

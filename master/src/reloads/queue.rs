@@ -15,13 +15,14 @@ use std::{
 const FAILURE_PENALTY: u32 = 3;
 const MAX_PENALTY: u32 = 100;
 
-/// Only the leader's memory has this, so the counts restart after a failover.
+/// The counts by which waiting engines are ordered. They are kept only in the leader's memory, so they restart after a
+/// failover.
 #[derive(Default)]
 pub(super) struct Queue {
     /// The pin's version in the last round, and whether a failure had stopped its reloads.
     offered: Option<ModelRef>,
     was_stopped: bool,
-    /// The versions that an engine has missed since its last slot.
+    /// The number of versions that each engine has missed since its last slot.
     missed: BTreeMap<EngineId, u32>,
 }
 
@@ -33,7 +34,8 @@ impl Queue {
                 .iter()
                 .filter(|(_, report)| report.model_ref.as_ref() != Some(replaced))
                 .map(|(id, report)| {
-                    // Otherwise broken engines that stop each other would overtake the healthy ones.
+                    // A stopped version does not count as missed for an engine with failed loads. Otherwise broken
+                    // engines that stop each other's rollouts would overtake the healthy ones.
                     let counts = !self.was_stopped || report.failed_loads == 0;
                     let missed = self.missed_by(id).saturating_add(counts.into());
                     (id.clone(), missed)

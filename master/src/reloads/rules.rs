@@ -1,6 +1,7 @@
 //! The leader's part of the rollout rules (`docs/rollouts.md`), as a function without a clock or I/O.
 //!
-//! The leader infers nothing about an engine. It counts the turns that are open, and heeds the verdicts that `follow` reports.
+//! The leader infers nothing about an engine. It counts the open turns (permissions to reload), and acts on the
+//! verdicts that `follow` reports.
 
 use super::{good::Promotion, queue::Queue};
 use mooncake_proto::{
@@ -20,13 +21,15 @@ use std::{
     time::Instant,
 };
 
-/// The slots of a pin must fit into one log entry.
+/// The maximum number of open turns per pin, because a pin's slots must fit into one log entry.
 const MAX_TURNS: usize = 512;
-/// Of each queue outside the limit: that of unavailable engines, and that of other teams.
+/// The maximum number of slots in each of the two queues outside the limit: that of unavailable engines, and that of
+/// other teams' engines.
 const MAX_OUTSIDE_SLOTS: usize = 64;
-/// Further engines of a pin are judged only in their turns.
+/// The maximum number of a pin's engines that are watched after their reload. Further engines are judged only during
+/// their turns.
 const MAX_WATCHED_ENGINES: usize = 8192;
-/// An engine whose failures stop nothing gets another slot until this many consecutive loads have failed.
+/// An engine whose failures do not stop the rollout gets another slot until this many consecutive loads have failed.
 const MAX_FAILED_LOADS: u32 = 3;
 const WENT_DOWN: &str = "it went down or failed its health check with the new version";
 
@@ -39,7 +42,7 @@ pub(super) struct Observed<'a> {
     pub engines: Engines<'a>,
     /// The engines of other teams.
     pub foreign: Engines<'a>,
-    /// Every node in service has had the time to report its engines.
+    /// Whether every node in service has had time to report its engines.
     pub is_complete: bool,
     /// Before cluster version 22, a switch clears [`ReloadSlot::is_started`], so any turn from before may have begun.
     pub forgets_starts: bool,
@@ -49,27 +52,27 @@ pub(super) struct Observed<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NodeState {
-    /// All of its engines have reported.
+    /// All of the node's engines have reported.
     Reported,
-    /// It has yet to report them, as after a failover.
+    /// The node has yet to report its engines, as after a failover.
     Awaited,
     Down,
     Removed,
 }
 
-/// What one round leaves for the next. A new leader starts without it.
+/// What the rules remember from one round to the next. A new leader starts without it.
 #[derive(Default)]
 pub(super) struct Memory {
     queue: Queue,
     promotion: Promotion,
 }
 
-/// The pin's next reloads.
+/// Computes the pin's next reload state.
 pub(super) fn decide(observed: &Observed<'_>, memory: &mut Memory) -> Reloads {
     let mut next = observed.reloads.clone();
     memory.queue.observe(&next, observed.current, &observed.engines);
     next.members.clear();
-    // A failure that has stopped nothing is forgotten once `follow` no longer reports it.
+    // An engine's failure that has not stopped the rollout is forgotten once `follow` no longer reports it.
     next.engines.retain(|id, outcome| {
         let is_current = next.failure.is_some() || observed.report(id).is_some_and(|it| it.has_failed);
         matches!(outcome, Failed(_)) && is_current && (observed.node)(&id.0) != NodeState::Removed
@@ -93,12 +96,12 @@ pub(super) fn holder(slot: &ReloadSlot) -> EngineId {
     (slot.node.clone(), slot.engine.clone())
 }
 
-/// The open turns. The other slots are outside the limit.
+/// The slots that are open turns. The other slots do not count against the limit.
 pub(super) fn turns(reloads: &Reloads) -> impl Iterator<Item = &ReloadSlot> {
     reloads.slots.iter().filter(|slot| !slot.is_foreign)
 }
 
-/// Whether its last health check has failed, or it is unavailable for another reason than sleep.
+/// Whether the engine's last health check has failed, or it is unavailable for a reason other than sleep.
 pub(super) fn is_down(report: &EngineReport) -> bool {
     (report.status == EngineStatus::Unreachable || report.availability() == Unavailable)
         && !report.is_asleep()
@@ -156,7 +159,8 @@ impl<'a> Observed<'a> {
         (counted, limit.clamp(1, MAX_TURNS))
     }
 
-    /// Rule 2. An engine whose turn closes after its verdict is watched from then on.
+    /// Closes the turns that have ended (rule 2 in `docs/rollouts.md`). An engine whose turn closes after its verdict
+    /// is watched from then on.
     fn close_turns(&self, next: &mut Reloads) {
         for mut slot in take(&mut next.slots) {
             let (id, node) = (holder(&slot), (self.node)(&slot.node));
@@ -194,7 +198,8 @@ impl<'a> Observed<'a> {
         }
     }
 
-    /// Rule 3. `is_over`: no engine wants or holds a turn.
+    /// Watches the engines that have reloaded until their version is the good one (rule 3 in `docs/rollouts.md`).
+    /// `is_over` says that no engine wants or holds a turn.
     fn watch(&self, next: &mut Reloads, is_over: bool) {
         let has_ended = is_over && next.good.as_ref() == Some(self.current);
         let holders = BTreeSet::from_iter(turns(next).map(holder));
@@ -210,7 +215,8 @@ impl<'a> Observed<'a> {
         }
     }
 
-    /// Rule 4. `was_available`: the engine was, before its reload.
+    /// Records an engine's failure, and stops the rollout for it (rule 4 in `docs/rollouts.md`). `was_available` says
+    /// whether the engine was available before its reload.
     fn heed_verdict(&self, next: &mut Reloads, id: &EngineId, report: &EngineReport, was_available: bool) {
         let stops = was_available && next.good.as_ref() != Some(self.current);
         if !report.has_failed || !self.wants(report) || !(stops || report.failed_loads >= MAX_FAILED_LOADS) {
@@ -229,7 +235,8 @@ impl<'a> Observed<'a> {
         }
     }
 
-    /// A version is rejected while it has failed and no engine serves it. Nodes then link the good version, if it is stopped.
+    /// Marks the current version as rejected while it has failed and no engine serves it. If its rollout is also
+    /// stopped, nodes then link the good version.
     fn note_rejection(&self, next: &mut Reloads) {
         let serves =
             |report: &EngineReport| report.is_serving() && report.model_ref.as_ref() == Some(self.current);
@@ -242,7 +249,7 @@ impl<'a> Observed<'a> {
         }
     }
 
-    /// Rules 2 and 5.
+    /// Grants slots to waiting engines, within the limit (rules 2 and 5 in `docs/rollouts.md`).
     fn grant(&self, next: &mut Reloads, queue: &Queue) {
         let (mut counted, limit) = self.count(next);
         let mut asking = Vec::from_iter(self.asking(next).filter(|_| next.failure.is_none()));
@@ -254,7 +261,8 @@ impl<'a> Observed<'a> {
         };
         for (id, report) in asking {
             let mut slot = new_slot(id, report);
-            // An engine that already counts costs nothing more, and its turn stays open even if it does not use this ticket.
+            // An engine that already counts against the limit needs no further capacity. Its turn stays open even if it
+            // does not use this ticket.
             slot.is_started = counted.contains(id);
             slot.is_foreign = !slot.is_started && report.availability() == Unavailable;
             let has_capacity = match (slot.is_started, slot.is_foreign) {
@@ -269,7 +277,7 @@ impl<'a> Observed<'a> {
             }
         }
         next.slots.extend(slots.into_values());
-        // Another team's engines can neither hold up this pin's nor stop them.
+        // Another team's engines can neither delay nor stop the rollout to the pin's own engines.
         let may_load = |it: &EngineReport| it.ticket.is_some() && !(it.has_failed && it.failed_loads > 0);
         let foreign = self.foreign.iter().filter(|(_, report)| may_load(report));
         for (id, report) in foreign.take(MAX_OUTSIDE_SLOTS) {

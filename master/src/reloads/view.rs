@@ -15,7 +15,7 @@ use mooncake_proto::{
 use mooncake_state::{State, log::EngineId};
 use std::collections::BTreeMap;
 
-/// Groups per pin, and nodes that each names.
+/// The maximum number of engine groups per pin, and (below) of nodes that each group names.
 const MAX_GROUPS: usize = 64;
 const MAX_NAMED_NODES: usize = 16;
 
@@ -28,7 +28,7 @@ pub(crate) struct PinEngines {
 }
 
 impl PinEngines {
-    /// By pin.
+    /// Collects the engines of the wanted pins, by pin name.
     pub(crate) fn collect(
         ctx: &MasterContext,
         state: &State,
@@ -67,7 +67,7 @@ impl PinEngines {
         };
         let mut unavailable = 0;
         for (node, mut report) in reports {
-            // JavaScript's numbers have 53 bits.
+            // The hash is cut to 53 bits, so that a JavaScript number holds it exactly.
             let id = hash_id(&format!("{node} {}", report.name)) >> 11;
             let (is_loaded, has_current) = (
                 report.status == EngineStatus::Loaded,
@@ -96,7 +96,8 @@ impl PinEngines {
                 health.outdated += u64::from(report.is_serving() && !has_current);
                 health.down += u64::from(is_unavailable || is_not_up);
             }
-            // Its node links the good version again, so its own report no longer mentions the failure.
+            // Show the recorded failure: the engine's node links the good version again, so its own report no longer
+            // mentions it.
             if let Some(why) =
                 why.filter(|_| (is_loaded || report.status == EngineStatus::Waiting) && !has_current)
             {
@@ -140,7 +141,8 @@ impl PinEngines {
     }
 }
 
-/// Whether engines wait for a turn while dead or vanished ones fill the limit. A stopped rollout is shown as that instead.
+/// Whether engines wait for a turn while dead or vanished engines use up the limit. False for a stopped rollout, which
+/// is shown as stopped instead.
 fn is_budget_spent(observed: &Observed<'_>) -> bool {
     use EngineAvailability::{Available, Reloading};
     let reloads = observed.reloads;

@@ -22,7 +22,8 @@ pub(crate) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Vec<War
         Ok(read) => return Ok(read),
         Err(failure) => failure,
     };
-    // A route requires the field where `null` removes something, such as a quota.
+    // Try again with the missing field as nullable: a route requires a field if `null` in it removes something, such as
+    // a quota.
     let message = error.to_string();
     if let Some((field, _)) = message
         .strip_prefix("missing field `")
@@ -41,7 +42,7 @@ pub(crate) fn read_json<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Vec<War
     Err(error)
 }
 
-/// An error comes with the pointer to its field.
+/// Deserializes the body. An error comes with the JSON pointer to its field.
 fn deserialize<T: DeserializeOwned>(
     bytes: &[u8],
     nullable: Option<&str>,
@@ -79,7 +80,7 @@ fn deserialize<T: DeserializeOwned>(
     Ok((request, unknown))
 }
 
-/// Why a body is unreadable although its sender sees valid JSON.
+/// Names the body's encoding if it is not plain UTF-8, which explains why valid-looking JSON is unreadable.
 fn foreign_encoding(bytes: &[u8]) -> Option<&'static str> {
     match bytes {
         [0x1f, 0x8b, ..] => Some("compressed with gzip"),

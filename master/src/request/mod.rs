@@ -28,7 +28,7 @@ impl JobRequest {
             return json::read_json(bytes).map(|(job, unknown)| (Self::Source(job), unknown));
         }
         let parsed = json::read_json::<Box<ManifestJob>>(bytes);
-        // In this order, so that a large manifest is read only once.
+        // Parse as a manifest request before looking for a source, so that a large manifest is read only once.
         let has_manifest = parsed.as_ref().is_ok_and(|(job, _)| job.manifest.is_some());
         if !is_small && !has_manifest && names_source(bytes) {
             return Err(source_request_too_large(bytes.len()));

@@ -1,4 +1,4 @@
-//! What the reader accepts, and how it reports the rest.
+//! Tests for what the request parser accepts, and how it reports what it does not.
 
 use super::{json::read_json, *};
 use mooncake_proto::{
@@ -13,7 +13,7 @@ fn json_error(body: &[u8]) -> String {
 }
 
 #[test]
-fn errors_name_place_and_position() {
+fn json_errors_name_the_field_line_and_column() {
     let detail = json_error(br#"{"manifest": {"files": [{"path": 7}]}}"#);
     assert!(
         detail.contains("/manifest/files/0/path") && detail.contains("line 1 column"),
@@ -30,7 +30,8 @@ fn errors_name_place_and_position() {
         let detail = json_error(body);
         assert!(detail.contains(words), "{detail}");
     }
-    // Syntax has no pointer of its own; a wrong type has, escaped, and what it repeats is bounded.
+    // A syntax error has no JSON pointer. A wrong type has one, which is escaped, and the input that it quotes is
+    // bounded.
     assert!(
         JobRequest::parse(b"{} x")
             .unwrap_err()
@@ -68,7 +69,7 @@ fn errors_name_place_and_position() {
         assert!(fault.detail.contains("line 1 column"), "{fault:?}");
         assert!(problem.detail.len() + fault.detail.len() < 1000, "{problem:?}");
     }
-    // What is not known is skipped without recursion, however deep it is.
+    // An unknown field is skipped without recursion, however deeply it is nested.
     let deep = [b"{\"x\":".as_slice(), &b"[".repeat(100_000)].concat();
     assert!(json_error(&deep).contains("EOF"));
 }
@@ -94,7 +95,7 @@ fn unknown_fields_are_warnings_with_pointers() {
     let (_, warnings) = JobRequest::parse(many.as_bytes()).unwrap();
     assert_eq!(warnings.len(), json::MAX_UNKNOWN_FIELDS + 1);
     assert!(warnings.last().unwrap().detail.starts_with("30 more"));
-    // They are kept in the log and in every snapshot: their size is bounded too.
+    // Warnings are kept in the log and in every snapshot, so their size is bounded too.
     let long = format!("{{\"{}\": 1}}", "~".repeat(1 << 20));
     let (_, warnings) = JobRequest::parse(long.as_bytes()).unwrap();
     let pointer = warnings[0].pointer.as_deref().unwrap();
@@ -106,7 +107,7 @@ fn unknown_fields_are_warnings_with_pointers() {
 }
 
 #[test]
-fn stored_digests_stay_valid() {
+fn source_job_digest_is_stable_so_that_stored_digests_stay_valid() {
     let body = br#"{"weights": "auto", "source": "hf://a/b", "count": 2, "include": [], "job_id": "j", "dry_run": true,
             "base": {"model_id": "m", "revision": "r", "format": "f", "provider": "p"}}"#;
     assert_eq!(
@@ -124,7 +125,7 @@ fn an_error_has_its_position_in_the_body_as_sent() {
 }
 
 #[test]
-fn null_keeps_its_meaning_and_widens_nothing() {
+fn null_is_an_absent_field_except_where_it_clears_a_value_or_is_invalid() {
     assert_eq!(
         read_json::<SetQuota>(br#"{"quota_bytes": null, "x": null}"#)
             .unwrap()
@@ -187,7 +188,7 @@ fn error_names_the_encoding() {
 }
 
 #[test]
-fn a_large_request_with_a_source_is_told_its_limit() {
+fn oversized_source_request_error_names_the_size_limit() {
     let include = vec!["x".repeat(100); MAX_SOURCE_REQUEST_BYTES / 100];
     let body = serde_json::json!({"source": "hf://a/b", "selector": {}, "include": include}).to_string();
     let error = JobRequest::parse(body.as_bytes()).unwrap_err();

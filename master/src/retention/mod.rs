@@ -1,7 +1,7 @@
 //! The one rule that says what keeps a model version, and how the version is used.
 //!
-//! A pin, an unfinished job, a branch or tag, or use on a node keeps a version. A node that is down keeps nothing but its own
-//! copy, and any other node that cannot say whether it uses its copy keeps the version too.
+//! A version is kept by a pin, an unfinished job, a branch or tag, or use on a node. A node that is down keeps only its
+//! own copy. Any other node that cannot report whether it uses its copy keeps the whole version.
 //!
 //! Nodes sample the use of their copies and report it with their inventory, so none of it enters the log.
 
@@ -17,7 +17,7 @@ use mooncake_proto::{
 use mooncake_state::State;
 use std::{cell::RefCell, collections::BTreeMap};
 
-/// A hold names this many of its nodes.
+/// The maximum number of nodes that the description of a hold names.
 const MAX_NAMED_NODES: usize = 3;
 
 /// What a node last reported about its copy of a version.
@@ -37,14 +37,14 @@ pub(crate) struct Retention<'a> {
 #[derive(Default)]
 pub(crate) struct Standing<'a> {
     pub holds: Vec<Hold>,
-    /// The nodes with a staged copy that are not down.
+    /// The number of nodes that have a staged copy and are not down.
     staged_nodes: u64,
     using: Vec<&'a NodeId>,
     /// The nodes that cannot say whether they use their copies.
     unknown: Vec<&'a NodeId>,
     last_use_ms: Option<u64>,
     requested_ms: Option<u64>,
-    /// Its latest request or, without one, the time since which it has had a record and no job.
+    /// The time of the version's latest request or, without one, the time since which it has had a record and no job.
     known_ms: u64,
 }
 
@@ -102,7 +102,7 @@ impl<'a> Retention<'a> {
             Hold::new(HoldKind::Pin, format!("pin {shown}"))
         });
         standing.holds.extend(pins);
-        // A node that lags behind its pin links a version that the pin no longer keeps.
+        // A link is a hold of its own only if no pin keeps the version, as on a node that lags behind its pin.
         linking.retain(|_| standing.holds.is_empty());
         let job = state.live_jobs_of(model).next();
         standing

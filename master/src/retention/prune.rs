@@ -1,7 +1,8 @@
 //! Decides which versions of one model a prune deletes.
 //!
-//! The subsets of one commit or listing form a group, which stays or goes together. Groups are ordered by their latest
-//! request, with caches last, and those down to the Nth that an engine could load stay. Any other goes if nothing keeps it.
+//! The subsets of one commit or listing form a group, which is kept or deleted as a whole. Groups are ordered by their
+//! latest request, with caches last. All groups down to the Nth that an engine could load are kept. Any other is
+//! deleted unless something else keeps it.
 
 use super::{Retention, Standing};
 use mooncake_model_files::{Declarations, is_only_configuration, lacks_shards};
@@ -15,7 +16,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// What a caller asks to keep, beyond what the rule does.
+/// What a caller asks to keep, beyond what the retention rule keeps.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Terms {
     pub keep: usize,
@@ -27,7 +28,7 @@ pub(crate) struct Terms {
 pub(crate) enum Verdict<'a> {
     Delete,
     Keep(String),
-    /// It would go, but these nodes cannot say whether they use it.
+    /// The group would be deleted, but these nodes cannot report whether they use it.
     Unknown(BTreeSet<&'a NodeId>),
 }
 
@@ -45,14 +46,14 @@ struct Group<'a> {
     standings: Vec<Standing<'a>>,
     content: Content,
     is_cache: bool,
-    /// `None` if that of any member is unknown.
+    /// The time of the group's latest request, or `None` if that is unknown for any of its versions.
     requested_ms: Option<u64>,
     last_use_ms: Option<u64>,
     known_ms: u64,
 }
 
-/// Each group of `versions`, which have one model id, with its verdict. `passed_over` are those that a node finds incomplete.
-/// Decodes every manifest.
+/// Returns each group of `versions`, which all have one model id, with its verdict. `passed_over` are the versions that
+/// a node finds incomplete. This decodes every manifest.
 pub(crate) fn plan<'a>(
     retention: &Retention<'a>,
     versions: &[&'a ModelRef],
@@ -74,7 +75,8 @@ pub(crate) fn plan<'a>(
 
 fn judge<'a>(mut groups: Vec<Group<'a>>, terms: Terms) -> Vec<(Vec<&'a ModelRef>, Verdict<'a>)> {
     groups.sort_by_key(|group| (group.is_cache, Reverse((group.requested_ms, group.last_use_ms))));
-    // A configuration is whole only in a repository that has no weights, such as a tokenizer's.
+    // A group with only configuration files counts as a whole model only in a repository without weights, such as a
+    // tokenizer's.
     let whole = groups
         .iter()
         .map(|group| group.content)
@@ -175,8 +177,9 @@ mod tests {
     use super::*;
     use mooncake_proto::api::Hold;
 
-    /// Each version is a revision, when it was requested and last used, and a letter: a cache, incomplete, only a
-    /// configuration, named, in use, or of unknown use. Returns the revisions that go.
+    /// Returns the revisions that a prune deletes. Each version is a revision, the times of its request and last use,
+    /// and a letter: `c` for a cache, `i` incomplete, `f` only configuration, `n` named, `u` in use, `?` of unknown
+    /// use.
     fn deleted(
         versions: &[(&str, Option<u64>, u64, char)],
         keep: usize,
@@ -245,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn use_always_keeps_a_version_and_a_name_does_unless_keep_is_zero() {
+    fn used_version_is_always_kept_and_named_version_unless_keep_is_zero() {
         let versions = [
             ("a", Some(1), 1, 'n'),
             ("b", Some(2), 2, 'u'),
@@ -270,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_of_unknown_age_goes_only_by_its_recording_and_never_if_it_may_be_the_latest() {
+    fn version_without_request_time_ages_from_its_record_and_stays_if_possibly_latest() {
         let versions = [
             ("a", None, 1, ' '),
             ("b", Some(2), 2, ' '),

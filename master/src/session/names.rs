@@ -1,4 +1,5 @@
-//! The names in a node's policy. Nodes with the same models share them, and they are never built on a session's thread.
+//! The branches and tags in a node's policy. Nodes with the same models share one set, which is never built on a
+//! session's thread.
 
 use crate::context::MasterContext;
 use mooncake_proto::{
@@ -12,20 +13,20 @@ use prost::Message;
 use std::{collections::VecDeque, sync::Arc};
 use tokio::sync::Mutex;
 
-/// The names of one node take at most this much of a frame. Beyond it, the node goes by its own order.
+/// The maximum size of one node's names in a frame. For names beyond it, the node uses its own order of versions.
 const MAX_BYTES: usize = MAX_SESSION_FRAME_BYTES / 2;
-/// Sets of models whose names are remembered.
+/// The number of sets of models whose names are cached.
 const MAX_RECENT: usize = 16;
 
 pub(super) struct NodeNames {
     models: Vec<ModelRef>,
     pub(super) repositories: Vec<Repository>,
     pub(super) digest: Digest,
-    /// What they add to a policy.
+    /// The size that the names add to a policy.
     pub(super) size_bytes: usize,
 }
 
-/// What was built from one state's names, the latest first.
+/// The names that were built from one state, the latest first.
 #[derive(Default)]
 pub(super) struct RecentNames {
     state: Option<State>,

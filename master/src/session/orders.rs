@@ -14,16 +14,16 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// Bytes of a blob in one frame.
+/// The maximum number of a blob's bytes in one frame.
 const BLOB_PART_BYTES: usize = MAX_SESSION_FRAME_BYTES * 3 / 4;
-/// Blobs remembered as sent, per session; beyond it they are sent again, which is harmless.
+/// The maximum number of blobs that a session remembers as sent. Beyond it they are sent again, which is harmless.
 const MAX_SENT_BLOBS: usize = 4096;
-/// The versions from which one task may take unchanged objects.
+/// The maximum number of versions in a bucket from which one task may take unchanged objects.
 const MAX_BUCKET_COPIES: usize = 16;
-/// The least time between two lists of levels.
+/// The minimum time between two lists of rank levels.
 const LEVELS_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Turns orders into frames, blobs first.
+/// Turns task assignments into frames, each preceded by its blobs.
 pub(super) struct OrderSender {
     pub(super) ctx: Arc<MasterContext>,
     pub(super) node: NodeId,
@@ -45,7 +45,8 @@ impl OrderSender {
                     continue;
                 }
                 if !self.blob(digest).await {
-                    // The order cannot be given: a new session begins with nothing sent.
+                    // The assignment cannot be sent without its blob. End the session, so that the next one starts with
+                    // nothing marked as sent.
                     self.cancel.cancel();
                     return;
                 }
@@ -70,13 +71,13 @@ impl OrderSender {
         }
     }
 
-    /// The scope to send with the order. `None` if the order must not be sent.
+    /// The scope to send with the assignment. The outer `None` means that the assignment must not be sent.
     fn scope(&self, order: &Order) -> Option<Option<pb::Scope>> {
         if !matches!(order.body, OrderBody::Acquire(_) | OrderBody::Replicate { .. }) {
             return Some(None);
         }
         let state = self.ctx.consensus.state().state;
-        // The scope went with the model.
+        // If the model was deleted or replaced, its scope is gone too, so send nothing.
         state
             .artifact(&order.model)
             .filter(|artifact| artifact.generation == order.generation)?;
@@ -149,13 +150,13 @@ impl OrderSender {
         copies.collect()
     }
 
-    /// The source list and the node's share of it, if the order starts a task on one of several seeds.
+    /// The source list and the node's share of the download, if the assignment starts a task on one of several seeds.
     fn share(&self, order: &Order) -> Option<(Digest, pb::Share)> {
         if !matches!(order.body, OrderBody::Acquire(_) | OrderBody::Replicate { .. }) {
             return None;
         }
         let state = self.ctx.consensus.state();
-        // The downloads of other networks are not shared.
+        // Only the first download is split among seeds, not the extra downloads of isolated networks.
         let artifact = state
             .artifact(&order.model)
             .filter(|artifact| !state.is_available(artifact))?;
@@ -195,7 +196,8 @@ impl OrderSender {
     }
 }
 
-/// Sends the levels of the node's transfers whenever they change. Runs for one session, which starts without any.
+/// Sends the rank levels of the node's transfers whenever they change. Runs for one session, at whose start the node
+/// has none.
 pub(super) async fn send_levels(ctx: Arc<MasterContext>, node: NodeId, frames: mpsc::Sender<Body>) {
     let Some(mut levels) = ctx.sessions.facts().watch_levels(&node) else {
         return;
@@ -230,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blobs_are_cut_to_frames_and_come_together_again() {
+    fn blob_is_split_into_frames_that_reassemble_to_it() {
         for len in [0, 1, BLOB_PART_BYTES, BLOB_PART_BYTES + 1, 3 * BLOB_PART_BYTES] {
             let blob: Vec<u8> = (0..len).map(|i| i as u8).collect();
             let digest = Digest::sha256(&blob);

@@ -24,28 +24,30 @@ use tokio::{
     time::Instant,
 };
 
-/// A change reaches the nodes within this time for each pin and node, up to the maximum.
+/// Policy changes are spread over a window of this time per pin and node, up to `MAX_SPREAD_US`.
 const SPREAD_US_PER_PIN: usize = 50;
 const MAX_SPREAD_US: usize = 5_000_000;
 
-/// The pause after looking for changes is this multiple of its duration.
+/// The pause after a check for changes is this multiple of the check's duration.
 const PAUSE_FACTOR: u32 = 20;
 
-/// While changes keep coming, building policies takes one part in this many of a core, unless that would hold one back
-/// for longer than the maximum.
+/// While changes keep coming, building policies takes at most one core divided by this number, unless that would delay
+/// a policy by more than `MAX_BACKOFF`.
 const CPU_SHARE_DIVISOR: u32 = 20;
 const MAX_BACKOFF: Duration = Duration::from_secs(20);
 
-/// Every job changes the names, and a node syncs each policy to its disk.
+/// The minimum time for which changes of names are batched, because every job changes the names, and a node syncs each
+/// policy to its disk.
 const MIN_NAMES_PAUSE: Duration = Duration::from_millis(25);
 
-/// A session checks its policy after one to two times this, even if nothing woke it. [`announce_policy`] compares
-/// samples of the state, and so misses a change that is undone between two of them.
+/// A session checks its policy after one to two times this many seconds, even if nothing woke it. [`announce_policy`]
+/// compares samples of the state, and so misses a change that is undone between two of them.
 const RESYNC_S: u64 = 60;
 const FRAME_OVERHEAD_BYTES: usize = 64;
-/// Of the ids of lagging nodes in one policy.
+/// The maximum total size of the ids of lagging nodes in one policy.
 const MAX_LAGGING_BYTES: usize = 32 << 10;
-/// What protobuf adds to the parts of a model reference, at most. Pending versions share the bytes of the lagging nodes.
+/// The most that protobuf adds to the parts of a model reference. Pending versions count against `MAX_LAGGING_BYTES`
+/// too.
 const MODEL_FRAMING_BYTES: usize = 16;
 
 /// Wakes the sessions whose policy may have changed, so that they need not watch every log entry. Runs for one term of
@@ -74,7 +76,7 @@ pub(crate) async fn announce_policy(ctx: &MasterContext) {
     }
 }
 
-/// Runs for one session.
+/// Sends the node its policy whenever that changes. Runs for one session.
 pub(super) async fn push(
     ctx: Arc<MasterContext>,
     recent: Arc<Mutex<RecentNames>>,
@@ -126,7 +128,8 @@ pub(super) async fn push(
             (policy.tokens.clone(), policy.limited_tokens.clone()),
         );
         if is_new {
-            // Tokens and pins come first. Without its names, the node goes by its own order.
+            // Add the names only if they fit, because tokens and pins matter more. Without names, the node uses its own
+            // order of versions.
             if policy.encoded_len() + names.size_bytes < MAX_SESSION_FRAME_BYTES - FRAME_OVERHEAD_BYTES {
                 policy.repositories.clone_from(&names.repositories);
                 withhold_unconfirmed(&state, &mut policy.repositories);
@@ -159,7 +162,8 @@ pub(super) async fn push(
     }
 }
 
-/// How long to collect changes of names. A slot wakes the session in the same way, and must not wait.
+/// How long to batch changes of names. Zero on a node with reload gates, because a reload slot wakes the session in the
+/// same way and must not wait.
 fn names_pause(policy: &pb::Policy, names: &[pb::Repository]) -> Duration {
     match policy.reload_gates.is_empty() {
         true => batch_interval(names.iter().map(|it| it.revisions.len()).sum()).max(MIN_NAMES_PAUSE),
@@ -182,7 +186,7 @@ fn backoff(cpu: Duration, nodes: usize) -> Duration {
         .min(MAX_BACKOFF)
 }
 
-/// Without its tokens and names.
+/// Builds the node's policy, without its tokens and names.
 fn policy(
     state: &State,
     node: &NodeId,
@@ -245,7 +249,8 @@ fn policy(
     }
 }
 
-/// `None` if the pin's engines have nothing to wait for. Names the lagging nodes if they fit into `spare_bytes`.
+/// The pin's reload gate for this node, or `None` if the pin's engines have nothing to wait for. It names the lagging
+/// nodes if they fit into `spare_bytes`.
 fn reload_gate(
     state: &State,
     name: &str,
@@ -254,7 +259,8 @@ fn reload_gate(
     spare_bytes: &mut usize,
 ) -> Option<pb::ReloadGate> {
     let mut gate = pb::ReloadGate::default();
-    // The backup does not say whether the rollout of what the node links was limited or stopped, so no engine gets a turn.
+    // After a restore, the backup does not say whether the rollout of the node's linked version was limited or stopped,
+    // so no engine may reload.
     if state.is_frozen(name, pin) {
         (gate.pin, gate.is_limited) = (name.to_owned(), true);
         return Some(gate);
@@ -297,7 +303,7 @@ fn grants(state: &State, admin_tokens: &[Digest], now_ms: u64) -> (Vec<pb::Token
             sources: Vec::new(),
         });
         grant.expires_ms = match restriction.is_expired(now_ms) || grant.is_unconfirmed {
-            // Also on a node whose clock is behind.
+            // An expiry of 1 ms makes the token invalid even on a node whose clock is behind.
             true => 1,
             false => restriction.expires_ms.unwrap_or(0),
         };

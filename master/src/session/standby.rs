@@ -1,4 +1,4 @@
-//! Tells the nodes of another leader as soon as this master replaces it.
+//! Standby calls: tells the nodes of another leader as soon as this master replaces that leader.
 
 use crate::{consensus::health::Contact, context::MasterContext};
 use mooncake_proto::{
@@ -10,7 +10,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-/// How long a call is held. The next one shows that the node still reaches this master.
+/// How long a standby call is held open. The node's next call shows that it still reaches this master.
 const HOLD: Duration = Duration::from_secs(5);
 
 pub(super) struct Standby {
@@ -37,7 +37,8 @@ impl standby_server::Standby for Standby {
         if let Some(peer) = request.extensions().get::<PeerInfo>() {
             consensus.health().heard_node(&peer.node_id, Contact::Standby);
         }
-        // Until its first policy, a node that has changed epochs calls its earlier masters.
+        // Count only nodes of this recovery epoch: until its first policy, a node that has changed epochs still calls
+        // its earlier masters.
         if session.recovery_epoch == consensus.lineage().epoch() {
             consensus.succession().record_node();
         }

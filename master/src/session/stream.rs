@@ -44,13 +44,13 @@ use tonic::{Request, Response, Status, Streaming};
 const MAX_SESSIONS: usize = 10_000;
 /// Longest wait for the first frame.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Frames that wait for the network, per session: with blobs at most a few MiB.
+/// The number of frames that wait for the network, per session. With blobs, they take at most a few MiB.
 const FRAME_QUEUE: usize = 8;
 /// Assignments queued behind blobs, per session. A full queue makes the scheduler retry.
 const ORDER_QUEUE: usize = 256;
 /// Queued heartbeats: one in flight, one due, and the response to the node's.
 const HEARTBEAT_QUEUE: usize = 3;
-/// Frames from a node that wait for the reconciler to finish a plan.
+/// The maximum number of frames from a node that wait for the reconciler to finish a plan.
 const MAX_BACKLOG: usize = 16;
 /// Silence checks per session timeout, in addition to the one at its expiry.
 const SILENCE_CHECKS: u32 = 4;
@@ -323,16 +323,16 @@ impl Opening {
         }
     }
 
-    /// Takes frames in until the session ends. Heartbeats get their response even while the frames before them wait.
+    /// Receives frames until the session ends. Heartbeats get their response even while the frames before them wait.
     async fn listen(&mut self, session: &Registered) -> End {
         let (ctx, mut backlog) = (self.ctx.clone(), VecDeque::new());
-        // Set when the stream has ended. The frames before the end still count.
+        // Why the stream has ended, once it has. The frames that arrived before the end are still processed.
         let mut closed = None;
         let mut leadership = self.ctx.consensus.leadership();
         let (timeout, term) = (ctx.options.session_timeout, session.leadership.term);
         let health = ctx.consensus.health();
         let (mut heard, mut confirmed) = (Instant::now(), Instant::now());
-        // Outside the loop, so that a frame does not register them with their wakers again.
+        // These futures are created outside the loop, so that each frame does not register their wakers again.
         let cancel = self.cancel.clone();
         let mut cancelled = pin!(cancel.cancelled());
         let mut deposed = pin!(leadership.wait_for(|l| !l.is_serving || l.term != term).map(drop));
@@ -369,7 +369,8 @@ impl Opening {
                         health.heard_node(&self.peer.node_id, Contact::Session);
                         ctx.consensus.succession().record_node();
                         if let Some(node_frame::Body::Heartbeat(beat)) = &frame.body && !health.is_in_doubt() {
-                            // The node measures the round trip. If the queue is full, it gets a heartbeat anyway.
+                            // Respond, so that the node can measure the round trip. If the queue is full, the node gets
+                            // a heartbeat anyway.
                             let _ = self.heartbeats.try_send(Body::Heartbeat(pb::Heartbeat {
                                 answers: beat.sequence,
                                 ..Default::default()
@@ -535,7 +536,7 @@ enum End {
     NotLeader,
 }
 
-/// Notes the loss of the session, whatever way it ends.
+/// Records the loss of the session when dropped, however the session ends.
 struct LostGuard {
     ctx: Arc<MasterContext>,
     node: NodeId,
@@ -561,7 +562,7 @@ async fn send_revocations(mut revocations: watch::Receiver<pb::Revocations>, fra
     }
 }
 
-/// Heartbeats while a quorum confirms this leader, on a task of its own. Ends when the stream does.
+/// Sends heartbeats while a quorum confirms this leader. Runs on a task of its own, and ends when the stream does.
 async fn beat(heartbeats: mpsc::Sender<Body>, ctx: Arc<MasterContext>) {
     let mut ticks = tokio::time::interval(ctx.options.heartbeat_interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

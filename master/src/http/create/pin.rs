@@ -32,7 +32,7 @@ use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 const DEFAULT_KEEP: u32 = 2;
 const MAX_KEEP: u32 = 10;
-/// Most nodes that a pin names or counts; their ids must fit into a log entry.
+/// The maximum number of nodes that a pin names or counts, because their ids must fit into a log entry.
 const MAX_NODES: u32 = 1024;
 const MAX_OWNER_BYTES: usize = 512;
 const MAX_SELECTOR_BYTES: usize = 4096;
@@ -121,7 +121,8 @@ impl ResolvedPin {
             body.signature.take(),
             body.dry_run,
         )?;
-        // A pin that names itself changes only its settings, unless that gives a step to its latest version.
+        // A pin that names itself as its source changes only its settings, unless the request gives its latest version
+        // a `step`.
         let names_itself = list.request.source.trim().strip_prefix(PIN_SCHEME) == Some(&body.name);
         let has_only_settings = |pin: &Pin| body.step.is_none() || pin.pending.is_some();
         if names_itself
@@ -234,7 +235,7 @@ impl ResolvedPin {
         }
     }
 
-    /// Takes the version, and warns about what it changes.
+    /// Stores the version in the request, and adds warnings about how it differs from the pin's earlier versions.
     async fn set_version(
         &mut self,
         ctx: &MasterContext,
@@ -246,7 +247,7 @@ impl ResolvedPin {
         let warnings = &mut self.warnings;
         warnings.extend(lost_files(ctx, name, &version).await?);
         self.options.truncate();
-        // Options do not apply to a staged version, so none can have been forgotten.
+        // Source options do not apply to a staged version, so the caller cannot have forgotten to repeat any.
         if !is_staged {
             warnings.extend(dropped_filters(&state, name, model, &self.options));
             warnings.extend(dropped_model_id(&state, name, model, &self.options));
@@ -256,7 +257,7 @@ impl ResolvedPin {
         if is_manifest {
             warnings.extend(intake::unreadable_path(ctx, &version, self.settings.seed.as_ref()).await);
         }
-        // No listing has looked into the files, but a node that has them can.
+        // No listing has inspected the files for defects, so ask a node that has them.
         let is_known = state.artifact(model).map(|known| known.manifest) == Some(version.manifest.digest);
         if (is_staged || is_manifest) && is_known && !self.body.allow_incomplete {
             let defect = intake::known_defect(ctx, &state, model).await;
@@ -273,7 +274,8 @@ impl ResolvedPin {
         Ok(())
     }
 
-    /// Why the request must leave the pin alone, if it must.
+    /// Returns a warning if the request has `unless_superseded` and its version is superseded. The pin must then stay
+    /// unchanged.
     pub fn supersession(&self, state: &State) -> Option<Warning> {
         let model = &self
             .content
@@ -290,7 +292,7 @@ impl ResolvedPin {
             .then(|| Warning::new(WarningCode::Superseded, detail))
     }
 
-    /// Adds the files that differ to a conflict with a stored version.
+    /// If the reply is a conflict with a stored version, adds the files that differ to its detail.
     pub fn explain(&self, mut reply: Reply) -> Reply {
         if let (Reply::ArtifactConflict { detail }, Some(version)) = (&mut reply, &self.version)
             && let Some(mismatch) = &version.mismatch
@@ -452,7 +454,7 @@ impl ResolvedPin {
         }
         .at(ctx.now_ms());
         let (_, after) = intake::apply_to_copy(ctx, self.version.as_ref(), access.sign(entry)).await?;
-        // A pin with a count moves away from a node that has no space.
+        // Consider all matching nodes, because a pin with a count moves away from a node that has no space.
         let mut anywhere = pin.clone();
         anywhere.settings.count = None;
         let (mut nodes, _) = placement::pin_nodes(&state, &self.body.name, &anywhere);
@@ -474,7 +476,7 @@ impl ResolvedPin {
     }
 }
 
-/// Compares the files with those of the pin's current version.
+/// Warns if the new version lacks files that the pin's current version has.
 async fn lost_files(ctx: &MasterContext, name: &str, new: &Resolved) -> Result<Option<Warning>, ApiError> {
     let (state, new) = (ctx.consensus.state(), new.manifest.bytes.clone());
     let current = state
@@ -515,7 +517,7 @@ fn dropped_filters(state: &State, name: &str, model: &ModelRef, options: &Source
     let latest = Some(&pin.latest().content.model).filter(|latest| *latest != model)?;
     let dropped = match state.pin_request(name, latest) {
         Some((_, earlier)) => {
-            // A caller's own option is known only by its first word.
+            // Options of kind `Other` are defined by the caller, and are compared only by their first word.
             let is_kept = |(kind, text): (_, &str)| {
                 let is_same = |other: &str| {
                     kind != OptionKind::Other || other.split(' ').next() == text.split(' ').next()
@@ -527,7 +529,7 @@ fn dropped_filters(state: &State, name: &str, model: &ModelRef, options: &Source
             let dropped = earlier.filters().filter(|option| !is_kept(*option));
             Vec::from_iter(dropped.map(|(_, text)| text)).join(" ")
         }
-        // An earlier release did not record them.
+        // An earlier release did not record the filters, but a subset revision shows that there were some.
         None if is_subset(latest) && options.filters().next().is_none() => "--include or --exclude".into(),
         None => String::new(),
     };

@@ -83,7 +83,7 @@ async fn resolve(
     let size_bytes = push.manifest.total_size_bytes.unwrap_or(0);
     let matching = targets(ctx, &state, &push, &mut request)?;
     let mut targets = intake::choose_targets(ctx, (&model, size_bytes), matching, push.count, None);
-    // An interrupted push continues where its bytes are.
+    // Prefer the earlier seed, so that an interrupted push continues on the node that has its bytes.
     let placements = state
         .artifact(&model)
         .into_iter()
@@ -101,7 +101,8 @@ async fn resolve(
     if earlier.is_empty() {
         request.seed_choice = SeedChoice::ByBase;
     }
-    // Whatever happens on a pin's nodes is the pin's to report, so the upload must not end with them.
+    // Make the seed a target too, so that the upload does not end if the pin's nodes fail. The pin reports those
+    // failures itself.
     if push.pin.is_some() && !targets.contains(&request.seeds[0]) {
         targets.push(request.seeds[0].clone());
     }
@@ -120,7 +121,7 @@ async fn resolve(
         }
         (terms, version) => (terms?, version?),
     };
-    // The pin moves `main` when it switches.
+    // Do not move `main` yet: the pin does that when it switches.
     if push.pin.is_some() {
         version.name = Some(RefName::Commit.into());
     }
@@ -128,7 +129,8 @@ async fn resolve(
     Ok((request, version))
 }
 
-/// Only checksums keep the uploads of several attempts and callers from giving a mixture.
+/// Checks that the uploaded files have `push://` URLs and SHA-256 checksums. Only the checksums keep the uploads of
+/// several attempts and callers from being mixed.
 pub(super) fn check_files(manifest: &ManifestSpec) -> Result<(), ApiError> {
     for (at, file) in manifest.files.iter().flatten().enumerate() {
         let url = file.download_url.as_deref().unwrap_or_default();
@@ -150,7 +152,7 @@ pub(super) fn check_files(manifest: &ManifestSpec) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// For a pin there may be none, because its pool can be scaled to zero.
+/// The candidate targets of the push. For a pin there may be none, because its pool can be scaled to zero.
 fn targets(
     ctx: &MasterContext,
     state: &Replicated,
@@ -246,7 +248,7 @@ async fn status(
     }
     let copies = pushed_copies(&state, job);
     (status.copies, status.wanted_copies) = (copies.staged as u64, copies.wanted as u64);
-    // The job's other targets do not matter to the push once there is a copy.
+    // Once there is a copy, failures on the job's other targets do not fail the push. Only a failed second copy does.
     let failed = match copies.staged {
         0 => Some(&id),
         _ => copies.failed_job,

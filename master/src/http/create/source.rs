@@ -54,7 +54,8 @@ pub(super) async fn create(
             (Terms::new(job.policy, job.priority)?, job.base, warnings);
         request.select(job.selector, job.count);
         request.name_targets(&state, job.target_nodes.as_deref())?;
-        // Placement selects again, because nodes may come or go during the listing.
+        // These targets are provisional. They are selected again later, because nodes may join or leave during the
+        // listing.
         let targets = &request
             .targets
             .clone()
@@ -137,7 +138,7 @@ pub(super) fn check_source(access: &Access, source: &str) -> Result<(), ApiError
     }
     let is_staged = |source: &&str| source.starts_with(MODEL_SCHEME) || source.starts_with(PIN_SCHEME);
     let checked = access.check_sources([source.trim()].into_iter().filter(|source| !is_staged(source)));
-    // No scope has a source that is mistyped, so a wider token would not help.
+    // Report a malformed source as invalid rather than denied, because no wider token would allow it.
     checked.map_err(|denied| match Source::parse(source.trim()) {
         Ok(_) => denied,
         Err(why) => ApiError::invalid("/source", why.to_string()),

@@ -1,9 +1,9 @@
-//! Reading the request for a job.
+//! Tests for parsing the request that creates a job.
 
 use super::*;
 
 #[test]
-fn site_policy_does_not_change_the_identity_of_a_request() {
+fn require_checksums_does_not_change_the_request_digest() {
     let read = |body: &str, require_checksums| {
         parse(
             body.as_bytes(),
@@ -27,7 +27,7 @@ fn site_policy_does_not_change_the_identity_of_a_request() {
 }
 
 #[test]
-fn spelling_of_a_sha256_does_not_change_the_identity_of_a_request() {
+fn spelling_of_a_sha256_does_not_change_the_request_digest() {
     let body = include_str!("../../../../proto/tests/data/rfc_example.json");
     let [lower, upper, other] =
         [("sha256:", "a"), ("SHA-256: ", "A"), ("sha256:", "b")].map(|(label, digit)| {
@@ -41,7 +41,7 @@ fn spelling_of_a_sha256_does_not_change_the_identity_of_a_request() {
 }
 
 #[test]
-fn peeking_finds_only_the_outer_id() {
+fn peek_job_id_finds_only_a_valid_top_level_id() {
     assert_eq!(
         peek(br#"{"manifest":{"job_id":"inner"},"job_id":"outer"}"#).as_deref(),
         Some("outer")
@@ -52,7 +52,7 @@ fn peeking_finds_only_the_outer_id() {
 }
 
 #[tokio::test]
-async fn peeking_into_a_large_body_waits_for_a_parser() {
+async fn peek_job_id_in_a_large_body_waits_for_a_parse_slot() {
     let text = format!(r#"{{"x": "{}", "job_id": "late"}}"#, " ".repeat(1 << 20));
     let body = HeldBody::for_tests(text.into_bytes().into());
     let slots = WorkSlots::default();

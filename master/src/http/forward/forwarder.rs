@@ -31,11 +31,11 @@ const MAX_RESPONSE_BYTES: usize = 64 << 20;
 /// The outcome of forwarding a request.
 pub(super) enum Sent {
     Response(Response),
-    /// No effect: the request did not arrive.
+    /// The request had no effect, because it did not arrive.
     NotDone(String),
-    /// No effect, according to the other master.
+    /// The request had no effect, according to the other master.
     Declined(String),
-    /// It may have taken effect.
+    /// The outcome is unknown: the request may have taken effect.
     Lost(String),
 }
 
@@ -134,11 +134,11 @@ impl Forwarder {
             Err(e) => return Sent::Lost(format!("the response of the leader at {address} broke off: {e}")),
         };
         match head.status {
-            // This status means no effect.
+            // 503 means that the request had no effect.
             StatusCode::SERVICE_UNAVAILABLE => Sent::Declined(format!(
                 "the master at {address} no longer leads, or has no quorum"
             )),
-            // It lost the leadership meanwhile: the next leader knows.
+            // The leader lost its leadership meanwhile, so only the next leader knows the outcome.
             StatusCode::GATEWAY_TIMEOUT => {
                 Sent::Lost(format!("the leader at {address} does not know the outcome"))
             }
@@ -160,7 +160,8 @@ fn copy_headers(from: &HeaderMap, to: &mut HeaderMap) {
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .filter_map(|option| option.trim().parse().ok())
-        // Otherwise a caller could remove its address, which a load balancer has added, from the audit log.
+        // Keep `X-Forwarded-For` even if `Connection` names it. Otherwise a caller could keep its address, which a load
+        // balancer has added, out of the audit log.
         .filter(|name| name != HEADER_FORWARDED_FOR)
         .collect();
     for (name, value) in from {
@@ -170,8 +171,8 @@ fn copy_headers(from: &HeaderMap, to: &mut HeaderMap) {
     }
 }
 
-/// Headers that belong to one connection whether `Connection` names them or not (RFC 9110, 7.6.1), and what the
-/// client computes itself.
+/// Whether the header belongs to one connection even if `Connection` does not name it (RFC 9110, 7.6.1), or is one that
+/// the HTTP client computes itself.
 fn is_hop_by_hop(name: &HeaderName) -> bool {
     const NAMES: [&str; 11] = [
         "connection",

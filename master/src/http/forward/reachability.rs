@@ -11,15 +11,16 @@ use std::{error::Error, sync::Arc, time::Duration};
 use tokio::time::error::Elapsed;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// How often in each interval it checks for a master that has just started, which the failure tolerance waits for.
+/// How often per interval the prober checks whether a probe is needed early. That is the case for a master that has
+/// just started, which counts toward the failure tolerance only after a probe.
 const CHECKS: u32 = 10;
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// More than an Ethernet frame holds, and less than proxies allow in a header.
+/// The padding of a probe: more than an Ethernet frame holds, and less than proxies allow in a header.
 const PADDING_BYTES: usize = 2048;
 
-/// Never returns.
+/// Probes the other masters' HTTP ports periodically. Never returns.
 pub(crate) async fn probe_masters(ctx: Arc<MasterContext>) {
-    // An open connection says nothing about the next.
+    // Use a new connection for each probe, because an open one does not show whether new ones succeed.
     let client: &Client<_, Empty<Bytes>> = &Client::builder(TokioExecutor::new())
         .pool_max_idle_per_host(0)
         .build(MasterConnector(ctx.tls.clone()));
@@ -36,7 +37,8 @@ pub(crate) async fn probe_masters(ctx: Arc<MasterContext>) {
             // Another master is at that address.
             Ok(Ok(response)) if response.status() == StatusCode::SERVICE_UNAVAILABLE => Probe::Failed,
             Ok(Ok(_)) => Probe::Responded,
-            // The TLS handshake waits for the other master's turn, whereas its kernel completes the TCP one.
+            // A TLS handshake that times out means a slow master: its kernel has accepted the TCP connection, but its
+            // process has not run.
             Ok(Err(error)) if error.source().is_some_and(|cause| cause.is::<Elapsed>()) => Probe::Slow,
             Ok(Err(_)) => Probe::Failed,
             Err(_) => Probe::Slow,

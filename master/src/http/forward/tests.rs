@@ -29,7 +29,7 @@ fn decisions() {
         (led_by(Some(2), false), true, Decision::Refuse),
         (led_by(None, false), false, Decision::Wait),
         (led_by(None, false), true, Decision::Refuse),
-        // Elected, but not caught up with itself: never sent to itself.
+        // A master that is elected but not serving yet never forwards to itself.
         (led_by(Some(1), false), false, Decision::Wait),
     ];
     for (view, forwarded, want) in table {
@@ -38,7 +38,7 @@ fn decisions() {
 }
 
 #[tokio::test]
-async fn giving_up_tells_whether_something_may_have_happened() {
+async fn giving_up_returns_504_with_the_job_id_only_if_a_write_may_have_committed() {
     let (parts, ()) = axum::http::Request::post("/api/v1/model-distribution/jobs/j7/cancel")
         .body(())
         .unwrap()
@@ -80,7 +80,7 @@ async fn giving_up_tells_whether_something_may_have_happened() {
 }
 
 #[test]
-fn an_answer_that_nothing_was_done_hides_nothing() {
+fn no_effect_status_hides_the_outcome_only_after_a_write_that_may_have_committed() {
     for (kind, maybe_done, status, hides) in [
         (Kind::Create, true, 429, true),
         (Kind::Create, true, 408, true),

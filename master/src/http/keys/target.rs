@@ -1,4 +1,4 @@
-//! Which key a request means, and whether revoking it could cost the cluster by accident.
+//! Finds the key that a request refers to, and refuses revocations that could harm the cluster by accident.
 
 use crate::{keys::Process, problem::ApiError};
 use mooncake_proto::{
@@ -47,7 +47,7 @@ impl Target {
             }
         };
         let known_owner = state.key(&key).and_then(|record| record.owner.clone());
-        // The caller's certificate can show that a key is shared, but not that it is not.
+        // The caller's certificate can prove that a key is shared, but cannot prove that it is exclusive.
         let owner = match claimed_owner.as_deref() {
             Some(SHARED_KEY_OWNER) => claimed_owner,
             _ => known_owner.or(claimed_owner),

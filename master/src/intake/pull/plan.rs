@@ -33,11 +33,12 @@ const MAX_PARTS: usize = 8;
 pub(super) struct Found {
     state: State,
     pub tree: Arc<CommitTree>,
-    /// The hub can supply its files.
+    /// Whether the hub can supply the commit's files.
     pub is_from_hub: bool,
-    /// A version has the name of the whole commit, but only the hub can tell whether it has every file.
+    /// Whether a version has the revision of the whole commit, although only the hub can confirm that it has every
+    /// file.
     pub is_presumed_whole: bool,
-    /// Its listing is not recorded, so it can only be staged whole.
+    /// Whether the commit's listing is not recorded, so that the commit can only be staged whole.
     pub is_too_large: bool,
     versions: Vec<(ModelRef, BTreeMap<String, u64>)>,
     /// For a node with trusted keys: how many of the commit's files are hidden from it.
@@ -65,9 +66,9 @@ fn catalog(state: &State, repo: &str) -> NodeCatalog {
     artifacts.sort_by_key(|(_, artifact)| Reverse(artifact.unwanted_since_ms));
     for (model, artifact) in artifacts {
         let Some(seal) = artifact.seal else { continue };
-        // Of a hub's version, only the records say that it is `main`.
+        // A hub's version counts as `main` only if the recorded names say so.
         let pulled_as = Vec::from_iter((model.provider == HUB_PROVIDER).then(|| model.revision.clone()));
-        // Without a request for `main`, as with OCI tags, a pinned version stands in for it.
+        // If `main` was never requested, as with OCI tags, a pinned version serves as `main`.
         let pins = state
             .pins()
             .filter(|(_, pin)| pulled_as.is_empty() && pin.current.content.model == *model);
@@ -160,9 +161,10 @@ impl Found {
         let stored: Option<CommitTree> = state
             .commit_tree(repo, &tree.commit)
             .and_then(|json| serde_json::from_slice(json).ok());
-        // Earlier releases stored such listings.
+        // Ignore a listing with masked files, which earlier releases stored.
         let stored = stored.filter(|tree| !tree.files.iter().any(TreeFile::is_masked));
-        // A caller may have stored it under an id that means something else on the hub.
+        // Check the source, because a caller may have stored a version under an id that means something else on the
+        // hub.
         let is_hub_version = |model: &&ModelRef| {
             let own_source = format!("hf://{}@{}/", model.model_id, tree.commit);
             state
@@ -263,14 +265,16 @@ impl Found {
             .any(|(model, _)| self.state.is_staged(model, node))
     }
 
-    /// For a node that finds a model only under exactly the id that it asked for.
+    /// Keeps only the versions whose model id is spelled exactly as `repo`, for a node that finds a model only under
+    /// the id that it asked for.
     pub fn spelled(mut self, repo: &str) -> Self {
         self.versions.retain(|(model, _)| model.model_id == repo);
         Arc::make_mut(&mut self.tree).repo = repo.to_owned();
         self
     }
 
-    /// For a node with trusted keys: without the files that signatures leave out, and the versions that it would refuse.
+    /// Restricts the commit for a node with trusted keys: removes the files that signatures leave out, and the versions
+    /// that the node would refuse.
     pub fn signed_only(mut self) -> Self {
         let tree = Arc::make_mut(&mut self.tree);
         let (unsigned, all) = (BTreeSet::from_iter(&tree.unsigned), tree.files.len());
@@ -305,7 +309,7 @@ impl Found {
         Some((model, has, signature))
     }
 
-    /// The files as pulls supply them.
+    /// The commit's files as pulls supply them, with a detached signature in place of the hub's.
     pub fn listing(&self) -> CommitTree {
         let mut tree = CommitTree::clone(&self.tree);
         if let Some((_, has, signature)) = self.resigned() {
@@ -317,7 +321,7 @@ impl Found {
                 .retain(|file| file.path != SIGNATURE_FILE && (!is_all || has.contains_key(&file.path)));
             let at = tree.files.partition_point(|file| *file.path < *SIGNATURE_FILE);
             tree.files.insert(at, signature.clone());
-            // Keeps nodes from storing this listing.
+            // Mark the listing as partial, so that nodes do not store it.
             tree.is_partial = true;
         }
         tree
@@ -361,8 +365,9 @@ impl Found {
         supplies
     }
 
-    /// What to list while the hub is down, so that a download of everything works. `None` if the cluster has all files,
-    /// or no whole model. Quantizations do not count: an engine would take the one that is left for the one that it wants.
+    /// The listing to serve while the hub is down: only the files that the cluster has, so that downloading every
+    /// listed file works. `None` if the cluster has all files, or no whole model. GGUF quantizations do not count as a
+    /// model, because an engine would mistake the one that is left for the one that it wants.
     pub fn outage_tree(&self) -> Option<CommitTree> {
         let available = Vec::from_iter(self.versions.iter().filter(|(model, _)| {
             let artifact = self.state.artifact(model);
@@ -442,7 +447,8 @@ impl Found {
     }
 }
 
-/// Whether to replicate a version that may have more than is needed. An engine asks next for a model's only weights.
+/// Whether to replicate a version that may have more files than are needed. That is worth it if the excess is small, or
+/// if it is the model's only set of weights, which an engine asks for next.
 fn is_worth_it(model: &ModelRef, files: &BTreeMap<String, u64>, needed_bytes: u64) -> bool {
     let large = files
         .iter()
@@ -486,7 +492,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pull_takes_every_branch_that_a_job_takes() {
+    fn pull_accepts_the_same_branch_names_as_a_job() {
         assert_eq!(source("org/m", "step=1000").unwrap(), "hf://org/m@step=1000");
         assert_eq!(source("gpt2", "refs/pr/1").unwrap(), "hf://-/gpt2@refs%2Fpr%2F1");
         for (repo, revision) in [
@@ -500,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_in_the_cluster_goes_first_unless_it_has_other_large_weights() {
+    fn stored_version_is_preferred_to_the_hub_unless_it_has_other_large_weights() {
         const GB: u64 = 1 << 30;
         let is_first = |format: &str, weights: &[&str], needed_bytes| {
             let mut model = model_of(&ManifestSpec::default());

@@ -1,4 +1,4 @@
-//! What nodes report about their engines, and where they take uploads.
+//! What nodes report about their engines, and where they accept uploads.
 
 use super::{Facts, Violation};
 use mooncake_proto::{
@@ -11,7 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// An engine is missing for less than this when the leader changes or its node restarts.
+/// How long a node's engines get to report. A change of leader or a restart of the node hides an engine for less than
+/// this.
 pub(super) const ABSENCE_GRACE: Duration = ENGINE_REPORT_INTERVAL.saturating_add(Duration::from_secs(1));
 
 /// A node's `push_url` and `push_secret`.
@@ -45,7 +46,7 @@ impl Facts {
             .is_some_and(|c| c.engines_due <= Instant::now())
     }
 
-    /// For a node that is new to the cluster, and so has no engines from an earlier session.
+    /// Ends the wait for the engines of a node that is new to the cluster, and so has none from an earlier session.
     pub(crate) fn expect_no_engines(&mut self, node: &NodeId, number: u64) {
         if let Some(connection) = self.connection_mut(node, number) {
             connection.engines_due = Instant::now();
@@ -112,7 +113,7 @@ impl Facts {
         self.push_address(node).is_some()
     }
 
-    /// Where the node takes the files of this manifest.
+    /// The URL at which the node accepts uploads of this manifest's files.
     pub(crate) fn upload_url(&self, node: &NodeId, manifest: &Digest) -> Option<String> {
         let (url, secret) = self.push_address(node)?;
         Some(format!("{url}{UPLOAD_PATH}/{}", upload_key(secret, manifest)))

@@ -1,4 +1,4 @@
-//! The part of the leader's facts that the placement planner reads and writes.
+//! The part of the leader's reported state that the placement planner reads and writes.
 
 use super::{Facts, Violation, convert};
 use crate::{
@@ -18,7 +18,7 @@ use std::{
 };
 
 impl Facts {
-    /// Takes time in proportion to the nodes, not to their copies.
+    /// Takes a snapshot for the planner. Its cost grows with the number of nodes, not with the number of their copies.
     pub(crate) fn reports(&self) -> Reports {
         let nodes = self.live_sessions().map(|(id, session, connection)| {
             let policy_revision = connection.policy_revision.load(Relaxed);
@@ -49,7 +49,7 @@ impl Facts {
         connection.map_or_else(Arc::default, |connection| connection.policy_revision.clone())
     }
 
-    /// Takes the result of comparing the inventories, as they are now, with the state. Returns whether it has changed.
+    /// Stores the result of comparing the current inventories with the state. Returns whether it has changed.
     pub(crate) fn set_unrecorded(&mut self, unrecorded: BTreeMap<NodeId, BTreeSet<ModelRef>>) -> bool {
         let mut changed = self.unrecorded != unrecorded;
         self.unrecorded = unrecorded;

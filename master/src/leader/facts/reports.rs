@@ -1,4 +1,4 @@
-//! Takes in the nodes' inventories and task reports.
+//! Processes the nodes' inventories and task reports.
 
 use super::{Facts, Violation, convert};
 use crate::{
@@ -22,14 +22,14 @@ use mooncake_state::{
 };
 use std::time::Instant;
 
-/// The most tasks, over all nodes, whose end can wait for the log. A session that would exceed it is closed, and its node
-/// reports again.
+/// The maximum number of task results, over all nodes, that wait to be proposed. A session that would exceed it is
+/// closed, and its node reports again.
 const MAX_PENDING_REPORTS: usize = 65_536;
 /// The most model versions in one node's inventory.
 pub(super) const MAX_HOLDINGS: usize = 100_000;
 /// The most running tasks of one node. Live jobs cannot assign it that many.
 pub(super) const MAX_TASKS: usize = 100_000;
-/// Bad sources of one report that are logged.
+/// The maximum number of bad peers that are logged per report.
 const MAX_BAD_SOURCES: usize = 16;
 
 impl Facts {
@@ -131,14 +131,14 @@ impl Facts {
 /// A task report that has been validated.
 struct Report<'a> {
     model: ModelRef,
-    /// `None` unless the state has the generation that the report is about.
+    /// The model version, or `None` unless the state has the generation that the report is about.
     artifact: Option<&'a ModelVersion>,
     fence: Fence,
-    /// At most the model's size.
+    /// The verified bytes, capped at the model's size.
     verified_bytes: u64,
     source_pause_ms: u64,
     wait: Option<ReportedWait>,
-    /// `None` while the task runs.
+    /// How the task has ended, or `None` while it runs.
     end: Option<End>,
     /// The remaining fields.
     wire: pb::TaskReport,
@@ -209,7 +209,8 @@ impl<'a> Report<'a> {
             };
         }
         let has_fetched = wire.fetched_bytes > task.fetched_bytes;
-        // A report with a lower token refuses an outdated assignment, and says nothing about the running task.
+        // A report with a lower fencing token only refuses an outdated assignment, and says nothing about the running
+        // task.
         if fence == task.fence {
             let from = match wire.kind() {
                 pb::TaskKind::Acquire => metrics::From::Source,
@@ -224,7 +225,8 @@ impl<'a> Report<'a> {
             task.verified_bytes = self.verified_bytes;
             task.objects_done = wire.objects_done;
             task.wait.clone_from(&self.wait);
-            // A task reports zero until it has opened its partial copy, whose bytes are no throughput.
+            // Skip the zero that a task reports until it has opened its partial copy, so that the existing bytes do not
+            // count as throughput.
             let held_bytes = session.holdings.get(model).map_or(0, |held| held.verified_bytes);
             if self.verified_bytes > 0 || held_bytes == 0 {
                 task.meter.add(now, self.verified_bytes);
@@ -290,14 +292,15 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// The end that the log must record, if any.
+    /// The task result that the log must record, if any.
     fn decide(&self, node: &NodeId) -> Option<End> {
         // A seed of 0.6.0 names a file that contradicts its base64 SHA-256, but does not fail the download.
         if !self.wire.unmatched_file.is_empty() && self.artifact.is_some_and(|a| a.seal.is_none()) {
             return Some(End::Failed(contradiction(&self.wire.unmatched_file)));
         }
         if let Some(End::Acquired(seal)) = self.end {
-            // The node goes on reporting this with its progress while it rereads the files, which can take hours.
+            // Propose the seal only once. The node repeats `Acquired` with its progress while it rereads the files,
+            // which can take hours.
             let sealed = self.artifact.filter(|a| a.seal == Some(seal));
             let placement = sealed.and_then(|a| a.placements.get(node));
             if placement.is_some_and(|p| p.whole && p.fence == self.fence) {
@@ -327,7 +330,7 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// What the entry records for the cost of jobs.
+    /// The traffic that the log entry records, from which the cost of jobs is computed.
     fn traffic(&self, state: &State, node: &NodeId) -> Option<Traffic> {
         let traffic = self.wire.traffic.filter(|_| state.has_guards())?;
         let has_zone = !Location::of(&state.node(node)?.about.labels).zone.is_empty();

@@ -211,7 +211,7 @@ fn goodbye_marks_a_node_down_only_if_no_job_needs_it() {
     assert_eq!(said.iter().map(status).collect::<Vec<_>>(), [NodeStatus::Down]);
 }
 
-/// A device may fail long after the node has registered, and be mended.
+/// An RDMA device may fail long after the node has registered, and may later be repaired.
 #[test]
 fn node_view_shows_the_latest_transports() {
     let (mut facts, state, number) = with_job();
@@ -283,7 +283,7 @@ fn inventory_tasks_and_model_names_are_bounded() {
     assert!(report(long).is_err());
 }
 
-/// The node refuses the order of a leader that was replaced, while it works for the next one.
+/// The node refuses an assignment from a former leader while it runs a task for the current one.
 #[test]
 fn refusal_of_an_outdated_assignment_keeps_the_running_task() {
     let (mut facts, state, number) = with_job();
@@ -309,7 +309,7 @@ fn refusal_of_an_outdated_assignment_keeps_the_running_task() {
             .unwrap();
         facts.progress(&model, &node())
     };
-    // The model has no bytes: that is as many as can be verified.
+    // The model is empty, so the reported 100 verified bytes are capped at 0.
     let running = report(4, pb::TaskOutcome::Running, 100).unwrap();
     assert_eq!(
         (running.verified_bytes, running.objects_done, running.running),
@@ -321,7 +321,7 @@ fn refusal_of_an_outdated_assignment_keeps_the_running_task() {
 }
 
 #[test]
-fn reports_are_checked_and_ends_wait_for_the_log_in_order() {
+fn task_reports_are_validated_and_their_results_are_queued_in_order() {
     let mut facts = led();
     let metrics = Metrics::register(Default::default());
     let state = State::new();

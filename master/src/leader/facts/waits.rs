@@ -11,18 +11,18 @@ use mooncake_proto::{
 use mooncake_state::{Job, Live, ModelVersion, State, TaskKind, View};
 use std::collections::HashMap;
 
-/// A node that has this share of the seed's bytes is held up by the seed rather than by its peers.
+/// A node that has at least this fraction of the seed's bytes is held up by the seed rather than by its peers.
 const CAUGHT_UP: f64 = 0.9;
 /// How many of a transfer's jobs are compared to find the oldest.
 const MAX_JOBS_COMPARED: usize = 16;
 
-/// The reasons at one instant.
+/// Computes the reasons for which placements wait, at one instant.
 pub(crate) struct Waits<'a> {
     state: &'a State,
-    /// `None` on a follower, which knows no reasons.
+    /// The reported state. `None` on a follower, which therefore knows no reasons.
     facts: Option<&'a Facts>,
     now_ms: u64,
-    /// Finding these takes a look at all of a node's models.
+    /// A cache of each node's slot usage, because computing that reads all of the node's models.
     slots: HashMap<NodeId, SlotUsage<'a>>,
 }
 
@@ -33,11 +33,11 @@ struct SlotUsage<'a> {
     oldest_job: Option<&'a JobId>,
 }
 
-/// A [`Wait`] that has allocated nothing yet.
+/// A borrowed form of a [`Wait`], which needs no allocation.
 #[derive(Clone, Copy)]
 struct Cause<'a> {
     reason: Reason,
-    /// Precedes `rest`, or else the peer's id.
+    /// The start of the message. `rest` follows it, or else the peer's id.
     text: &'a str,
     rest: Option<&'a str>,
     peer: Option<&'a NodeId>,
@@ -77,7 +77,7 @@ impl<'a> Waits<'a> {
         }
     }
 
-    /// One for each unfinished placement, the most important first.
+    /// Returns one wait for each unfinished placement of the job, the most important first.
     pub(crate) fn all(&mut self, job: &Job) -> impl Iterator<Item = Wait> + use<> {
         let causes = self.causes(job);
         let mut waits = Vec::from_iter(
@@ -230,7 +230,7 @@ impl<'a> Waits<'a> {
             return *slots;
         }
         *self.slots.entry(node.clone()).or_insert_with(|| {
-            // Thousands of long polls can ask at once, so this must not look at every job of the node.
+            // Thousands of long polls can ask concurrently, so this must not read every job of the node.
             let jobs = state.under_way_on(node).flat_map(|model| {
                 let jobs = state.live_jobs_of(model);
                 jobs.filter(|(_, job)| job.position(node).is_some())
@@ -247,7 +247,8 @@ impl<'a> Waits<'a> {
     }
 }
 
-/// The node's own reason, unless the leader can see further. `seed` is set while another node downloads the model.
+/// Why a running transfer waits: the node's own reason, unless the leader knows a deeper cause. `seed` is set while
+/// another node downloads the model.
 fn running<'a>(
     facts: &'a Facts,
     job: &Job,
@@ -291,7 +292,7 @@ fn running<'a>(
             _ => 1.0,
         };
         if own.verified_bytes as f64 >= progress(seed).verified_bytes as f64 * share {
-            // The seed of another job has no entry in this one.
+            // The seed of another job is not listed in this job, so include the seed's own reason here.
             let session = facts.session(seed).filter(|_| job.position(seed).is_none());
             let wait = session.and_then(|session| session.sent.get(&job.model)?.standstill.wait.as_ref());
             return wait.map_or(Cause::seed(seed), |wait| Cause {
@@ -321,7 +322,7 @@ fn running<'a>(
     })
 }
 
-/// What the leader can put before a node's own connection error.
+/// The leader's explanation of a connection problem, to be put before the node's own error.
 fn network_cause(facts: &Facts, job: &Job, node: &NodeId, peer: Option<&NodeId>) -> Option<&'static str> {
     let sessions = &facts.observed.sessions;
     let obstacle = sessions
@@ -335,8 +336,8 @@ fn network_cause(facts: &Facts, job: &Job, node: &NodeId, peer: Option<&NodeId>)
     })
 }
 
-/// A peer whose limit explains this rate: all peers that supply the model have limits, and the node gets at least half of
-/// an equal share of them.
+/// Returns a peer whose `--upload-limit` explains this rate. That requires that all peers which supply the model have
+/// limits, and that the node gets at least half of an equal share of their sum.
 fn limiter<'a>(
     sessions: &std::collections::BTreeMap<NodeId, Session>,
     job: &Job,

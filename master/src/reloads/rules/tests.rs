@@ -15,16 +15,17 @@ fn version(revision: &str) -> ModelRef {
     }
 }
 
-/// Engine `i` serves the good version, and asks for the current one with a ticket that ends in the digits of `i`.
+/// Simulated engines, one per node. Engine `i` initially serves the good version, and asks for the current one with a
+/// ticket that ends in the digits of `i`.
 struct Fleet {
     reloads: Reloads,
     engines: Vec<(NodeId, EngineReport)>,
     current: ModelRef,
     memory: Memory,
     now: Instant,
-    /// Of the node of engine 0.
+    /// The state of engine 0's node.
     node: NodeState,
-    /// This many engines, from the first, do not report.
+    /// The number of engines, counted from engine 0, that do not report.
     silent: usize,
     tickets: u64,
 }
@@ -104,7 +105,7 @@ impl Fleet {
         }
     }
 
-    /// What the state does on `--resume-reloads`, and on a return to the good version.
+    /// Does what the state machine does on `--resume-reloads`, and on a return to the good version.
     fn resume(&mut self) {
         self.reloads.resume(SUPPORTED_CLUSTER_VERSION);
         self.reloads.slots.clear();
@@ -121,7 +122,8 @@ impl Fleet {
         self.after(0)
     }
 
-    /// The engine uses its ticket, and reports this status. `Unreachable` is a closed port without a verdict.
+    /// Makes the engine use its ticket and report this status. `Unreachable` means a closed port, without a verdict
+    /// from `follow`.
     fn report(&mut self, engine: usize, status: EngineStatus) -> Vec<u64> {
         self.after(0);
         let report = &mut self.engines[engine].1;
@@ -184,7 +186,7 @@ impl Fleet {
 }
 
 #[test]
-fn a_failed_reload_stops_the_version_even_after_its_node_or_the_limit_is_removed() {
+fn failed_reload_keeps_the_rollout_stopped_after_its_node_or_the_limit_is_removed() {
     let mut fleet = Fleet::new("2", 5);
     assert_eq!((fleet.report(0, Failed), fleet.is_rejected()), (vec![1], true));
     assert_eq!((fleet.report(1, Loaded), fleet.is_rejected()), (vec![], false));
@@ -230,7 +232,7 @@ fn the_turn_of_a_vanished_engine_stays_open_until_a_resume_or_its_nodes_removal(
 }
 
 #[test]
-fn an_unused_turn_closes_only_if_its_node_or_its_follow_says_so() {
+fn unused_turn_closes_only_when_its_node_or_follow_reports_it_gone() {
     let mut fleet = Fleet::new("1", 3);
     fleet.after(0);
     fleet.silent = 1;
@@ -258,7 +260,7 @@ fn an_abandoned_turn_closes_although_the_engine_is_down() {
 }
 
 #[test]
-fn an_engine_that_has_passed_counts_while_it_is_down_and_only_its_verdict_stops_the_version() {
+fn reloaded_engine_counts_while_down_and_only_its_failure_stops_the_rollout() {
     let mut fleet = Fleet::new("1", 5);
     fleet.report(0, Loaded);
     fleet.edit(0, |it| it.status = Unreachable);
@@ -272,7 +274,7 @@ fn an_engine_that_has_passed_counts_while_it_is_down_and_only_its_verdict_stops_
 }
 
 #[test]
-fn an_engine_that_dies_after_the_last_turn_stops_the_version_once_follow_says_so() {
+fn engine_death_after_the_last_turn_stops_the_rollout_once_follow_reports_it() {
     let mut fleet = Fleet::new("1", 3);
     (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
     fleet.after(29);
@@ -284,7 +286,7 @@ fn an_engine_that_dies_after_the_last_turn_stops_the_version_once_follow_says_so
 }
 
 #[test]
-fn an_engine_that_dies_once_its_version_is_good_holds_up_no_later_one() {
+fn engine_death_after_its_version_became_good_does_not_block_the_next_rollout() {
     let mut fleet = Fleet::new("1", 3);
     (0..3).for_each(|engine| drop(fleet.report(engine, Loaded)));
     assert_ne!(fleet.good_after(30), "good");
@@ -297,7 +299,7 @@ fn an_engine_that_dies_once_its_version_is_good_holds_up_no_later_one() {
 }
 
 #[test]
-fn unavailable_engines_queue_separately_and_stop_nothing() {
+fn unavailable_engines_queue_separately_and_their_failures_do_not_stop_the_rollout() {
     let mut fleet = Fleet::new("1", 4);
     for (_, report) in &mut fleet.engines[..2] {
         report.availability = Some(Unavailable);
@@ -322,7 +324,7 @@ fn engines_that_start_sleep_or_need_a_restart_neither_count_nor_enlarge_the_limi
 }
 
 #[test]
-fn a_load_that_runs_through_a_rollback_counts_until_it_is_late() {
+fn load_running_during_a_rollback_counts_against_the_limit_until_it_is_overdue() {
     let mut fleet = Fleet::new("1", 3);
     fleet.report(0, Loaded);
     fleet.report(1, Loading);
@@ -375,7 +377,7 @@ fn the_good_version_advances_although_no_rollout_finishes() {
 }
 
 #[test]
-fn a_stopped_version_is_never_good() {
+fn version_with_a_stopped_rollout_never_becomes_the_good_version() {
     let mut fleet = Fleet::new("1", 5);
     (0..4).for_each(|engine| drop(fleet.report(engine, Loaded)));
     fleet.node = NodeState::Awaited;
@@ -386,7 +388,7 @@ fn a_stopped_version_is_never_good() {
 }
 
 #[test]
-fn a_candidate_that_only_a_dead_engine_has_gives_way() {
+fn candidate_is_replaced_if_only_a_dead_engine_has_it() {
     let mut fleet = Fleet::new("2", 3);
     fleet.report(0, Loaded);
     fleet.report(0, Unreachable);
@@ -398,7 +400,7 @@ fn a_candidate_that_only_a_dead_engine_has_gives_way() {
 }
 
 #[test]
-fn a_stop_and_the_casualties_that_0_6_0_recorded_stay() {
+fn stop_and_down_engines_recorded_by_release_0_6_0_still_block_turns() {
     let mut fleet = Fleet::new("1", 3);
     let casualty = (fleet.engines[0].0.clone(), "e".to_owned());
     (fleet.reloads.failure, fleet.reloads.members) = (Some("why".into()), [7].into());
@@ -415,7 +417,7 @@ fn a_stop_and_the_casualties_that_0_6_0_recorded_stay() {
 }
 
 #[test]
-fn a_share_is_rounded_down_but_is_at_least_one() {
+fn percentage_limit_is_rounded_down_but_is_at_least_one() {
     for (limit, engines, slots) in [
         ("10%", 29, 2),
         ("10%", 3, 1),
@@ -432,7 +434,7 @@ fn a_share_is_rounded_down_but_is_at_least_one() {
 }
 
 #[test]
-fn engines_take_turns_when_switches_outpace_them() {
+fn engines_reload_round_robin_when_switches_are_faster_than_reloads() {
     let mut fleet = Fleet::new("1", 3);
     let order = Vec::from_iter((0..7).flat_map(|_| fleet.switch_and_load(1, |_| false)));
     assert_eq!(order, [0, 1, 2, 0, 1, 2, 0]);
@@ -473,7 +475,7 @@ fn a_repaired_engine_gets_a_turn_however_often_it_has_failed() {
 }
 
 #[test]
-fn broken_engines_stay_last_while_the_fleet_keeps_up() {
+fn broken_engines_reload_after_the_healthy_ones() {
     let mut fleet = Fleet::new("1", 8);
     for step in 0..30 {
         let order = fleet.switch_and_load(8, |engine| engine < 6);

@@ -72,7 +72,7 @@ fn transient_failure_is_retried_after_a_delay() {
 }
 
 #[test]
-fn second_jobs_seed_takes_over_when_the_first_seed_fails() {
+fn the_second_seed_takes_over() {
     let mut sim = Sim::new(4);
     sim.fake(0).fails = Some(failure(false));
     sim.create(0, 0, 0, &[0, 2]);
@@ -103,7 +103,7 @@ fn jobs_with_different_seeds_share_one_download() {
 }
 
 #[test]
-fn cancel_stops_only_the_tasks_that_no_other_job_needs() {
+fn cancel_stops_what_no_other_job_wants() {
     let mut sim = Sim::new(3);
     for i in 0..3 {
         sim.fake(i).paused = true;

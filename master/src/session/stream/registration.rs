@@ -64,7 +64,8 @@ impl Opening {
             register.store_id, register.data_address, register.process_id
         );
         let number = loop {
-            // A former owner with another disk or address may just be late, so wait until it is suspected.
+            // The id's former owner has another disk or address, and may just be slow to reconnect. Wait until it is
+            // suspected.
             let late = self.ctx.consensus.state().node(node).is_some_and(|known| {
                 (known.store_id != register.store_id || known.about.data_address != about.data_address)
                     && known.status == NodeStatus::Up
@@ -161,7 +162,8 @@ impl Opening {
         ))
     }
 
-    /// A node that has obeyed the masters of another cluster, lost or created by mistake, would refuse lower fencing tokens than theirs.
+    /// Raises this cluster's fencing tokens above those that the node has obeyed. A node that has obeyed the masters of
+    /// another cluster, one that was lost or created by mistake, would refuse lower tokens.
     async fn outrank_earlier_masters(&self, node: &NodeId, register: &pb::Register) -> Result<(), NoSession> {
         let (consensus, highest) = (&self.ctx.consensus, register.highest_fence.unwrap_or_default());
         let state = consensus.state();
@@ -191,7 +193,7 @@ impl Opening {
             .map_err(|_| NoSession::Redirect)
     }
 
-    /// The incarnation under which the node is registered in the log.
+    /// Commits the registration if it changes anything. Returns the incarnation under which the node is registered.
     async fn commit(&self, node: &NodeId, store_id: &str, about: NodeAbout) -> Result<u64, NoSession> {
         // A master that has just started may have accepted the connection before it had applied the revocation.
         let key = self.peer.certificate.as_deref().map(keys::fingerprint);

@@ -50,7 +50,7 @@ fn a_small_network_in_a_large_fleet_downloads_once_although_its_nodes_are_not_ne
 }
 
 #[test]
-fn brief_network_partition_causes_no_extra_download() {
+fn a_brief_outage_costs_no_download() {
     on_fleet::<4>(3, |sim, nodes| {
         split(sim, nodes, 2);
         sim.pin("chat", &model("chat", 1), on_pool("gpu"), false);

@@ -260,7 +260,7 @@ fn nodes_that_use_a_version_get_it_beyond_the_count() {
 }
 
 #[test]
-fn used_version_is_kept_beyond_keep_until_the_first_update_after_its_use_ends() {
+fn a_version_in_use_outlasts_keep_until_the_next_update_after_its_use() {
     on_fleet::<2>(5, |sim, nodes| {
         let set_use = |sim: &mut Sim, revision| {
             let (name, in_use) = (
