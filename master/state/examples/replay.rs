@@ -24,7 +24,8 @@ fn main() -> Result<(), Box<dyn Error>> {
         } else {
             write!(out, "{:?} ", state.apply_encoded(index.parse()?, &bytes)?)?;
         }
-        // Up to 0.6.0, the digest of an earlier version was that of the snapshot format of its time.
+        // Up to release 0.6.0, the digest below cluster version 12 was computed over the old snapshot formats, so it is
+        // not comparable.
         let digest = (state.cluster_version() >= 12).then(|| state.digest().to_string());
         writeln!(out, "{index} {}", digest.unwrap_or_default())?;
     }

@@ -10,7 +10,8 @@ use std::{cmp::Reverse, collections::BTreeMap};
 
 /// Versions whose sizes differ by at most 1/100 probably have the same tensors.
 const SIMILAR_SIZE_DIVISOR: u64 = 100;
-/// A node that keeps up with a model finds its bases among these, however many versions the model has.
+/// How many of the newest commits are searched for bases first. That suffices for a node that keeps up with a model,
+/// however many versions it has.
 const LATEST_COMMITS: usize = 32;
 
 impl State {
@@ -34,13 +35,14 @@ impl State {
         });
         let versions = versions.into_iter().map(|(other, _)| other);
         let pinned = self.pins_of(model).flat_map(|(_, pin)| pin.versions());
-        // A pin file keeps naming the parent, but the pin's last version is then the closer relative.
+        // A pin file names the same base for every update. The pin's other versions with that base are then more
+        // similar than the base itself, so they rank first.
         let (siblings, others): (Vec<_>, Vec<_>) = pinned
             .map(|version| &version.content.model)
             .partition(|other| named.is_some() && self.named_base(other) == named);
         let chosen = siblings.into_iter().chain(named).chain(others).filter(is_usable);
         let mut ranked = Vec::from_iter(chosen.chain(versions));
-        // Formats name their tensors differently.
+        // Prefer bases in the same format, because formats name their tensors differently.
         ranked.sort_by_key(|other| other.format != model.format);
         let mut bases = Vec::new();
         for base in ranked {
@@ -51,8 +53,8 @@ impl State {
         bases
     }
 
-    /// The model's other versions that are staged on `node`, in any order. Those before its [`LATEST_COMMITS`] are left out
-    /// if the latest have enough in the model's format.
+    /// The model's other versions that are staged on `node`, in any order. Versions older than the [`LATEST_COMMITS`]
+    /// are omitted if the newest ones give enough bases in the model's format.
     fn candidates<'a>(&'a self, node: &NodeId, model: &'a ModelRef) -> Vec<(&'a ModelRef, &'a ModelVersion)> {
         let is_staged = |&(other, artifact): &(&ModelRef, &ModelVersion)| {
             let copy = artifact.placements.get(node);

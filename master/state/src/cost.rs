@@ -1,4 +1,4 @@
-//! What jobs have cost.
+//! The cost of jobs: their duration and the traffic that they caused.
 
 use crate::{State, TaskKind};
 use mooncake_proto::{
@@ -7,12 +7,12 @@ use mooncake_proto::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The bytes that one node has received, including repeats.
+/// The bytes that one node has received, including any that it received twice.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// From the source, or in a push.
+    /// Bytes from the source, or from a push.
     pub source_bytes: u64,
-    /// From other nodes.
+    /// Bytes from other nodes.
     pub peer_bytes: u64,
     /// The part of `peer_bytes` that came from other zones. `None` if the node has no zone.
     pub cross_zone_bytes: Option<u64>,
@@ -35,12 +35,12 @@ impl Traffic {
     }
 }
 
-/// The sum of what one node has reported for one job.
+/// The total traffic that one node has reported for one job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Tally {
-    /// The latest attempt that it includes.
+    /// The latest attempt that the total includes.
     pub(crate) attempt: u64,
-    /// `None` if a report lacked its traffic.
+    /// The total, or `None` if any report lacked its traffic.
     traffic: Option<Traffic>,
 }
 
@@ -53,7 +53,7 @@ impl Tally {
 }
 
 impl State {
-    /// `None` until the job has ended.
+    /// The job's duration and traffic. `None` until the job has ended.
     pub(crate) fn job_cost(&self, id: &JobId) -> Option<JobCost> {
         let record = self.data.jobs.get(id)?;
         let job = &record.job;

@@ -28,14 +28,14 @@ pub enum DeleteScope {
 pub struct Tombstone {
     /// Fencing token: above all earlier attempts of the model, and below all later ones.
     pub attempt: u64,
-    /// The node keeps the copy if it is in use.
+    /// Whether this is an eviction, in which case the node keeps the copy if it is in use.
     pub eviction: bool,
 }
 
 /// The latest prune of a model version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Prune {
-    /// The attempt of its tombstones.
+    /// The attempt number of the tombstones that the prune created.
     pub attempt: u64,
     /// Nodes keep the copies that were used after this time.
     pub unused_since_ms: u64,
@@ -46,7 +46,7 @@ pub(crate) struct Prune {
 pub struct Deletion {
     /// The nodes that get a tombstone.
     pub nodes: Vec<NodeId>,
-    /// No placement remains, so the model is forgotten.
+    /// Whether no placement remains, so that the model is forgotten.
     pub frees_name: bool,
 }
 
@@ -108,7 +108,7 @@ impl State {
         })
     }
 
-    /// `nodes` must be sorted.
+    /// Checks that the copies on `nodes` may be deleted. `nodes` must be sorted.
     fn check_deletion(
         &self,
         model: &ModelRef,
@@ -126,7 +126,7 @@ impl State {
         }
         let deleted = |node: &NodeId| nodes.binary_search(node).is_ok();
         let supply_remains = match &artifact.acquiring {
-            // Downloads for other networks may yet fail, so they do not replace the holders.
+            // Downloads for other networks may still fail, so at least one node with a complete copy must remain too.
             Some(_)
                 if self.cluster_version() >= crate::history::versions::NETWORKS_CLUSTER_VERSION
                     && self.is_available(artifact) =>

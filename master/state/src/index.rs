@@ -15,9 +15,9 @@ pub(crate) struct Index {
     pub(crate) live_by_model: OrdMap<ModelRef, OrdSet<JobId>>,
     /// Live jobs by the nodes they name, the seed included.
     pub(crate) live_by_node: OrdMap<NodeId, OrdSet<JobId>>,
-    /// Artifacts with a placement on the node.
+    /// The model versions with a placement on each node.
     pub(crate) models_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
-    /// Those of `models_by_node` that are not staged there.
+    /// The subset of `models_by_node` that is not staged on the node.
     pub(crate) unstaged_by_node: OrdMap<NodeId, OrdSet<ModelRef>>,
     /// The nodes that have yet to confirm a deletion of the model.
     pub(crate) deleting_nodes: OrdMap<ModelRef, OrdSet<NodeId>>,
@@ -29,7 +29,7 @@ pub(crate) struct Index {
     pub(crate) terminal: OrdSet<(u64, JobId)>,
     /// All jobs by when they were created.
     pub(crate) created: OrdSet<(u64, JobId)>,
-    /// The same for each model version.
+    /// The jobs of each model version, by when they were created.
     pub(crate) created_by_model: OrdMap<ModelRef, OrdSet<(u64, JobId)>>,
     /// Pruned jobs by when they ended.
     pub(crate) past: OrdSet<(u64, JobId)>,
@@ -39,13 +39,13 @@ pub(crate) struct Index {
     pub(crate) unreferenced: OrdSet<Digest>,
     /// The total size of all blobs.
     pub(crate) blob_bytes: u64,
-    /// Unsealed artifacts that no live job needs, by `unwanted_since_ms`.
+    /// Unsealed model versions that no live job needs, by `unwanted_since_ms`.
     pub(crate) unwanted: OrdSet<(u64, ModelRef)>,
     /// The models that callers uploaded.
     pub(crate) pushed: OrdSet<ModelRef>,
     /// The models that each team pays for.
     pub(crate) models_by_payer: OrdMap<String, OrdSet<ModelRef>>,
-    /// By repository: the order and the target of each commit that has a sealed version.
+    /// For each repository, the request order and the target (commit id) of each commit that has a sealed version.
     pub(crate) sealed_commits: OrdMap<String, OrdSet<(u64, String)>>,
 }
 
@@ -253,7 +253,7 @@ impl Index {
         }
     }
 
-    /// Updates `unwanted`. `before` is the artifact's previous `unwanted_since_ms`.
+    /// Updates `unwanted`. `before` is the model version's previous `unwanted_since_ms`.
     pub(crate) fn set_unwanted(&mut self, model: &ModelRef, before: Option<u64>, artifact: &ModelVersion) {
         if let Some(at) = before {
             self.unwanted.remove(&(at, model.clone()));

@@ -24,9 +24,9 @@ record! {
         default {
             2 => options: Option<JobOptions>,
             3 => intent: Option<JobIntent>,
-            /// `None` if the job predates cluster version 7.
+            /// Who started the job. `None` if the job predates cluster version 7.
             4 => creator: Option<Creator>,
-            /// Set if a scoped token created the job.
+            /// The team or scope that the job belongs to. Set only if a scoped token created the job.
             5 => owner: Option<Owner>,
             /// The cause of the job's error.
             6 => cause: Option<Cause>,
@@ -36,14 +36,15 @@ record! {
             8 => failed_downloads: u32,
             /// The attempt number of the last such download, which may be older than the job.
             9 => last_failed_download: u64,
-            /// Without `most_bytes`: how much of each lost copy was back when its last attempt failed.
+            /// For a job without `most_bytes`: how many bytes of each lost copy had been fetched again when its last
+            /// attempt failed.
             10 => refetched_bytes: BTreeMap<NodeId, u64>,
-            /// The most that each node has had when an attempt failed, since it last lost a staged copy. `None` if the job
-            /// predates cluster version 20.
+            /// The most verified bytes that each node had when an attempt failed, since it last lost a staged copy.
+            /// `None` if the job predates cluster version 20.
             11 => most_bytes: Option<BTreeMap<NodeId, u64>>,
-            /// The end of a pause that its sources have asked for.
+            /// The end of a pause that the job's sources have requested.
             12 => source_paused_until_ms: u64,
-            /// The traffic that its nodes have reported, by their position in `job.views`.
+            /// The traffic that the job's nodes have reported, by their index in `job.views`.
             13 => tallies: BTreeMap<u32, crate::cost::Tally>,
         }
     }
@@ -100,14 +101,15 @@ pub struct Job {
     pub last_error: Option<String>,
     /// When each status was reached.
     pub transitions: BTreeMap<JobStatus, u64>,
-    /// At some point during this job, the model was sealed and a live node had all of it. The job no longer needs its seed.
+    /// Whether, at some point during this job, the model was sealed and a live node had all of it. The job then no
+    /// longer needs its seed.
     pub seeded: bool,
     /// The job's view of each placement: the targets, then the seed if it is not a target.
     pub views: Vec<View>,
     /// The log index of the last change that a caller can see.
     pub version: u64,
-    /// Higher values get a node's link, slots and space first. Default: 0. This struct is encoded by position and
-    /// predates the field, so snapshots store it separately.
+    /// Higher values get a node's bandwidth, transfer slots and disk space first. Default: 0. This struct is encoded by
+    /// position and predates the field, so snapshots store it separately.
     #[serde(skip)]
     pub priority: i8,
 }
@@ -133,11 +135,11 @@ pub struct View {
     pub checksum_verified: bool,
     /// Why the placement, or its latest attempt, failed. A staged placement has an error only while its copy is lost.
     pub last_error: Option<String>,
-    /// When it was `planned`.
+    /// When the placement became `planned`.
     pub planned_ms: u64,
-    /// When it became `acquiring`.
+    /// When the placement became `acquiring`.
     pub acquiring_ms: Option<u64>,
-    /// When it became `staged` or `failed`.
+    /// When the placement became `staged` or `failed`.
     pub finished_ms: Option<u64>,
 }
 
@@ -246,7 +248,7 @@ pub struct JobOptions {
     pub generation: Option<u64>,
     /// Nodes that take over, in this order, if the seed goes down.
     pub spare_seeds: Vec<NodeId>,
-    /// This many of the spare seeds that are targets download a share of the source each.
+    /// How many of the spare seeds that are also targets each download a share of the source.
     pub extra_seeds: u32,
 }
 
@@ -255,13 +257,13 @@ pub struct JobOptions {
 pub struct JobIntent {
     /// Who requested the job.
     pub purpose: Purpose,
-    /// The labels that its targets were selected by. `None`: they were named.
+    /// The labels that selected the job's targets. `None` if the caller named the targets.
     pub selector: Option<BTreeMap<String, String>>,
-    /// The number of matching nodes to select. `None`: all of them.
+    /// The number of matching nodes to select. `None` selects all of them.
     pub count: Option<u32>,
     /// The caller did not name the seed.
     pub any_seed: bool,
-    /// The node that listed its source, or else the first target that the caller named.
+    /// The node that listed the job's source, or else the first target that the caller named.
     pub preferred_seed: Option<NodeId>,
 }
 
@@ -291,7 +293,7 @@ pub enum Purpose {
 /// Who started a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Creator {
-    /// The token's name.
+    /// The name of the token that created the job.
     pub(crate) by: Option<String>,
     /// The pin that the job stages or uploads a version for.
     pub(crate) pin: Option<String>,
@@ -310,7 +312,7 @@ pub(crate) enum Owner {
 pub struct Cause {
     /// The name of a [`Code`], which may be from a later release.
     pub code: String,
-    /// Continues the message, and can name any team's models or sources.
+    /// Text that continues the error message. It is stored separately because it can name any team's models or sources.
     pub private_detail: String,
 }
 
@@ -381,7 +383,8 @@ impl State {
 
     /// One of the version's live jobs that has the node as a target or seed.
     pub fn live_job_for(&self, model: &ModelRef, node: &NodeId) -> Option<&Job> {
-        // Either set can be large: a node may have a long queue, and a pull creates one job for each node.
+        // Iterate over the smaller set. Either can be large: a node may have a long queue, and a pull creates one job
+        // for each node.
         let mut sets = [
             self.index.live_by_node.get(node)?,
             self.index.live_by_model.get(model)?,
@@ -392,7 +395,7 @@ impl State {
         Some(&self.data.jobs[id].job)
     }
 
-    /// The jobs that differ from those of `earlier`, as they were and as they are. The cost grows only with their number.
+    /// The old and the new form of each job that has changed since `earlier`. The cost grows only with their number.
     pub fn changed_jobs<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = &'a Job> {
         use imbl::ordmap::DiffItem::{Add, Remove, Update};
         let records = earlier
@@ -464,8 +467,8 @@ impl State {
             .is_some_and(|url| url != PUSH_SOURCE)
     }
 
-    /// Of the jobs that could download a model, the lowest value goes next: those whose download has not failed, then those whose
-    /// download failed longest ago, and last those whose sources are not readable.
+    /// A sort key for the jobs that could download a model, of which the lowest goes next. Jobs whose download has not
+    /// failed come first, then those whose download failed longest ago, and last those whose sources are not readable.
     pub fn download_order(&self, id: &JobId) -> impl Ord + std::fmt::Debug + use<> {
         let record = self
             .data
@@ -475,8 +478,8 @@ impl State {
         (record.is_none(), record.map(|record| record.last_failed_download))
     }
 
-    /// What a new job takes over from the live ones: the last failure of its download, so that it does not
-    /// count as untried, and the end of any pause.
+    /// What a new job inherits from the model's live jobs: the attempt number of its sources' last failed download, so
+    /// that they do not count as untried, and the end of any pause.
     pub(crate) fn download_history(&self, create: &CreateJob, sources: Digest) -> (u64, u64) {
         // Most jobs are for a model that needs no download.
         if self
@@ -563,8 +566,8 @@ impl State {
         origin
     }
 
-    /// The cause of the job's `last_error`, or of that of its placement on `node`. `None` unless it goes back to a failed
-    /// task or check, at cluster version 8 or later.
+    /// The cause of the job's `last_error`, or of the error of its placement on `node`. `None` unless the error comes
+    /// from a failed task or check, at cluster version 8 or later.
     pub fn cause(&self, job: &JobId, node: Option<&NodeId>) -> Option<&Cause> {
         let record = self.data.jobs.get(job)?;
         node.map_or(record.cause.as_ref(), |node| record.node_causes.get(node))
@@ -609,7 +612,8 @@ impl State {
             manifest: BlobRef::Stored(artifact.manifest),
             sources: match origin {
                 Some(origin) => BlobRef::Stored(origin.sources),
-                // Staged before cluster version 3: only peers can supply it.
+                // A model that was staged before cluster version 3 has no recorded sources, so only peers can supply
+                // it.
                 None => BlobRef::Inline(
                     Sources(vec![String::new(); artifact.files as usize])
                         .encode()

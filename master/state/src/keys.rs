@@ -3,9 +3,10 @@
 use crate::State;
 use mooncake_proto::{digest::Digest, ids::NodeId};
 
-/// The most keys that are remembered. A node gets all revocations in one frame, which this many fit into.
+/// The most keys that are remembered. This many fit into the single frame in which a node gets all revocations.
 pub(crate) const MAX_KEYS: usize = 16_384;
-/// The most keys that are revoked at a time. They are never forgotten, so this leaves capacity for the others.
+/// The most keys that can be revoked at a time. Revoked keys are never forgotten, so this leaves capacity for the other
+/// keys.
 pub const MAX_REVOKED_KEYS: usize = 8_192;
 /// The owner of a key that several nodes may use.
 pub const SHARED_KEY_OWNER: &str = "*";
@@ -15,11 +16,11 @@ record! {
     pub struct KeyRecord {
         1 => is_revoked: bool,
         default {
-            /// A node's id, `master ID` or [`SHARED_KEY_OWNER`].
+            /// Who uses the key: a node's id, `master ID` or [`SHARED_KEY_OWNER`].
             2 => owner: Option<String>,
-            /// When a process last began to use it.
+            /// When a process last began to use the key.
             3 => seen_ms: Option<u64>,
-            /// When it was last revoked, or that was undone.
+            /// When the key was last revoked or unrevoked.
             4 => changed_ms: Option<u64>,
         }
     }
@@ -46,7 +47,7 @@ impl State {
         self.keys().filter(|(_, record)| record.is_revoked).count()
     }
 
-    /// Rises with every revocation and every undo.
+    /// The time of the latest revocation or undo. It increases strictly with each.
     pub fn revocations_changed_ms(&self) -> u64 {
         self.data.revocations_changed_ms
     }
@@ -67,7 +68,7 @@ impl State {
         record.is_some_and(|record| record.enforces_revocations)
     }
 
-    /// The registered nodes that have used this key last.
+    /// The registered nodes whose most recently used key is this one.
     pub fn nodes_with_key(&self, key: Digest) -> impl Iterator<Item = &NodeId> {
         let nodes = self.data.nodes.iter();
         nodes.filter_map(move |(id, record)| (record.key == Some(key)).then_some(id))

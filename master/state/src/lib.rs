@@ -5,20 +5,21 @@
 //!   [`State::digest`] on every master.
 //! - **Idempotent.** Applying a command twice equals applying it once, even with others in between if it is fenced.
 //! - **Final states.** Nothing changes a terminal job, or a job's [`View`] of a placement that has failed.
-//! - **Fenced.** A report counts only if its artifact (model version), generation, node, incarnation and attempt all
-//!   match. Otherwise the reply is [`Reply::Stale`] and the digest stays the same.
-//! - Every history of a job or a view is a path through the API's state diagrams. States that are passed in one step all
-//!   get that step's time.
+//! - **Fenced.** A report counts only if its model version, generation, node, incarnation and attempt all match.
+//!   Otherwise the reply is [`Reply::Stale`] and the digest stays the same.
+//! - Every history of a job or a view is a path through the API's state diagrams. States that are passed in one step
+//!   all get that step's time.
 //!
 //! Not guaranteed: that a node really has what it reported. The seal (the committed root digest) prevents publishing
 //! wrong content, and `ReportLost` corrects the record once the node reports a loss. Nor does a job end by itself: that
 //! takes a change of node status, a report or a deadline, which the leader proposes.
 //!
-//! Layout: one module per entity (`job`, `model`, `node`, `pin`, ...) holds its record and queries. `log` defines the log
-//! entries, `apply` applies them, `format` has the stored encodings, and `history` reads those of earlier releases. [`rules`]
-//! has the status rules as pure functions, and [`views`] builds API responses.
+//! Layout: one module per entity (`job`, `model`, `node`, `pin`, ...) holds its record and queries. `log` defines the
+//! log entries, `apply` applies them, `format` has the stored encodings, and `history` reads those of earlier releases.
+//! [`rules`] has the status rules as pure functions, and [`views`] builds API responses.
 //!
-//! Stored types that only derive `Serialize` are encoded by position and must never change. Add new fields to a `record!`.
+//! Stored types that only derive `Serialize` are encoded by position and must never change. Add new fields to a
+//! `record!`.
 
 #[cfg(all(feature = "sabotage", not(debug_assertions)))]
 compile_error!("the feature `sabotage` breaks the product on purpose: it exists in debug builds only");

@@ -1,4 +1,5 @@
-//! What requests for a source have resolved to. A request that names the same content exactly then needs no source.
+//! Remembers what requests for a source have resolved to, so that a later request for exactly the same content need not
+//! contact the source.
 
 use crate::State;
 use mooncake_proto::{api::Warning, digest::Digest, ids::ModelRef};
@@ -18,24 +19,25 @@ record! {
             3 => name: Option<String>,
             /// The id that a hub gave for the repository, which may have been renamed.
             4 => repository: Option<String>,
-            /// The source had neither ETags nor times.
+            /// Whether the source gave neither ETags nor modification times.
             5 => is_unversioned: bool,
-            /// What the listing found wrong with the files.
+            /// The warnings about the files that listing the source produced.
             6 => warnings: Vec<Warning>,
         }
     }
 }
 
 record! {
-    /// A [`ListedRequest`] and the version that it gave.
+    /// A [`ListedRequest`] and the version that it resolved to.
     pub struct Listing {
         /// What the caller asked for.
         1 => request: ListedRequest,
-        /// The version that it gave.
+        /// The model version that the request resolved to.
         2 => model: ModelRef,
-        /// An unsealed version's name can later get other content.
+        /// The digest of the version's manifest. It is recorded because an unsealed version's name can later get other
+        /// content.
         3 => manifest: Digest,
-        /// The blob with the source of each file, which this record keeps.
+        /// The digest of the blob with each file's source. This record holds a reference to that blob.
         4 => sources: Digest,
         /// The log index of the latest such request.
         5 => index: u64,
@@ -43,7 +45,7 @@ record! {
 }
 
 impl Listing {
-    /// Whether the same request gave both.
+    /// Whether both listings come from the same request and resolved to the same version.
     pub(crate) fn repeats(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.request, &other.request);
         (own.key, &own.lock, &own.name, &self.model) == (theirs.key, &theirs.lock, &theirs.name, &other.model)

@@ -28,15 +28,15 @@ record! {
             3 => author: Option<Author>,
             /// The cause of the failure that the entry reports.
             4 => cause: Option<Cause>,
-            /// What the node has received in the attempt whose end the entry reports, if it knows.
+            /// The traffic of the attempt whose end the entry reports, if the node knows it.
             5 => traffic: Option<crate::Traffic>,
         }
     }
 }
 
 variants! {
-    /// A change of the state. One with a `generation` applies only while its pin or model has that generation, and one with a
-    /// `report` only while all of that matches.
+    /// A change of the state. A variant with a `generation` applies only while its pin or model has that generation.
+    /// One with a `report` applies only while every field of that [`ReportId`] matches.
     #[allow(missing_docs, reason = "the variants describe their fields")]
     pub enum Mutation {
         /// A node opened a session. With another store id it is a new incarnation, which holds nothing of the old one.
@@ -88,7 +88,8 @@ variants! {
         /// Cancels a job.
         9 => CancelJob("cancel_job") {
             1 => job: JobId,
-            /// The verified bytes that the leader last saw, by index in [`Job::views`], which is shorter than a node id.
+            /// The verified bytes that the leader last saw for each node. Keyed by index in [`Job::views`], which takes
+            /// less space than a node id.
             2 => progress: Vec<(u32, u64)>,
         }
         /// The node found its copy intact after `jobs` were created. `checked` is false for a client that is too old to
@@ -145,7 +146,7 @@ variants! {
             2 => failure: Failure,
             3 => verified_bytes: u64,
             default {
-                /// What is left of a pause that the source has asked for.
+                /// The remaining time of a pause that the source has requested.
                 4 => source_pause_ms: u64,
             }
         }
@@ -183,18 +184,19 @@ variants! {
         29 => DeletePin("delete_pin") {
             1 => name: String,
             default {
-                /// The owner and the generation that the pin must have. Its versions then count as old ones.
+                /// The owner and the generation that the pin must have. If set, its versions count as superseded.
                 2 => owned: Option<(String, u64)>,
             }
         }
         /// Gives a pin to a team, or to none.
         30 => TransferPin("transfer_pin") { 1 => name: String, 2 => team: Option<String>, }
-        /// Replaces the pin's chosen nodes. Those that it drops keep their link until they are `released`.
+        /// Replaces the pin's chosen nodes. Dropped nodes keep their link until they are `released`.
         31 => PlacePin("place_pin") {
             1 => name: String,
             2 => generation: u64,
             3 => chosen: BTreeSet<NodeId>,
-            /// `None` before cluster version 10, where no node keeps its link.
+            /// The dropped nodes that may now remove their link. `None` before cluster version 10, where no node keeps
+            /// its link.
             4 => released: Option<BTreeSet<NodeId>>,
         }
         /// Creates a job for one of the pin's versions.
@@ -205,7 +207,8 @@ variants! {
             4 => priority: i8,
             5 => options: JobOptions,
         }
-        /// Sets the priority of a pin's job and ends it on the `released` targets. If no others are open, cancels it.
+        /// Sets the priority of a pin's job, and ends it on the `released` targets. Cancels the job if no unfinished
+        /// target remains.
         33 => AmendPinJob("amend_pin_job") {
             1 => name: String,
             2 => generation: u64,
@@ -237,11 +240,11 @@ variants! {
         39 => Prune("prune") {}
         /// Sets the retention limits.
         40 => SetLimits("set_limits") { 1 => limits: Limits, }
-        /// Follows a restore or recovery. Running attempts get new fencing tokens.
+        /// Raises the recovery epoch after a restore or recovery. Running attempts get new fencing tokens.
         41 => RaiseRecoveryEpoch("raise_recovery_epoch") { 1 => epoch: u64, }
         /// Makes every later fencing token exceed `floor`, which a node has obeyed under other masters.
         42 => RaiseAttempts("raise_attempts") { 1 => floor: u64, }
-        /// All masters can read this version's entries.
+        /// Raises the cluster version, once all masters can read that version's entries.
         43 => SetClusterVersion("set_cluster_version") { 1 => version: u32, }
 
         /// Starts another download of a sealed model from the sources of `job`, for targets that reach none of its holders.
@@ -255,10 +258,11 @@ variants! {
             6 => job: JobId,
         }
 
-        /// Its index is the [`PinChange::began`] of a later entry.
+        /// Marks the start of a pin update. This entry's log index becomes the [`PinChange::began`] of a later entry.
         45 => BeginUpdate("begin_update") {
             default {
-                /// If this pin's rollout has finished, it drops a version that it keeps only as the good one, to make space.
+                /// A pin to make space in. If its rollout has finished, it drops a version that it keeps only as the
+                /// good version.
                 1 => pin: Option<String>,
             }
         }
@@ -278,12 +282,12 @@ variants! {
         /// Gives the cluster its [identity](crate::State::identity), unless it has one.
         47 => SetIdentity("set_identity") { 1 => disk_ids: Vec<String>, }
 
-        /// Stops a running task. That spends no attempt, and leaves no error.
+        /// Stops a running task. That uses up no attempt, and records no error.
         48 => StopTask("stop_task") {
             1 => report: ReportId,
             2 => reason: StopReason,
             default {
-                /// What is left of a pause that the source has asked for.
+                /// The remaining time of a pause that the source has requested.
                 3 => source_pause_ms: u64,
             }
         }
@@ -302,7 +306,7 @@ variants! {
         53 => SetNodeKey("set_node_key") { 1 => node: NodeId, 2 => key: Digest, 3 => owner: String, 4 => enforces_revocations: bool, }
         /// A master has connected with this TLS key.
         54 => SetMasterKey("set_master_key") { 1 => id: u64, 2 => key: Digest, 3 => owner: String, }
-        /// Locks a key out. The nodes that have used it last are down, and their copies are lost.
+        /// Revokes a key. The nodes whose latest key it is are marked as down, and their copies as lost.
         55 => RevokeKey("revoke_key") { 1 => key: Digest, 2 => owner: Option<String>, }
         /// Undoes a revocation.
         56 => UnrevokeKey("unrevoke_key") { 1 => key: Digest, }
@@ -312,9 +316,9 @@ variants! {
 /// Why the leader stops a task that has not failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StopReason {
-    /// Higher ranks need its slot.
+    /// Tasks of higher rank need the task's transfer slot.
     Preempted,
-    /// Its source supplies nothing, so another job's download goes next.
+    /// The task's source supplies no data, so another job's download goes next.
     SourceStalled,
 }
 
@@ -327,7 +331,7 @@ record! {
             1 => engines: Vec<(EngineId, Option<EngineOutcome>)>,
             /// See [`Reloads::is_finished`].
             2 => is_finished: bool,
-            /// The version becomes the good one, which ends its rollout.
+            /// Whether the current version becomes the good version, which ends its rollout.
             3 => is_good: bool,
             /// See [`Reloads::load_ms`].
             4 => load_ms: u64,
@@ -349,22 +353,22 @@ pub type EngineId = (NodeId, String);
 /// How an engine has fared with a pin's current version. Only masters up to 0.6.0 record anything but `Failed`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EngineOutcome {
-    /// It has the version.
+    /// The engine serves the version.
     Serving,
-    /// It went down after its reload.
+    /// The engine went down after its reload.
     Down,
-    /// It went down while it was `Serving`.
+    /// The engine went down while it was `Serving`.
     Lost,
-    /// It failed for this reason, and gets no further turn for the version until reloads are resumed.
+    /// The engine failed for this reason. It may not reload the version again until reloads are resumed.
     Failed(String),
-    /// It got the version from a reload.
+    /// The engine got the version from a reload.
     Reloaded,
-    /// It was `Reloaded`, and then silent.
+    /// The engine was `Reloaded`, and then stopped reporting.
     LostAfterReload,
 }
 
 record! {
-    /// An engine's turn, which permits the reload with this ticket.
+    /// An engine's turn: its permission to perform the reload with this ticket.
     pub struct ReloadSlot {
         /// The engine's node.
         1 => node: NodeId,
@@ -375,9 +379,10 @@ record! {
         default {
             /// The engine has begun a load in this turn. Before cluster version 22, setting `is_inherited` clears this.
             4 => is_started: bool,
-            /// The slot is outside the limit: the engine was already unavailable, or belongs to another team than the pin.
+            /// Whether the slot does not count against the limit, because the engine was already unavailable or belongs
+            /// to another team than the pin.
             5 => is_foreign: bool,
-            /// It was granted before the current version's rollout began, ended or was resumed.
+            /// Whether the slot was granted before the current version's rollout began, ended or was resumed.
             6 => is_inherited: bool,
         }
     }
@@ -391,11 +396,11 @@ record! {
         default {
             /// See [`Job::priority`].
             2 => priority: i8,
-            /// Checks and spare seeds.
+            /// The job's verification options and spare seeds.
             3 => options: JobOptions,
             /// Who requested the job, and how its nodes were chosen.
             4 => intent: JobIntent,
-            /// The name that moves to the model when it is sealed.
+            /// The branch or tag that moves to the model when it is sealed.
             5 => naming: Option<Naming>,
             /// The caller uploads the files.
             6 => is_push: bool,
@@ -403,7 +408,7 @@ record! {
             7 => push_pin: Option<String>,
             /// The listing from which the model's files were selected.
             8 => listing: Option<String>,
-            /// The request whose listing gave the manifest. `None` before cluster version 23.
+            /// The source request that resolved to the manifest. `None` before cluster version 23.
             9 => listed: Option<crate::ListedRequest>,
         }
     }
@@ -421,13 +426,14 @@ record! {
         default {
             /// The version to stage. `None` keeps the pin's versions.
             4 => content: Option<PinContent>,
-            /// The name that moves to `content` when that is current. Its `filters` are empty: see `options`.
+            /// The branch or tag that moves to `content` when that becomes current. Its `filters` are empty, because
+            /// `options` has them.
             5 => naming: Option<Naming>,
             /// The options that selected and named the files of `content`. They are recorded with `naming`.
             6 => options: SourceOptions,
-            /// `None` only before cluster version 5.
+            /// Whether the last copies of the pin's old versions stay protected. `None` only before cluster version 5.
             7 => keep_last_copy: Option<bool>,
-            /// `None` only before cluster version 10.
+            /// When the update becomes current. `None` only before cluster version 10.
             8 => terms: Option<PinTerms>,
             /// The owner that a new pin gets, and that an existing one must have.
             9 => owner: Option<String>,
@@ -435,15 +441,15 @@ record! {
             10 => source: Option<String>,
             /// Starts a new generation even if nothing changes, so that failed nodes are retried immediately.
             11 => retry: bool,
-            /// `None` keeps the pin's limit.
+            /// The limit on concurrently reloading engines. `None` keeps the pin's limit.
             12 => max_reloading: Option<MaxReloading>,
             /// The training step of `content`.
             13 => step: Option<u64>,
             /// The log index at which the work on `content` began.
             14 => began: Option<u64>,
-            /// The change is stale if [`State::is_superseded`].
+            /// If set, the change is refused as stale when [`State::is_superseded`] holds.
             15 => unless_superseded: bool,
-            /// Lifts the stop of the pin's rollout, and frees its budget.
+            /// Resumes the pin's stopped rollout, and resets the count of engines against `max_reloading`.
             16 => resume_reloads: bool,
             /// Drops the good version if it is beyond `keep`.
             17 => release_good_version: bool,
@@ -451,7 +457,7 @@ record! {
             18 => request: Option<Box<crate::StoredRequest>>,
             /// The listing from which the files of `content` were selected.
             19 => listing: Option<String>,
-            /// The request whose listing gave `content`. `None` before cluster version 23.
+            /// The source request that resolved to `content`. `None` before cluster version 23.
             20 => listed: Option<crate::ListedRequest>,
         }
     }
@@ -462,12 +468,14 @@ record! {
 pub enum ExtraDigests {
     /// The download has not ended, an earlier release did it, or the masters have adopted the model from a node.
     Unchecked {
-        /// Before cluster version 22, jobs then count the files as verified.
+        /// Whether every extra digest is labeled with its algorithm. Before cluster version 22, jobs then count the
+        /// files as verified.
         all_labeled: bool,
     },
-    /// Every file has its digest.
+    /// Every file matches its digest.
     Matched,
-    /// The checksum of the file at this path is a SHA-256 in base64, but not the file's. Only 0.6.0 and earlier sealed such a model.
+    /// The checksum of the file at this path looks like a base64 SHA-256, but does not match the file. Only 0.6.0 and
+    /// earlier sealed such a model.
     Unmatched(String),
 }
 
@@ -495,9 +503,9 @@ pub struct CreateJob {
     pub manifest: BlobRef,
     /// The output of [`mooncake_proto::manifest::Sources::encode`].
     pub sources: BlobRef,
-    /// The block size, used only if the artifact is new.
+    /// The block size, used only if the model version is new.
     pub block_size_bytes: u32,
-    /// The algorithm of the block digests, used only if the artifact is new.
+    /// The algorithm of the block digests, used only if the model version is new.
     pub algorithm: Algorithm,
     /// The node that downloads from the source.
     pub seed: NodeId,
@@ -521,7 +529,7 @@ impl Mutation {
         Entry::new(self, now_ms)
     }
 
-    /// The label of a leader's own mutation in metrics.
+    /// The label in metrics for a mutation that the leader proposes by itself.
     pub fn metric_label(&self) -> &'static str {
         match self {
             Self::CreateJob { .. } => "create_job_with_intent",
@@ -530,7 +538,7 @@ impl Mutation {
         }
     }
 
-    /// The failure of an attempt whose source has asked for no pause.
+    /// Creates the report of a failed attempt whose source has requested no pause.
     pub fn failed(report: ReportId, failure: Failure, verified_bytes: u64) -> Self {
         Self::ReportFailed {
             report,

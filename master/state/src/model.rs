@@ -20,21 +20,25 @@ record! {
             /// The token scope of each source list, by its digest. See [`State::source_scope`].
             4 => source_scopes: BTreeMap<Digest, Scope>,
             5 => source_fault: Option<SourceFault>,
-            /// The team whose request keeps it in the cluster.
+            /// The team whose request keeps the version in the cluster, and whose quota it counts against.
             6 => payer: Option<String>,
-            /// A caller uploaded it.
+            /// Whether a caller uploaded the version.
             7 => is_pushed: bool,
-            /// Where its files are objects: the URL of a bucket's directory, a space, and a digest of the endpoint.
+            /// Where the files were read, if they are objects in a bucket: the URL of the bucket's directory, a space,
+            /// and a digest of the endpoint.
             8 => bucket_location: Option<String>,
-            /// Set if its manifest has extra digests.
+            /// The result of checking the manifest's extra digests. `None` if it has none.
             9 => extra_digests: Option<ExtraDigests>,
-            /// A checksum in its manifest looks like a digest that no node can compute. Set once it has a job at version 22.
+            /// Whether a checksum in the manifest looks like a digest that no node can compute. Set by the first job at
+            /// cluster version 22 or later.
             10 => has_unknown_digest: bool,
-            /// When its first job was created. Set from version 22, and not for a model that was found on a node.
+            /// When the version's first job was created. Set from cluster version 22, but not for a model that was
+            /// found on a node.
             11 => created_ms: Option<u64>,
-            /// When a caller last asked for it with a job, or a pin switched to it. Set from version 23.
+            /// When a caller last requested the version with a job, or a pin switched to it. Set from cluster version
+            /// 23.
             12 => requested_ms: Option<u64>,
-            /// Set from version 23.
+            /// The version's latest prune. Set from cluster version 23.
             13 => prune: Option<Prune>,
         }
     }
@@ -76,7 +80,7 @@ impl ModelVersion {
         placements.filter_map(|(node, placement)| placement.is_downloading().then_some(node))
     }
 
-    /// Keeps `acquiring` on a running download when that of `node` ends.
+    /// Called when the download on `node` ends. Points `acquiring` at another running download, if there is one.
     pub(crate) fn end_download(&mut self, node: &NodeId) {
         if self.acquiring.as_ref() == Some(node) {
             let next = self.downloaders().find(|other| *other != node).cloned();
@@ -92,16 +96,16 @@ pub(crate) struct Origin {
     pub(crate) seed: NodeId,
 }
 
-/// How a model came into the cluster, unless a caller's job asked for it or an earlier release stored it.
+/// How a model came into the cluster. A model has none if a caller's job requested it, or an earlier release stored it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Provenance {
-    /// Only pins have asked for it.
+    /// Only pins have requested the model.
     Pinned,
-    /// Only pins have asked for it, and this one has moved on to other versions.
+    /// Only pins have requested the model, and the named pin has moved on to other versions.
     Superseded(String),
-    /// It was found on this node.
+    /// The model was found on this node.
     Adopted(NodeId),
-    /// Only pull-through has asked for it.
+    /// Only pull-through has requested the model.
     Pulled,
 }
 
@@ -118,7 +122,7 @@ pub struct SourceFault {
     pub message: String,
     /// When the download failed.
     pub at_ms: u64,
-    /// Consecutive jobs to which these sources gave the wrong content. 0 for any other failure.
+    /// The number of consecutive jobs to which these sources gave the wrong content. 0 for any other failure.
     pub wrong_content: u32,
 }
 
@@ -130,7 +134,7 @@ impl State {
         changes.map(|(Add(model, _) | Remove(model, _) | Update { new: (model, _), .. })| model)
     }
 
-    /// Whether a report of this path would correct that of the node's staged copy, as after its store has moved.
+    /// Whether `local_path` differs from the recorded path of the node's staged copy, as after its store has moved.
     pub fn has_moved(&self, model: &ModelRef, node: &NodeId, local_path: &str) -> bool {
         let recorded = || self.artifact(model)?.placements.get(node)?.local_path.as_deref();
         self.has_reloads()
@@ -230,16 +234,16 @@ impl State {
         self.first_source(&self.origin(model)?.sources)
     }
 
-    /// The source that selects the node's trusted keys: that of its job, or else of the model's download. It has no
-    /// query, which may hold a signature, and is empty if there is none.
+    /// The source URL that selects which keys the node trusts for the model: that of the node's job, or else that of
+    /// the model's download. The query is removed, because it may hold a signature. Empty if there is no source.
     pub fn origin_for_trust(&self, model: &ModelRef, node: &NodeId) -> String {
         let mut jobs = self.live_jobs_of(model).filter(|(_, job)| job.is_open(node));
         let of_job = jobs.find_map(|(_, job)| self.first_source(&job.sources));
         without_query(of_job.or_else(|| self.origin_source(model)))
     }
 
-    /// [`State::origin_for_trust`] for the jobs of a pin's version. A long one loses its last components, so that those
-    /// of all pins fit into one session frame.
+    /// [`State::origin_for_trust`] for the jobs of a pin's version. A long URL loses its last path components, so that
+    /// the URLs of all pins fit into one session frame.
     pub fn pin_origin_for_trust(&self, content: &PinContent) -> String {
         const MAX_BYTES: usize = 512;
         let source = self.first_source(&content.sources);
@@ -270,7 +274,7 @@ impl State {
         in_use.find_map(|sources| record.source_scopes.get(sources))
     }
 
-    /// See [`Provenance`].
+    /// How the model came into the cluster. See [`Provenance`].
     pub fn provenance(&self, model: &ModelRef) -> Option<&Provenance> {
         self.data.models.get(model)?.provenance.as_ref()
     }
@@ -302,14 +306,16 @@ impl State {
         })
     }
 
-    /// If this deletion belongs to a prune: the node keeps its copy if that was used after the returned time.
+    /// If this deletion belongs to a prune, returns its cutoff time. The node keeps a copy that was used after that
+    /// time.
     pub fn pruned_since_ms(&self, model: &ModelRef, deletion: Tombstone) -> Option<u64> {
         let prune = self.data.models.get(model)?.prune?;
         (deletion.eviction && deletion.attempt <= prune.attempt).then_some(prune.unused_since_ms)
     }
 
-    /// Whether even the last copy may be evicted: no pin has the model, and it was pruned, or only pull-through asked for
-    /// it, or pins that have dropped it and do not set `keep_last_copy`.
+    /// Whether even the last copy may be evicted. That requires that no pin lists the model, and one of: it was pruned;
+    /// only pull-through requested it; or only pins requested it, which have dropped it and do not set
+    /// `keep_last_copy`.
     pub fn is_expendable(&self, model: &ModelRef) -> bool {
         let is_unwanted = match self.provenance(model) {
             Some(Provenance::Superseded(pin)) => !self.keeps_last_copy(pin),
@@ -359,7 +365,8 @@ impl State {
         copies
     }
 
-    /// The node whose download of this model id began last among those that never reached a seal. It has their finished files.
+    /// The node with the most recent ended download of any unsealed version of this model id. It still has the files
+    /// that it finished.
     pub fn unfinished_downloader<'a>(&'a self, model: &'a ModelRef) -> Option<&'a NodeId> {
         let unsealed = self
             .artifacts_of(&model.model_id)

@@ -1,4 +1,4 @@
-//! Which commit each branch and tag refers to. [`mooncake_proto::names`] resolves these records.
+//! Records which commit each branch and tag refers to. [`mooncake_proto::names`] resolves these records.
 
 use crate::{Listing, State, bytes::map};
 use imbl::{OrdMap, ordmap::DiffItem};
@@ -34,12 +34,12 @@ pub struct Naming {
 /// The name that a request moves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RefName {
-    /// `main`, because the source has no branches.
+    /// The request moves `main`, because the source has no branches.
     #[default]
     Default,
-    /// None, because the caller named a commit.
+    /// The request moves no name, because the caller named a commit.
     Commit,
-    /// This branch or tag.
+    /// The request moves this branch or tag.
     Named(String),
 }
 
@@ -65,20 +65,22 @@ record! {
             2 => order: u64,
             3 => names: BTreeMap<String, u64>,
             4 => main_by_default: bool,
-            /// By version: the names that jobs asked for, which it gets once it is sealed.
+            /// For each version, the names that jobs requested for it. The commit gets them once that version is
+            /// sealed.
             5 => promised: BTreeMap<ModelRef, Vec<Claim>>,
-            /// One of its versions has been sealed.
+            /// Whether one of the commit's versions has been sealed.
             6 => sealed: bool,
-            /// When pull-through resolved it. Such a record outlives the eviction of its versions.
+            /// Set if pull-through resolved the commit: the sequence number of that request. Such a record outlives the
+            /// eviction of its versions.
             7 => resolved: Option<u64>,
             8 => hub: Option<HubFacts>,
             /// The latest delta base that a caller named. It may be gone.
             9 => base: Option<ModelRef>,
-            /// Each has a model record, or belongs to a pin.
+            /// The commit's versions. Each has a model record, or belongs to a pin.
             10 => versions: BTreeSet<ModelRef>,
             /// For a source without commits: the listing from which the version's files were last selected.
             11 => listing: Option<String>,
-            /// The requests for sources that gave its versions, oldest first. Set from cluster version 23.
+            /// The source requests that resolved to the commit's versions, oldest first. Set from cluster version 23.
             12 => listings: Vec<Listing>,
         }
     }
@@ -89,7 +91,7 @@ record! {
 pub(crate) struct Claim {
     pub(crate) name: String,
     pub(crate) order: u64,
-    /// A job named no branch or tag.
+    /// Whether the name is a default, because a job named no branch or tag.
     pub(crate) by_default: bool,
 }
 
@@ -100,12 +102,12 @@ record! {
         default {
             /// The sequence number of the latest request.
             1 => order: u64,
-            /// By repository and [`names::target`].
+            /// The commits' records, by repository and [`names::target`].
             2 => records: OrdMap<(String, String), CommitRecord> as "map",
-            /// By former id in lower case: its spelling, and its repository.
+            /// For each former repository id in lower case: its original spelling, and the current repository.
             3 => former_ids: OrdMap<String, (String, String)> as "map",
-            /// Whether a hub's revision of 64 digits is a commit, as from cluster version 23. Before, such a version had a
-            /// record of its own.
+            /// Whether a hub's 64-digit revision counts as a commit, as it does from cluster version 23. Before that,
+            /// such a version had a record of its own.
             4 => has_long_commits: bool,
         }
     }
@@ -210,8 +212,8 @@ impl State {
         latest.map(|(name, _)| name.as_str())
     }
 
-    /// What the version has in common with the other subsets of its commit, artifact or listing, and with the other formats
-    /// of its revision.
+    /// The commit, OCI artifact digest, listing or revision that the version is a part of. Other file subsets and
+    /// formats of the same content have the same value.
     pub fn whole_of<'a>(&'a self, model: &'a ModelRef) -> &'a str {
         let record = self.data.names.records.get(&self.data.names.key(model));
         let commit = names::hub_commit(model).or(names::artifact_digest(&model.revision));
@@ -254,7 +256,7 @@ impl State {
             let mut repository = self.view(&id, &pinned)?;
             let named = repository.names().into_iter();
             let named = named.filter_map(|name| repository.named(name, |_| false));
-            // The latest request for `main` decides whether a pin keeps that name.
+            // Also keep the commit with the latest request for `main`, which decides whether a pin keeps that name.
             let latest = repository.revisions.iter().filter(|revision| revision.available);
             let latest = latest.max_by_key(|revision| revision.names.get(MAIN));
             targets.extend(named.chain(latest).map(|revision| revision.target.clone()));
@@ -266,7 +268,8 @@ impl State {
         trimmed.collect()
     }
 
-    /// True only if [`State::repositories_on`] gives the same for the same models in both states.
+    /// A cheap check that [`State::repositories_on`] returns the same result for the same models in both states. It may
+    /// return false even if so.
     pub fn has_same_names(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.data.names, &other.data.names);
         own.records.ptr_eq(&theirs.records)
@@ -311,7 +314,8 @@ impl State {
         nodes
     }
 
-    /// Whether a model id is in scope. After a rename on the hub, so must be the current id and all versions.
+    /// Whether a model id is in scope. After a rename on the hub, the current id and the ids of all its versions must
+    /// be in scope too.
     pub fn is_name_in_scope(&self, scope: &Scope, model_id: &str) -> bool {
         let repository = self.data.names.repository(model_id);
         let mut versions = self
@@ -352,7 +356,8 @@ impl State {
         for (target, record) in names.of(id) {
             let (mut revision, mut record) = (Revision::default(), Cow::Borrowed(record));
             revision.available = record.sealed || record.resolved.is_some();
-            // A node that has staged it must not wait for the next policy to learn its names.
+            // Include the names of a commit that is not sealed yet, so that a node which stages it need not wait for
+            // the next policy to learn them.
             if !revision.available {
                 let claims = Vec::from_iter(record.promised.values().flatten().cloned());
                 claims.iter().for_each(|claim| record.to_mut().take(claim));

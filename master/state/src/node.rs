@@ -21,9 +21,9 @@ record! {
         1 => node: Node,
         default {
             2 => is_draining: bool,
-            /// The policy revision at which it last entered service.
+            /// The policy revision at which the node last entered service.
             3 => joined_revision: Option<u64>,
-            /// Set once a caller has labeled it.
+            /// The node's labels by origin. Set once a caller has labeled the node.
             4 => labels: Option<Layers>,
             /// See [`State::node_key`].
             5 => key: Option<Digest>,
@@ -72,7 +72,7 @@ pub struct NodeAbout {
     pub free_bytes: u64,
 }
 
-/// Where a node's labels come from, in rising precedence. [`crate::NodeAbout::labels`] holds the result.
+/// A node's labels by origin, in increasing order of precedence. [`crate::NodeAbout::labels`] holds the merged result.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Layers {
     pub(crate) managed: Labels,
@@ -88,7 +88,8 @@ impl Layers {
         all.map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
-    /// Labels describe the machine, so they outlive its disk, except the cordon and those that `configured` contradicts.
+    /// The labels to keep when the node returns with a new disk. Labels describe the machine, so all stay except the
+    /// cordon and those that `configured` contradicts.
     pub(crate) fn for_new_disk(mut self, configured: &Labels, version: u64) -> Self {
         for layer in [&mut self.managed, &mut self.assigned] {
             layer.retain(|key, value| {
@@ -165,12 +166,12 @@ impl State {
         self.is_in_service(node) && !self.is_cordoned(node)
     }
 
-    /// Whether a cordon allows a job for the model on the node.
+    /// Whether a job for the model may target the node. A cordoned node accepts only models that it has already staged.
     pub fn admits(&self, model: &ModelRef, node: &NodeId) -> bool {
         !self.is_cordoned(node) || self.is_staged(model, node)
     }
 
-    /// Artifacts with a placement on the node.
+    /// The model versions with a placement on the node.
     pub fn models_on(&self, node: &NodeId) -> impl Iterator<Item = &ModelRef> {
         self.index.models_by_node.get(node).into_iter().flatten()
     }

@@ -25,23 +25,25 @@ record! {
         default {
             2 => versions: BTreeMap<ModelRef, VersionRecord>,
             3 => rollout: Rollout,
-            /// Its old versions never become expendable.
+            /// Whether the pin's old versions never become expendable.
             4 => keep_last_copy: bool,
-            /// The program that manages it.
+            /// The program that manages the pin.
             5 => owner: Option<String>,
             6 => team: Option<String>,
-            /// The name and scope of the token that created it, if that was scoped and had no team.
+            /// The name and scope of the token that created the pin, if that token was scoped and had no team.
             7 => creator: Option<(String, Scope)>,
             /// The pin's events, oldest first.
             8 => history: Shared<Vec<Event>>,
-            /// Its old versions that were forgotten, oldest first, in case a forgotten node returns with one.
+            /// The pin's old versions whose records were removed, oldest first, in case a forgotten node returns with
+            /// one.
             9 => forgotten: Option<Vec<Fingerprint>>,
             10 => reloads: Reloads,
-            /// The log index of its last rollback, or at which the last of its updates began, whichever is later.
+            /// The log index of the pin's last rollback, or at which its last update began, whichever is later.
             11 => order: u64,
-            /// The training steps of the versions that it keeps or has in its history.
+            /// The training step of each version that the pin keeps or has in its history.
             12 => steps: Shared<BTreeMap<ModelRef, u64>>,
-            /// The nodes that linked it in the backup that it was restored from, while they may still confirm a version.
+            /// After a restore: the nodes that linked the pin according to the backup, for as long as their links may
+            /// still confirm a version.
             13 => witnesses: Shared<BTreeSet<NodeId>>,
         }
     }
@@ -52,17 +54,18 @@ record! {
     #[derive(Default)]
     pub(crate) struct VersionRecord {
         default {
-            /// `None` if the version predates cluster version 5.
+            /// The requested branch or tag. `None` if the version predates cluster version 5.
             1 => name: Option<RefName>,
             2 => options: SourceOptions,
-            /// `None` if the version predates cluster version 7.
+            /// When the version was added to the pin. `None` if it predates cluster version 7.
             3 => created_ms: Option<u64>,
             4 => author: Option<Author>,
             /// See [`VersionOrigin::source`].
             5 => source: Option<String>,
-            /// `None` if the version predates cluster version 22, was pushed, or its request is unknown or too large.
+            /// The whole request for the version. `None` if the version predates cluster version 22, was pushed, or its
+            /// request is unknown or too large.
             6 => request: Option<Box<StoredRequest>>,
-            /// It comes from a backup, and may have been withdrawn since.
+            /// Whether the version comes from a backup, and so may have been withdrawn since.
             7 => is_unconfirmed: bool,
         }
     }
@@ -91,7 +94,7 @@ pub(crate) struct Event {
     pub(crate) by: Option<String>,
 }
 
-/// The start of a manifest's digest.
+/// The first bytes of a manifest's digest.
 pub(crate) type Fingerprint = [u8; 8];
 
 /// A model that the leader keeps staged on a set of nodes.
@@ -229,7 +232,8 @@ impl Pin {
             .chain(self.rollback_versions())
     }
 
-    /// The previous versions, except one that is pending again. That one keeps its place in case the update is abandoned.
+    /// The previous versions, except one that is pending again. That one stays in `previous` in case the update is
+    /// abandoned.
     pub fn rollback_versions(&self) -> impl Iterator<Item = &PinVersion> {
         let pending = self.pending.as_ref().map(|pending| &pending.content.model);
         self.previous

@@ -50,8 +50,8 @@ impl Placement {
     }
 }
 
-/// The fencing token of task assignments and reports, ordered by epoch and then attempt. Downloads and replications share
-/// one attempt counter per artifact. A restore, or a recovery after quorum loss, raises the epoch.
+/// The fencing token of task assignments and reports, ordered by epoch and then attempt. Downloads and replications
+/// share one attempt counter per model version. A restore, or a recovery after quorum loss, raises the epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Fence {
     /// The recovery epoch in which the attempt was authorized.
@@ -183,7 +183,7 @@ impl State {
         artifact.seal.is_some() && self.holders(artifact).next().is_some()
     }
 
-    /// Whether the placement's running task is still needed. A download continues while it is that of a live job. Once
+    /// Whether the placement's running task is still needed. A download continues while it belongs to a live job. Once
     /// sealed it only has to publish, which is always needed. A replication serves the jobs that wait for this node.
     pub fn is_wanted(&self, model: &ModelRef, node: &NodeId, placement: &Placement) -> bool {
         match placement.kind {
@@ -202,7 +202,8 @@ impl State {
             && (self.shares_downloads_on(job, node) || placement.job.as_ref() == Some(id))
     }
 
-    /// Before cluster version 20, a download of the job's sources is its own on any node.
+    /// Whether a download of the job's sources on `node` counts as the job's own. That holds on its seed, and before
+    /// cluster version 20 on any node.
     pub(crate) fn shares_downloads_on(&self, job: &Job, node: &NodeId) -> bool {
         job.seed == *node || !self.has_scheduling()
     }

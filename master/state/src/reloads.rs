@@ -1,4 +1,5 @@
-//! The rollout of a pin's current version to its engines. The leader decides it (`master/src/reloads/`); this is what must outlive it.
+//! The state of the rollout of a pin's current version to its engines. The leader makes the decisions
+//! (`master/src/reloads/`), and this module stores what must survive a change of leader.
 
 use crate::{
     Pin, PinVersion, State,
@@ -17,15 +18,15 @@ use std::{
 };
 
 record! {
-    /// The reloads of one pin.
+    /// The state of one pin's engine reloads.
     #[derive(Default)]
     pub struct Reloads {
         default {
             /// The pin's `max_reloading`.
             1 => limit: MaxReloading,
-            /// Grows with every change that outdates a decision of the leader.
+            /// Increases with every change that invalidates a pending decision of the leader.
             2 => revision: u64,
-            /// The open turns.
+            /// The slots of the engines that currently have permission to reload.
             3 => slots: Vec<crate::log::ReloadSlot>,
             /// The failure that has stopped the rollout.
             4 => failure: Option<String>,
@@ -37,11 +38,13 @@ record! {
             7 => good: Option<ModelRef>,
             /// The engines that have failed with the current version.
             8 => engines: BTreeMap<EngineId, EngineOutcome>,
-            /// Most engines serve the current version, and none wants a turn. It becomes the good one if that lasts, or when the pin moves on.
+            /// Whether most engines serve the current version and none wants to reload. The version becomes the good
+            /// one if that lasts, or when the pin moves on.
             9 => is_finished: bool,
-            /// How long recent reloads took at most. Only masters up to 0.5.0 use it.
+            /// The longest duration of recent reloads. Only masters up to 0.5.0 use it.
             10 => load_ms: u64,
-            /// The engines whose turn has closed in the running rollout. They count against the limit again while they are down.
+            /// The engines that have finished their reload in the running rollout. They count against the limit again
+            /// while they are down.
             11 => reloaded: BTreeSet<EngineId>,
             /// Only masters of 0.6.0 use this.
             12 => members: BTreeSet<u32>,
@@ -52,7 +55,8 @@ record! {
 }
 
 impl Reloads {
-    /// Whether a reload needs a turn. A stop outlasts the limit.
+    /// Whether an engine needs a slot before it reloads. That is so under a limit, and in a stopped rollout even after
+    /// its limit was removed.
     pub fn has_turns(&self) -> bool {
         self.limit.is_limited() || self.failure.is_some()
     }
@@ -64,7 +68,7 @@ impl Reloads {
             .any(|kept| kept.as_ref() == Some(model))
     }
 
-    /// Lifts the stop, and forgets which engines have failed. Their turns stay open.
+    /// Resumes a stopped rollout, and forgets which engines have failed. Their slots stay open.
     pub fn resume(&mut self, cluster_version: u32) {
         if self.failure.take().is_some() || !self.slots.is_empty() || !self.engines.is_empty() {
             self.revision += 1;
@@ -76,7 +80,7 @@ impl Reloads {
         self.engines.clear();
     }
 
-    /// Like [`Self::resume`], but also closes all turns.
+    /// Like [`Self::resume`], but from cluster version 21 also releases the slots that count against the limit.
     pub(crate) fn forgive(&mut self, cluster_version: u32) {
         self.resume(cluster_version);
         if cluster_version >= BUDGET_CLUSTER_VERSION {
@@ -106,7 +110,7 @@ impl State {
         self.linked_good_version(name, pin).unwrap_or(&pin.current)
     }
 
-    /// The good version, given `pin` as the pin's present or next generation.
+    /// The good version, given that `pin` is the pin's current or next generation.
     pub(crate) fn good_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
         let (reloads, before) = (self.reloads(name), self.pin(name)?);
         match reloads.is_finished && !before.has_had(&pin.current.content.model) {
@@ -115,14 +119,15 @@ impl State {
         }
     }
 
-    /// The candidate, given `pin` as the pin's present or next generation. A rollback drops it.
+    /// The candidate for the good version, given that `pin` is the pin's current or next generation. A rollback drops
+    /// it.
     pub(crate) fn candidate_version(&self, name: &str, pin: &Pin) -> Option<&ModelRef> {
         let (before, current) = (self.pin(name)?, &pin.current.content.model);
         let is_rollback = before.current.content.model != *current && before.has_had(current);
         self.reloads(name).candidate.as_ref().filter(|_| !is_rollback)
     }
 
-    /// The good version and the candidate, as far as `pin` keeps them for no other reason.
+    /// The good version and the candidate, if `pin` keeps them for no other reason.
     pub(crate) fn spare_versions(&self, name: &str, pin: &Pin) -> Vec<ModelRef> {
         let kept = [self.good_version(name, pin), self.candidate_version(name, pin)];
         let beyond_keep = pin.previous.iter().skip(self.kept_previous(pin));
@@ -150,12 +155,12 @@ impl State {
         pin.settings.keep.saturating_sub(1).max(is_unproven.into()) as usize
     }
 
-    /// Whether a lagging node is expected to get the version. One that is out of service gets none.
+    /// Whether a lagging node is expected to get the current version. A node that is down, draining or cordoned is not.
     pub fn will_catch_up(&self, node: &NodeId) -> bool {
         !(self.is_down(node) || self.is_draining(node) || self.is_cordoned(node))
     }
 
-    /// The pin's nodes that still have only an earlier version. An engine that spans one cannot reload yet.
+    /// The pin's nodes that still have only an earlier version. An engine that runs on one of them cannot reload yet.
     pub fn lagging_nodes<'a>(
         &'a self,
         name: &str,

@@ -45,7 +45,8 @@ impl State {
         self.is_unconfirmed_version(name, &self.linked_version(name, pin).content.model)
     }
 
-    /// Whether the version that the pin is heading for is unconfirmed: its update, unless that is held, or else the one to link.
+    /// Whether the version that the pin should end up with is unconfirmed. That is its update, unless the update is
+    /// held, or else the version to link.
     pub fn awaits_confirmation(&self, name: &str, pin: &Pin) -> bool {
         match pin.pending.is_some() && !self.rollout(name).terms.hold {
             true => self.is_unconfirmed_version(name, &pin.latest().content.model),

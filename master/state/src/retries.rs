@@ -1,14 +1,15 @@
-//! What follows a failed attempt, for one of the jobs that share it.
+//! Decides what happens to each job that shares a failed attempt.
 //!
-//! An attempt that made progress does not count, whatever the limit. Progress is 1% of the model, and at least 1 MiB, beyond
-//! the most that the node has had during the job.
+//! An attempt that made progress does not count against the attempt limit. Progress means 1% of the model, and at least
+//! 1 MiB, beyond the most that the node has had during the job.
 
 use crate::Failure;
 use mooncake_proto::failure::Code;
 
-/// Progress is this fraction of the model, so at most this many attempts can make it.
+/// Progress means 1/100 of the model, so at most this many attempts can count as progress.
 const PROGRESS_SHARES: u64 = 100;
-/// A model's small files arrive even from a source that never delivers its weights.
+/// The least progress that counts, because a model's small files arrive even from a source that never delivers its
+/// weights.
 const MIN_PROGRESS_BYTES: u64 = 1 << 20;
 
 /// A failed attempt on one of a job's nodes.
@@ -59,7 +60,7 @@ pub(crate) fn verdict(facts: Facts) -> Verdict {
         return Verdict::Wait;
     }
     let depends_on_attempt = match facts.is_download {
-        // Any other node can still replicate.
+        // A failed download matters only on the seed of an unavailable model. Any other node can still replicate.
         true => facts.is_seed && !facts.is_available,
         // A seed that was replicating another job's download can still download itself.
         false => !facts.is_seed || facts.is_seeded || facts.is_whole,
@@ -79,7 +80,7 @@ pub(crate) fn is_progress(new_bytes: u64, total_bytes: u64) -> bool {
     new_bytes >= total_bytes.div_ceil(PROGRESS_SHARES).max(MIN_PROGRESS_BYTES)
 }
 
-/// After such a failure, the attempt's other bytes prove nothing.
+/// Whether the failure shows that the content was wrong. The attempt's other bytes then do not count as progress.
 pub(crate) fn is_wrong_content(failure: &Failure) -> bool {
     use Code::{ChecksumMismatch, RootMismatch, SizeMismatch, SourceChanged};
     matches!(
@@ -92,7 +93,8 @@ pub(crate) fn is_wrong_content(failure: &Failure) -> bool {
 mod tests {
     use super::{Verdict::*, *};
 
-    /// The first failure of three, of a download on the job's seed, changed by these words.
+    /// Builds the facts of the first of three download attempts on the job's seed. Each keyword in `words` modifies
+    /// them.
     fn facts(words: &str) -> Facts {
         let mut facts = Facts {
             is_download: true,
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn verdict_follows_from_the_facts() {
+    fn verdict_matches_the_table_for_each_kind_of_failure() {
         for (words, expected) in [
             ("", Retry),
             ("last", FailSeed),
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_a_hundredth_and_at_least_a_mebibyte() {
+    fn progress_requires_one_percent_and_at_least_a_mebibyte() {
         const MIB: u64 = 1 << 20;
         for (new_bytes, total_bytes) in [(MIB, 2 * MIB), (4 * MIB, 400 * MIB)] {
             assert!(is_progress(new_bytes, total_bytes) && !is_progress(new_bytes - 1, total_bytes));

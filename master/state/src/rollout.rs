@@ -37,7 +37,8 @@ pub struct Rollout {
     pub terms: PinTerms,
     /// Since when an update has been pending without a switch or a promotion. `None` if it predates cluster version 10.
     pub pending_since_ms: Option<u64>,
-    /// The version that is being staged was promoted or replaced an unfinished one, so later updates queue behind it.
+    /// Whether the version being staged was promoted from the queue or replaced an unfinished update. If so, later
+    /// updates queue behind it.
     pub(crate) has_overtaken: bool,
     /// Nodes that are no longer selected, and keep their link until the planner releases them.
     pub leaving: BTreeSet<NodeId>,
@@ -50,7 +51,7 @@ pub struct Rollout {
 impl Rollout {
     /// Whether the node has a link for this rollout's pin, or gets one with the model.
     pub fn links(&self, pin: &Pin, node: &NodeId, labels: &Labels) -> bool {
-        // A chosen node whose labels have changed is about to be leaving.
+        // A chosen node whose labels no longer match still counts, because it is about to move to `leaving`.
         pin.selects(node, labels) || pin.chosen.contains(node) || self.leaving.contains(node)
     }
 
@@ -67,7 +68,8 @@ impl State {
         self.data.pins.get(pin).map_or(&DEFAULT, |record| &record.rollout)
     }
 
-    /// The pin's terms after a request that sets only some. A hold ends with any request for a version.
+    /// The pin's terms after a request that sets only some of them. A request for a version ends a hold, unless it sets
+    /// one itself.
     pub fn changed_terms(
         &self,
         pin: &str,

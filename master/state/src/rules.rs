@@ -61,13 +61,14 @@ pub struct DownloadPayload {
     pub block_size_bytes: u32,
     /// The algorithm of the digest list.
     pub algorithm: Algorithm,
-    /// The seal, if the artifact already has one. The download must reproduce it, or fail with `source_changed`.
+    /// The seal, if the model version already has one. The download must reproduce it, or fail with `source_changed`.
     pub expected_seal: Option<Seal>,
     /// The assignment's fencing token.
     pub fence: Fence,
 }
 
-/// Builds the download payload from the artifact's manifest and block format, and the sources of the attempt's job.
+/// Builds the download payload from the model version's manifest and block format, and the sources of the attempt's
+/// job.
 pub fn download_payload(artifact: &ModelVersion, sources: Digest, fence: Fence) -> DownloadPayload {
     DownloadPayload {
         manifest: artifact.manifest,
@@ -150,9 +151,9 @@ mod tests {
             (J::Planned, false, false, P::Acquiring, &[P::Planned], J::Seeding),
             // Another job's seed downloads.
             (J::Planned, false, true, P::Planned, &[P::Planned], J::Seeding),
-            // Between two attempts a job does not go back.
+            // The status does not go back between two attempts.
             (J::Seeding, false, false, P::Planned, &[P::Planned], J::Seeding),
-            // Sealed.
+            // The model is sealed.
             (
                 J::Seeding,
                 true,
@@ -161,7 +162,7 @@ mod tests {
                 &[P::Acquiring, P::Acquiring],
                 J::Replicating,
             ),
-            // Seed reuse: straight to replication.
+            // The cluster already has the model, so the job goes straight to replication.
             (J::Planned, true, false, P::Planned, &[P::Planned], J::Replicating),
             (
                 J::Planned,
@@ -171,7 +172,7 @@ mod tests {
                 &[P::Staged, P::Planned],
                 J::Replicating,
             ),
-            // Staged one by one.
+            // The targets are staged one by one.
             (
                 J::Replicating,
                 true,
@@ -244,7 +245,7 @@ mod tests {
                 J::Replicating,
             ),
             (J::Replicating, true, false, P::Failed, &[P::Staged], J::Completed),
-            // Once replicating, never seeding again.
+            // A job that is replicating never returns to seeding.
             (
                 J::Replicating,
                 false,
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn manifest_to_download_payload() {
+    fn download_payload_has_the_manifest_sources_and_any_existing_seal() {
         let mut world = World::new(2);
         world.create(0, 0, 0, &[0, 1]);
         let state = &world.state;
@@ -304,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_follow_the_diagram() {
+    fn job_path_follows_the_state_diagram() {
         assert_eq!(job_path(J::Planned, J::Planned, false), []);
         assert_eq!(job_path(J::Planned, J::Seeding, false), [J::Seeding]);
         assert_eq!(
@@ -322,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn retries_wait_longer_and_longer() {
+    fn retry_delay_doubles_up_to_30_seconds() {
         let delays: Vec<_> = [1, 2, 3, 5, 6, 100, u32::MAX].map(retry_delay_ms).into();
         assert_eq!(delays, [1000, 2000, 4000, 16000, 30000, 30000, 30000]);
     }

@@ -51,13 +51,13 @@ record! {
             9 => nodes: OrdMap<NodeId, Shared<NodeRecord>> as "map",
             10 => blobs: OrdMap<Digest, Blob> as "map",
             11 => models: OrdMap<ModelRef, Shared<ModelRecord>> as "map",
-            /// A tombstone can outlive its model's record.
+            /// The pending deletions. A tombstone can outlive its model's record.
             12 => tombstones: OrdMap<(NodeId, ModelRef), Tombstone> as "map",
             13 => jobs: OrdMap<JobId, Shared<JobRecord>> as "map",
             14 => past_jobs: OrdMap<JobId, PastJob> as "map",
             15 => pins: OrdMap<String, Shared<PinRecord>> as "map",
             16 => tokens: OrdMap<String, Shared<TokenRecord>> as "map",
-            /// Only teams that have a setting.
+            /// The settings of each team that has any.
             17 => teams: OrdMap<String, TeamRecord> as "map",
             18 => names: Names,
             /// See [`State::identity`].
@@ -65,7 +65,7 @@ record! {
             20 => keys: OrdMap<Digest, KeyRecord> as "map",
             /// See [`State::revocations_changed_ms`].
             21 => revocations_changed_ms: u64,
-            /// See [`State::master_key`]. The membership itself is Raft's, and has no place for it.
+            /// See [`State::master_key`]. It is stored here because Raft's membership has no field for it.
             22 => master_keys: OrdMap<u64, Digest> as "map",
         }
     }
@@ -84,7 +84,7 @@ pub struct Limits {
     pub max_ids: u64,
     /// How long an unreferenced blob is kept, complete or not.
     pub blob_ttl_ms: u64,
-    /// How long an unsealed artifact without a live job is kept. Nodes keep its staging directory as long.
+    /// How long an unsealed model version without a live job is kept. Nodes keep its staging directory as long.
     pub unsealed_ttl_ms: u64,
     /// How long a node that is down is kept, if no live job names it.
     pub down_node_ttl_ms: u64,

@@ -18,12 +18,12 @@ record! {
     }
 }
 
-/// What a team's token has beyond its scope.
+/// The team that a token belongs to, and the models that it may define.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Membership {
     /// The team's name.
     pub team: String,
-    /// The patterns of the scope whose models it may define. It may only use the others.
+    /// The patterns in the token's scope whose models it may define. It may only use the other models in its scope.
     pub models: Vec<String>,
 }
 
@@ -32,7 +32,8 @@ pub struct Membership {
 pub struct Member<'a> {
     team: Option<&'a str>,
     scope: &'a Scope,
-    /// The patterns of its own models. Without a team, exact ids listed along with a `*` pattern count as other people's.
+    /// The patterns of the models that the token may define. For a token without a team that has a `*` pattern, its
+    /// exact ids count as other owners' models.
     own: Vec<&'a str>,
 }
 
@@ -48,7 +49,8 @@ impl<'a> Member<'a> {
         Self { team, scope, own }
     }
 
-    /// How closely its own patterns match the id. A higher number is a stronger claim.
+    /// How closely the member's own patterns match the model id, or `None` if none does. A higher number is a stronger
+    /// claim.
     fn claim(&self, id: &str) -> Option<usize> {
         let matching = self.own.iter().filter(|pattern| matches_model(pattern, id));
         matching
@@ -133,7 +135,7 @@ impl State {
         is_own || self.pin(name).is_some_and(|pin| pin.is_in_scope(member.scope))
     }
 
-    /// Whether the pin is the member's own, or it may change it nevertheless.
+    /// Whether the pin is the member's own, is shared so that the member may change it too, or belongs to someone else.
     pub fn pin_access(&self, member: &Member<'_>, name: &str) -> PinTeam {
         self.access_to_owned(member, name).unwrap_or_else(|| {
             let mut versions = self.pin(name).into_iter().flat_map(|pin| pin.versions());
@@ -144,7 +146,7 @@ impl State {
         })
     }
 
-    /// What [`State::pin_access`] was before cluster version 11. Deletions that were logged until then depend on it.
+    /// The rule that [`State::pin_access`] replaced in cluster version 11. Replaying earlier deletions depends on it.
     pub fn pin_team(&self, name: &str, scope: &Scope) -> PinTeam {
         match self.pin_creator(name) {
             Some((_, creator)) if !scope.covers_models(creator) => PinTeam::Other,
@@ -153,7 +155,7 @@ impl State {
         }
     }
 
-    /// `None` if the pin has no owner.
+    /// The member's access to a pin that a team or a scoped token owns. `None` if the pin has no such owner.
     fn access_to_owned(&self, member: &Member<'_>, name: &str) -> Option<PinTeam> {
         match self.team_of_pin(name) {
             Some(team) => Some(member.access_to_team(team)),
@@ -185,7 +187,8 @@ impl State {
         access != PinTeam::Other
     }
 
-    /// Whether the member must not store content of its own under an id in its scope, because others depend on that id.
+    /// Whether the member may only use this model id, and must not store its own content under it, because other tokens
+    /// depend on that id.
     pub fn only_uses(&self, member: &Member<'_>, id: &str) -> bool {
         let claim = member.claim(id);
         let mut rivals = self.data.tokens.values().filter_map(|record| {
@@ -242,7 +245,7 @@ impl State {
         total(kept)
     }
 
-    /// The versions that count for the team apart from its pins, and their sizes.
+    /// The versions that count against the team's quota in addition to those of its pins, with their sizes.
     pub fn charged_models<'a>(&'a self, team: &'a str) -> impl Iterator<Item = (&'a ModelRef, u64)> {
         let pinned = BTreeSet::from_iter(
             self.pins()
@@ -267,7 +270,8 @@ impl State {
         })
     }
 
-    /// A version that the pin keeps only as the good one or the candidate is free.
+    /// The pin's versions that count against the quota, with their sizes. One that is kept only as the good version or
+    /// the candidate does not count.
     fn charged_versions<'a>(
         &'a self,
         name: &str,
@@ -285,7 +289,7 @@ impl State {
         self.charged_models(team).chain(kept).collect()
     }
 
-    /// Why the team's pin `name` cannot become `pin`, if that would exceed its quota.
+    /// Fails with the reason if changing the team's pin `name` to `pin` would exceed the team's quota.
     pub fn check_pin_quota(&self, team: &str, name: &str, pin: &Pin) -> Result<(), String> {
         let mut kept = self.kept_by(team, Some(name));
         kept.extend(self.charged_versions(name, pin));

@@ -14,7 +14,7 @@ pub use mooncake_proto::api::Role;
 pub const MAX_TOKENS: usize = 1024;
 /// The longest that a token counts as expiring soon.
 const EXPIRY_WARNING_MS: u64 = 7 * 24 * 3_600_000;
-/// The name of the record of a restore. No caller can give a token this name.
+/// The name of the placeholder token that records a restore. No caller can give a token this name.
 const RESTORE_MARK: &str = "(restored)";
 
 record! {
@@ -68,7 +68,7 @@ impl Restriction {
     }
 }
 
-/// A caller's token. It is copied, so that it outlives a revocation.
+/// The name and scope of a caller's token. They are copied, so that they outlive the token's revocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Author {
     /// The token's name.
@@ -111,7 +111,7 @@ impl State {
         if count > 0 {
             let mark = Token {
                 role: Role::Read,
-                // No known text has this hash.
+                // No known secret has this hash, so nobody can authenticate with the placeholder.
                 sha256: Digest::new([0; 32]),
                 created_ms: self.data.time_ms,
             };

@@ -120,7 +120,8 @@ impl State {
         })
     }
 
-    /// What the job is waiting for. A node's limits on concurrent downloads and transfers apply across all jobs.
+    /// Describes what the job is waiting for. A node's limits on concurrent downloads and transfers apply across all
+    /// jobs.
     fn waits_for(&self, job: &Job, live: &dyn Live) -> Option<String> {
         let artifact = self.artifact(&job.model).filter(|_| job.is_live())?;
         if let Some(node) = job.nodes().find(|node| self.is_deleting(&job.model, node)) {
@@ -159,7 +160,7 @@ impl State {
         ))
     }
 
-    /// One line of a job list.
+    /// A job's entry in the job list.
     pub fn job_summary(&self, id: &JobId, live: &dyn Live) -> Option<JobEntry> {
         let job = self.job(id)?;
         Some(JobEntry {
@@ -230,11 +231,12 @@ impl State {
         }
     }
 
-    /// The version as people name it: with the branch or tag by which a pin has it, or else by which it was last requested.
+    /// The version's display name. It includes the branch or tag by which a pin requested it, or else by which it was
+    /// last requested.
     pub fn label(&self, model: &ModelRef) -> String {
         let name = match self.pins_of(model).next() {
             Some((pin, _)) => self.requested_name(pin, model),
-            // Sources without branches get `main` although nobody has typed it.
+            // Omit `main` for a source without branches, where it is a default that nobody has typed.
             None => self
                 .last_requested_name(model)
                 .filter(|name| *name != MAIN || hub_commit(model).is_some()),
@@ -242,12 +244,12 @@ impl State {
         label(model, name)
     }
 
-    /// The branch or tag by which the pin has the version.
+    /// The branch or tag by which the pin requested the version.
     pub fn requested_name(&self, pin: &str, model: &ModelRef) -> Option<&str> {
         match self.pin_request(pin, model)?.0 {
             RefName::Named(name) => Some(name),
             RefName::Default => hub_commit(model).map(|_| MAIN),
-            // A staged version moves no name, but may have been chosen by one.
+            // A version that was requested as a commit moves no name, but its source may have been typed with one.
             RefName::Commit => typed_name(self.pin_source(pin, model)?, model),
         }
     }

@@ -24,7 +24,7 @@ impl Apply<'_> {
         self.state.index.set_placement(model, node, state);
     }
 
-    /// Checks that the artifact's generation and next attempt number are still those that the proposer saw.
+    /// Checks that the model version's generation and next attempt number are still those that the proposer saw.
     fn check_attempt(&self, model: &ModelRef, generation: u64, attempt: u64) -> Result<(), Reply> {
         let Some(artifact) = self.state.artifact(model) else {
             return Err(stale("there is no such artifact"));
@@ -165,7 +165,7 @@ impl Apply<'_> {
             };
         }
         for (attempt, to) in (first_attempt..).zip(nodes) {
-            // The number is consumed even if the node is skipped, so that a duplicate of this entry is stale.
+            // The attempt number is consumed even if the node is skipped, so that a duplicate of this entry is stale.
             self.artifact_mut(model).attempts = attempt;
             if self.is_up(&to.node, to.incarnation) && self.wants_copy(model, &to.node) {
                 self.start(
@@ -182,7 +182,7 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    /// Whether a live job waits for a copy on this node, and nothing runs there.
+    /// Whether a live job waits for a copy on this node, and the node is not already fetching, holding or deleting one.
     fn wants_copy(&self, model: &ModelRef, node: &NodeId) -> bool {
         let artifact = &self.state.data.models[model].artifact;
         let idle = artifact
@@ -266,7 +266,7 @@ impl Apply<'_> {
         let placement = self.check_running(report)?.clone();
         let (model, node) = (&report.model, &report.node);
         match reason {
-            // It queues like a task that has not started.
+            // A preempted task queues again like one that has never started, so reset its failure count.
             StopReason::Preempted => self.placement_mut(model, node).failures = 0,
             StopReason::SourceStalled if placement.sources.is_none() => return Ok(()),
             StopReason::SourceStalled => {
@@ -283,7 +283,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Keeps the live jobs that name these sources, however they are signed, from reading them for a while.
+    /// For `pause_ms`, keeps the model's live jobs from reading these sources, even with a different URL signature.
     pub(super) fn pause_sources(&mut self, model: &ModelRef, sources: Option<Digest>, pause_ms: u64) {
         let Some(sources) = sources.filter(|_| pause_ms > 0) else {
             return;
@@ -334,7 +334,8 @@ impl Apply<'_> {
         self.reserve(model, node, 0);
     }
 
-    /// An extra seed gets its share with its task. So if the download moves to the sources of `next`, those tasks start again.
+    /// Restarts the extra seeds' tasks if the download moves to the sources of job `next`. That is needed because an
+    /// extra seed gets its share of the source with its task assignment.
     fn restart_extra_seeds(&mut self, model: &ModelRef, next: &JobId) {
         let (state, placements) = (&*self.state, &self.state.data.models[model].artifact.placements);
         let sources = |id| state.job(id).map(|job| job.sources);

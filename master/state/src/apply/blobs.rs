@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The largest blob. A blob derives from one request body, and its binary form stays well below twice the size of the
 /// JSON, even for a list of short strings.
 const MAX_BLOB_BYTES: u64 = 2 * MAX_BODY_BYTES as u64;
-/// The limit on the total size of unreferenced blobs: enough for eight concurrent requests of the largest size. Most are
-/// the sources of finished jobs, which only a retry could use. From cluster version 22, the oldest give way to new ones.
+/// The limit on the total size of unreferenced blobs: enough for eight concurrent requests of the largest size. Most
+/// are the sources of finished jobs, which only a retry could use. From cluster version 22, the oldest are removed to
+/// make space for new ones.
 const MAX_PENDING_BYTES: u64 = 8 * MAX_BODY_BYTES as u64;
 /// The limit on the total size of all blobs. A manifest takes a few kilobytes, unless it lists a million objects
 /// individually. Dozens of those still fit.
@@ -19,14 +20,14 @@ const MAX_KEPT_BLOB_BYTES: u64 = 2 << 30;
 pub(super) type Resolved = (Digest, Bytes);
 
 impl State {
-    /// Bytes of blobs that nothing refers to.
+    /// The total size of the blobs that nothing refers to.
     fn pending_bytes(&self) -> u64 {
         self.unreferenced_blobs()
             .map(|(_, blob)| blob.content.len())
             .sum()
     }
 
-    /// By how much the unreferenced blobs must shrink.
+    /// The number of bytes by which the unreferenced blobs exceed their limit.
     pub(super) fn excess_blob_bytes(&self) -> u64 {
         match self.has_safe_defaults() && self.index.blob_bytes > MAX_PENDING_BYTES {
             true => self.pending_bytes().saturating_sub(MAX_PENDING_BYTES),
@@ -71,7 +72,7 @@ impl Apply<'_> {
                 format!("{pending} bytes of manifests wait for their jobs, the limit is {MAX_PENDING_BYTES}");
             return Reply::Overloaded { detail };
         }
-        // Parts that were split differently, by another release, replace the stored ones.
+        // If the stored parts were split differently, by another release, start again with this part.
         let mut parts = match blobs.get(digest).map(|b| &b.content) {
             Some(BlobContent::Partial {
                 count: c,
@@ -175,12 +176,12 @@ mod tests {
     use crate::{MIN_CLUSTER_VERSION, SUPPORTED_CLUSTER_VERSION, log::Mutation};
 
     #[test]
-    fn the_oldest_unreferenced_blob_gives_way_from_version_22() {
+    fn oldest_unreferenced_blob_is_removed_for_a_new_one_from_version_22() {
         let bytes = Bytes::from(vec![0; MAX_PENDING_BYTES as usize / 64]);
         for (version, is_refused) in [(MIN_CLUSTER_VERSION, true), (SUPPORTED_CLUSTER_VERSION, false)] {
             let mut state = State::new();
             state.apply_entry(1, Mutation::SetClusterVersion { version }.at(1));
-            // Against the order of their digests.
+            // Later blobs get lower digests, so that order by age differs from order by digest.
             let digest = |number: u8| Digest::new([u8::MAX - number; 32]);
             for number in 0..=64 {
                 let part = Mutation::PutBlobPart {

@@ -27,7 +27,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// A model's record stays until its nodes have decided, so that a copy which one of them keeps does not lose its history.
+    /// Evicts every copy of the models. A model's record stays until its nodes have responded, so that a copy which a
+    /// node decides to keep does not lose its history.
     pub(super) fn prune_models(
         &mut self,
         models: &[(ModelRef, u64)],
@@ -67,7 +68,7 @@ impl Apply<'_> {
 
     fn delete_copies(&mut self, model: &ModelRef, mut deletion: Deletion, eviction: bool) {
         if deletion.frees_name {
-            // A pending eviction could otherwise leave a copy behind.
+            // Include the nodes with a pending eviction, which could otherwise keep their copy.
             let pending = self.state.index.deleting_nodes.get(model);
             deletion.nodes.extend(pending.into_iter().flatten().cloned());
         }

@@ -14,13 +14,13 @@ use mooncake_proto::{
 
 pub(crate) struct FailedAttempt<'a> {
     pub(crate) node: &'a NodeId,
-    /// As it was while the attempt ran.
+    /// The placement as it was while the attempt ran.
     pub(crate) placement: Placement,
     pub(crate) failure: &'a Failure,
     cause: Cause,
-    /// What the node has of the model. `None` if that is unknown.
+    /// The bytes of the model that the node has verified. `None` if that is unknown.
     pub(crate) verified_bytes: Option<u64>,
-    /// Another live node has the whole model.
+    /// Whether another live node has the whole model.
     is_available: bool,
 }
 
@@ -62,7 +62,7 @@ impl Apply<'_> {
         let (now, placement) = (self.now, self.placement_mut(model, node));
         (placement.state, placement.failures, placement.not_before_ms) = match delay_ms {
             Some(delay_ms) => (PlacementState::Planned, placement.failures + 1, now + delay_ms),
-            // The next job starts immediately.
+            // No retry follows, so the next job may start without a delay.
             None => (PlacementState::Failed, 0, 0),
         };
         placement.last_error = Some(failure.message.clone());
@@ -70,7 +70,8 @@ impl Apply<'_> {
         self.mark(model);
     }
 
-    /// No placement fails with such a download, so its job would not otherwise show the error.
+    /// Adds a warning to the job if an extra download for a separate network has failed. That fails no placement, so
+    /// the job would not otherwise show the error.
     fn warn_of_failed_network_download(&mut self, attempt: &FailedAttempt<'_>) {
         if attempt.placement.is_downloading()
             && attempt.is_available
@@ -92,7 +93,7 @@ impl Apply<'_> {
         let (is_open, is_seed) = (!job.views[at].is_finished(), job.seed == *node);
         let mut consecutive = placement.failures + 1;
         if placement.is_downloading() && is_seed && old_rules::records_downloads(self.state) {
-            // The failures of other jobs' sources do not delay this one.
+            // Failures of other jobs' sources must not lengthen this job's retry delay.
             consecutive = consecutive.min(record.failed_downloads);
         }
         let verdict = retries::verdict(Facts {
@@ -169,14 +170,14 @@ impl Apply<'_> {
         made_progress
     }
 
-    /// Shows the failure in the job's view number `at`.
+    /// Shows the failure in the job's view at index `at`. `counts` says whether it uses up an attempt.
     fn show_failure(&mut self, id: &JobId, at: usize, attempt: &FailedAttempt<'_>, counts: bool) {
         let job = self.job_mut(id);
         let view = &mut job.views[at];
         view.failures += u32::from(counts);
         if let Some(bytes) = attempt.verified_bytes.filter(|_| !attempt.placement.whole) {
             match view.is_lost() {
-                // Its `staged_bytes` never go back.
+                // The `staged_bytes` of a lost copy never decrease, so record the refetched bytes separately.
                 true => old_rules::record_refetched_bytes(self, id, attempt, bytes),
                 false => view.staged_bytes = bytes.min(job.total_size_bytes),
             }

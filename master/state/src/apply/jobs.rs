@@ -105,8 +105,8 @@ impl Apply<'_> {
         else {
             return;
         };
-        // A stale inventory can restore the record between two reports of one loss. Only a job that rereads can also have
-        // fetched the copy again without counting it.
+        // Ignore a second report of one loss: a stale inventory can restore the record between the two. Only a job that
+        // rereads its copies can really have fetched the copy again without counting it as staged.
         if job.views[at].is_lost() && !state.rereads(id) {
             return;
         }
@@ -127,7 +127,7 @@ impl Apply<'_> {
         for bytes in record.most_bytes.iter_mut().chain([&mut record.refetched_bytes]) {
             bytes.remove(node);
         }
-        // Counting the loss bounds the loop on a disk that loses every copy.
+        // Count the loss as a failure, so that a disk which loses every copy cannot make the job retry forever.
         let view = &mut self.job_mut(id).views[at];
         (view.failures, view.checksum_verified) = (view.failures + 1, false);
         let error = format!("the staged copy was lost: {reason}");
@@ -139,7 +139,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Gives the job the present path of a copy that it has counted, in case the node's store has moved since.
+    /// Updates the path in the job's view of a staged copy, in case the node's store has moved.
     pub(super) fn update_path(&mut self, id: &JobId, node: &NodeId) {
         let job = &self.state.data.jobs[id].job;
         let placements = &self.state.data.models[&job.model].artifact.placements;
@@ -177,7 +177,7 @@ impl Apply<'_> {
         self.mark(model);
     }
 
-    /// Replaces the error of the job's view number `at`, together with its cause.
+    /// Replaces the error and its cause in the job's view at index `at`.
     pub(super) fn set_error(&mut self, id: &JobId, at: usize, error: &str, cause: Option<&Cause>) {
         let job = self.job_mut(id);
         job.views[at].last_error = Some(error.to_owned());
@@ -205,7 +205,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Recomputes the status of an artifact's live jobs after its placements or nodes changed.
+    /// Recomputes the status of a model version's live jobs after its placements or nodes changed.
     pub(super) fn evaluate(&mut self, model: &ModelRef, jobs: Vec<JobId>) {
         let Some(artifact) = self.state.artifact(model) else {
             return;
@@ -267,7 +267,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Fails a live job for a reason that is not a placement's.
+    /// Fails a live job for a reason other than a failed placement.
     pub(super) fn fail_job(&mut self, id: &JobId, error: &str, cause: Option<&Cause>) {
         let nodes: Vec<NodeId> = self.state.data.jobs[id].job.nodes().cloned().collect();
         for node in nodes {

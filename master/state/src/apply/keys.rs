@@ -16,7 +16,7 @@ impl Apply<'_> {
         self.key_record(key, Some(owner)).seen_ms = Some(self.now);
         let record = self.node_record(id);
         record.enforces_revocations = enforces;
-        // The key may have been revoked since the node connected with it.
+        // Lock the node out if the key was revoked after the node connected with it.
         if record.key.replace(key) != Some(key) && self.state.is_revoked(&key) {
             self.lock_out(id);
         }
@@ -41,7 +41,8 @@ impl Apply<'_> {
             return Reply::Conflict { detail };
         }
         self.set_revoked(key, owner, true);
-        // A node that has been down since before keys were recorded is taken to have the key that names it.
+        // A node that has been down since before keys were recorded has no key on record. Assume that it has this key,
+        // whose owner is that node.
         let named = owner.and_then(|owner| NodeId::parse(owner).ok());
         if let Some(node) = named.filter(|node| self.state.node(node).is_some()) {
             self.node_record(&node).key.get_or_insert(key);
@@ -52,7 +53,8 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    /// Also records the undo for a key that is not revoked, because nodes keep the revocations that a restore has lost.
+    /// Undoes a revocation. The undo is recorded even if the key is not revoked here, because nodes keep revocations
+    /// that a restore has lost.
     pub(super) fn unrevoke_key(&mut self, key: Digest) -> Reply {
         let record = self.state.key(&key);
         if record.is_none_or(|record| record.is_revoked || record.changed_ms < Some(self.now)) {
@@ -68,7 +70,8 @@ impl Apply<'_> {
         (record.is_revoked, record.changed_ms) = (is_revoked, Some(changed_ms));
     }
 
-    /// Creates the record if necessary. A key keeps its first owner, unless it turns out to be shared.
+    /// Returns the key's record, and creates it if necessary. A key keeps its first owner, unless it turns out to be
+    /// shared.
     fn key_record(&mut self, key: Digest, owner: Option<&str>) -> &mut KeyRecord {
         if self.state.data.keys.len() >= MAX_KEYS && self.state.key(&key).is_none() {
             self.forget_oldest_key();
@@ -80,7 +83,7 @@ impl Apply<'_> {
         record
     }
 
-    /// Forgets a key that is neither revoked nor the latest one of a node or master.
+    /// Forgets the least recently used key that is neither revoked nor the latest one of a node or master.
     fn forget_oldest_key(&mut self) {
         let data = &mut self.state.data;
         let of_nodes = data.nodes.values().filter_map(|record| record.key);

@@ -53,9 +53,9 @@ pub(crate) struct Apply<'a> {
     cause: Option<Cause>,
     /// Jobs that changed visibly.
     touched: BTreeSet<JobId>,
-    /// Artifacts whose jobs must be evaluated after the mutation.
+    /// Model versions whose jobs must be evaluated after the mutation.
     dirty: BTreeSet<ModelRef>,
-    /// New jobs that must be evaluated even if their artifact is not.
+    /// New jobs that must be evaluated even if their model version is not in `dirty`.
     joined: Vec<JobId>,
     /// Commit records that may have changed. They return to the index after the mutation.
     edited: BTreeSet<(String, String)>,
@@ -356,7 +356,8 @@ impl Apply<'_> {
                     self.note_unknown_digests(&model, &manifest);
                 }
             }
-            // Until now only jobs showed that a model was requested again, and they expire.
+            // Before this cluster version, only jobs showed that a model was requested again. Jobs expire, so copy that
+            // time into the model's record.
             for model in Vec::from_iter(self.state.models_after(None).cloned()) {
                 let requested_ms = self.state.requested_ms(&model);
                 if requested_ms != self.state.data.models[&model].created_ms {
@@ -374,7 +375,7 @@ impl Apply<'_> {
         self.job_mut(id).version = index;
     }
 
-    /// Marks an artifact's jobs for evaluation after the mutation.
+    /// Marks a model version's jobs for evaluation after the mutation.
     fn mark(&mut self, model: &ModelRef) {
         self.dirty.insert(model.clone());
     }
@@ -392,7 +393,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The ids of the artifact's live jobs.
+    /// The ids of the model version's live jobs.
     fn live_jobs(&self, model: &ModelRef) -> Vec<JobId> {
         self.state
             .index

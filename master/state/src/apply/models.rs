@@ -15,7 +15,8 @@ use mooncake_proto::{
 };
 use std::collections::BTreeMap;
 
-/// Forgotten versions that are remembered per pin. An older one that returns is protected like any unknown copy.
+/// The most forgotten versions that are remembered per pin. If a node returns with an older one, it is protected like
+/// any unknown copy.
 const MAX_FORGOTTEN_VERSIONS: usize = 128;
 
 fn fingerprint(manifest: Digest) -> Fingerprint {
@@ -23,7 +24,7 @@ fn fingerprint(manifest: Digest) -> Fingerprint {
 }
 
 impl Apply<'_> {
-    /// Creates an artifact, or a new generation of one that was never sealed and has no live job.
+    /// Creates a model version, or a new generation of one that was never sealed and has no live job.
     pub(super) fn put_artifact(
         &mut self,
         manifest: &Manifest,
@@ -63,7 +64,8 @@ impl Apply<'_> {
         self.state.data.models.insert(model.clone(), Shared::new(record));
     }
 
-    /// A caller has asked for the model. One that has no record yet gets the time of its first job.
+    /// Records that a caller has requested the model. A model without a record yet gets that time from its first job
+    /// instead.
     pub(super) fn note_request(&mut self, model: &ModelRef) {
         if self.state.has_guards() && self.state.artifact(model).is_some() {
             self.model_record(model).requested_ms = Some(self.now);
@@ -152,7 +154,8 @@ impl Apply<'_> {
         Some(record)
     }
 
-    /// The model is about to be known again. Returns the pin whose forgotten version it was.
+    /// Called when a forgotten model gets a record again. Returns the pin that remembered it as a forgotten version,
+    /// and removes it from that pin's list.
     fn recall_version(&mut self, manifest: Digest) -> Option<String> {
         let (mut pins, wanted) = (self.state.data.pins.iter(), fingerprint(manifest));
         let (name, _) =
@@ -177,7 +180,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Records the node's failed download if the source caused it. `has_read`: the source supplied some bytes.
+    /// Records the node's failed download if the source caused it. `has_read` says whether the source supplied any
+    /// bytes.
     pub(super) fn note_source_fault(
         &mut self,
         model: &ModelRef,

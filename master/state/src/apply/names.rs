@@ -47,7 +47,7 @@ impl Apply<'_> {
             self.record_mut(&key).resolved = Some(self.next_order());
         }
         if let Some(name) = name.filter(|_| self.record_mut(&key).names.len() < MAX_NAMES) {
-            // Sequence number 0, so that any caller's request takes precedence.
+            // Use sequence number 0, so that any caller's request for the name takes precedence.
             self.record_mut(&key).names.entry(name).or_insert(0);
         }
         let records = self.state.data.names.records.iter();
@@ -90,7 +90,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Makes a former id a repository of its own, with the versions that are stored under it.
+    /// Splits a former repository id off as a repository of its own, with the versions that are stored under that id.
     fn part(&mut self, id: &str) {
         let Some((spelling, repository)) = self.state.data.names.former_ids.remove(id) else {
             return;
@@ -112,7 +112,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Forgets the branches and tags that mean this version, so that each node keeps the meaning that it has for them.
+    /// Forgets the branches and tags that refer to this version, so that each node keeps resolving them as it does now.
     pub(super) fn withdraw_names(&mut self, model: &ModelRef) {
         let Some(mut repository) = self.state.repository(&model.model_id) else {
             return;
@@ -172,7 +172,7 @@ impl Apply<'_> {
         }
     }
 
-    /// Remembers that the `request` gave the version with this manifest and these sources.
+    /// Remembers that `request` resolved to the version with this manifest and these sources.
     pub(super) fn note_listed(
         &mut self,
         model: &ModelRef,
@@ -210,7 +210,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Moves the records of hub versions whose revisions have 64 digits under those commits.
+    /// Starts treating 64-digit hub revisions as commits, and merges their versions' records into the records of those
+    /// commits.
     pub(super) fn allow_long_commits(&mut self) {
         self.state.data.names.has_long_commits = true;
         for (old_key, record) in self.state.data.names.records.clone() {
@@ -252,7 +253,8 @@ impl Apply<'_> {
         self.describe(model, &Naming::default());
         let (order, key) = (self.next_order(), self.state.data.names.key(model));
         let is_sealed = self.state.is_sealed(model);
-        // A variant of a commit, `COMMIT-text`, may lack its weights.
+        // A revision of the form `COMMIT-text` is a variant of that commit. It may lack the weights, so it must not
+        // take `main` by default.
         let whole = model
             .revision
             .split_once('-')
@@ -281,7 +283,8 @@ impl Apply<'_> {
         claims.push(claim);
     }
 
-    /// For a new job that is not a retry: drops names that only ended jobs asked for, so that a seal does not move them.
+    /// Drops the names that only ended jobs requested for the model, so that its seal does not move them. Called for a
+    /// new job that is not a retry.
     pub(super) fn break_promises(&mut self, model: &ModelRef) {
         let key = self.state.data.names.key(model);
         let record = self.state.data.names.records.get(&key);
@@ -292,7 +295,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Moves the name of the pin's new current version. One that an earlier release pinned gets `main`, as it did then.
+    /// Moves the requested branch or tag to the pin's new current version. A version that an earlier release pinned
+    /// gets `main`, as it did in that release.
     pub(super) fn pin_switched(&mut self, pin: &str, model: &ModelRef) {
         if self.state.has_placement() {
             let name = self.state.pin_request(pin, model).map(|(name, _)| name.clone());
@@ -311,7 +315,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Nodes order the versions of an earlier release by their arrival, which a drain must not change.
+    /// Records that a version is being moved between nodes. Nodes order an earlier release's versions by arrival time,
+    /// and a drain must not change that order.
     pub(super) fn version_moved(&mut self, model: &ModelRef) {
         self.describe(model, &Naming::default());
         let record = self.record_mut(&self.state.data.names.key(model));
@@ -342,8 +347,8 @@ impl Apply<'_> {
         }
     }
 
-    /// The model was forgotten, or a pin dropped it. Its names return to the commits that had them before, unless
-    /// pull-through resolved this one and nobody `deleted` it.
+    /// Removes the version from its commit's record, once it has neither a model record nor a pin. Its names return to
+    /// the commits that had them before, unless pull-through resolved this commit and the version was not `deleted`.
     pub(super) fn release_version(&mut self, model: &ModelRef, deleted: bool) {
         let state = &*self.state;
         if state.artifact(model).is_some() || state.pins_of(model).next().is_some() {

@@ -91,7 +91,7 @@ impl Apply<'_> {
         self.node_went_down(id, REASON);
         self.mark_models_on(id);
         self.leave_pins(id);
-        // A new incarnation makes the reports stale that are still on their way.
+        // A new incarnation makes any reports that are still in flight stale.
         self.node_record(id).node.incarnation += 1;
         for model in Vec::from_iter(self.state.models_on(id).cloned()) {
             self.lose_copy(&model, id, REASON);
@@ -147,8 +147,8 @@ impl Apply<'_> {
         if node.status == NodeStatus::Down {
             return stale("a node that is down comes back by registering");
         }
-        // A node that is up may announce its shutdown. If a job has come to need it since the proposal, the grace period
-        // applies, as after a crash.
+        // A node that is up goes straight to down when it announces its shutdown. But if a job has come to need it
+        // since the proposal, the grace period applies, as after a crash.
         let left = node.status == NodeStatus::Up && status == NodeStatus::Down;
         let status = match left && self.state.is_needed(id) {
             true => NodeStatus::Suspected,
@@ -156,7 +156,7 @@ impl Apply<'_> {
         };
         let node = &mut self.node_record(id).node;
         node.status = status;
-        // Differs from the time that the proposer saw, so that a duplicate of this entry is stale.
+        // Make the time differ from the one that the proposer saw, so that a duplicate of this entry is stale.
         node.since_ms = now.max(seen_since_ms.saturating_add(1));
         node.reason = (status != NodeStatus::Up).then(|| reason.to_owned());
         if status == NodeStatus::Down {
@@ -214,7 +214,7 @@ impl Apply<'_> {
         match self.state.node(id) {
             Some(node) if node.incarnation == incarnation => {
                 let node = &mut self.node_record(id).node;
-                // A clock that ran ahead must not hide later reservations.
+                // Cap the time, because a measurement dated in the future would hide later space reservations.
                 node.free_at_ms = measured_ms.min(now);
                 node.about.capacity_bytes = capacity_bytes;
                 node.about.free_bytes = free_bytes;
@@ -303,7 +303,7 @@ impl Apply<'_> {
         Reply::Done
     }
 
-    /// The node enters service. Updates that are already pending do not wait for it.
+    /// Records that the node has entered service. Pin updates that are already pending do not wait for it.
     fn note_join(&mut self, id: &NodeId) {
         if self.state.has_placement() {
             self.node_record(id).joined_revision = Some(self.state.policy_revision());
@@ -356,7 +356,7 @@ impl Apply<'_> {
         data.floor_incarnation = data.floor_incarnation.max(record.node.incarnation);
     }
 
-    /// Removes what the next disk under this node id must not inherit.
+    /// Removes the tombstones, settings and pin assignments that the next disk under this node id must not inherit.
     fn forget_roles(&mut self, id: &NodeId) {
         let tombstones = &mut self.state.data.tombstones;
         for key in Vec::from_iter(tombstones.keys().filter(|(node, _)| node == id).cloned()) {

@@ -4,7 +4,7 @@ use crate::{MAX_PINS, Pin, PinContent, PinSettings, PinTerms, PinVersion, Reply,
 use mooncake_proto::ids::ModelRef;
 use std::collections::BTreeSet;
 
-/// Bounds the versions that a pin keeps because engines use them.
+/// The limit on the previous versions that a pin keeps because engines use them.
 const MAX_PREVIOUS: usize = 9;
 
 impl State {
@@ -77,7 +77,8 @@ impl State {
             });
         }
         let mut pin = self.pin_at(name, generation)?.pin.clone();
-        // Adding a count must not unlink the nodes that the leader is about to choose.
+        // Start with the currently selected nodes as the chosen ones, so that adding a count does not unlink nodes that
+        // the leader is about to choose.
         let selected = self
             .nodes()
             .filter(|(id, node)| settings.count.is_some() && pin.selects(id, &node.about.labels));
@@ -93,15 +94,16 @@ impl State {
             if let Some(ahead) = ahead {
                 ahead.next = Some(Box::new(version));
             } else if model == *current || !(self.is_sealed(current) || waits || hold) {
-                // A version that was never downloaded is not worth keeping.
+                // The update becomes current immediately: a version that was never downloaded is not worth keeping as
+                // current.
                 let replaced = std::mem::replace(&mut pin.current, version);
                 pin.set_pending(None);
-                // But it serves as a fallback, if that displaces no other version.
+                // Keep the replaced version as a fallback, if that displaces no other version.
                 if self.has_placement() && pin.previous.len() + 1 < settings.keep as usize {
                     pin.previous.insert(0, replaced);
                 }
             } else {
-                // Repeating an update must not deploy what has failed so far.
+                // Repeating a pending update must not make it current, because its download may have failed so far.
                 let is_repeated =
                     self.has_rollouts() && pin.pending.as_ref().is_some_and(|old| old.content.model == model);
                 pin.set_pending(Some(version));
@@ -113,7 +115,8 @@ impl State {
                 }
             }
         }
-        // Promote an update whose hold was just released. One that has failed to download must be sealed first.
+        // If no node is available to stage it, switch to an update whose hold was just released. An update that has
+        // already had jobs must be sealed first.
         let promoted = pin.pending.as_ref().filter(|pending| {
             let model = &pending.content.model;
             self.rollout(name).terms.holds(&pin)
@@ -128,11 +131,13 @@ impl State {
         Ok(pin)
     }
 
-    /// Keeps the previous versions that the settings allow or that engines use, the good one and the candidate.
+    /// Drops previous versions, except those that the settings allow or that engines use, the good version and the
+    /// candidate for it.
     pub(super) fn trim(&self, name: &str, pin: &mut Pin) {
         let current = &pin.current.content.model;
         pin.previous.retain(|old| old.content.model != *current);
-        // Otherwise a series of bad updates would push out the last version that the engines could load.
+        // Sort rejected versions last. Otherwise a series of bad updates would push out the last version that the
+        // engines could load.
         if self.pin(name).is_some_and(|before| !before.has_had(current)) {
             let rejected = &self.reloads(name).rejected;
             pin.previous
@@ -211,7 +216,8 @@ impl Pin {
         Ok(())
     }
 
-    /// If the outgoing update was to a previous version, that version takes over its sources and jobs.
+    /// Replaces the pending update. If the replaced update was to one of the previous versions, that version takes over
+    /// its sources and jobs.
     pub(super) fn set_pending(&mut self, version: Option<PinVersion>) {
         if let Some(mut outgoing) = std::mem::replace(&mut self.pending, version) {
             outgoing.next = None;

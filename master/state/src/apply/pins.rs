@@ -61,7 +61,8 @@ impl Apply<'_> {
             None => PinRecord::new(pin),
         };
         record.owner = change.owner.clone().or(record.owner);
-        // A file that is applied for its settings repeats its source. A push of the same version still takes its place.
+        // A pin file that is reapplied for its settings repeats its source, which must not count as a newer update. A
+        // push of the same version does count.
         let is_repeated = old
             .as_ref()
             .is_some_and(|old| old.pin.latest().content.model == record.pin.latest().content.model);
@@ -103,7 +104,8 @@ impl Apply<'_> {
             self.describe(model, naming);
             self.note_listing(model, change.listing.as_ref());
             if is_new {
-                // Otherwise the name moves when the version becomes current.
+                // Move the name now only if the version is already current. Otherwise it moves when the version becomes
+                // current.
                 let is_current = old
                     .as_ref()
                     .is_some_and(|old| old.pin.current.content.model == *model);
@@ -147,7 +149,8 @@ impl Apply<'_> {
 
     pub(super) fn switch_pin(&mut self, name: &str, generation: u64, model: &ModelRef) -> Result<(), Reply> {
         let mut record = self.state.pin_at(name, generation)?.clone();
-        // The planner switches to the pending version, or to the current one in order to drop a fallback.
+        // The planner only switches to the pending version, or to the current one in order to drop a fallback. Any
+        // other switch is a rollback.
         let is_rollback = record
             .pin
             .pending
@@ -198,7 +201,8 @@ impl Apply<'_> {
                 self.check_owner(name, owner)?;
                 self.state.pin_at(name, *generation)?;
             }
-            // Without a generation, the pin may have been replaced since the request was checked.
+            // Without a generation, the pin may have been replaced since the request was authorized, so check access
+            // again.
             None if self.is_foreign(name) => return Err(Reply::NotFound),
             None => {}
         }
@@ -210,7 +214,7 @@ impl Apply<'_> {
         }
         self.state.data.policy_revision += 1;
         self.state.data.pins.remove(name);
-        // An owner's users cannot delete models, so their versions become expendable rather than fill the disks.
+        // Users of a managed pin cannot delete models, so its versions become expendable instead of filling the disks.
         self.release_versions(name, &old.pin, old.keep_last_copy, owned.is_some());
         if let Some((pin, model)) = heir.filter(|_| self.state.has_rollouts()) {
             self.pin_switched(&pin, &model);
@@ -283,7 +287,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Stores the record. If that makes nodes link the good version, or the current one again, its branch or tag follows.
+    /// Stores the record. If that switches the nodes' link to the good version, or back to the current one, the branch
+    /// or tag moves too.
     pub(super) fn replace_record(&mut self, name: &str, record: PinRecord) {
         let versions = |state: &State| {
             let pin = state.pin(name)?;
@@ -300,7 +305,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Releases what only the pin's `old` generation needed. `has_moved_on`: the versions that it drops count as old ones.
+    /// Releases the blobs, jobs and versions that only the pin's `old` generation needed. With `has_moved_on`, the
+    /// dropped versions count as superseded.
     fn release_versions(&mut self, name: &str, old: &Pin, keep_last_copy: bool, has_moved_on: bool) {
         old.blobs().for_each(|digest| self.release(&digest));
         for version in old.versions() {
@@ -322,7 +328,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The pin has dropped the version, so a slow node need not finish the push that brought it.
+    /// Cancels the pushes of a version that the pin has dropped, since a slow node no longer needs to finish them.
     fn cancel_pushes(&mut self, pin: &str, model: &ModelRef) {
         if !self.state.is_pushed(model) {
             return;
@@ -364,7 +370,7 @@ impl Apply<'_> {
         }
     }
 
-    /// An event by the entry's author.
+    /// Creates a pin history event that is attributed to the entry's author.
     pub(super) fn event(&self, action: PinAction, model: ModelRef) -> Event {
         let by = self.author.as_ref().map(|author| author.name.clone());
         Event {
@@ -396,7 +402,8 @@ fn actions(old: Option<&Pin>, new: &Pin, reason: Reason) -> Vec<PinAction> {
 }
 
 impl State {
-    /// The other pin, and its current version, that gets this pin's branch or tag when it is deleted.
+    /// Another pin that uses the same branch or tag as this one, with its current version. The name moves to that
+    /// version when this pin is deleted.
     fn name_heir(&self, name: &str, pin: &Pin) -> Option<(String, ModelRef)> {
         let named = |name: &str, pin: &Pin| {
             let model = &pin.current.content.model;

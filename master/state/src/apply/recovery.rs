@@ -1,10 +1,12 @@
-//! The cluster's identity, and fencing tokens above those of earlier masters after a restore, a recovery or a rebuild.
+//! Sets the cluster's identity, and raises fencing tokens above those of earlier masters after a restore, a recovery or
+//! a rebuild.
 
 use super::{Apply, stale};
 use crate::{Fence, Reply, TaskKind};
 use mooncake_proto::{api::PlacementState, ids::ModelRef};
 
-/// No real cluster counts this far. The cap keeps a faulty node from exhausting the fencing tokens or JSON's exact integers.
+/// The cap on an attempt number that a node reports. No real cluster reaches it, and it keeps a faulty node from
+/// exhausting the fencing tokens or JSON's exact integers.
 const MAX_ATTEMPT_FLOOR: u64 = 1 << 48;
 
 impl Apply<'_> {
@@ -41,7 +43,8 @@ impl Apply<'_> {
         }
         self.state.data.recovery_epoch = epoch;
         if self.state.has_placement() {
-            // The node may have been given the model again since. A copy that is still there gets recorded.
+            // Drop the backup's pending deletions, because a node may have been given the model again since. Any copy
+            // that still exists is recorded when the node reports it.
             self.state.data.tombstones.clear();
             self.state.index.deleting_nodes.clear();
         }

@@ -92,7 +92,8 @@ impl Apply<'_> {
         self.downloaded(model, node);
         let record = self.model_record(model);
         record.source_fault = None;
-        // Only the first download has read every byte from where it says. A later one may have had them already.
+        // Only the first download is known to have read every byte from the location that it reports. A later one may
+        // have reused bytes that it already had.
         if record.artifact.seal.is_none() {
             record.bucket_location = bucket_location.cloned();
             record.extra_digests = extra_digests.cloned().or(record.extra_digests.take());
@@ -178,8 +179,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// Adds the traffic of an attempt that has ended to the jobs that show this attempt. Those include the latest ended
-    /// ones, because after a failover the node's inventory can complete a job before its report arrives.
+    /// Adds the traffic of an ended attempt to the jobs whose views show that attempt. Those include recently ended
+    /// jobs, because after a failover the node's inventory can complete a job before its report arrives.
     pub(super) fn tally_traffic(&mut self, entry: &crate::log::Entry) {
         use crate::{cost::Tally, log::Mutation};
         const LATEST_JOBS: usize = 8;
@@ -210,7 +211,8 @@ impl Apply<'_> {
 
     pub(super) fn record_progress(&mut self, node: &NodeId, progress: &[(JobId, u64)]) -> Reply {
         for (id, bytes) in progress {
-            // A job from an earlier cluster version measures progress against the bytes that it shows.
+            // Skip jobs from earlier cluster versions (without `most_bytes`): they measure an attempt's progress
+            // against `staged_bytes`.
             let record = self.state.data.jobs.get(id).filter(|it| it.most_bytes.is_some());
             if let Some(job) = record.map(|record| &record.job).filter(|job| job.is_live())
                 && let Some(at) = job.position(node)
@@ -371,7 +373,7 @@ impl Apply<'_> {
         self.set_sources(model, node, None);
     }
 
-    /// Records that the final directory exists. `by_attempt`: the running attempt reported it.
+    /// Records that the final directory exists. `by_attempt` says whether the running attempt reported it.
     fn staged(
         &mut self,
         model: &ModelRef,
@@ -392,7 +394,8 @@ impl Apply<'_> {
         placement.last_error = None;
         let authorised_ms = placement.authorised_ms;
         for id in self.live_jobs(model) {
-            // Any other report may describe a time before the job existed, so the job waits for a check.
+            // Only an attempt that started after the job was created proves the copy. Any other report may be older
+            // than the job, so the job waits for a check.
             let proven = by_attempt
                 && self.state.data.jobs[&id].job.created_ms() <= authorised_ms
                 && !self.state.rereads(&id);

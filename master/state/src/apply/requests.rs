@@ -91,7 +91,7 @@ impl Apply<'_> {
             .and_then(|()| self.check_options(create, options));
         let room = match purpose {
             Purpose::Requested | Purpose::Pull => self.check_room(),
-            // The planner bounds these, and they add no manifest.
+            // The planner limits the number of repairs and drains itself, and they add no manifest.
             Purpose::Repair | Purpose::Drain => Ok(()),
         };
         if let Err(reply) = checked.and(room) {
@@ -274,7 +274,7 @@ impl Apply<'_> {
         };
         let views = create.targets.len() + usize::from(!create.targets.contains(&create.seed));
         job.views = vec![View::new(now); views];
-        // `refer` was called for the sources: the index must not count them twice.
+        // `refer` was already called for the sources, so release the second reference that `add_job` takes.
         self.state.index.add_job(&create.job, &job);
         self.state.index.release(&sources);
         self.state
@@ -284,7 +284,8 @@ impl Apply<'_> {
         self.set_unwanted_since(&create.model, None);
         self.touch(&create.job);
         self.join_placements(&create.job);
-        // A job that joins a staged model changes nothing for its other jobs. Older masters evaluate them regardless.
+        // A job that joins an already staged model changes nothing for that model's other jobs, so evaluate only the
+        // new job. Earlier cluster versions evaluate them all.
         let is_staged = self
             .state
             .is_available(&self.state.data.models[&create.model].artifact);
@@ -331,7 +332,8 @@ impl Apply<'_> {
         }
     }
 
-    /// Records who created the job, and the scope of its sources. `is_derived`: the job reuses an earlier request's sources.
+    /// Records who created the job, and the scope of its sources. `is_derived` means that the job reuses an earlier
+    /// request's sources.
     fn record_creator(&mut self, id: &JobId, pin: Option<&str>, is_derived: bool) {
         let by = self.author.as_ref().map(|author| author.name.clone());
         let scope = self.author.as_ref().and_then(|author| author.scope.clone());
@@ -355,7 +357,8 @@ impl Apply<'_> {
         let is_origin = self.state.origin_sources(&model) == Some(sources);
         match scope {
             Some(scope) if !is_derived => drop(scopes.insert(sources, scope)),
-            // The scope of a list that was pruned and stored again is gone, unlike that of the model's origin.
+            // A source list that was pruned and stored again has lost its scope, so record one. The model's origin
+            // always keeps its own.
             Some(scope) if !is_origin => drop(scopes.entry(sources).or_insert(scope)),
             None if !is_derived => drop(scopes.remove(&sources)),
             _ => {}

@@ -1,14 +1,16 @@
-//! Decides which versions stay when no pin lists them, and which team pays for that.
+//! Decides which versions stay when no pin lists them, and which team's quota they count against (the **payer**).
 //!
-//! A party asks for a version to stay with a job, by deleting its pin, or with `keep_last_copy`. The first to ask pays, and
-//! may delete it. So when a second party asks, a team that only uses the model stops being the payer.
+//! A team or caller asks for a version to stay by creating a job, by deleting its pin, or with `keep_last_copy`. The
+//! first to ask pays, and may delete the version. So when a second one asks, a team that only uses the model, and does
+//! not define it, stops being the payer.
 
 use super::Apply;
 use crate::Provenance;
 use mooncake_proto::ids::ModelRef;
 
 impl Apply<'_> {
-    /// Chooses the team whose quota counts this model. `is_known`: it is not the first with this content.
+    /// Chooses the team whose quota counts this model. `is_known` means that the cluster already had the model with
+    /// this content.
     pub(super) fn charge(&mut self, model: &ModelRef, is_known: bool) {
         match is_known && self.state.is_protected(model) {
             true => self.share(model, self.team.clone()),
@@ -51,17 +53,18 @@ impl Apply<'_> {
         )
     }
 
-    /// The pin's team, also while it creates or deletes the pin.
+    /// The pin's team, or else the entry author's team, as while the pin is being created or deleted.
     fn acting_team(&self, pin: &str) -> Option<String> {
         self.state.team_of_pin(pin).or(self.team.as_ref()).cloned()
     }
 
-    /// The pin's team pays for what its `keep_last_copy` protects.
+    /// Charges the pin's team for the old versions that its `keep_last_copy` protects.
     pub(super) fn charge_old_versions(&mut self, name: &str) {
         for model in self.old_versions(name) {
             self.set_payer(&model, self.acting_team(name));
         }
-        // If a job has asked for one since, only the history says that it was the pin's.
+        // If a job has requested an old version since, only the pin's history still shows that the version was the
+        // pin's.
         for event in Vec::from_iter(self.state.pin_history(name)) {
             let model = &event.model_ref;
             let is_old = self
@@ -74,14 +77,15 @@ impl Apply<'_> {
         }
     }
 
-    /// A pin with `keep_last_copy` was deleted. The old versions that it protected stay protected.
+    /// Keeps protecting the old versions of a deleted pin that had `keep_last_copy`.
     pub(super) fn protect_old_versions(&mut self, name: &str) {
         for model in self.old_versions(name) {
             self.set_provenance(&model, None);
         }
     }
 
-    /// The pin is about to list the model. Its update must not give up what another party's deleted pin has left.
+    /// Called before the pin lists the model. If another team's deleted pin left the model behind, protects it
+    /// permanently, so that an update of this pin cannot make it expendable.
     pub(super) fn version_added(&mut self, name: &str, model: &ModelRef) {
         if self.acting_team(name).as_ref() != self.state.team_of_model(model)
             && self.state.provenance(model) == Some(&Provenance::Pinned)
@@ -91,8 +95,8 @@ impl Apply<'_> {
         }
     }
 
-    /// The pin no longer lists `model`. Only moving on makes a version expendable; deleting the pin does not.
-    /// `keeps` is its `keep_last_copy`.
+    /// Called when the pin no longer lists `model`. A version becomes expendable only if the pin has moved on to
+    /// another, not if the pin was deleted. `keeps` is the pin's `keep_last_copy`.
     pub(super) fn version_dropped(&mut self, name: &str, model: &ModelRef, keeps: bool, has_moved_on: bool) {
         let (state, team) = (&*self.state, self.acting_team(name));
         let asks = keeps || !has_moved_on;
@@ -115,7 +119,8 @@ impl Apply<'_> {
                 }
             }
             _ => {
-                // Otherwise the update of another pin could give up copies that are not its own, or have no source.
+                // Protect the model permanently if it was pushed or another team's pin lists it. Otherwise an update of
+                // another pin could give up copies that have no source, or that belong to another team.
                 let is_final = state.is_pushed(model) || state.pins_of(model).any(|(pin, _)| is_foreign(pin));
                 self.set_provenance(model, (!is_final).then_some(Provenance::Pinned));
                 self.set_payer(model, team);

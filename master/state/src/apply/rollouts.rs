@@ -14,7 +14,7 @@ use mooncake_proto::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Apply<'_> {
-    /// Writes the rollout only if it differs. The record is then not copied, so the planner can skip the unchanged pin.
+    /// Writes the rollout only if it differs. An unchanged record is then not copied, so the planner can skip its pin.
     fn set_rollout(&mut self, name: &str, rollout: Rollout) {
         if *self.state.rollout(name) != rollout {
             self.pin_record(name).rollout = rollout;
@@ -66,7 +66,8 @@ impl Apply<'_> {
         rollout.in_use = state.known_uses(new, &before.in_use);
         let only_queues = new.queued().is_some() && old.settings == new.settings;
         self.set_rollout(name, rollout);
-        // A queued update changes nothing for the pending one, so that one's failures still count.
+        // A queued update changes nothing for the pending one, so carry the pending one's jobs and their failures into
+        // the new generation.
         if only_queues {
             let Pin {
                 generation, pending, ..
@@ -124,7 +125,7 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// [`Self::place_pin`] before cluster version 10.
+    /// The behaviour of [`Self::place_pin`] before cluster version 10.
     pub(super) fn choose_nodes(
         &mut self,
         name: &str,
@@ -206,7 +207,8 @@ impl Apply<'_> {
         Ok(())
     }
 
-    /// A store that fits `keep` versions and an update has no space for the good version too.
+    /// If the pin's rollout has finished, ends it and drops the former good version. A store that fits `keep` versions
+    /// and an update has no space for that one too.
     pub(super) fn begin_update(&mut self, name: Option<&str>) -> Reply {
         if let Some((name, pin)) = name.and_then(|name| Some((name, self.state.pin(name)?)))
             && self.state.reloads(name).is_finished
@@ -228,7 +230,7 @@ impl Apply<'_> {
         self.replace_record(name, record);
     }
 
-    /// Drops those of the versions beyond `keep` that are no longer the good one or the candidate.
+    /// Drops those of `spares` (the versions beyond `keep`) that are no longer the good version or the candidate.
     fn drop_spares(&mut self, name: &str, spares: &[ModelRef]) {
         let dropped = Vec::from_iter(
             spares
@@ -312,7 +314,8 @@ impl State {
         leaving.take(limit).cloned().collect()
     }
 
-    /// `in_use` without unknown nodes, and with the current version in the place of those that the pin does not keep.
+    /// Returns `in_use` without unknown nodes, and with the current version substituted for any version that the pin
+    /// does not keep.
     pub fn known_uses<'a>(
         &self,
         pin: &Pin,

@@ -8,7 +8,8 @@ use mooncake_proto::{
     ids::{JobId, NodeId},
 };
 
-/// The most seeds that a job replaces after failures that may be an outage of the source. Each uses all its attempts.
+/// The most seeds that a job replaces after failures that may be an outage of the source. Each seed first uses up all
+/// its attempts.
 const MAX_SLOW_REPLACEMENTS: usize = 3;
 
 /// Whether another node might succeed where a seed failed like this, after `replaced` earlier seeds.
@@ -36,7 +37,7 @@ fn is_worth_another_seed(code: &str, replaced: usize) -> bool {
 }
 
 impl Apply<'_> {
-    /// Moves the jobs that `down` seeds to their first usable spare seed.
+    /// Moves each job whose seed is the node `down` to its first usable spare seed.
     pub(super) fn replace_seed(&mut self, down: &NodeId) {
         let jobs = self.state.live_jobs_on(down).filter(|(_, job)| job.seed == *down);
         for id in Vec::from_iter(jobs.map(|(id, _)| id.clone())) {
@@ -47,7 +48,7 @@ impl Apply<'_> {
         }
     }
 
-    /// The job's seed has used its last attempt. Returns whether a spare seed takes over.
+    /// Tries to replace the job's seed, which has used its last attempt. Returns whether a spare seed takes over.
     pub(super) fn replace_failed_seed(&mut self, id: &JobId, failure: &Failure) -> bool {
         let job = &self.state.data.jobs[id].clone().job;
         let replaced = job
@@ -55,7 +56,7 @@ impl Apply<'_> {
             .iter()
             .filter(|w| w.is(WarningCode::SeedReplaced))
             .count();
-        // The next seed may have other trusted keys, or none.
+        // A refused signature is worth another seed, which may have other trusted keys, or none.
         let is_untrusted = failure.code == Code::SignatureRefused.name()
             && self.state.cluster_version() >= METADATA_CLUSTER_VERSION;
         let worthwhile =

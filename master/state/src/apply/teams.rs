@@ -1,4 +1,4 @@
-//! Records what belongs to which team, and holds teams to their quotas.
+//! Records what belongs to which team, and enforces the teams' quotas.
 
 use super::Apply;
 use crate::{MAX_TOKENS, Reply, log::Mutation, team::TeamRecord};
@@ -25,7 +25,8 @@ impl Apply<'_> {
             ),
             _ => None,
         };
-        // Beyond the quota there is no such discount, or any number of concurrent pushes could claim it.
+        // Discount the update that a push replaces only if the result fits the quota. Otherwise any number of
+        // concurrent pushes could claim the discount.
         let needed = after_push
             .filter(|bytes| Some(*bytes) <= before.quota(&team))
             .unwrap_or_else(|| self.state.used_bytes(&team));

@@ -4,7 +4,7 @@ use super::Apply;
 use crate::{MAX_TOKENS, Membership, Reply, Restriction, Role, Token, bytes::Shared, token::TokenRecord};
 use mooncake_proto::{digest::Digest, scope::Scope};
 
-/// Most bytes of all tokens' scopes, which every node gets in one session frame.
+/// The limit on the total size of all tokens' scopes, which every node gets in one session frame.
 const MAX_SCOPES_BYTES: usize = 128 << 10;
 
 impl Apply<'_> {

@@ -23,7 +23,7 @@ macro_rules! record {
         }
 
         impl $name {
-            /// The other fields get their defaults.
+            /// Creates the record from its required fields. The other fields get their defaults.
             #[allow(dead_code, reason = "some records are only built in full")]
             $vis fn new($($required: $required_type),*) -> Self {
                 Self { $($required,)* $($($field: Default::default(),)*)? }
@@ -92,7 +92,8 @@ macro_rules! variants {
     };
 }
 
-/// Serializes the references with these names. The second list has the fields with a default.
+/// Serializes the local variables with these names, which are references, as a map. The list after `;` has the fields
+/// with a default.
 macro_rules! write_fields {
     (@value $field:ident: $type:ty) => { $field };
     (@value $field:ident: $type:ty as $with:literal) => {{
@@ -116,7 +117,7 @@ macro_rules! write_fields {
     }};
 }
 
-/// Reads the rest of a map into variables with these names. The second list has the fields with a default.
+/// Reads the rest of a map into local variables with these names. The list after `;` has the fields with a default.
 macro_rules! read_fields {
     (@value $map:ident, $type:ty) => { $map.next_value::<$type>()? };
     (@value $map:ident, $type:ty as $with:literal) => {{

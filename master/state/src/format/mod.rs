@@ -12,7 +12,7 @@ use mooncake_proto::{
 };
 use std::io::{self, BufRead, BufWriter, Write};
 
-/// The version bytes. Lower ones belong to [`history`].
+/// The version bytes of entries and snapshots. Lower values are the earlier formats that [`history`] reads.
 const ENTRY_VERSION: u8 = 2;
 const SNAPSHOT_VERSION: u8 = 11;
 
@@ -24,7 +24,7 @@ pub struct EntryTooLarge {
 }
 
 impl Entry {
-    /// The bytes for the log.
+    /// Encodes the entry for the log.
     pub fn encode(&self) -> Result<Vec<u8>, EntryTooLarge> {
         let encoded = codec::encode(ENTRY_VERSION, self);
         match encoded.len() {
@@ -104,7 +104,7 @@ impl State {
     }
 }
 
-/// The error for a snapshot whose first field is a cluster version that may have fields unknown to this program.
+/// The error to report if an undecodable snapshot starts with a cluster version that is newer than this build supports.
 fn newer_version(snapshot: &[u8]) -> Option<CodecError> {
     let ((format, _fields, _number, cluster_version), _) =
         postcard::take_from_bytes::<(u8, u32, u32, u32)>(snapshot).ok()?;
@@ -116,7 +116,7 @@ fn newer_version(snapshot: &[u8]) -> Option<CodecError> {
     })
 }
 
-/// A job followed by its priority, which its own encoding omits.
+/// Encodes a job followed by its priority, which the job's own encoding omits.
 pub(crate) mod job_with_priority {
     use crate::Job;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -131,7 +131,7 @@ pub(crate) mod job_with_priority {
     }
 }
 
-/// A pin followed by its queued update, which its own encoding omits.
+/// Encodes a pin followed by its queued update, which the pin's own encoding omits.
 pub(crate) mod pin_with_queued_update {
     use crate::Pin;
     use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error};

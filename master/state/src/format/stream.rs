@@ -1,4 +1,4 @@
-//! Postcard over streams, so that a snapshot is never in memory beside its state.
+//! Postcard encoding over streams, so that an encoded snapshot is never held in memory in addition to the state.
 
 use bumpalo::Bump;
 use mooncake_proto::codec::CodecError;
@@ -17,7 +17,7 @@ pub(super) fn write(version: u8, value: &impl Serialize, to: &mut dyn Write) -> 
         .map_err(|error| failure.unwrap_or_else(|| io::Error::other(error)))
 }
 
-/// Reads a value that takes the whole stream.
+/// Reads a value that must span the whole stream.
 pub(super) fn read<T: DeserializeOwned>(from: &mut dyn BufRead) -> Result<T, CodecError> {
     let source = Source {
         from,
@@ -32,7 +32,7 @@ pub(super) fn read<T: DeserializeOwned>(from: &mut dyn BufRead) -> Result<T, Cod
     }
 }
 
-/// Unlike postcard's own writer, it keeps the cause of a failure, such as a full disk.
+/// A postcard output that, unlike postcard's own writer, keeps the cause of a failure, such as a full disk.
 struct Sink<'a> {
     to: &'a mut dyn Write,
     failure: &'a mut Option<io::Error>,
@@ -57,11 +57,11 @@ impl ser_flavors::Flavor for Sink<'_> {
     }
 }
 
-/// Unlike postcard's own reader, it needs no buffer of a size that is known in advance.
+/// A postcard input that, unlike postcard's own reader, needs no buffer whose size is known in advance.
 struct Source<'a> {
     from: &'a mut dyn BufRead,
     latest: Vec<u8>,
-    /// For types that ask for borrowed strings. Large values must ask for owned ones.
+    /// An arena for types that deserialize from borrowed strings. Large values must use owned ones.
     borrowed: &'a Bump,
 }
 
@@ -86,7 +86,7 @@ impl<'de> de_flavors::Flavor<'de> for Source<'de> {
         'de: 'a,
     {
         self.latest.clear();
-        // The buffer grows with the bytes that exist, because a damaged length can be arbitrarily large.
+        // Grow the buffer only as bytes arrive, because a damaged length can be arbitrarily large.
         match self.from.take(count as u64).read_to_end(&mut self.latest) {
             Ok(read) if read == count => Ok(&self.latest),
             _ => Err(Error::DeserializeUnexpectedEnd),

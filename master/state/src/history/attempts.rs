@@ -1,5 +1,5 @@
-//! What failures and stops meant at earlier cluster versions. Their logs must replay unchanged, and the jobs that they have
-//! stored keep their rule for attempts.
+//! The rules for failed and stopped attempts at earlier cluster versions. Logs of those versions must replay unchanged,
+//! and jobs that were created then keep their old rule for counting attempts.
 
 use super::versions::{NETWORKS_CLUSTER_VERSION, PROGRESS_CLUSTER_VERSION};
 use crate::{
@@ -11,11 +11,11 @@ use crate::{
 };
 use mooncake_proto::{ids::JobId, manifest::DEFAULT_MAX_ATTEMPTS};
 
-/// The failure code with which a leader ended a stalled download, so that another job's sources got a turn.
+/// The failure code with which a leader ended a stalled download, so that another job's sources could be tried.
 pub(crate) const YIELDED: &str = "yielded";
-/// The failure code with which it gave a task's slot to a higher rank.
+/// The failure code with which a leader gave a task's slot to a task of higher rank.
 const PREEMPTED: &str = "preempted";
-/// The failure code with which it gave a blocked task's slot to a lower rank for a while.
+/// The failure code with which a leader temporarily gave a blocked task's slot to a task of lower rank.
 const DEFERRED: &str = "deferred";
 /// How long a task that was stopped with [`DEFERRED`] waits.
 const DEFERRAL_MS: u64 = 15_000;
@@ -29,7 +29,8 @@ pub(crate) fn records_downloads(state: &State) -> bool {
     state.has_outcomes()
 }
 
-/// What a node that is down has of a model. Before cluster version 20, its jobs forget what they knew.
+/// The verified bytes to record for a node that went down. Before cluster version 20 they are reset to 0; later they
+/// are left as they were (`None`).
 pub(crate) fn bytes_of_down_node(state: &State) -> Option<u64> {
     (!state.has_scheduling()).then_some(0)
 }
@@ -63,7 +64,8 @@ fn can_make_progress(state: &State, attempt: &FailedAttempt<'_>) -> bool {
         && !attempt.placement.whole
 }
 
-/// For a job from before cluster version 20, progress counts only under the default limit, and since the last failure.
+/// Whether the attempt made progress, for a job from before cluster version 20. Progress then counts only under the
+/// default attempt limit, and is measured from the last failure.
 pub(crate) fn made_progress(state: &State, record: &JobRecord, attempt: &FailedAttempt<'_>) -> bool {
     let job = &record.job;
     let view = job.position(attempt.node).map(|at| &job.views[at]);
@@ -82,7 +84,7 @@ pub(crate) fn made_progress(state: &State, record: &JobRecord, attempt: &FailedA
         && retries::is_progress(bytes.saturating_sub(had_bytes), job.total_size_bytes)
 }
 
-/// Records how much of a lost copy is back, for [`made_progress`].
+/// Records how many bytes of a lost copy have been fetched again, for [`made_progress`].
 pub(crate) fn record_refetched_bytes(
     apply: &mut Apply<'_>,
     id: &JobId,

@@ -71,11 +71,11 @@ pub(crate) enum Command {
         progress: Vec<(u32, u64)>,
         now_ms: u64,
     },
-    /// #6: Starts the artifact's only download attempt.
+    /// #6: Starts the model version's only download attempt.
     AuthoriseAcquire {
         model: ModelRef,
         generation: u64,
-        /// Must be the artifact's next attempt.
+        /// Must be the model version's next attempt number.
         attempt: u64,
         /// The seed of `job`.
         node: NodeId,
@@ -90,7 +90,7 @@ pub(crate) enum Command {
     AuthoriseReplicate {
         model: ModelRef,
         generation: u64,
-        /// Must be the artifact's next attempt.
+        /// Must be the model version's next attempt number.
         first_attempt: u64,
         nodes: Vec<ReplicateTo>,
         now_ms: u64,
@@ -143,23 +143,23 @@ pub(crate) enum Command {
         /// See [`crate::Job::priority`].
         priority: i8,
     },
-    /// #19, since cluster version 3.
+    /// #19, since cluster version 3: copy checks, deletion, draining and node removal.
     Lifecycle { operation: Operation, now_ms: u64 },
-    /// #20, since cluster version 4.
+    /// #20, since cluster version 4: changes of tokens and pins.
     Policy { change: Box<PolicyChange>, now_ms: u64 },
-    /// #21, since cluster version 5.
+    /// #21, since cluster version 5: job intents, eviction, adoption and pin rollouts.
     Placement {
         change: Box<PlacementChange>,
         now_ms: u64,
     },
-    /// #22, since cluster version 5.
+    /// #22, since cluster version 5: changes of branches and tags.
     Names { change: Box<NameChange>, now_ms: u64 },
-    /// #23, since cluster version 6.
+    /// #23, since cluster version 6: node labels and pin owners.
     Metadata {
         change: Box<MetadataChange>,
         now_ms: u64,
     },
-    /// #24, since cluster version 7.
+    /// #24, since cluster version 7: restricted tokens, authors and teams.
     Access { change: Box<AccessChange>, now_ms: u64 },
     /// #25, since cluster version 7: [`Command::Tick`], with what each overdue job was waiting for.
     Expire {
@@ -233,7 +233,7 @@ impl Command {
     }
 }
 
-/// The later of two cluster versions. `max` is not `const`.
+/// The later of two cluster versions. This exists because `Ord::max` is not `const`.
 const fn later(a: u32, b: u32) -> u32 {
     if a > b { a } else { b }
 }
@@ -364,7 +364,7 @@ pub(crate) enum PlacementChange {
     RecordUnusableCopy { report: ReportId, reason: String },
     /// Makes every later fencing token exceed `floor`, which a node has obeyed under other masters.
     RaiseAttempts { floor: u64 },
-    /// [`Self::PutPin`], and when the update becomes current.
+    /// [`Self::PutPin`], with the terms under which the update becomes current.
     PutPinWithTerms {
         name: String,
         generation: u64,
@@ -373,14 +373,15 @@ pub(crate) enum PlacementChange {
         keep_last_copy: bool,
         terms: PinTerms,
     },
-    /// Replaces the pin's chosen nodes. Those that it drops keep their link until they are `released`.
+    /// Replaces the pin's chosen nodes. Dropped nodes keep their link until they are `released`.
     PlacePin {
         name: String,
         generation: u64,
         chosen: BTreeSet<NodeId>,
         released: BTreeSet<NodeId>,
     },
-    /// Sets the priority of a pin's job and ends it on the `released` targets. If no others are open, cancels it.
+    /// Sets the priority of a pin's job, and ends it on the `released` targets. Cancels the job if no unfinished target
+    /// remains.
     AmendPinJob {
         name: String,
         generation: u64,
@@ -457,7 +458,7 @@ pub(crate) enum MetadataChange {
         change: PlacementChange,
         naming: Option<Naming>,
     },
-    /// [`PolicyChange::DeletePin`] for a pin that has this owner and generation. Its versions count as old ones.
+    /// [`PolicyChange::DeletePin`] for a pin that has this owner and generation. Its versions count as superseded.
     DeleteOwnedPin {
         owner: String,
         name: String,
@@ -489,7 +490,7 @@ pub(crate) enum AccessChange {
     By { author: Author, command: Box<Command> },
     /// Since cluster version 8: a command that fails placements, and the cause that its own fields cannot hold.
     Because { cause: Cause, command: Box<Command> },
-    /// Since cluster version 11, like the following: [`Self::CreateToken`] for a team's token.
+    /// Since cluster version 11, like all variants below: [`Self::CreateToken`] for a team's token.
     CreateTeamToken {
         name: String,
         role: Role,

@@ -17,7 +17,7 @@ macro_rules! to_mutation {
     };
 }
 
-/// The error is the reply to a command whose parts do not belong together.
+/// Fails with the reply to send if the command's parts are inconsistent.
 impl TryFrom<Command> for Entry {
     type Error = Reply;
 

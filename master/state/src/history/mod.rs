@@ -24,7 +24,7 @@ use mooncake_proto::codec::{self, CodecError};
 /// The version byte of a [`Command`].
 pub(crate) const COMMAND_VERSION: u8 = 1;
 
-/// `None` if the snapshot is not of these versions.
+/// Decodes a snapshot in one of the formats 1 to 10. `None` if it has another format.
 pub(crate) fn decode_snapshot(bytes: &[u8]) -> Option<Result<Data, CodecError>> {
     match bytes {
         [version @ 1..=10, rest @ ..] => Some(tables::decode(rest, *version)),
@@ -32,7 +32,7 @@ pub(crate) fn decode_snapshot(bytes: &[u8]) -> Option<Result<Data, CodecError>> 
     }
 }
 
-/// `None` if the entry is not of these versions.
+/// Decodes a log entry of cluster versions 1 to 11. `None` if it has another format.
 pub(crate) fn decode_command(bytes: &[u8]) -> Option<Result<Command, CodecError>> {
     (bytes.first() == Some(&COMMAND_VERSION)).then(|| codec::decode(COMMAND_VERSION, bytes))
 }

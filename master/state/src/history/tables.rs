@@ -1,4 +1,5 @@
-//! Snapshots 1 to 10. Each version appends tables to the one before, and most tables hold one field of one kind of record.
+//! Reads the snapshot formats 1 to 10. Each format appends tables to the one before, and most tables hold one field of
+//! one kind of record.
 
 use crate::{
     bytes::Shared, job::JobRecord, model::ModelRecord, names::CommitRecord, node::NodeRecord, pin::PinRecord,
@@ -39,7 +40,7 @@ impl Reader<'_> {
             .collect())
     }
 
-    /// Reads one field into the records. A row without a record is skipped.
+    /// Reads a table that holds one field of `records`. A row without a record is skipped.
     fn column<K, V, R>(
         &mut self,
         records: &mut OrdMap<K, Shared<R>>,
@@ -59,7 +60,7 @@ impl Reader<'_> {
     }
 }
 
-/// `bytes` follow the version byte.
+/// Decodes a snapshot of format `version`. `bytes` starts after the version byte.
 pub(super) fn decode(bytes: &[u8], version: u8) -> Result<Data, CodecError> {
     let (mut input, mut data) = (Reader(bytes), State::new().data);
     let (nodes, models, jobs) = (&mut data.nodes, &mut data.models, &mut data.jobs);

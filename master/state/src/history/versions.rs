@@ -1,4 +1,4 @@
-//! What cluster versions up to 21 introduced. Only an entry that is replayed can meet an earlier state.
+//! What cluster versions up to 21 introduced. A state at an earlier version occurs only while old entries are replayed.
 
 use crate::State;
 
@@ -26,7 +26,8 @@ pub(crate) const TEAMS_CLUSTER_VERSION: u32 = 11;
 pub(crate) const NETWORKS_CLUSTER_VERSION: u32 = 13;
 /// The cluster version that introduces ordered pushes and reloads, retries on request, and the paths of moved stores.
 pub(crate) const RELOADS_CLUSTER_VERSION: u32 = 14;
-/// The cluster version from which jobs stage lost copies again, answer only for their own sources, and record extra digests.
+/// The cluster version from which jobs stage lost copies again, fail only on their own sources, and record extra
+/// digests.
 pub(crate) const OUTCOMES_CLUSTER_VERSION: u32 = 15;
 /// The cluster version from which an attempt that made progress does not count against the default limit.
 pub(crate) const PROGRESS_CLUSTER_VERSION: u32 = 16;
@@ -34,7 +35,8 @@ pub(crate) const PROGRESS_CLUSTER_VERSION: u32 = 16;
 pub(crate) const RANKS_CLUSTER_VERSION: u32 = 17;
 /// The cluster version from which a pin has a good version, and records how each engine fares with a new one.
 pub(crate) const GOOD_VERSIONS_CLUSTER_VERSION: u32 = 18;
-/// The cluster version from which progress counts under any limit of attempts, and a download belongs to its seed's jobs.
+/// The cluster version from which progress counts under any limit of attempts, and a download belongs only to the jobs
+/// that have its node as their seed.
 pub(crate) const SCHEDULING_CLUSTER_VERSION: u32 = 20;
 /// The cluster version from which the engines that reloads have made unavailable are remembered across switches.
 pub(crate) const BUDGET_CLUSTER_VERSION: u32 = 21;

@@ -1,4 +1,4 @@
-//! Long generated histories with every released command, through each format.
+//! Runs long generated histories with every released command through each stored format.
 
 use super::{
     properties::{Op, op, request_op, resolve},
@@ -41,13 +41,13 @@ fn histories(count: u32, newest: u32) -> impl Iterator<Item = Vec<Command>> {
     })
 }
 
-/// The numbers of the command's variant and of its payload's.
+/// The variant number of the command, and that of its payload if it has one.
 fn variant(command: &Command) -> (u8, Option<u8>) {
     let bytes = command.encode();
     (bytes[1], (19..=24).contains(&bytes[1]).then(|| bytes[2]))
 }
 
-/// `scripts/test-replay.sh` sets the variables, and replays the file through a release.
+/// `scripts/test-replay.sh` sets the environment variables, and replays the written file through an earlier release.
 #[test]
 fn histories_apply_every_released_command() {
     let file = std::env::var_os("MOONCAKE_WRITE_HISTORIES");
@@ -83,7 +83,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn entries_and_snapshots_of_every_version_lose_nothing() {
+fn entries_and_snapshots_round_trip_at_every_cluster_version() {
     for history in histories(44, SUPPORTED_CLUSTER_VERSION) {
         let (mut released, mut logged) = (State::new(), State::new());
         for (index, command) in (1..).zip(&history) {
@@ -104,7 +104,8 @@ fn entries_and_snapshots_of_every_version_lose_nothing() {
     }
 }
 
-/// Each file has logs as the release of that cluster version wrote them: every entry with its reply, and the last snapshot.
+/// Each file has logs as the release of that cluster version wrote them: every entry with its reply, and the final
+/// snapshot.
 #[test]
 fn frozen_logs_replay_to_the_same_replies_and_states() {
     type Log = (Vec<(Vec<u8>, Reply)>, Vec<u8>);
@@ -121,7 +122,8 @@ fn frozen_logs_replay_to_the_same_replies_and_states() {
                     "{version}, {index}"
                 );
             }
-            // A master that starts from the snapshot must agree with one that replays the log, also after the raise.
+            // A master that starts from the snapshot must agree with one that replays the log, before and after the
+            // cluster version is raised.
             let mut read = State::decode_snapshot(&snapshot).unwrap();
             for version in [state.cluster_version(), SUPPORTED_CLUSTER_VERSION] {
                 let raise = log::Mutation::SetClusterVersion { version }.at(0);
@@ -135,7 +137,7 @@ fn frozen_logs_replay_to_the_same_replies_and_states() {
 }
 
 #[test]
-fn unknown_field_in_a_snapshot_of_a_later_cluster_version_asks_for_a_newer_program() {
+fn snapshot_with_unknown_field_and_later_cluster_version_needs_a_newer_program() {
     use mooncake_proto::codec::CodecError;
     let decode = |version| {
         let mut state = State::new();

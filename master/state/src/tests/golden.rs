@@ -1,6 +1,8 @@
-//! The encoding of every command and of a snapshot, byte by byte: what an older version wrote must stay readable. A difference here
-//! is a broken upgrade, not a file to regenerate; new commands get new files:
-//! `MOONCAKE_WRITE_GOLDEN=1 cargo test -p mooncake-state --lib golden` writes those that are missing.
+//! Compares the encoding of every command and of snapshots with golden files, because what an older release wrote must
+//! stay readable.
+//!
+//! A difference means a broken upgrade, so do not regenerate a file. New commands get new files. To write the missing
+//! ones, run: `MOONCAKE_WRITE_GOLDEN=1 cargo test -p mooncake-state --lib golden`
 
 mod access;
 mod causes;
@@ -31,7 +33,7 @@ use mooncake_proto::{
 use std::{collections::BTreeSet, fmt::Write as _, path::PathBuf};
 
 const SNAPSHOT: &str = "snapshot_v1.hex";
-/// From the cluster version on that has priorities.
+/// The golden files of later snapshot formats. Format 2 added job priorities.
 const SNAPSHOT_2: &str = "snapshot_v2.hex";
 const SNAPSHOT_3: &str = "snapshot_v3.hex";
 const SNAPSHOT_4: &str = "snapshot_v4.hex";
@@ -155,7 +157,7 @@ fn folder() -> PathBuf {
 }
 
 #[test]
-fn encodings_are_frozen() {
+fn command_encodings_match_their_golden_files() {
     let write = std::env::var_os("MOONCAKE_WRITE_GOLDEN").is_some();
     for (name, command) in commands() {
         let path = folder().join(format!("{name}.hex"));
@@ -173,7 +175,7 @@ fn encodings_are_frozen() {
     }
 }
 
-/// Every variant is there, in its frozen place, and no file is left without its command.
+/// Every variant has a golden file under its fixed number, and every golden file has a command.
 #[test]
 fn every_command_has_a_golden_file() {
     let commands = commands();
@@ -193,7 +195,7 @@ fn every_command_has_a_golden_file() {
         usize::from(last) + 1,
         "a variant has no golden file"
     );
-    // The next number is no command: nothing was added without a file.
+    // The next variant number must not decode, or a variant was added without a golden file.
     let unknown = [&[COMMAND_VERSION, last + 1][..], &[0; 600]].concat();
     let error = Command::decode(&unknown).unwrap_err().to_string();
     assert!(
@@ -225,7 +227,7 @@ fn every_command_has_a_golden_file() {
     }
 }
 
-/// A state with something in every part of it.
+/// A state in which every table has an entry.
 fn state() -> State {
     let manifest = Manifest {
         model: model(),
@@ -320,7 +322,7 @@ fn state() -> State {
     state
 }
 
-/// The same, in a cluster whose masters all know priorities, with a job that has one.
+/// [`state`] at the cluster version that supports priorities, with a job that has one.
 fn prioritised() -> State {
     let mut state = state();
     let now_ms = 1_800_000_000_002;
@@ -359,7 +361,8 @@ fn read_file(name: &str) -> Vec<u8> {
     unhex(&std::fs::read_to_string(folder().join(name)).unwrap())
 }
 
-/// Checks that the frozen snapshot is read as this state, and what the state becomes at cluster version 12.
+/// Checks that the golden snapshot decodes to this state, and checks the state's encoding after a raise to cluster
+/// version 12.
 fn check_snapshot(name: &str, state: &State) -> State {
     let reread = |bytes: &[u8], state: &State| {
         let read = State::decode_snapshot(bytes).unwrap();
@@ -593,7 +596,7 @@ fn entries_of_cluster_version_15_are_frozen() {
     }
 }
 
-/// The job in this snapshot has lost a copy, and an attempt has failed with 200 MiB of it back.
+/// The job in this snapshot has lost a copy, and an attempt has failed after fetching 200 MiB of it again.
 #[test]
 fn job_record_of_cluster_version_16_is_frozen() {
     let path = folder().join(NUMBERED).join("snapshot_with_lost_copy.hex");
@@ -642,7 +645,7 @@ fn new_model_records_its_time_from_cluster_version_22() {
     assert_eq!(created_at(22).as_deref(), Some("2027-01-15T08:00:00.000Z"));
 }
 
-/// A snapshot of each version stays readable, and is read as what it was.
+/// A golden snapshot of each format stays readable, and decodes to the same state.
 #[test]
 fn snapshots_are_frozen() {
     let read = check_snapshot(SNAPSHOT, &state());
@@ -655,8 +658,8 @@ fn snapshots_are_frozen() {
 }
 
 #[test]
-fn row_without_its_record_is_damage() {
-    // Version 2 appends the table of priorities.
+fn snapshot_table_row_without_a_matching_record_is_rejected() {
+    // Snapshot format 2 is format 1 followed by a table of priorities.
     let first = read_file(SNAPSHOT);
     let priority_of = |id: &str, priority: i8| {
         [

@@ -61,8 +61,8 @@ pub fn indexes_match(state: &State) -> Check {
     })
 }
 
-/// Until the seal, at most one download runs per artifact, so that the source serves each byte once. `acquiring` names a
-/// running download if there is one.
+/// Until the seal, at most one download runs per model version, so that the source serves each byte once. `acquiring`
+/// names a running download if there is one.
 pub fn one_download(state: &State) -> Check {
     let has_networks = state.cluster_version() >= crate::history::versions::NETWORKS_CLUSTER_VERSION;
     for (model, artifact) in state.artifacts() {
@@ -222,7 +222,7 @@ pub fn staged_is_sealed(state: &State) -> Check {
     Ok(())
 }
 
-/// Every live job can finish: it has an unfinished target whose node is not down, and its artifact exists with the
+/// Every live job can finish: it has an unfinished target whose node is not down, and its model version exists with the
 /// content that the job was created for.
 pub fn live_jobs_can_end(state: &State) -> Check {
     use mooncake_proto::api::NodeStatus;
@@ -274,7 +274,8 @@ pub fn tasks_are_wanted(state: &State) -> Check {
     Ok(())
 }
 
-/// An artifact's attempt numbers are distinct, so that fencing tokens identify attempts, and none exceeds its counter.
+/// A model version's attempt numbers are distinct, so that fencing tokens identify attempts, and none exceeds its
+/// counter.
 pub fn attempts_are_distinct(state: &State) -> Check {
     for (model, artifact) in state.artifacts() {
         let mut seen = std::collections::BTreeSet::new();
@@ -318,7 +319,7 @@ pub fn priorities_can_be_kept(state: &State) -> Check {
     Ok(())
 }
 
-/// A copy that is about to be deleted is neither counted nor written.
+/// A copy with a pending deletion has no placement, so it is neither counted nor written.
 pub fn deleted_copies_are_unplaced(state: &State) -> Check {
     for (node, model, _) in state.tombstones() {
         let placed = state
@@ -331,7 +332,8 @@ pub fn deleted_copies_are_unplaced(state: &State) -> Check {
     Ok(())
 }
 
-/// No name outlives its versions. It would grow the state, and hide the commit that had the name before.
+/// No commit record outlives its versions, unless pull-through resolved it. It would grow the state, and hide the
+/// commit that had the name before.
 fn names_have_subjects(state: &State) -> Check {
     let names = &state.data.names;
     let exists = |model| state.artifact(model).is_some() || state.pins_of(model).next().is_some();
@@ -379,7 +381,8 @@ fn labels_are_merged(state: &State) -> Check {
     Ok(())
 }
 
-/// A pin's record names only its versions and registered nodes, and only a pending update is held or followed.
+/// A pin's record names only its versions and registered nodes, and only a pending update can be held or have a queued
+/// update.
 fn pins_are_consistent(state: &State) -> Check {
     for (name, record) in &state.data.pins {
         let (pin, rollout) = (&record.pin, &record.rollout);
@@ -488,7 +491,7 @@ pub fn views_only_advance(before: &State, after: &State) -> Check {
 /// A seal never changes: a second root digest is refused, and sealed content is never replaced.
 pub fn seals_are_final(before: &State, after: &State) -> Check {
     for (model, old) in before.artifacts().filter(|(_, a)| a.seal.is_some()) {
-        // `check_command` makes sure that only a deletion removes it.
+        // A missing model is allowed here: `check_command` verifies that only a deletion removes one.
         let kept = after.artifact(model).map_or(after.has_lifecycle(), |new| {
             (new.seal, new.manifest, new.generation) == (old.seal, old.manifest, old.generation)
         });
@@ -550,7 +553,7 @@ pub fn check_command(before: &State, entry: &Entry, reply: &Reply, after: &State
     })
 }
 
-/// A report changes nothing unless its artifact, generation, node, incarnation and attempt all match, because a
+/// A report changes nothing unless its model version, generation, node, incarnation and attempt all match, because a
 /// partitioned node may keep working and reporting.
 pub fn stale_reports_change_nothing(before: &State, entry: &Entry, after: &State) -> Check {
     use Mutation::*;

@@ -40,7 +40,7 @@ pub(crate) fn model(i: usize) -> ModelRef {
     }
 }
 
-/// Content `v` of model `m`: one file of 1 MiB in four objects.
+/// The manifest of model `m` with content variant `v`: one file of 1 MiB in four objects.
 pub(crate) fn manifest(m: usize, v: usize) -> Manifest {
     Manifest {
         model: model(m),
@@ -111,7 +111,7 @@ pub(crate) struct World {
 }
 
 impl World {
-    /// With `nodes` registered nodes.
+    /// Creates a state with `nodes` registered nodes.
     pub(crate) fn new(nodes: usize) -> Self {
         let mut world = Self {
             state: State::new(),
@@ -125,7 +125,7 @@ impl World {
         world
     }
 
-    /// Applies a command once and checks everything; applies it again and checks that this changed nothing.
+    /// Applies a command and checks all invariants. Then applies it again, and checks that this changes nothing.
     pub(crate) fn apply(&mut self, command: Command) -> Reply {
         let encoded = command.encode();
         assert_eq!(Command::decode(&encoded).unwrap(), command);
@@ -179,14 +179,14 @@ impl World {
         })
     }
 
-    /// Suspected, then down.
+    /// Marks node `i` as suspected, and 30 s later as down.
     pub(crate) fn kill(&mut self, i: usize) {
         assert_eq!(self.status(i, NodeStatus::Suspected), Reply::Done);
         self.now += 30_000;
         assert_eq!(self.status(i, NodeStatus::Down), Reply::Done);
     }
 
-    /// Content 0 of model `m`.
+    /// Creates a job for content variant 0 of model `m`.
     pub(crate) fn create(&mut self, job: usize, m: usize, seed: usize, targets: &[usize]) {
         let reply = self.create_with(job, m, 0, seed, targets, |_| {});
         assert_eq!(reply, Reply::Job { created: true });
@@ -252,7 +252,7 @@ impl World {
         assert_eq!(self.apply(command), Reply::Done);
     }
 
-    /// What a report of the current attempt says.
+    /// The [`ReportId`] of the current attempt for model `m` on node `i`.
     pub(crate) fn report(&self, m: usize, i: usize) -> ReportId {
         let artifact = self.state.artifact(&model(m)).unwrap();
         ReportId {
@@ -331,7 +331,7 @@ impl World {
         &self.state.artifact(&model(m)).unwrap().placements[&node(i)]
     }
 
-    /// Model `m` staged on `nodes`, by a job that is `completed`.
+    /// Runs a job to completion, so that model `m` is staged on `nodes`.
     pub(crate) fn stage(&mut self, job: usize, m: usize, nodes: &[usize]) {
         self.create(job, m, nodes[0], nodes);
         self.acquire(job, m, nodes[0]);

@@ -1,6 +1,7 @@
-//! Random command sequences: valid ones, stale ones, nonsense. After every command every invariant holds, twice
-//! is once, a refusal changes nothing, a snapshot read back continues with the same digests; at the end a replay
-//! gives the same digest.
+//! Property tests with random sequences of valid, stale and invalid commands.
+//!
+//! After every command, all invariants hold, applying it again changes nothing, a refusal changes nothing, and a
+//! decoded snapshot continues with the same digests. At the end, a replay gives the same digest.
 
 mod changes;
 mod requests;
@@ -9,7 +10,7 @@ use super::*;
 use changes::{operation, placement};
 use proptest::prelude::*;
 
-/// Small numbers that [`resolve`] turns into a command that mostly makes sense in the present state.
+/// A generated operation, which [`resolve`] turns into a command that is usually valid in the current state.
 #[derive(Clone, Debug)]
 pub(crate) enum Op {
     Register {
@@ -84,7 +85,7 @@ pub(crate) enum Op {
     Limits {
         small: bool,
     },
-    /// What a healthy cluster would do next with this model.
+    /// The step that a healthy cluster would take next for this model.
     Proceed {
         m: usize,
         root: usize,
@@ -102,19 +103,19 @@ pub(crate) enum Op {
         at: At,
         job: usize,
     },
-    /// A caller's command, chosen by `kind`, with its details in `dice`.
+    /// A caller's command, chosen by `kind`. Its parameters are derived from the random number `dice`.
     Request {
         kind: u8,
         at: At,
         dice: u64,
     },
-    /// An earlier command comes again.
+    /// A duplicate of an earlier command.
     Again {
         which: usize,
     },
 }
 
-/// Which report: mostly that of the placement's attempt, sometimes one that is fenced.
+/// Selects the report for model `m` on node `i`. The offsets are usually 0; otherwise they make the report stale.
 #[derive(Clone, Debug)]
 pub(crate) struct At {
     m: usize,
@@ -203,7 +204,7 @@ fn report(state: &State, at: &At) -> ReportId {
     }
 }
 
-/// The two blobs that [`Op::Part`] puts, in three parts each.
+/// Builds one part of a blob for [`Op::Part`]. There are two blobs, with three parts each.
 fn part(which: usize, index: u32, wrong: bool, now_ms: u64) -> Command {
     let whole: Vec<u8> = (0..9).map(|i| (which * 100 + i) as u8).collect();
     let mut bytes = whole[index as usize * 3..][..3].to_vec();
@@ -241,7 +242,7 @@ pub(crate) fn resolve(op: &Op, state: &State, history: &[Command], now_ms: u64) 
         Op::Status { i, status, stale } => Command::SetNodeStatus {
             node: node(*i),
             incarnation: incarnation(*i),
-            // Another time than the true one, also where there is no such node.
+            // With `stale`, use a time that differs from the recorded one, even if the node does not exist.
             seen_since_ms: state
                 .node(&node(*i))
                 .map_or(0, |n| n.since_ms)
@@ -432,7 +433,7 @@ fn proceed(state: &State, m: usize, root: usize, now_ms: u64) -> Option<Command>
     resolve(&op, state, &[], now_ms)
 }
 
-/// Runs a sequence; the first broken invariant is the error.
+/// Runs a sequence of operations and returns its commands, or the first broken invariant.
 pub(crate) fn run(state: &mut State, ops: &[(Op, u64)]) -> Result<Vec<Command>, String> {
     let mut history = Vec::new();
     let mut now = START_MS;
@@ -495,7 +496,7 @@ pub(crate) fn run(state: &mut State, ops: &[(Op, u64)]) -> Result<Vec<Command>, 
 
 pub(crate) fn ops() -> impl Strategy<Value = Vec<(Op, u64)>> {
     prop::collection::vec((op(), 0u64..50_000), 1..120).prop_map(|mut ops| {
-        // Nodes first, or nothing can happen.
+        // Register the nodes first, because other commands do nothing without them.
         let nodes = (0..NODES).map(|i| {
             (
                 Op::Register {
@@ -528,7 +529,7 @@ proptest! {
 
     /// Random bytes hardly ever decode, so this also changes one byte in each encoding of a real history.
     #[test]
-    fn decoding_is_total(
+    fn decoding_arbitrary_bytes_never_panics_and_round_trips(
         noise in prop::collection::vec(any::<u8>(), 0..200),
         ops in ops(),
         (at, byte) in any::<(prop::sample::Index, u8)>(),
@@ -562,9 +563,9 @@ fn round_trip(bytes: &[u8]) -> Vec<Vec<u8>> {
     encodings
 }
 
-/// The generator reaches what it is there for: else the property would hold for want of trying.
+/// Checks that the generator reaches the interesting states. Otherwise the properties could hold vacuously.
 #[test]
-fn the_generator_reaches_every_ending() {
+fn generator_reaches_every_job_status() {
     use proptest::{
         strategy::ValueTree,
         test_runner::{Config, TestRunner},

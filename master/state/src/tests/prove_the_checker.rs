@@ -1,4 +1,4 @@
-//! A checker that finds nothing proves nothing: here guarantees are broken on purpose, and it must find each.
+//! Tests of the invariant checker: each breaks a guarantee on purpose, and the checker must detect that.
 
 use super::*;
 use proptest::{
@@ -6,7 +6,7 @@ use proptest::{
     test_runner::{Config, RngAlgorithm, TestRng, TestRunner},
 };
 
-/// A cut-off seed reports on its first attempt while the second runs.
+/// Returns a partitioned seed's report on its first attempt, made while the second attempt runs.
 fn stale_report(world: &mut World) -> Command {
     world.create(0, 0, 0, &[0, 1]);
     world.acquire(0, 0, 0);
@@ -21,7 +21,7 @@ fn stale_report(world: &mut World) -> Command {
 }
 
 #[test]
-fn without_the_fence_a_stale_report_is_caught() {
+fn checker_detects_a_stale_report_when_fencing_is_disabled() {
     let mut world = World::new(2);
     let command = stale_report(&mut world);
     let before = world.state.clone();
@@ -37,7 +37,7 @@ fn without_the_fence_a_stale_report_is_caught() {
 }
 
 #[test]
-fn without_the_fence_random_sequences_find_it() {
+fn random_sequences_detect_that_fencing_is_disabled() {
     let rng = TestRng::deterministic_rng(RngAlgorithm::ChaCha);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
     let found = (0..200).any(|_| {
@@ -52,9 +52,9 @@ fn without_the_fence_random_sequences_find_it() {
     );
 }
 
-/// Each invariant of one state, against a state that breaks it.
+/// Runs each single-state invariant against a state that violates it.
 #[test]
-fn every_invariant_notices_its_breach() {
+fn every_invariant_detects_a_state_that_violates_it() {
     type Break = fn(&mut State);
     type Invariant = fn(&State) -> Result<(), String>;
     fn artifact(s: &mut State) -> &mut ModelVersion {
@@ -66,7 +66,8 @@ fn every_invariant_notices_its_breach() {
     fn job(s: &mut State, i: usize) -> &mut Job {
         &mut s.data.jobs[&job_id(i)].make_mut().job
     }
-    // Job 0 on model 0: under way, before the seal, on nodes 0 (seed), 1, 2. Job 1 on model 1: completed.
+    // In this valid state, job 0 is transferring the unsealed model 0 to nodes 0 (the seed), 1 and 2. Job 1 has
+    // completed model 1.
     let sound = || {
         let mut w = World::new(4);
         w.stage(1, 1, &[0, 1]);

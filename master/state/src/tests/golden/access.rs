@@ -1,4 +1,5 @@
-//! Token limits, creators and pin histories: their encodings, and the rules that a replay of the log depends on.
+//! Tests of token limits, creators and pin histories: their encodings, and the rules that a replay of the log depends
+//! on.
 
 use super::{
     placement::{apply, upgraded_to},
@@ -46,7 +47,7 @@ pub fn commands() -> [(&'static str, Command); 3] {
     ]
 }
 
-/// Has the pin `p` and its job `pinned`, both from an earlier cluster version.
+/// A state at the cluster version under test, with the pin `p` and its job `pinned` from an earlier version.
 fn current() -> State {
     upgraded_to(ACCESS_CLUSTER_VERSION, commands())
 }

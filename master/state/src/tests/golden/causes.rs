@@ -1,4 +1,4 @@
-//! The causes of errors: their encodings, and that each lasts exactly as long as its error.
+//! Tests of the causes of errors: their encodings, and that each lasts exactly as long as its error.
 
 use super::{
     placement::{apply, upgraded},

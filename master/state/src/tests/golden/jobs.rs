@@ -1,4 +1,4 @@
-//! The commands for nodes, jobs and their copies.
+//! Sample commands for nodes, jobs and their copies, whose encodings have golden files.
 
 use super::*;
 

@@ -12,7 +12,7 @@ fn labels(text: &str) -> Labels {
     pairs.map(|(key, value)| (key.into(), value.into())).collect()
 }
 
-/// An empty value in `assigned` removes the label.
+/// Builds a command that labels the node. An empty value in `assigned` removes the label.
 fn label(assigned: &str, managed: Option<&str>) -> Command {
     let assigned = labels(assigned).into_iter();
     MetadataChange::LabelNode {
@@ -66,12 +66,12 @@ pub fn commands() -> [(&'static str, Command); 3] {
     ]
 }
 
-/// Has the unowned pin `p`.
+/// A state at the cluster version under test, with the pin `p`, which has no owner.
 fn current() -> State {
     upgraded_to(METADATA_CLUSTER_VERSION, commands())
 }
 
-/// Replaces `p` with one that has this owner.
+/// Replaces the pin `p` with one that has this owner.
 fn own(state: &mut State, owner: &str) {
     let content = stored(state, "r1");
     let blobs = [content.manifest, content.sources].map(|digest| state.blob(&digest).unwrap().clone());
@@ -113,7 +113,7 @@ fn labels_outlast_a_registration_but_not_the_disk() {
 }
 
 #[test]
-fn too_many_labels_change_nothing() {
+fn exceeding_the_label_limit_is_refused_and_changes_nothing() {
     let mut state = current();
     let many = String::from_iter((0..MAX_NODE_LABELS).map(|key| format!("{key}=v ")));
     assert_eq!(apply(&mut state, label(&many, Some(&many))), Reply::Done);

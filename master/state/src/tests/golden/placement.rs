@@ -140,7 +140,7 @@ pub fn apply(state: &mut State, command: Command) -> Reply {
     reply
 }
 
-/// Pin `p` has `r1`, which was stored under cluster version 4.
+/// A state at cluster version 5 whose pin `p` has revision `r1`, which was stored under cluster version 4.
 pub fn upgraded() -> State {
     let mut state = pinned();
     let (version, now_ms) = (PLACEMENT_CLUSTER_VERSION, state.time_ms());
@@ -337,7 +337,7 @@ fn the_limit_on_unfinished_jobs_refuses_no_repair_or_drain() {
 }
 
 #[test]
-fn a_pull_moves_no_name_and_the_pins_of_an_earlier_release_stay_main() {
+fn pull_through_moves_no_name_and_an_earlier_releases_pin_keeps_main() {
     let mut state = upgraded();
     for (name, commit) in [("v1", "a"), ("v1", "b"), ("main", "b")] {
         let command = resolve(&state, name, commit);
@@ -349,7 +349,7 @@ fn a_pull_moves_no_name_and_the_pins_of_an_earlier_release_stay_main() {
 }
 
 #[test]
-fn a_name_under_another_spelling_concerns_the_holders_of_an_earlier_releases_version() {
+fn new_name_with_differently_cased_id_reaches_nodes_with_an_old_releases_version() {
     let earlier = upgraded();
     let (mut state, model_id) = (earlier.clone(), model().model_id.to_uppercase());
     let mut naming = naming(RefName::Named("v1".into()), stored(&state, "r1").manifest);

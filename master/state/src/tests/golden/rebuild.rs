@@ -13,7 +13,7 @@ pub fn commands() -> [(&'static str, Command); 1] {
 }
 
 #[test]
-fn attempts_only_rise_and_need_their_cluster_version() {
+fn attempt_floor_only_rises_and_is_gated_by_cluster_version() {
     let (mut state, version) = (upgraded(), REBUILD_CLUSTER_VERSION);
     let raise = |floor| PlacementChange::RaiseAttempts { floor }.at(0);
     assert_eq!(apply(&mut state, raise(700)), Reply::Gated { required: version });

@@ -21,7 +21,7 @@ fn entry_is_frozen() {
 }
 
 #[test]
-fn record_is_frozen_and_an_earlier_cluster_version_keeps_its_bytes() {
+fn unconfirmed_pin_matches_its_golden_file_and_version_22_is_left_unchanged() {
     let mut state = state();
     let commit = |state: &mut State, entry: log::Entry| {
         let reply = state.apply_entry(400, entry).reply;

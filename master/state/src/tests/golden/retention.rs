@@ -90,7 +90,7 @@ fn entries_are_frozen() {
 }
 
 #[test]
-fn records_are_frozen_and_a_later_request_refuses_a_prune() {
+fn pruned_model_matches_its_golden_file_and_a_later_request_refuses_the_prune() {
     let (mut state, id) = (state(), JobId("listed".into()));
     let commit = |state: &mut State, entry: log::Entry| {
         let reply = state.apply_entry(400, entry).reply;
@@ -114,7 +114,7 @@ fn records_are_frozen_and_a_later_request_refuses_a_prune() {
         state.report_id(&model(), &node()).unwrap(),
         artifact.seal.unwrap(),
     );
-    // A node repeats its report to each new leader.
+    // Commit the report twice, because a node resends it to each new leader.
     commit(&mut state, entry.clone());
     commit(&mut state, entry);
     let requested_ms = state.requested_ms(&model()).unwrap();
@@ -137,7 +137,7 @@ fn records_are_frozen_and_a_later_request_refuses_a_prune() {
     );
 }
 
-/// After any retry delay.
+/// The earliest time at which the node's next attempt may start, after any retry delay.
 fn state_time(artifact: &crate::ModelVersion) -> u64 {
     artifact.placements[&node()].not_before_ms
 }

@@ -106,7 +106,8 @@ fn revisions(state: &State) -> Vec<&str> {
     versions.map(|version| &*version.content.model.revision).collect()
 }
 
-/// Pin `p` is at `r1`. `r3` has overtaken `r2`, and `r5` waits for it.
+/// A state whose pin `p` has `r1` as its current version. The pending update `r3` has replaced `r2`, and `r5` is queued
+/// behind it.
 fn with_queue() -> State {
     let mut state = upgraded_to(ROLLOUT_CLUSTER_VERSION, commands());
     let relabel = MetadataChange::LabelNode {
@@ -166,7 +167,7 @@ fn a_queued_update_follows_a_switch_or_a_skip_but_not_a_rollback() {
 }
 
 #[test]
-fn a_held_update_waits_its_turn_and_gives_way_until_it_is_promoted() {
+fn held_update_queues_and_is_replaced_by_later_ones_until_it_is_promoted() {
     let mut state = with_queue();
     let holds = |state: &State| state.rollout("p").terms.holds(state.pin("p").unwrap());
     request(&mut state, "r6", true);
@@ -186,7 +187,7 @@ fn a_held_update_waits_its_turn_and_gives_way_until_it_is_promoted() {
 }
 
 #[test]
-fn a_pool_at_zero_is_promoted_only_to_an_update_that_has_not_been_tried_in_vain() {
+fn promotion_without_nodes_switches_only_to_an_update_that_has_had_no_job() {
     for (was_tried, expected) in [(false, "r6"), (true, "r1")] {
         let mut state = with_queue();
         request(&mut state, "r6", true);
@@ -212,7 +213,7 @@ fn a_pool_at_zero_is_promoted_only_to_an_update_that_has_not_been_tried_in_vain(
 }
 
 #[test]
-fn a_job_follows_its_pins_priority_and_ends_with_its_last_target() {
+fn pin_job_takes_an_amended_priority_and_is_canceled_with_its_last_target() {
     let (mut state, job) = (with_queue(), JobId("r3".into()));
     let generation = generation(&state);
     let amend = |released| {

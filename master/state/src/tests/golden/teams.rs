@@ -13,7 +13,8 @@ fn scope(patterns: &str) -> Scope {
     Scope::new(patterns.split(',').map(String::from).collect(), Vec::new())
 }
 
-/// `NAME=PATTERN,...`, or `TEAM/NAME=OWN,...+SHARED,...`.
+/// Builds a command that creates a token from `NAME=PATTERN,...`, or a team's token from
+/// `TEAM/NAME=OWN,...+SHARED,...`.
 fn token(text: &str) -> Command {
     let (name, patterns) = text.split_once('=').unwrap();
     let restriction = Restriction {
@@ -75,7 +76,7 @@ pub fn commands() -> [(&'static str, Command); 4] {
     ]
 }
 
-/// Has the pin `p` of `org/name`, from before teams, and these tokens.
+/// A state with these tokens, and the pin `p` of `org/name` from before teams existed.
 fn with_tokens(tokens: &str) -> State {
     let mut state = upgraded_to(TEAMS_CLUSTER_VERSION, commands());
     for text in tokens.split(' ') {
@@ -127,7 +128,7 @@ fn snapshot_10_keeps_teams_quotas_and_pushes() {
 }
 
 #[test]
-fn a_pin_belongs_to_the_team_of_its_creator_until_it_is_handed_over() {
+fn pin_belongs_to_its_creators_team_until_it_is_transferred() {
     let mut state = with_tokens("a/old=org/* a/new=org/*,more/* b/b=b/*+org/name plain=org/*");
     assert_eq!(create_pin(&mut state, "old", "q", "r1"), Reply::Done);
     apply(&mut state, PolicyChange::RevokeToken { name: "old".into() }.at(0));
@@ -161,7 +162,7 @@ fn only_the_team_with_the_closest_pattern_defines_a_model() {
         ("a/t=x/* b/u=x/b-*", "x/b-m", true),
         ("a/t=x/a-* b/u=x/*", "x/a-m", false),
         ("a/t=x/base b/u=b/*+x/base", "x/base", false),
-        // Tokens without a team keep what nobody else depends on.
+        // A token without a team may define any model id that no other token depends on.
         ("t=a/*,x/base", "x/base", false),
         ("t=a/*,x/base u=a/*", "a/m", false),
         ("t=a/*,x/base u=b/*,x/base", "x/base", true),
@@ -184,7 +185,7 @@ fn a_quota_counts_each_version_once_and_a_refusal_changes_nothing() {
     }
     std::assert_matches!(create_pin(&mut state, "t", "more", "r2"), Reply::Conflict { .. });
     assert_eq!((state.used_bytes("a"), state.pin("more")), (9, None));
-    // A team above its quota can still shrink.
+    // A team above its quota can still delete a pin.
     apply(&mut state, quota(Some(1)));
     let delete = PolicyChange::DeletePin { name: "q".into() }.at(0);
     assert_eq!(apply_as(&mut state, "t", delete), Reply::Done);

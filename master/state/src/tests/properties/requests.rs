@@ -6,7 +6,7 @@ use mooncake_proto::{api::MinReady, scope::Scope};
 const TOKENS: [&str; 4] = ["admin", "scoped", "a", "b"];
 const TEAMS: [Option<&str>; 3] = [None, Some("a"), Some("b")];
 
-/// Takes small numbers from a large one.
+/// Derives a series of small random numbers from one large one.
 struct Dice(u64);
 
 impl Dice {
@@ -176,7 +176,7 @@ pub(super) fn request(state: &State, kind: u8, at: &At, dice: u64, now_ms: u64) 
                 _ => *command,
             }
         }
-        // The rest never has an author.
+        // The remaining commands never have an author.
         15 | 16 | 26 => {
             return Some(
                 PolicyChange::StartPinJob {

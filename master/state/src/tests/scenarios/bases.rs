@@ -1,4 +1,4 @@
-//! Which versions serve as delta bases.
+//! Tests of which versions serve as delta bases.
 
 use super::*;
 use crate::log::{JobRequest, Mutation};
@@ -68,10 +68,11 @@ fn stage(w: &mut World, number: usize, i: usize) {
 }
 
 #[test]
-fn each_node_gets_its_latest_versions_among_many() {
+fn bases_are_each_nodes_latest_staged_versions_even_among_many() {
     let mut w = World::new(2);
     stage(&mut w, 0, 1);
-    // By name, step 9 is the last, and step 40 is not among the first 32.
+    // Sorted by name, step 9 would be last and step 40 would not be among the first 32, so only the request order gives
+    // the right result.
     (1..=40).for_each(|number| stage(&mut w, number, 0));
     (41..=42).for_each(|number| request(&mut w, number, 0));
     let next = step(42);

@@ -1,9 +1,9 @@
-//! What a job may be made of: manifests, blobs, sizes.
+//! Tests of job creation: ids, manifests, blobs, disk space and size limits.
 
 use super::*;
 
 #[test]
-fn a_job_id_is_made_once() {
+fn job_creation_is_idempotent_by_id_and_refuses_a_different_request() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0, 1]);
     assert_eq!(
@@ -11,7 +11,7 @@ fn a_job_id_is_made_once() {
         Reply::Job { created: false }
     );
     assert_eq!(w.create_with(0, 0, 0, 0, &[1], |_| {}), Reply::JobConflict);
-    // Long after it ended, and after its nodes left.
+    // A retry is still recognized after the job has ended and one of its nodes is down.
     w.apply(Command::CancelJob {
         job: job_id(0),
         progress: vec![],
@@ -34,7 +34,7 @@ fn a_job_id_is_made_once() {
 }
 
 #[test]
-fn what_a_job_names_must_exist() {
+fn job_with_unknown_nodes_missing_blobs_or_invalid_fields_is_refused() {
     let mut w = World::new(1);
     assert_eq!(
         w.create_with(0, 0, 0, 7, &[0, 9], |_| {}),
@@ -59,7 +59,7 @@ fn what_a_job_names_must_exist() {
 }
 
 #[test]
-fn large_blobs_come_in_parts() {
+fn large_blob_is_assembled_from_parts_and_expires_if_unreferenced() {
     let mut w = World::new(1);
     let bytes: Vec<u8> = (0..1_200_000u32).map(|i| (i * 7 + i / 256) as u8).collect();
     let parts = blob_parts(&bytes, w.now);
@@ -71,7 +71,7 @@ fn large_blobs_come_in_parts() {
     }
     assert_eq!(w.state.blob(&digest).map(|b| &b[..]), Some(&bytes[..]));
     assert_eq!(w.apply(parts[0].clone()), Reply::Done, "again");
-    // Nothing refers to it: it expires.
+    // Nothing refers to the blob, so it expires.
     w.now += Limits::default().blob_ttl_ms;
     w.apply(Command::Prune { now_ms: w.now });
     assert!(w.state.blob(&digest).is_none());
@@ -79,7 +79,7 @@ fn large_blobs_come_in_parts() {
 }
 
 #[test]
-fn wrong_parts_are_refused_and_replaced() {
+fn blob_part_with_wrong_content_is_refused_and_can_be_retried() {
     let mut w = World::new(1);
     let digest = Digest::sha256(b"abcd");
     let part = |index, bytes: &[u8]| Command::PutBlobPart {
@@ -99,7 +99,7 @@ fn wrong_parts_are_refused_and_replaced() {
 }
 
 #[test]
-fn a_job_with_stored_blobs() {
+fn job_keeps_its_stored_blobs_and_releases_its_sources_when_it_ends() {
     let mut w = World::new(1);
     let bytes = manifest(0, 0).encode();
     for part in blob_parts(&bytes, w.now) {
@@ -131,7 +131,7 @@ fn a_job_with_stored_blobs() {
 }
 
 #[test]
-fn space_is_reserved() {
+fn attempts_reserve_space_so_two_jobs_cannot_overcommit_a_node() {
     let mut w = World::new(2);
     let free = |free_bytes, now_ms, measured_ms| Command::SetNodeFree {
         node: node(1),
@@ -163,14 +163,14 @@ fn space_is_reserved() {
             .contains("not enough space")
     );
     assert_eq!(w.views(0), [P::Acquiring, P::Acquiring]);
-    // A later measurement has the first attempt's space in it.
+    // A later measurement already includes the first attempt's space, so the reservation no longer counts.
     w.now += 60_000;
     w.apply(free(MIB / 2, w.now, w.now));
     assert_eq!(w.state.unreserved_bytes(&node(1)), Some(MIB / 2));
 }
 
 #[test]
-fn a_priority_is_kept_from_the_cluster_version_on_that_knows_it() {
+fn job_priority_is_validated_and_stored_from_cluster_version_2() {
     let mut w = World::new(1);
     let urgent = |job: usize, priority: i8| Command::CreateJobWithPriority {
         create: Box::new(create_command(job, 0, 0, 0, &[0])),
@@ -196,7 +196,7 @@ fn a_priority_is_kept_from_the_cluster_version_on_that_knows_it() {
         assert_eq!(read.job_snapshot(&id, &()).unwrap().priority, priority);
         assert_eq!(read.job_summary(&id, &()).unwrap().priority, priority);
     }
-    // It belongs to the body, and so to its digest: a repeat changes nothing.
+    // The priority is part of the request and so of its digest, so a retry changes nothing.
     assert_eq!(w.apply(urgent(0, 3)), Reply::Job { created: false });
 }
 

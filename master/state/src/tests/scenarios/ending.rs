@@ -1,4 +1,4 @@
-//! How jobs end and what is forgotten, and what holds whatever comes.
+//! Tests of how jobs end, what is pruned, and of guarantees about time, versions and encodings.
 
 use super::*;
 
@@ -50,7 +50,7 @@ fn cancel() {
         now_ms: w.now,
     });
     assert_eq!(reply, Reply::JobNotFound);
-    // The last job that wanted it: the download stops.
+    // Canceling the last job that needs the download stops it.
     w.create(2, 1, 0, &[0, 1]);
     w.acquire(2, 1, 0);
     w.apply(Command::CancelJob {
@@ -86,7 +86,7 @@ fn deadline() {
 }
 
 #[test]
-fn a_new_epoch_renews_what_runs() {
+fn new_recovery_epoch_gives_running_attempts_new_fencing_tokens() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0, 1]);
     w.acquire(0, 0, 0);
@@ -129,7 +129,7 @@ fn a_new_epoch_renews_what_runs() {
 }
 
 #[test]
-fn retention_by_number() {
+fn prune_keeps_only_the_newest_jobs_and_ids_within_the_count_limits() {
     let mut w = World::new(1);
     let limits = Limits {
         max_terminal_jobs: 2,
@@ -171,7 +171,7 @@ fn retention_by_number() {
 }
 
 #[test]
-fn what_is_forgotten_keeps_its_numbers() {
+fn pruned_model_or_node_returns_with_a_higher_generation_or_incarnation() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0]);
     w.acquire(0, 0, 0);
@@ -205,7 +205,7 @@ fn time_never_goes_back() {
 }
 
 #[test]
-fn versions_are_gated() {
+fn cluster_version_never_decreases_and_gates_commands() {
     let mut w = World::new(1);
     assert!(
         w.apply(Command::SetClusterVersion {
@@ -237,7 +237,7 @@ fn damaged_or_newer_bytes_are_refused() {
     assert!(State::decode_snapshot(&[&[99], &snapshot[1..]].concat()).is_err());
 }
 
-/// One of a thousand jobs that want one model must not cost the copying of the others with every command.
+/// When a thousand jobs want one model, a command for one of them must not copy the records of the others.
 #[test]
 fn a_job_that_does_not_change_is_not_copied() {
     let mut w = World::new(4);
@@ -254,7 +254,7 @@ fn a_job_that_does_not_change_is_not_copied() {
 }
 
 #[test]
-fn the_progress_of_the_largest_job_fits_into_its_cancel() {
+fn cancel_command_with_progress_for_the_most_targets_fits_in_one_entry() {
     let command = Command::CancelJob {
         job: JobId("j".repeat(128)),
         progress: (0..=mooncake_proto::manifest::MAX_TARGETS as u32)

@@ -1,9 +1,9 @@
-//! Nodes that die, come back, register anew, and what they hold.
+//! Tests of nodes that go down, return or register with a new disk, and of their copies.
 
 use super::*;
 
 #[test]
-fn a_follower_that_fails_does_not_stop_the_others() {
+fn failed_target_does_not_stop_the_other_targets() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[0, 1, 2]);
     w.acquire(0, 0, 0);
@@ -21,7 +21,7 @@ fn a_follower_that_fails_does_not_stop_the_others() {
 }
 
 #[test]
-fn a_follower_that_dies() {
+fn target_that_goes_down_fails_its_placement_only_after_the_grace_period() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[0, 1, 2]);
     w.acquire(0, 0, 0);
@@ -47,7 +47,7 @@ fn a_follower_that_dies() {
     w.staged(0, 0);
     w.staged(0, 2);
     assert_eq!(w.job_status(0), J::Failed);
-    // It comes back and had finished: that is a fact, but the job has ended.
+    // The node returns with a finished copy. That is recorded, but the job that has ended does not change.
     w.register(1, "disk", 1);
     assert_eq!(w.staged(0, 1), Reply::Done);
     assert_eq!(w.views(0), [P::Staged, P::Failed, P::Staged]);
@@ -56,7 +56,7 @@ fn a_follower_that_dies() {
 }
 
 #[test]
-fn a_seed_that_dies() {
+fn seed_going_down_fails_its_job_and_another_jobs_seed_takes_over() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[0, 1]);
     w.create(1, 0, 2, &[1, 2]);
@@ -73,7 +73,7 @@ fn a_seed_that_dies() {
 }
 
 #[test]
-fn a_verdict_on_an_older_silence_does_not_count() {
+fn down_status_decided_for_an_earlier_outage_is_refused() {
     let mut w = World::new(1);
     w.status(0, NodeStatus::Suspected);
     let since = w.state.node(&node(0)).unwrap().since_ms;
@@ -94,20 +94,20 @@ fn a_verdict_on_an_older_silence_does_not_count() {
 }
 
 #[test]
-fn a_goodbye_that_crosses_a_new_job_costs_it_only_the_grace() {
+fn shutdown_notice_racing_a_new_job_only_marks_the_node_suspected() {
     let mut w = World::new(2);
-    // The leader saw no job and proposed the verdict; the job was committed before it.
+    // The leader saw no job and proposed `Down`, but the job was committed first.
     w.create(0, 0, 0, &[0, 1]);
     assert_eq!(w.status(1, NodeStatus::Down), Reply::Done);
     assert_eq!(w.state.node(&node(1)).unwrap().status, NodeStatus::Suspected);
     assert!(w.job(0).views.iter().all(|v| !v.is_finished()));
-    // Suspected, and the grace is over: nothing protects it any more.
+    // Once the node is suspected and its grace period has ended, the job no longer keeps it from going down.
     assert_eq!(w.status(1, NodeStatus::Down), Reply::Done);
     assert_eq!(w.state.node(&node(1)).unwrap().status, NodeStatus::Down);
 }
 
 #[test]
-fn a_job_for_a_node_that_is_down() {
+fn new_job_fails_immediately_on_a_node_that_is_down() {
     let mut w = World::new(3);
     w.kill(1);
     w.create(0, 0, 0, &[0, 1]);
@@ -123,7 +123,7 @@ fn a_job_for_a_node_that_is_down() {
 }
 
 #[test]
-fn another_disk_is_another_incarnation() {
+fn node_with_a_new_disk_gets_a_new_incarnation_without_copies() {
     let mut w = World::new(2);
     w.stage(0, 0, &[0, 1]);
     let frozen = w.job(0).clone();
@@ -150,7 +150,7 @@ fn another_disk_is_another_incarnation() {
     w.create(1, 0, 0, &[0, 1]);
     assert_eq!(w.views(1), [P::Staged, P::Planned]);
     w.replicate(0, &[1]);
-    // Again in mid-transfer: one failed attempt, then another.
+    // The disk is replaced again during a transfer, which fails that attempt. The next one succeeds.
     w.register(1, "newer", 2);
     assert_eq!(w.views(1), [P::Staged, P::Acquiring]);
     w.replicate(0, &[1]);
@@ -159,10 +159,10 @@ fn another_disk_is_another_incarnation() {
 }
 
 #[test]
-fn the_only_copy_is_gone() {
+fn job_fails_when_both_the_only_copy_and_its_seed_are_down() {
     let mut w = World::new(3);
     w.stage(0, 0, &[0]);
-    // Its seed is another node: that one downloads again.
+    // The job's seed is not the node with the only copy, so it downloads again when that node goes down.
     w.create(1, 0, 1, &[2]);
     w.replicate(0, &[2]);
     w.kill(0);
@@ -180,7 +180,7 @@ fn the_only_copy_is_gone() {
             .unwrap()
             .starts_with("seed 10.0.0.1:25001 failed: node 10.0.0.1:25001 is down")
     );
-    // The other way round: the seed first, which does not matter, then the copy.
+    // In the reverse order, the seed goes down first, which does not matter, and then the node with the copy.
     let mut w = World::new(3);
     w.stage(0, 0, &[0]);
     w.create(1, 0, 1, &[2]);
@@ -205,7 +205,7 @@ fn the_only_copy_is_gone() {
 }
 
 #[test]
-fn the_only_copy_comes_back() {
+fn job_replicates_instead_of_downloading_when_the_only_holder_returns() {
     let mut w = World::new(3);
     w.stage(0, 0, &[0]);
     w.kill(0);
@@ -217,7 +217,7 @@ fn the_only_copy_comes_back() {
 }
 
 #[test]
-fn found_without_an_order() {
+fn copy_reported_without_a_task_counts_only_with_matching_seal_and_fence() {
     let mut w = World::new(3);
     w.stage(0, 0, &[0]);
     w.create(1, 0, 0, &[0, 1]);
@@ -237,7 +237,7 @@ fn found_without_an_order() {
 }
 
 #[test]
-fn what_is_under_way_on_a_node() {
+fn model_is_under_way_only_while_the_node_fetches_it_or_awaits_a_retry() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0, 1]);
     let under_way = |w: &World, i: usize| w.state.is_under_way(&model(0), &node(i));
@@ -245,15 +245,15 @@ fn what_is_under_way_on_a_node() {
     w.acquire(0, 0, 0);
     w.replicate(0, &[1]);
     assert!(under_way(&w, 0) && under_way(&w, 1));
-    // Between two attempts it is.
+    // The model is still under way between two attempts.
     w.fail(0, 1, "x", true);
     assert_eq!(w.placement(0, 1).state, P::Planned);
     assert!(under_way(&w, 1));
-    // With every byte it is not, though it is not published.
+    // It is no longer under way once the node has every byte, even before it is published.
     assert_eq!(w.seal(0, 0, 0), Reply::Done);
     assert_eq!(w.placement(0, 0).state, P::Acquiring);
     assert!(!under_way(&w, 0));
-    // Nor when nobody waits for it.
+    // The model is not under way when no job waits for it.
     w.apply(Command::CancelJob {
         job: job_id(0),
         progress: vec![],
@@ -263,7 +263,7 @@ fn what_is_under_way_on_a_node() {
 }
 
 #[test]
-fn a_verdict_from_before_a_registration_does_not_count() {
+fn down_status_decided_before_a_new_registration_is_stale() {
     let mut w = World::new(1);
     let seen_since_ms = w.state.node(&node(0)).unwrap().since_ms;
     w.now += 1;
@@ -281,7 +281,7 @@ fn a_verdict_from_before_a_registration_does_not_count() {
 }
 
 #[test]
-fn who_is_needed() {
+fn node_is_needed_while_a_live_job_waits_for_it_or_replicates_from_it() {
     let mut w = World::new(4);
     let needed = |w: &World| (0..4).map(|i| w.state.is_needed(&node(i))).collect::<Vec<_>>();
     assert_eq!(needed(&w), [false; 4]);
@@ -297,9 +297,9 @@ fn who_is_needed() {
     assert_eq!(needed(&w), [false; 4], "{:?}", w.job(0));
 }
 
-/// Nodes say of themselves what they like.
+/// Nodes can report arbitrary numbers.
 #[test]
-fn sums_of_what_nodes_claim_do_not_overflow() {
+fn sums_of_reported_progress_do_not_overflow() {
     struct Boast;
     impl Live for Boast {
         fn progress(&self, _: &ModelRef, _: &NodeId) -> Option<LiveProgress> {

@@ -1,4 +1,4 @@
-//! A job completes with no copy that is known to be lost, and answers only for its own sources.
+//! Tests that a job never completes with a copy that is known to be lost, and fails only on its own sources.
 
 use super::*;
 use log::{ExtraDigests, JobRequest, Mutation};
@@ -22,7 +22,7 @@ impl World {
     }
 }
 
-/// Job 0 is staged on nodes 0 and 1, and waits for node 2.
+/// A state in which job 0 is staged on nodes 0 and 1, and waits for node 2.
 fn waiting_for_one(version: u32) -> World {
     let mut w = World::at_version(version);
     w.create(0, 0, 0, &[0, 1, 2]);
@@ -165,7 +165,7 @@ fn failed_download_counts_only_for_the_jobs_that_named_its_source() {
 }
 
 #[test]
-fn untried_source_goes_next_and_waits_for_no_other_backoff() {
+fn untried_source_goes_next_and_other_sources_failures_do_not_lengthen_the_delay() {
     let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
     (0..4).for_each(|job| w.create(job, 0, 0, &[0]));
     for job in 0..3 {
@@ -184,7 +184,7 @@ fn untried_source_goes_next_and_waits_for_no_other_backoff() {
 }
 
 #[test]
-fn every_seed_leaves_a_source_whose_jobs_have_all_ended() {
+fn seeds_stop_reading_a_source_once_all_its_jobs_have_ended() {
     let mut w = World::at_version(OUTCOMES_CLUSTER_VERSION);
     let mut request = Box::new(JobRequest::new(create_command(0, 0, 0, 0, &[0, 1, 2]).into()));
     (request.options.spare_seeds, request.options.extra_seeds) = (vec![node(1)], 1);
@@ -216,7 +216,7 @@ fn every_seed_leaves_a_source_whose_jobs_have_all_ended() {
 
 #[test]
 fn job_reports_what_the_download_found_out_about_extra_digests() {
-    // The third field is the result before and from cluster version 22.
+    // The third field says whether the copies count as verified, before and from cluster version 22.
     let cases = [
         ("", Some(ExtraDigests::Matched), [true; 2], None),
         ("blake3:", None, [true, false], None),

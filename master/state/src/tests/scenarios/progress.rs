@@ -1,4 +1,4 @@
-//! An attempt that made progress does not count.
+//! Tests that an attempt which made progress does not count against the attempt limit.
 
 use super::*;
 use crate::log::{Mutation, StopReason};
@@ -35,10 +35,11 @@ fn fail(w: &mut World, node: usize, code: &str, held_mib: u64) {
     });
 }
 
-/// Fails downloads, each with the MiB that `held` gives for its number, until the job has failed.
+/// Fails downloads until the job fails, and returns the number of attempts. `held` gives the MiB that the node has
+/// after each attempt.
 fn attempts(version: u32, max_attempts: u32, code: &str, held: fn(u64) -> u64) -> u64 {
     let mut w = with_job(version, max_attempts);
-    // A stored job keeps its rule.
+    // A job keeps the rule of the cluster version at which it was created, even after an upgrade.
     w.commit(Mutation::SetClusterVersion {
         version: version.max(SCHEDULING_CLUSTER_VERSION),
     });
@@ -51,7 +52,7 @@ fn attempts(version: u32, max_attempts: u32, code: &str, held: fn(u64) -> u64) -
 }
 
 #[test]
-fn only_attempts_without_a_real_share_of_new_bytes_count() {
+fn only_attempts_that_gain_less_than_one_percent_count_against_the_limit() {
     for limit in [1, 3, 10] {
         let count = |held| attempts(SCHEDULING_CLUSTER_VERSION, limit, OUTAGE, held) - u64::from(limit);
         assert_eq!(count(|n| 4 * n), 100, "1% each, and then more than there is");
@@ -77,13 +78,14 @@ fn progress_does_not_excuse_wrong_content_or_a_permanent_failure() {
 }
 
 #[test]
-fn stored_job_keeps_its_rule() {
+fn job_from_an_earlier_cluster_version_keeps_its_rule_for_counting_attempts() {
     let count = |limit, held| attempts(PROGRESS_CLUSTER_VERSION, limit, OUTAGE, held);
     assert_eq!([1, 3, 4].map(|limit| count(limit, |n| 4 * n)), [1, 103, 4]);
     assert_eq!(count(3, |n| n % 2 * 200), 6);
 }
 
-/// The seed and then a target meet these failures, each with the MiB that the node has. All other attempts succeed.
+/// Whether the job completes if the seed has the failures `downloads`, and then a target has the failures
+/// `replications`. Each is a failure code and the MiB that the node has. All other attempts succeed.
 fn completes(max_attempts: u32, downloads: &[(&str, u64)], replications: &[(&str, u64)]) -> bool {
     let mut w = with_job(SCHEDULING_CLUSTER_VERSION, max_attempts);
     for (code, held_mib) in downloads {
@@ -133,7 +135,7 @@ proptest! {
 }
 
 #[test]
-fn node_that_is_down_shows_what_it_had() {
+fn failed_view_of_a_down_node_keeps_its_recorded_progress() {
     let mut w = with_job(SCHEDULING_CLUSTER_VERSION, 3);
     w.acquire(0, 0, 0);
     w.replicate(0, &[1]);

@@ -1,9 +1,9 @@
-//! Seeds, what they acquire, and what is sealed and published.
+//! Tests of seeds: their downloads, the seal, and publishing.
 
 use super::*;
 
 #[test]
-fn the_happy_path() {
+fn job_goes_through_seeding_and_replicating_to_completed() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[0, 1, 2]);
     assert_eq!((w.job_status(0), w.views(0)), (J::Planned, vec![P::Planned; 3]));
@@ -71,7 +71,7 @@ fn the_happy_path() {
 }
 
 #[test]
-fn a_seed_that_fails() {
+fn permanent_seed_failure_fails_the_job_and_its_started_placements() {
     let mut w = World::new(4);
     w.create(0, 0, 0, &[0, 1, 2, 3]);
     w.acquire(0, 0, 0);
@@ -101,7 +101,7 @@ fn a_seed_that_fails() {
         P::Acquiring,
         "nobody wants the copies any more"
     );
-    // The key is not burnt: other content, other sources.
+    // The model was never sealed, so its name can be reused with other content and sources.
     assert_eq!(
         w.create_with(1, 0, 1, 1, &[1, 2], |_| {}),
         Reply::Job { created: true }
@@ -112,7 +112,7 @@ fn a_seed_that_fails() {
 }
 
 #[test]
-fn a_failure_that_may_pass_is_tried_again() {
+fn retryable_failure_is_retried_up_to_max_attempts() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0, 1]);
     w.acquire(0, 0, 0);
@@ -139,7 +139,7 @@ fn a_failure_that_may_pass_is_tried_again() {
 }
 
 #[test]
-fn a_canceled_job_leaves_no_pause_behind() {
+fn canceling_a_job_clears_its_retry_delay() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0, 1]);
     w.acquire(0, 0, 0);
@@ -216,10 +216,10 @@ fn the_second_seed_takes_over() {
 }
 
 #[test]
-fn a_sealed_artifact_is_copied_not_downloaded() {
+fn sealed_model_is_replicated_instead_of_downloaded() {
     let mut w = World::new(4);
     w.stage(0, 0, &[0, 1]);
-    // Its seed has it.
+    // The job's seed already has the model.
     w.create(1, 0, 0, &[0, 2]);
     assert_eq!(
         (w.job_status(1), w.views(1)),
@@ -234,7 +234,7 @@ fn a_sealed_artifact_is_copied_not_downloaded() {
         [J::Planned, J::Replicating, J::Completed],
         "straight to replication"
     );
-    // The seed lost it, another node holds it: copied to the seed too.
+    // The seed has lost its copy but another node has one, so the seed replicates too.
     assert_eq!(w.lost(0, 0), Reply::Done);
     w.create(2, 0, 0, &[0, 3]);
     std::assert_matches!(w.try_acquire(2, 0, 0), Reply::Stale { .. });
@@ -242,7 +242,7 @@ fn a_sealed_artifact_is_copied_not_downloaded() {
     w.staged(0, 0);
     w.staged(0, 3);
     assert_eq!(w.job_status(2), J::Completed);
-    // All targets have it: completed at once, every state recorded.
+    // All targets have the model, so the job completes immediately and still records every status.
     w.create(3, 0, 1, &[0, 1, 2, 3]);
     assert_eq!(w.job_status(3), J::Completed);
     let transitions: Vec<_> = w.job(3).transitions.keys().copied().collect();
@@ -254,7 +254,7 @@ fn a_sealed_artifact_is_copied_not_downloaded() {
 }
 
 #[test]
-fn nobody_holds_what_is_sealed() {
+fn sealed_model_without_copies_is_downloaded_again_and_must_match_the_seal() {
     let mut w = World::new(2);
     w.stage(0, 0, &[0]);
     w.lost(0, 0);
@@ -262,7 +262,7 @@ fn nobody_holds_what_is_sealed() {
     assert_eq!(w.job_status(1), J::Planned);
     w.acquire(1, 0, 0);
     w.replicate(0, &[1]);
-    // The source gives something else.
+    // The source now returns different content.
     assert_eq!(w.seal(0, 0, 1), Reply::Done);
     assert_eq!(
         (w.job_status(1), w.views(1)),
@@ -291,7 +291,7 @@ fn nobody_holds_what_is_sealed() {
 }
 
 #[test]
-fn other_content_under_the_same_key() {
+fn different_content_under_a_live_or_sealed_name_is_a_conflict() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0]);
     let conflict = |r: Reply| std::assert_matches!(r, Reply::ArtifactConflict { .. });
@@ -304,7 +304,7 @@ fn other_content_under_the_same_key() {
 }
 
 #[test]
-fn a_seed_beside_the_targets() {
+fn seed_that_is_not_a_target_affects_the_job_only_until_the_seal() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[1, 2]);
     w.acquire(0, 0, 0);
@@ -319,7 +319,7 @@ fn a_seed_beside_the_targets() {
     assert_eq!(requested, [(node(1), true), (node(2), true), (node(0), false)]);
     assert_eq!(snapshot.progress.bytes_total, 2 * MIB);
     w.seal(0, 0, 0);
-    // From here on it does not count.
+    // After the seal, a failure of the seed does not fail the job.
     w.fail(0, 0, "publish_failed", false);
     assert_eq!(
         (w.job_status(0), w.views(0)),
@@ -328,7 +328,7 @@ fn a_seed_beside_the_targets() {
     w.staged(0, 1);
     w.staged(0, 2);
     assert_eq!(w.job_status(0), J::Completed);
-    // Until the seal it does.
+    // Before the seal, a failure of the seed fails the job.
     w.create(1, 1, 0, &[1]);
     w.acquire(1, 1, 0);
     w.fail(1, 0, "source_not_found", false);
@@ -380,7 +380,7 @@ fn a_second_download_that_fails_ends_a_replicating_job() {
 }
 
 #[test]
-fn a_seal_of_another_form_is_refused() {
+fn seal_with_a_different_block_size_fails_the_job() {
     let mut w = World::new(1);
     w.create(0, 0, 0, &[0]);
     w.acquire(0, 0, 0);
@@ -398,7 +398,7 @@ fn a_seal_of_another_form_is_refused() {
 }
 
 #[test]
-fn a_publication_of_other_content_fails() {
+fn staged_report_with_a_different_seal_fails_the_placement() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0, 1]);
     w.acquire(0, 0, 0);
@@ -414,12 +414,12 @@ fn a_publication_of_other_content_fails() {
 }
 
 #[test]
-fn a_download_keeps_its_sources_when_its_job_goes() {
+fn download_keeps_its_source_list_after_its_job_is_canceled_and_pruned() {
     let mut w = World::new(3);
     w.create(0, 0, 0, &[0]);
     w.create(1, 0, 2, &[1]);
     w.acquire(0, 0, 0);
-    // The job whose sources are read ends; the other one follows its download.
+    // Cancel the job whose sources are being read. The other job still shares its download.
     w.apply(Command::CancelJob {
         job: job_id(0),
         progress: vec![],
@@ -434,7 +434,7 @@ fn a_download_keeps_its_sources_when_its_job_goes() {
     assert!(w.state.blob(&read).is_some());
     let copy = State::decode_snapshot(&w.state.encode_snapshot()).unwrap();
     assert_eq!(copy.index, w.state.index);
-    // Sealed, it reads no more.
+    // Once sealed, the download releases its source list.
     assert_eq!(w.seal(0, 0, 0), Reply::Done);
     assert_eq!(w.placement(0, 0).sources, None);
     w.now += Limits::default().blob_ttl_ms;
@@ -443,12 +443,12 @@ fn a_download_keeps_its_sources_when_its_job_goes() {
 }
 
 #[test]
-fn copies_that_fail_before_the_seal_do_not_use_up_the_next_seed() {
+fn failed_replications_before_the_seal_do_not_use_up_another_seeds_attempts() {
     let mut w = World::new(2);
     w.create(0, 0, 0, &[0]);
     w.create(1, 0, 1, &[1]);
     w.acquire(0, 0, 0);
-    // `max_attempts` is 2; one of them cannot even be tried again.
+    // Fail more often than `max_attempts` (2) allows, the last time with an error that is not retryable.
     for retryable in [true, true, true, false] {
         w.replicate(0, &[1]);
         w.fail(0, 1, "peer_unreachable", retryable);
@@ -465,7 +465,7 @@ fn copies_that_fail_before_the_seal_do_not_use_up_the_next_seed() {
 }
 
 #[test]
-fn a_copy_on_a_seed_beside_the_targets_ends_with_the_seal() {
+fn replication_to_a_seed_that_is_not_a_target_stops_at_the_seal() {
     let mut w = World::new(4);
     w.create(0, 0, 0, &[0, 3]);
     w.create(1, 0, 3, &[1]);

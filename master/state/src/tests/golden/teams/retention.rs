@@ -1,4 +1,5 @@
-//! Every short sequence of jobs and pins with which two parties can use one version.
+//! Checks retention and charging for every short sequence of jobs and pins with which two parties (teams or the admin)
+//! can use one version.
 
 use super::*;
 use crate::tests::golden::policy::start;
@@ -24,7 +25,7 @@ struct Walk {
 const ADMIN: &str = "admin";
 
 impl Walk {
-    /// Team `a` defines the model, and `b` and `c` only use it. A party's token, team and pin have one name.
+    /// Team `a` defines the model, and `b` and `c` only use it. Each party's token, team and pin share one name.
     fn new() -> Self {
         let mut state = with_tokens("a/a=org/* b/b=b/*+org/name c/c=c/*+org/name");
         let known = stored(&state, "r1").manifest;
@@ -76,7 +77,7 @@ impl Walk {
         .at(0)
     }
 
-    /// `None` if the step makes no sense now.
+    /// Returns the walk after `party` takes `step`, or `None` if that step is not applicable now.
     fn take(&self, party: &'static str, step: Step) -> Option<Self> {
         let (mut next, model) = (self.clone(), &self.version.model);
         next.steps.push((party, step));
@@ -156,7 +157,7 @@ impl Walk {
         }
     }
 
-    /// Returns the number of sequences.
+    /// Checks every sequence of up to `depth` further steps, and returns the number of sequences.
     fn explore(&self, parties: [&'static str; 2], depth: usize) -> usize {
         self.check();
         let steps = [
@@ -177,7 +178,7 @@ impl Walk {
 }
 
 #[test]
-fn whoever_alone_keeps_a_version_pays_and_nobody_loses_it_to_another_team() {
+fn sole_keeper_of_a_version_pays_and_no_other_team_can_make_it_expendable() {
     for parties in [["a", "b"], ["b", "c"], [ADMIN, "b"]] {
         assert!(Walk::new().explore(parties, 5) > 1000);
     }
