@@ -18,13 +18,13 @@ use mooncake_testing::eventually;
 use tonic::transport::server::Connected as _;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn three_masters_agree_and_answer() {
+async fn three_masters_replicate_a_write_and_only_the_leader_serves_reads() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
     let mut masters = setup.start_all().await;
     let leader = settled(&masters).await;
 
-    // A write on the leader, seen by everyone at the same index with the same digest.
+    // Every master applies the leader's write at the same index, with the same digest.
     let written = masters[&leader].handle.propose(&register("a:1")).await.unwrap();
     assert!(
         matches!(written.reply, Reply::Registered { incarnation } if incarnation > 0),
@@ -45,7 +45,7 @@ async fn three_masters_agree_and_answer() {
     }
     assert_eq!(digests.len(), 1);
 
-    // Linearizable read on the leader; followers say who leads and append nothing.
+    // The leader serves a linearizable read. Followers refuse reads and writes, and name the leader.
     let read = masters[&leader].handle.read_index().await.unwrap();
     assert!(read >= written.index);
     for (id, master) in masters.iter().filter(|(id, _)| **id != leader) {
@@ -81,7 +81,7 @@ async fn three_masters_agree_and_answer() {
         "nothing was appended at {after}"
     );
 
-    // The status: everyone's disk; the leader knows how far the others are.
+    // The cluster status has every master's disk id, and the leader knows each follower's lag.
     let cluster = masters[&leader].handle.cluster();
     assert_eq!(cluster.members.len(), 3);
     assert_eq!(cluster.leader_id, Some(leader));
@@ -116,7 +116,7 @@ async fn a_single_master_bootstraps_and_restarts() {
     let mut masters = setup.start_all().await;
     serving(&masters).await;
     let written = masters[&1].handle.propose(&register("a:1")).await.unwrap();
-    // Nothing is written meanwhile, and there is nobody who could confirm it.
+    // A sole master stays ready while idle, although no follower confirms its leadership.
     tokio::time::sleep(QUORUM_WITHIN + Duration::from_millis(200)).await;
     assert_eq!(
         masters[&1].handle.readiness(PATIENCE),
@@ -133,7 +133,7 @@ async fn a_single_master_bootstraps_and_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_moves_where_it_is_told_to() {
+async fn leadership_is_transferred_to_the_requested_master() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
     let masters = setup.start_all().await;
@@ -163,7 +163,7 @@ async fn leadership_moves_where_it_is_told_to() {
         .clone();
     assert!(now.term > before);
     masters[&second].handle.propose(&register("a:1")).await.unwrap();
-    // And once more to whoever is closest.
+    // Without a target, leadership goes to the voter with the least lag.
     let third = masters[&second].handle.transfer_leader(None).await.unwrap();
     assert_ne!(third.id, second);
 }
@@ -180,7 +180,7 @@ async fn without_a_quorum_nothing_is_acknowledged() {
     }
 
     let handle = masters[&leader].handle.clone();
-    // As long as its lease lasts it takes the command, and does not know; later it refuses.
+    // While its lease lasts, the leader accepts the command and reports an unknown outcome. Later it refuses.
     let first = handle
         .propose_within(&register("lost:1"), Duration::from_millis(500))
         .await
@@ -207,7 +207,7 @@ async fn without_a_quorum_nothing_is_acknowledged() {
     .unwrap();
     assert_eq!(later, None, "an old leader does not send callers back to itself");
     let silent = eventually("not ready", async || {
-        // A leader does not wait as long as a follower would.
+        // A leader becomes not ready even with an unlimited `max_silence`, which only applies to followers.
         Ok(handle.readiness(Duration::MAX).err())
     })
     .await
@@ -219,7 +219,7 @@ async fn without_a_quorum_nothing_is_acknowledged() {
             .is_none_or(|silence| silence > Duration::from_millis(100))
     );
 
-    // With one of them back there is a quorum again.
+    // Restarting one follower restores the quorum.
     let back = setup.start(others[0]).await;
     masters.insert(others[0], back);
     let written = eventually("writes go on", async || {
@@ -258,7 +258,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
     for n in 0..250 {
         last = handle.propose(&register(&format!("n{n}:1"))).await.unwrap().index;
     }
-    // The log that the follower would need is gone.
+    // Wait until the entries that the follower needs have been purged.
     eventually("a log purged beyond what the follower has", async || {
         Ok((handle.cluster().purged_index > known).then_some(()))
     })
@@ -273,12 +273,12 @@ async fn a_follower_far_behind_gets_a_snapshot() {
             .await
             .unwrap()
     );
-    // Its log begins behind what it never got as entries.
+    // The follower's log now starts after entries that it never received, so it must have installed a snapshot.
     assert!(
         back.handle.cluster().purged_index > known,
         "a snapshot replaced the state"
     );
-    // Equal digests at equal index.
+    // At the same index, both masters have the same state digest.
     let index = handle.propose(&register("y:1")).await.unwrap().index;
     assert!(
         tokio::time::timeout(PATIENCE, applied.reached(index))
@@ -290,7 +290,7 @@ async fn a_follower_far_behind_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_writers_and_readers_at_once() {
+async fn concurrent_writers_each_read_their_own_writes() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
     let masters = setup.start_all().await;
@@ -303,7 +303,8 @@ async fn many_writers_and_readers_at_once() {
                 for n in 0..20 {
                     let name = format!("t{task}n{n}:1");
                     let written = handle.propose(&register(&name)).await.unwrap();
-                    // A round gives up after a second, for which a busy disk can hold the followers.
+                    // Retry, because a ReadIndex round times out after a second, and a busy disk can delay the
+                    // followers for that long.
                     let rounds = async {
                         loop {
                             match handle.read_index().await {
@@ -336,7 +337,7 @@ async fn many_writers_and_readers_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 64)]
-async fn too_large_and_too_much_are_refused_before_the_log() {
+async fn oversized_and_excess_proposals_are_refused_without_being_appended() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 1);
     let masters = setup.start_all().await;
@@ -345,7 +346,7 @@ async fn too_large_and_too_much_are_refused_before_the_log() {
     let large = register(&"x".repeat(mooncake_proto::MAX_COMMAND_BYTES));
     std::assert_matches!(handle.propose(&large).await, Err(ProposeError::TooLarge { .. }));
 
-    // Far more bytes at once than may be held, from so many threads that they outrun Raft's few.
+    // Propose far more bytes concurrently than the limit allows, from enough threads to outrun Raft's few.
     let half = register(&"x".repeat(mooncake_proto::MAX_COMMAND_BYTES / 2 - 4096));
     let before = handle.applied().index();
     let half = std::sync::Arc::new(half);
@@ -369,7 +370,7 @@ async fn too_large_and_too_much_are_refused_before_the_log() {
     handle.propose(&register("a:1")).await.unwrap();
 }
 
-/// Stops one that does not lead and deletes its data folder; gives its id.
+/// Stops a follower and deletes its data directory. Returns its id.
 async fn wipe_a_follower(setup: &Setup, masters: &mut BTreeMap<u64, Local>, leader: u64) -> u64 {
     let wiped = setup.members.keys().copied().find(|id| *id != leader).unwrap();
     masters.get_mut(&wiped).unwrap().stop().await;
@@ -377,13 +378,14 @@ async fn wipe_a_follower(setup: &Setup, masters: &mut BTreeMap<u64, Local>, lead
     wiped
 }
 
-/// Why this master cannot be a part of its cluster.
+/// Waits for the master's bootstrap to fail, and returns the error.
 async fn refused(back: &mut Local) -> BootstrapError {
     let failed = back.consensus.as_mut().unwrap().bootstrap_failed();
     tokio::time::timeout(PATIENCE, failed).await.unwrap()
 }
 
-/// Wipes a follower and starts it again, with other options: it ends because the leader says so, and the others go on.
+/// Wipes a follower and restarts it with changed options. Checks that the leader's call makes it fail as wiped, and
+/// that the other masters keep working.
 async fn is_told_by_the_leader(change: impl FnOnce(&mut Options)) {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
@@ -401,20 +403,21 @@ async fn is_told_by_the_leader(change: impl FnOnce(&mut Options)) {
     masters[&leader].handle.propose(&register("a:1")).await.unwrap();
 }
 
-/// One that was added was not started with --bootstrap, and knows nobody to ask. (Soak, seed 310001: it waited for ever.)
+/// A master that was added later runs without `--bootstrap`, and knows no other master to probe. It must not wait
+/// forever.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_master_that_waits_to_be_added_is_told_by_who_calls_it() {
+async fn wiped_master_without_bootstrap_is_refused_when_the_leader_calls_it() {
     is_told_by_the_leader(|options| options.bootstrap = false).await;
 }
 
-/// As with the unit in deploy/: `bootstrap = true` stays in the configuration, and of those in `initial_cluster` none may
-/// be a member any more.
+/// With the systemd unit in `deploy/`, `bootstrap = true` stays in the configuration, even when none of the masters in
+/// `initial_cluster` is still a member.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_master_whose_first_peers_are_gone_is_told_by_who_leads() {
+async fn wiped_master_with_unreachable_initial_peers_is_refused_when_the_leader_calls_it() {
     is_told_by_the_leader(|options| {
         for (id, address) in &mut options.initial_cluster {
             if *id != options.node_id {
-                // Nobody listens there.
+                // Nothing listens on this port.
                 address.rpc = "127.0.0.1:1".into();
             }
         }
@@ -437,7 +440,7 @@ async fn a_wiped_master_is_refused_under_its_old_id() {
     assert!(refused.to_string().contains("must come back as a new id"));
     assert_eq!(back.handle.readiness(PATIENCE), Err(NotReady::NotInitialised));
 
-    // It takes nothing from the leader and gives no vote, whatever the caller says its disk was.
+    // The wiped master accepts no entries and grants no vote in calls that name its former disk.
     let known = masters[&leader]
         .handle
         .cluster()
@@ -475,12 +478,12 @@ async fn a_wiped_master_is_refused_under_its_old_id() {
     );
     assert_eq!(back.handle.applied().index(), 0);
 
-    // Meanwhile the others go on.
+    // Meanwhile the other masters keep committing.
     masters[&leader].handle.propose(&register("b:1")).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_are_told_why_they_are_refused() {
+async fn connections_with_wrong_secret_cluster_or_purpose_are_refused_with_the_reason() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 1);
     let mut masters = setup.start_all().await;
@@ -499,13 +502,13 @@ async fn strangers_are_told_why_they_are_refused() {
     assert!(ask(ours, Some(other)).await.contains("different cluster secrets"));
     assert!(ask(ours, None).await.contains("--cluster-secret-file"));
     assert!(ask("elsewhere", Some(secret())).await.contains("'elsewhere'"));
-    // Nodes do not belong here at all, and data connections have another port.
+    // The RPC port refuses data connections, which belong on a node's own port.
     let data = raft_client(&address, ours, Some(secret()), Purpose::Data)
         .probe(pb::ProbeRequest::default())
         .await;
     assert!(text(&data.unwrap_err()).contains("does not serve"));
 
-    // A session's connection is handed to whoever serves sessions, and never reaches Raft.
+    // A session connection is passed to the session server, and never reaches Raft.
     let mut sessions = masters.get_mut(&1).unwrap().sessions.take().unwrap();
     let asking = tokio::spawn(async move {
         raft_client(&address, ours, Some(secret()), Purpose::Session)
@@ -523,7 +526,7 @@ async fn strangers_are_told_why_they_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_says_which_members_it_reaches() {
+async fn probe_reports_which_members_the_master_can_reach() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
     let mut masters = setup.start_all().await;
@@ -543,7 +546,7 @@ async fn a_master_says_which_members_it_reaches() {
         Purpose::Raft,
     );
     let [here, gone] = [leader, others[1]].map(|id| setup.members[&id].rpc.clone());
-    // Of the last one it knows nothing, so that it does not dial it for whoever asks.
+    // This address is not a member's RPC address, so the master must not dial it on a caller's behalf.
     let stranger = setup.members[&leader].http.clone();
     let request = pb::ProbeRequest {
         reach_addresses: vec![here.clone(), gone.clone(), stranger.clone()],

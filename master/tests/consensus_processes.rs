@@ -1,4 +1,4 @@
-//! Masters as processes of their own: kill -9, signals, wrong set-ups.
+//! Tests with masters as separate processes: `kill -9`, signals and invalid configurations.
 
 mod common;
 
@@ -15,7 +15,7 @@ use mooncake_testing::eventually;
 use tokio::sync::mpsc;
 
 const CHILD: &str = "MOONCAKE_CONSENSUS_TEST_CHILD";
-/// How a [`Puppet`] ends when consensus says that the process must.
+/// The exit code of a [`Puppet`] whose consensus has reported a fatal failure.
 const FAILED: i32 = 7;
 
 /// The test that a child process is started with. It calls [`child_master`] first.
@@ -45,7 +45,7 @@ async fn child_master() {
             let _ = lines_tx.send(line);
         }
     });
-    // The parent's death closes the pipe: no child stays behind.
+    // If the parent dies, the pipe closes and ends this loop, so no child is left behind.
     loop {
         let handle = master.handle.clone();
         let line = tokio::select! {
@@ -63,7 +63,7 @@ async fn child_master() {
                 Ok(_) => format!("{}", handle.state().node(&NodeId(name.to_owned())).is_some()),
                 Err(_) => "no".to_owned(),
             },
-            // A command of a given size.
+            // Proposes a command of the given size.
             Some(("fill", bytes)) => match handle
                 .propose(&register(&"x".repeat(bytes.parse().unwrap())))
                 .await
@@ -75,11 +75,11 @@ async fn child_master() {
         };
         println!("\n> {answer}");
     }
-    // kill -9 or the end of the test: nothing to tidy up.
+    // The parent was killed or the test has ended, and there is nothing to clean up.
     std::process::exit(0);
 }
 
-/// A master process that does what it is told over its pipes.
+/// A master process that takes commands on its standard input, and responds on its standard output.
 struct Puppet {
     child: Child,
     orders: ChildStdin,
@@ -93,7 +93,7 @@ impl Puppet {
         Self::run(process, setup, id)
     }
 
-    /// No file of it may grow beyond the limit: the disk fails in the middle of a write.
+    /// Starts the master with a file size limit, so that its disk fails in the middle of a write.
     fn start_with_failing_disk(setup: &Setup, id: u64, limit_kib: u64) -> Self {
         let mut process = Process::new("bash");
         let script = format!("trap '' XFSZ; ulimit -f {limit_kib}; exec \"$0\" {HOST} --exact --nocapture");
@@ -130,7 +130,7 @@ impl Puppet {
         }
     }
 
-    /// `None`: it died.
+    /// Sends a command and returns the response, or `None` if the process has died.
     async fn ask(&mut self, order: &str) -> Option<String> {
         writeln!(self.orders, "{order}").ok()?;
         self.orders.flush().ok()?;
@@ -163,7 +163,8 @@ fn signal(child: &Child, name: &str) {
         .unwrap();
     assert!(done.success());
     if name == "STOP" {
-        // Only when a thread of it runs does the process learn of this; until then the others go on.
+        // The stop takes effect only once one of the process's threads runs. Until then its other threads continue, so
+        // wait.
         let began = std::time::Instant::now();
         while !is_stopped(child.id()) {
             assert!(began.elapsed() < PATIENCE, "it does not stop");
@@ -201,7 +202,7 @@ async fn agreed_leader(setup: &Setup, ids: &[u64]) -> u64 {
     .unwrap()
 }
 
-/// The term of this master.
+/// The current term of master `id`.
 async fn agreed_term(setup: &Setup, id: u64) -> u64 {
     eventually("it answers", async || {
         Ok(probe(&setup.members[&id].rpc, false).await)
@@ -211,7 +212,7 @@ async fn agreed_term(setup: &Setup, id: u64) -> u64 {
     .term
 }
 
-/// Asks the masters that run, in turn, until one of them answers from a linearizable read.
+/// Asks the masters `ids` in rotation whether node `name` is registered, until one responds from a linearizable read.
 async fn has(masters: &mut BTreeMap<u64, Puppet>, ids: &[u64], name: &str) -> String {
     eventually("a linearizable read", async || {
         for id in ids {
@@ -226,7 +227,8 @@ async fn has(masters: &mut BTreeMap<u64, Puppet>, ids: &[u64], name: &str) -> St
     .unwrap()
 }
 
-/// Writes through whichever of these masters leads, until it is acknowledged; gives the index.
+/// Registers node `name` through whichever of these masters leads, retrying until that is acknowledged. Returns the log
+/// index.
 async fn written(masters: &mut BTreeMap<u64, Puppet>, ids: &[u64], name: &str) -> u64 {
     eventually("an acknowledged write", async || {
         for id in ids {
@@ -246,7 +248,8 @@ async fn written(masters: &mut BTreeMap<u64, Puppet>, ids: &[u64], name: &str) -
     .unwrap()
 }
 
-/// All of `ids` have applied the same and agree on the state.
+/// Waits until all of `ids` have applied the same index, which is at least `at_least`, and checks that their states
+/// agree.
 async fn equal_digests(setup: &Setup, ids: &[u64], at_least: u64) {
     eventually("equal digests at equal index", async || {
         let mut seen = BTreeSet::new();
@@ -283,12 +286,12 @@ async fn acknowledged_writes_survive_kill_9_of_the_leader() {
     let mut highest = 0;
     for round in 0..3 {
         let leader = agreed_leader(&setup, &ids).await;
-        // Written one after the other until the leader dies in the middle of one.
+        // Write entries one after another, and kill the leader in the middle of one.
         for n in 0..120 {
             let name = format!("r{round}n{n}:1");
             let puppet = masters.get_mut(&leader).unwrap();
             if n == 100 {
-                // The order is on its way while the process is killed: its outcome is open.
+                // The command is in flight when the process is killed, so its outcome is unknown.
                 writeln!(puppet.orders, "propose {name}").unwrap();
                 puppet.kill();
                 break;
@@ -303,7 +306,7 @@ async fn acknowledged_writes_survive_kill_9_of_the_leader() {
                     highest = highest.max(index.parse::<u64>().unwrap());
                     acknowledged.push(name);
                 }
-                Some(None) => {} // unknown or refused: promised nothing
+                Some(None) => {} // Not acknowledged, so the entry need not survive.
                 other => panic!("{other:?}"),
             }
         }
@@ -322,7 +325,7 @@ async fn acknowledged_writes_survive_kill_9_of_the_leader() {
         acknowledged.len()
     );
 
-    // All at once, as in a power cut.
+    // Kill all masters simultaneously, as in a power cut.
     masters.values_mut().for_each(Puppet::kill);
     masters = ids.iter().map(|id| (*id, Puppet::start(&setup, *id))).collect();
     agreed_leader(&setup, &ids).await;
@@ -334,21 +337,22 @@ async fn acknowledged_writes_survive_kill_9_of_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_follower_that_thaws_deposes_nobody() {
+async fn follower_resumed_after_a_freeze_does_not_depose_the_leader() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
     let ids = [1, 2, 3];
     let masters: BTreeMap<u64, Puppet> = ids.iter().map(|id| (*id, Puppet::start(&setup, *id))).collect();
-    // With a follower that disturbs, every round ends in another term; with a machine that stands still, one may.
+    // Allow retries: a disruptive follower would change the term in every round, but a stalled test machine may do so
+    // once.
     for round in 1.. {
         let leader = agreed_leader(&setup, &ids).await;
         let term = agreed_term(&setup, leader).await;
         let frozen = *ids.iter().find(|id| **id != leader).unwrap();
-        // Longer than any election time-out: when it wakes, its timer has run out long ago.
+        // Freeze the follower for longer than any election timeout, so that its timer has expired when it resumes.
         masters[&frozen].signal("STOP");
         tokio::time::sleep(Duration::from_millis(2 * common::CALM.election_max_ms + 1000)).await;
         masters[&frozen].signal("CONT");
-        // It must have had the time to do harm: it answers, and so it has handled its timer.
+        // Give the follower time to disrupt the leader. Once it responds to probes, it has handled its timer.
         for _ in 0..20 {
             probe(&setup.members[&frozen].rpc, false).await;
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -365,7 +369,7 @@ async fn a_frozen_follower_that_thaws_deposes_nobody() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_leader_that_thaws_steps_down_and_answers_nothing_stale() {
+async fn leader_resumed_after_a_freeze_steps_down_and_serves_no_stale_read() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
     let ids = [1, 2, 3];
@@ -374,7 +378,7 @@ async fn a_frozen_leader_that_thaws_steps_down_and_answers_nothing_stale() {
     let old_term = agreed_term(&setup, old).await;
     written(&mut masters, &ids, "before:1").await;
     masters[&old].signal("STOP");
-    // It finds this order first when it wakes, still believing that it leads.
+    // The old leader handles this read first when it resumes, while it still believes that it leads.
     let order = masters.get_mut(&old).unwrap();
     writeln!(order.orders, "has after:1").unwrap();
     order.orders.flush().unwrap();
@@ -431,13 +435,13 @@ async fn a_failing_disk_ends_the_process_and_loses_nothing() {
     .unwrap();
     assert_eq!(status.code(), Some(FAILED));
 
-    // On a good disk everything that was acknowledged is there.
+    // After a restart on a working disk, every acknowledged entry is present.
     let _again = Puppet::start(&setup, 1);
     agreed_leader(&setup, &[1]).await;
     equal_digests(&setup, &[1], acknowledged).await;
 }
 
-/// The real binary.
+/// A process of the real `mooncake_master` binary, with its captured log.
 struct Binary {
     child: Child,
     log: Arc<Mutex<Vec<String>>>,
@@ -526,7 +530,7 @@ impl Drop for Binary {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_binary_elects_hands_over_and_comes_back() {
+async fn binary_transfers_leadership_on_sigterm_rejoins_and_is_refused_if_wiped() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 3);
     let ids = [1, 2, 3];
@@ -538,7 +542,7 @@ async fn the_binary_elects_hands_over_and_comes_back() {
     equal_digests(&setup, &ids, 1).await;
     let term = probe(&setup.members[&leader].rpc, false).await.unwrap().term;
 
-    // SIGTERM: leadership goes first, then the process, without an error.
+    // On SIGTERM the leader transfers leadership, and then exits without an error.
     let stopped = masters.get_mut(&leader).unwrap();
     stopped.signal("TERM");
     assert!(
@@ -561,13 +565,13 @@ async fn the_binary_elects_hands_over_and_comes_back() {
         "one transfer, no election beside it"
     );
 
-    // It comes back as what it was; --bootstrap does nothing any more.
+    // The master rejoins with its old data, and `--bootstrap` has no effect.
     masters.insert(leader, Binary::start(&setup, leader, &common::CALM_ARGS));
     masters[&leader].says("belongs to a cluster already").await;
     agreed_leader(&setup, &ids).await;
     equal_digests(&setup, &ids, after.applied_index).await;
 
-    // Wiped, it is refused, with the reason and a status that a supervisor sees.
+    // Once wiped, the master is refused, with the reason and an exit code that a supervisor can see.
     masters.get_mut(&leader).unwrap().signal("KILL");
     masters.get_mut(&leader).unwrap().end().await;
     std::fs::remove_dir_all(folder.path().join(format!("m{leader}"))).unwrap();
@@ -580,7 +584,7 @@ async fn the_binary_elects_hands_over_and_comes_back() {
     );
 }
 
-/// The timers are so long that they cannot have been what replaced the leader.
+/// The election timers are so long that only an early election can have replaced the leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_leader_is_replaced_without_waiting_for_a_time_out() {
     const NEVER: [&str; 4] = ["--election-min-ms", "600000", "--election-max-ms", "600001"];
@@ -608,7 +612,7 @@ async fn a_dead_leader_is_replaced_without_waiting_for_a_time_out() {
         equal_digests(&setup, &ids, after.applied_index).await;
     }
 
-    // A frozen leader is not a dead one: its host answers.
+    // A frozen leader does not count as dead, because its host still accepts connections.
     let leader = agreed_leader(&setup, &ids).await;
     let term = probe(&setup.members[&leader].rpc, false).await.unwrap().term;
     masters[&leader].signal("STOP");
@@ -622,7 +626,7 @@ async fn a_dead_leader_is_replaced_without_waiting_for_a_time_out() {
     masters[&leader].signal("CONT");
     assert_eq!(agreed_leader(&setup, &ids).await, leader);
 
-    // One witness is no quorum.
+    // One surviving follower is not a quorum, so it starts no early election.
     for id in [rest[0], leader] {
         masters.get_mut(&id).unwrap().signal("KILL");
         masters.get_mut(&id).unwrap().end().await;
@@ -637,7 +641,7 @@ async fn a_dead_leader_is_replaced_without_waiting_for_a_time_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_master_with_another_secret_is_told_so() {
+async fn masters_with_different_secrets_log_the_mismatch_and_form_no_cluster() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 2);
     let other = folder.path().join("other");
@@ -650,7 +654,7 @@ async fn a_master_with_another_secret_is_told_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_setups_end_with_the_reason() {
+async fn invalid_configurations_exit_with_the_reason() {
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let data = data.to_str().unwrap();
@@ -702,7 +706,7 @@ async fn wrong_setups_end_with_the_reason() {
     )
     .await;
 
-    // A folder never moves to another id.
+    // A data directory cannot be reused with another node id or cluster id.
     let mut first = Binary::run(&[&ports[..], &["--bootstrap"]].concat());
     first.says("leading").await;
     first.signal("INT");
@@ -717,7 +721,7 @@ async fn wrong_setups_end_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_signal_does_not_wait() {
+async fn second_signal_stops_the_master_without_waiting_for_the_drain() {
     let folder = tempfile::tempdir().unwrap();
     let setup = Setup::new(folder.path(), 2);
     let drain = ["--drain-ms", "600000"];

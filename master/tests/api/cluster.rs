@@ -1,4 +1,4 @@
-//! Masters in this process: real consensus on real disks, real ports on loopback.
+//! A cluster of masters in this process, with real consensus, real disks and loopback ports.
 
 use anyhow::{Context as _, Result};
 use bytes::Bytes;
@@ -18,7 +18,7 @@ use serde_json::Value;
 use std::{collections::BTreeMap, net::TcpListener, sync::Arc, time::Duration};
 use tempfile::TempDir;
 
-/// No event that a test waits for takes this long, even on a busy machine.
+/// The timeout of each wait. No awaited event takes this long, even on a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const JOBS: &str = "/api/v1/model-distribution/jobs";
 
@@ -32,14 +32,14 @@ pub struct TestMaster {
 }
 
 impl TestMaster {
-    /// Closes the HTTP port and the sessions; what it is to the other masters it stays.
+    /// Closes the HTTP port and the node sessions. The master keeps its role in Raft.
     pub async fn stop_serving(&mut self) {
         if let Some(serving) = self.serving.take() {
             serving.stop().await;
         }
     }
 
-    /// The HTTP port again, with other options, as after a restart; no sessions.
+    /// Reopens the HTTP port with other options, as after a restart. Node sessions are not served.
     pub async fn serve_again(&mut self, options: Options) -> Result<()> {
         self.stop_serving().await;
         self.context = MasterContext::new(self.handle.clone(), options);
@@ -52,7 +52,7 @@ impl TestMaster {
         Ok(())
     }
 
-    /// Cut off at once: nothing is handed over.
+    /// Stops the master abruptly, without transferring leadership.
     pub async fn kill(&mut self) {
         self.serving = None;
         if let Some(consensus) = self.consensus.take() {
@@ -67,17 +67,17 @@ pub struct TestCluster {
     _dirs: Vec<TempDir>,
 }
 
-/// Short enough for tests, long enough for a busy machine.
+/// Options whose timeouts are short enough for tests, and long enough for a busy machine.
 pub fn options() -> Options {
     Options {
         heartbeat_interval: Duration::from_millis(500),
         // The nodes of these tests send no heartbeats.
         session_timeout: Duration::from_secs(300),
         suspect_after: Duration::from_millis(300),
-        // Between the two, a test must see that a node is suspected.
+        // The grace period is long enough for a test to see a node as suspected before it is down.
         node_grace: Duration::from_secs(5),
         reconnect_window: Duration::from_millis(500),
-        // An election that takes longer is a test that fails.
+        // How long requests are held during an election. A longer election fails the test.
         hold: Duration::from_secs(50),
         ..Options::default()
     }
@@ -143,7 +143,7 @@ impl TestCluster {
                 node_id: id,
                 data_dir: dir.path().to_owned(),
                 secret: None,
-                // A machine that stands still for seconds starts no election.
+                // Long timers, so that a machine that stalls for seconds starts no election.
                 timers: Timers {
                     heartbeat_ms: 200,
                     election_min_ms: 1500,
@@ -169,7 +169,7 @@ impl TestCluster {
             });
             dirs.push(dir);
         }
-        // Without a pool: a request after a restart could take a connection that the old server has just closed.
+        // Disable pooling, or a request after a restart could reuse a connection that the old server has just closed.
         let client = Client::builder(TokioExecutor::new())
             .pool_max_idle_per_host(0)
             .build_http();
@@ -245,7 +245,7 @@ impl TestCluster {
             .await
     }
 
-    /// Asks until the answer is as wanted.
+    /// Polls `path` until `wanted` accepts the response.
     pub async fn until(&self, master: usize, path: &str, wanted: impl Fn(&Answer) -> bool) -> Result<Answer> {
         let mut last = String::new();
         let waited = eventually("the response is as wanted", async || {
@@ -270,13 +270,13 @@ impl TestCluster {
     }
 }
 
-/// The RFC's example request.
+/// The example job request in `proto/tests/data/rfc_example.json`.
 pub fn rfc_example() -> Value {
     serde_json::from_str(include_str!("../../../proto/tests/data/rfc_example.json"))
         .expect("the RFC's example is JSON")
 }
 
-/// The example under another job and model name.
+/// The example request with another job id and model id.
 pub fn example(job: &str, model: &str) -> Value {
     let mut body = rfc_example();
     body["job_id"] = job.into();

@@ -1,4 +1,4 @@
-//! What this process logs at error level.
+//! Captures what this process logs at error level.
 
 use parking_lot::Mutex;
 use std::sync::OnceLock;
@@ -27,7 +27,7 @@ impl<S: Subscriber> Layer<S> for Capture {
     }
 }
 
-/// Begins to watch, once per process.
+/// Starts capturing. Only the first call in a process has an effect.
 pub fn watch() {
     static ONCE: OnceLock<()> = OnceLock::new();
     ONCE.get_or_init(|| {
@@ -39,7 +39,7 @@ pub fn watch() {
     });
 }
 
-/// Every error that a part of this crate's API logged, whatever test caused it.
+/// Every error that the HTTP, session or reconciler code has logged, in any test of this process.
 pub fn of_the_api() -> Vec<String> {
     let ours = |t: &&String| {
         [

@@ -1,4 +1,4 @@
-//! Three masters: every one answers everything, and one of them may go.
+//! Tests with three masters: each serves every request, and the cluster survives the loss of one.
 
 use super::{
     cluster::{JOBS, TestCluster, example, rfc_example},
@@ -30,7 +30,7 @@ async fn concurrent_identical_requests_through_all_masters_create_one_job() -> R
     let id = body["job_id"].as_str().unwrap();
     for master in 0..3 {
         let done = cluster.job_status(master, id, "completed").await?;
-        // The leader's answer, headers included.
+        // Every master returns the leader's response, including its headers.
         assert_eq!(done.header(HEADER_SERVED_BY), Some(&*(leader + 1).to_string()));
         assert_eq!(
             cluster.get(master, JOBS).await?.body["jobs"]
@@ -39,7 +39,7 @@ async fn concurrent_identical_requests_through_all_masters_create_one_job() -> R
                 .len(),
             1
         );
-        // A stale read is this master's own.
+        // A stale read is served by the master that receives it.
         let index = done.header(HEADER_APPLIED_INDEX).unwrap();
         let path = format!("{JOBS}/{id}?consistency=stale&min_index={index}");
         let stale = cluster.get(master, &path).await?;
@@ -75,7 +75,7 @@ async fn request_is_forwarded_only_once() -> Result<()> {
         refused.header(HEADER_SERVED_BY),
         Some(&*(follower + 1).to_string())
     );
-    // Faults and problems come through as they are.
+    // Validation errors and other error responses are forwarded unchanged.
     let faulty = cluster.post(follower, JOBS, &rfc_example()).await?;
     assert_eq!(
         (faulty.status, faulty.pointers().len()),
@@ -113,7 +113,7 @@ async fn request_is_forwarded_only_once() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_sends_nodes_to_the_leader() -> Result<()> {
+async fn follower_redirects_nodes_to_the_leader() -> Result<()> {
     let cluster = TestCluster::start(3).await?;
     let leader = cluster.leader().await?;
     let follower = cluster.a_follower().await?;
@@ -139,7 +139,7 @@ async fn state_survives_the_loss_of_the_leader() -> Result<()> {
     seed.got("acquire").await?;
     let version = seeding.body["version"].as_u64().unwrap();
     cluster.masters[old].kill().await;
-    // Held through the election, answered by the next leader; so is the repeat of the create.
+    // The retried create request is held during the election, and served by the next leader.
     let repeated = cluster.post(a, JOBS, &body).await?;
     assert_eq!(
         (repeated.status, &repeated.body["status"]),
@@ -149,7 +149,7 @@ async fn state_survives_the_loss_of_the_leader() -> Result<()> {
     );
     let read = cluster.get(b, &format!("{JOBS}/survives")).await?;
     assert!(read.body["version"].as_u64().unwrap() >= version, "{}", read.text);
-    // The node finds the next leader, gets its order again and ends the job.
+    // The node finds the next leader, gets its task assignment again and completes the job.
     let new = cluster.leader().await?;
     assert_ne!(new, old);
     drop(seed);
@@ -165,7 +165,7 @@ async fn state_survives_the_loss_of_the_leader() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_the_caller_is_told_that_nothing_was_done() -> Result<()> {
+async fn request_without_a_quorum_gets_no_leader_while_stale_reads_still_work() -> Result<()> {
     let options = mooncake_master::context::Options {
         hold: std::time::Duration::from_millis(500),
         ..super::cluster::options()
@@ -192,7 +192,7 @@ async fn without_a_majority_the_caller_is_told_that_nothing_was_done() -> Result
     Ok(())
 }
 
-/// Takes one request, answers `answer` (nothing: the connection just ends), and gives the request's head.
+/// Accepts one request, writes `answer`, and returns the request's head. An empty `answer` just closes the connection.
 async fn serve_once(listener: &tokio::net::TcpListener, answer: &str) -> Result<String> {
     let (mut stream, _) = listener.accept().await?;
     let mut request = Vec::new();
@@ -224,7 +224,8 @@ async fn response_to_a_retry_does_not_hide_an_unknown_outcome() -> Result<()> {
     let mut cluster = TestCluster::start(3).await?;
     let leader = cluster.leader().await?;
     let follower = (leader + 1) % 3;
-    // It leads on, but something else is where it answers: loses the first request, has no room for the second.
+    // The master stays leader, but a fake server takes over its HTTP port. That drops the first request, and responds
+    // to the retry with 429.
     cluster.masters[leader].stop_serving().await;
     let listener = tokio::net::TcpListener::bind(&cluster.masters[leader].http).await?;
     let overloaded = "HTTP/1.1 429 Too Many Requests\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
@@ -246,7 +247,7 @@ async fn response_to_a_retry_does_not_hide_an_unknown_outcome() -> Result<()> {
         );
         served?;
     }
-    // Nothing was sent before: nothing is hidden.
+    // If no earlier attempt was sent, the outcome is known and the 429 is forwarded.
     let body = example("lost", "m");
     let (answer, served) = tokio::join!(
         cluster.post(follower, JOBS, &body),
@@ -260,7 +261,7 @@ async fn response_to_a_retry_does_not_hide_an_unknown_outcome() -> Result<()> {
 /// A poll's URI, and where to send the status of its response. Without a status, the poll's stream is reset.
 type Poll = (String, tokio::sync::oneshot::Sender<Option<u16>>);
 
-/// Hands over each long poll. Followers forward those over HTTP/2.
+/// Serves HTTP/2, over which followers forward long polls, and passes each poll to the test.
 async fn relay_polls(listener: tokio::net::TcpListener, polls: tokio::sync::mpsc::UnboundedSender<Poll>) {
     use hyper_util::rt::{TokioExecutor, TokioIo};
     while let Ok((stream, _)) = listener.accept().await {
@@ -284,7 +285,8 @@ async fn relay_polls(listener: tokio::net::TcpListener, polls: tokio::sync::mpsc
     }
 }
 
-/// What changes while a long poll looks for the next leader is not missed: it goes on from what there was when it came.
+/// A long poll misses no change while it looks for the next leader, because it continues from the version at which it
+/// arrived.
 #[tokio::test(flavor = "multi_thread")]
 async fn retried_long_poll_continues_from_its_start() -> Result<()> {
     let mut cluster = TestCluster::start(3).await?;
@@ -301,7 +303,8 @@ async fn retried_long_poll_continues_from_its_start() -> Result<()> {
     cluster
         .until(follower, &stale, |a| a.body["version"] == version)
         .await?;
-    // It leads on, but something else is where it answers: a leader that steps down, or dies, then the next one.
+    // The master stays leader, but a fake server takes over its HTTP port. That acts as a leader that steps down or
+    // dies, and then as the next leader.
     cluster.masters[leader].stop_serving().await;
     let listener = tokio::net::TcpListener::bind(&cluster.masters[leader].http).await?;
     let (polls, mut received) = tokio::sync::mpsc::unbounded_channel();

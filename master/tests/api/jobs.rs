@@ -44,7 +44,7 @@ async fn a_terabyte_in_two_hundred_shards_is_completed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_rfcs_example_is_completed() -> Result<()> {
+async fn example_job_request_runs_to_completion() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let rpc = &cluster.masters[0].rpc;
     let seed = FakeNode::start(rpc, SEED, Manner::Works).await?;
@@ -101,7 +101,7 @@ async fn the_rfcs_example_is_completed() -> Result<()> {
         "{}",
         conflict.text
     );
-    // Other content under the sealed key.
+    // Different content under the sealed model's name is a conflict.
     let mut other = example("other-content", "demo-model");
     other["manifest"]["files"][0]["path"] = "other.bin".into();
     let conflict = cluster.post(0, JOBS, &other).await?;
@@ -132,7 +132,7 @@ async fn the_rfcs_example_is_completed() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unknown_members_are_warned_about_and_a_missing_id_is_made() -> Result<()> {
+async fn unknown_fields_cause_a_warning_and_a_missing_job_id_is_generated() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _seed = FakeNode::start(&cluster.masters[0].rpc, SEED, Manner::Works).await?;
     let mut body = example("x", "m");
@@ -155,7 +155,7 @@ async fn unknown_members_are_warned_about_and_a_missing_id_is_made() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_seed_that_fails_fails_its_job_with_a_reason() -> Result<()> {
+async fn failed_seed_fails_its_job_with_the_reason() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let rpc = &cluster.masters[0].rpc;
     let _seed = FakeNode::start(rpc, SEED, Manner::Fails).await?;
@@ -224,19 +224,20 @@ async fn a_long_poll_wakes_at_a_change_and_gives_up_after_its_wait() -> Result<(
     cluster.post(0, JOBS, &body).await?;
     let seeding = cluster.job_status(0, "slow", "seeding").await?;
     let version = seeding.body["version"].as_u64().unwrap();
-    // Nothing happens: the same version, after the wait and not before.
+    // Without a change, the poll returns the same version, and only after the full wait.
     let began = std::time::Instant::now();
     let same = cluster
         .get(0, &format!("{JOBS}/slow?since={version}&wait=300ms"))
         .await?;
     assert_eq!(same.body["version"], version, "{}", same.text);
     assert!(began.elapsed() >= Duration::from_millis(300));
-    // An older version is answered at once, whatever the wait.
+    // A poll with an older version returns immediately, whatever the wait.
     let behind = cluster
         .get(0, &format!("{JOBS}/slow?since={}&wait=60s", version - 1))
         .await?;
     assert_eq!(behind.body["version"], version);
-    // A change wakes it long before the wait is over (the test's patience is the same 60 s).
+    // A change wakes the poll long before its wait is over. The test's own timeout of 60 s is about as long as the
+    // wait.
     let path = format!("{JOBS}?job_id=slow&since={version}&wait=55s");
     let cancel = format!("{JOBS}/slow/cancel");
     let (woken, canceled) = tokio::join!(cluster.get(0, &path), async {
@@ -250,15 +251,15 @@ async fn a_long_poll_wakes_at_a_change_and_gives_up_after_its_wait() -> Result<(
     assert_eq!(woken.body["status"], "canceled", "{}", woken.text);
     let index: u64 = woken.header(HEADER_APPLIED_INDEX).unwrap().parse()?;
     assert!(index >= woken.body["version"].as_u64().unwrap());
-    // An ended job does not change: no wait.
+    // A job that has ended cannot change, so the poll does not wait.
     let ended = cluster.get(0, &format!("{JOBS}/slow?wait=55s")).await?;
     assert_eq!(ended.body["status"], "canceled");
     Ok(())
 }
 
-/// Whatever can be held back has the place of a long poll, not that of a request.
+/// Any request that can wait counts against the limit on long polls, not that on ordinary requests.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_spelling_of_a_long_poll_counts_as_one() -> Result<()> {
+async fn head_and_percent_encoded_wait_requests_count_as_long_polls() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _seed = FakeNode::start(&cluster.masters[0].rpc, SEED, Manner::Dawdles).await?;
     for (number, (method, query)) in [
@@ -348,7 +349,7 @@ async fn lists_are_filtered_and_paged_newest_first() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_priority_is_part_of_the_request_and_of_every_answer() -> Result<()> {
+async fn priority_is_part_of_the_request_digest_and_appears_in_responses() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _seed = FakeNode::start(&cluster.masters[0].rpc, SEED, Manner::Dawdles).await?;
     let _follower = FakeNode::start(&cluster.masters[0].rpc, FOLLOWER, Manner::Works).await?;

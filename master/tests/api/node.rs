@@ -1,4 +1,4 @@
-//! A node that speaks the session protocol and moves no bytes.
+//! A fake node that speaks the session protocol but transfers no data.
 
 use anyhow::{Context as _, Result, bail};
 use mooncake_proto::{
@@ -14,23 +14,23 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::cluster::{PATIENCE, rfc_example};
 
-/// What the node does with its orders.
+/// How the node handles its task assignments.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Manner {
     /// Everything succeeds.
     Works,
-    /// Downloads report half of the bytes and go no further until told to finish.
+    /// Downloads report half of their bytes and then stall.
     Dawdles,
-    /// Downloads and listings fail for good.
+    /// Downloads and listings fail permanently.
     Fails,
-    /// The same, with this message and private detail.
+    /// Like `Fails`, with this message and private detail.
     FailsWith(&'static str, &'static str),
 }
 
 pub struct FakeNode {
     pub id: String,
     frames: mpsc::Sender<pb::NodeFrame>,
-    /// What came from the master, as names.
+    /// A short description of each message received from the master.
     pub log: watch::Receiver<Vec<String>>,
     task: tokio::task::JoinHandle<()>,
 }
@@ -41,7 +41,7 @@ impl Drop for FakeNode {
     }
 }
 
-/// How a master answered a registration.
+/// A master's response to a registration.
 #[derive(Debug)]
 pub enum Opened {
     Welcome(pb::Welcome),
@@ -71,7 +71,7 @@ pub fn register(id: &str, store_id: &str) -> pb::Register {
     }
 }
 
-/// Opens a session and gives the first answer.
+/// Opens a session, and returns the master's first response and the stream.
 pub async fn open(master: &str, hello_id: &str, register: pb::Register) -> Result<(Opened, Stream)> {
     let hello = HelloConfig {
         cluster_id: "api-tests".into(),
@@ -106,12 +106,12 @@ pub async fn open(master: &str, hello_id: &str, register: pb::Register) -> Resul
 }
 
 impl FakeNode {
-    /// Registers with `master`, which must lead, and obeys orders in its manner.
+    /// Registers with `master`, which must be the leader, and handles task assignments according to `manner`.
     pub async fn start(master: &str, id: &str, manner: Manner) -> Result<Self> {
         Self::start_as(master, register(id, &format!("store-{id}")), manner).await
     }
 
-    /// The same, with more to say of itself.
+    /// Like [`Self::start`], with a custom registration message.
     pub async fn start_as(master: &str, register: pb::Register, manner: Manner) -> Result<Self> {
         let id = &register.node_id.clone();
         let (opened, stream) = open(master, id, register).await?;
@@ -139,7 +139,7 @@ impl FakeNode {
             running: HashMap::new(),
         };
         let task = tokio::spawn(async move {
-            // The end of the stream is the end of the node.
+            // The node stops when its session stream ends.
             let _ = actor.run().await;
         });
         Ok(Self {
@@ -157,7 +157,7 @@ impl FakeNode {
             .context("the session is gone")
     }
 
-    /// Waits until the master has sent this.
+    /// Waits until the master has sent a message whose description starts with `what`.
     pub async fn got(&self, what: &str) -> Result<()> {
         let mut log = self.log.clone();
         let waited = log.wait_for(|log| log.iter().any(|l| l.starts_with(what)));
@@ -175,11 +175,11 @@ struct Actor {
     log: watch::Sender<Vec<String>>,
     stream: Stream,
     blobs: HashMap<Vec<u8>, Vec<u8>>,
-    /// Order by model.
+    /// The report of each running task, by model id.
     running: HashMap<String, pb::TaskReport>,
 }
 
-/// What a digest list of this artifact would give: any 32 bytes will do.
+/// A permanent `source_not_allowed` failure with this message and private detail.
 fn refusal(message: &str, detail: &str) -> pb::Failure {
     pb::Failure {
         code: "source_not_allowed".into(),
@@ -231,7 +231,7 @@ impl Actor {
         self.log.send_modify(|log| log.push(what));
     }
 
-    /// Every source is the RFC's example.
+    /// Responds to a master's request. Every source that is listed successfully has the files of the example request.
     async fn respond(&mut self, request: pb::Request) -> Result<()> {
         let mut response = pb::Response {
             id: request.id,
@@ -270,7 +270,7 @@ impl Actor {
         };
         match order.body.context("an order without a body")? {
             Body::Acquire(acquire) => {
-                // The blobs must have come before.
+                // The master must have sent the blobs before the task.
                 let manifest = self
                     .blobs
                     .get(&acquire.manifest_digest.to_vec())

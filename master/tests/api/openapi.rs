@@ -1,11 +1,11 @@
-//! `/openapi.json` as its readers see it.
+//! Tests of the `/openapi.json` document.
 
 use crate::cluster::TestCluster;
 use mooncake_proto::manifest::{MAX_CHUNKS, MAX_FILES, MAX_TARGETS};
 use serde_json::{Value, json};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn descriptions_can_be_read_without_the_source() -> anyhow::Result<()> {
+async fn descriptions_have_no_internal_references_and_state_the_real_limits() -> anyhow::Result<()> {
     let document = TestCluster::start(1).await?.get(0, "/openapi.json").await?.body;
     for line in format!("{document:#}").lines() {
         let mut rfcs = line.split("RFC").skip(1);

@@ -13,7 +13,8 @@ use serde_json::{Value, json};
 const ADMIN: &str = "the-admin-token-of-these-tests-0123456789";
 const NODE: &str = "127.0.0.1:25001";
 
-/// The node's failure says "refused", and names "other-team".
+/// Checks that only the admin sees the private detail. The node's failure must contain "refused" in its public part,
+/// and "other-team" in its private part.
 async fn check(manner: Manner) -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     cluster
@@ -70,7 +71,7 @@ async fn check(manner: Manner) -> Result<()> {
         ),
     ] {
         for token in [ADMIN, team] {
-            // A pin shows no failure while it retries.
+            // Poll until the failure appears, because a pin shows none while it retries.
             let failed = async {
                 loop {
                     let text = send(token, path, &body).await?.text;
@@ -89,7 +90,7 @@ async fn check(manner: Manner) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_detail_is_private_in_any_wording() -> Result<()> {
+async fn private_detail_is_hidden_from_scoped_tokens_whatever_its_wording() -> Result<()> {
     check(Manner::FailsWith("refused", ", unlike /other-team")).await
 }
 

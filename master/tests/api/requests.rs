@@ -1,4 +1,4 @@
-//! Wrong requests and the small endpoints.
+//! Tests of invalid requests, request limits and the small endpoints.
 
 use super::{
     cluster::{JOBS, PATIENCE, TestCluster, example, rfc_example},
@@ -23,7 +23,7 @@ type Case = (
 );
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_requests_are_problems_and_nobody_logs_an_error() -> Result<()> {
+async fn invalid_requests_get_problem_responses_and_log_no_error() -> Result<()> {
     errors::watch();
     let cluster = TestCluster::start(1).await?;
     let json_type: &'static [(&str, &str)] = &[("content-type", "application/json")];
@@ -302,7 +302,7 @@ async fn wrong_requests_are_problems_and_nobody_logs_an_error() -> Result<()> {
         "{}",
         invalid.text
     );
-    // However long what is wrong is: neither answer nor log grows with it.
+    // Neither the response nor the log grows with the length of an invalid value.
     let long = "x".repeat(1 << 20);
     let invalid = cluster
         .send(
@@ -368,7 +368,7 @@ async fn one_response_lists_every_validation_error_with_its_pointer() -> Result<
     );
     assert!(!found.iter().any(|(p, _)| p == "/target_nodes/0"), "{found:?}");
 
-    // Only the cluster's state is against it.
+    // This request is well formed, and invalid only because the cluster does not know its seed.
     let mut body = rfc_example();
     body["target_nodes"] = json!([node.id]);
     body["replica_policy"] = json!({"target_replica_count": 1});
@@ -383,9 +383,9 @@ async fn one_response_lists_every_validation_error_with_its_pointer() -> Result<
     Ok(())
 }
 
-/// Faults of the request and nodes that are not known are counted together, once.
+/// Validation errors and unknown nodes beyond the listed ones are counted together, in one entry.
 #[tokio::test(flavor = "multi_thread")]
-async fn faults_that_are_not_listed_are_counted_once() -> Result<()> {
+async fn validation_errors_beyond_the_first_100_are_counted_in_one_entry() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let mut body = rfc_example();
     body["target_nodes"] = (0..120).map(|i| format!("nonsense {i}")).collect();
@@ -396,18 +396,18 @@ async fn faults_that_are_not_listed_are_counted_once() -> Result<()> {
         found[..100].iter().all(|f| f["code"] == "invalid_node_id"),
         "{found:?}"
     );
-    // 20 of the targets, and the seed, which nobody knows.
+    // The unlisted errors are 20 invalid targets and the unknown seed.
     assert_eq!(found[100]["code"], "too_many_faults");
     assert_eq!(found[100]["detail"], "21 more faults are not listed");
     Ok(())
 }
 
-/// Large uploads that are under way, or wait for room, stand in nobody's way but their own.
+/// Large uploads that are in progress, or wait for capacity, delay only other large uploads.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_uploads_do_not_hold_up_small_requests() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _node = FakeNode::start(&cluster.masters[0].rpc, "127.0.0.1:25001", Manner::Works).await?;
-    // Two fill the room, the third waits for it.
+    // Two uploads use up the capacity for large bodies, and the third waits.
     let mut uploads = Vec::new();
     for _ in 0..3 {
         let mut stream = tokio::net::TcpStream::connect(&cluster.masters[0].http).await?;
@@ -418,7 +418,7 @@ async fn large_uploads_do_not_hold_up_small_requests() -> Result<()> {
         stream.write_all(head.as_bytes()).await?;
         uploads.push(stream);
     }
-    // Who has room is told to send its body.
+    // The uploads that were admitted get `100 Continue`.
     let mut invited: FuturesUnordered<_> = uploads
         .iter_mut()
         .map(|stream| async move {
@@ -455,7 +455,7 @@ async fn reads_are_served_while_writes_are_refused() -> Result<()> {
         let mut line = [0; 12];
         stream.read_exact(&mut line).await?;
         assert_eq!(&line, b"HTTP/1.1 100");
-        // A body that has begun may pause for longer.
+        // Send the first byte, because a body that has begun may pause for longer before it times out.
         stream.write_all(b"{").await?;
         writes.push(stream);
     }
@@ -465,7 +465,7 @@ async fn reads_are_served_while_writes_are_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn monitoring_gets_what_it_expects() -> Result<()> {
+async fn health_status_and_metrics_endpoints_report_the_leader() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     assert_eq!(cluster.get(0, "/livez").await?.status, 200);
     assert_eq!(cluster.get(0, "/leaderz").await?.status, 200);
@@ -528,7 +528,7 @@ async fn stale_reads_wait_for_their_index() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requiring_checksums_is_for_new_jobs() -> Result<()> {
+async fn require_checksums_refuses_new_jobs_but_not_retries_of_existing_ones() -> Result<()> {
     let mut cluster = TestCluster::start(1).await?;
     let _node = FakeNode::start(&cluster.masters[0].rpc, "127.0.0.1:25001", Manner::Works).await?;
     let mut body = example("before", "m");
@@ -547,7 +547,7 @@ async fn requiring_checksums_is_for_new_jobs() -> Result<()> {
         "{}",
         repeat.text
     );
-    // A new one is refused, with all that is against it.
+    // A new job is refused, with all of its validation errors.
     body["job_id"] = "after".into();
     body["seed_node_id"] = "127.0.0.1:25009".into();
     let refused = cluster.post(0, JOBS, &body).await?;
@@ -569,7 +569,7 @@ async fn requiring_checksums_is_for_new_jobs() -> Result<()> {
 
 /// The largest manifest: a million chunks whose ids follow a pattern.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_million_chunks_are_accepted_and_one_too_many_is_not() -> Result<()> {
+async fn manifest_with_a_million_chunks_is_accepted_and_one_over_the_limit_is_refused() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let _node = FakeNode::start(&cluster.masters[0].rpc, "127.0.0.1:25001", Manner::Works).await?;
     for (chunks, status) in [(1_000_000u64, 201), ((1 << 20) + 1, 400)] {
@@ -596,8 +596,8 @@ async fn a_million_chunks_are_accepted_and_one_too_many_is_not() -> Result<()> {
             );
         }
     }
-    // While a look-up decodes that manifest, a job brings the object: an answer that claims to have seen the index
-    // of the job has seen the object too.
+    // While a lookup decodes that large manifest, a new job adds the object. A response whose applied index includes
+    // that job must also have found the object.
     let key = "late/chunk-0";
     let mut body = example("late", "late");
     body["target_nodes"] = json!(["127.0.0.1:25001"]);

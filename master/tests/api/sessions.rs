@@ -1,4 +1,4 @@
-//! Node sessions: who gets one, and what its end means.
+//! Tests of node sessions: which registrations are accepted, and what happens when a session ends.
 
 use super::{
     cluster::TestCluster,
@@ -34,7 +34,7 @@ async fn a_second_live_client_under_a_taken_id_is_refused() -> Result<()> {
         1
     );
 
-    // Once the first one is gone, another disk is a new incarnation.
+    // Once the first client is gone, a client with another store becomes a new incarnation.
     drop(again);
     drop(first);
     cluster.node_status(0, NODE, "suspected").await?;
@@ -47,7 +47,7 @@ async fn a_second_live_client_under_a_taken_id_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_speaks_for_its_own_node_only() -> Result<()> {
+async fn registration_with_another_nodes_id_or_an_invalid_address_is_refused() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let rpc = &cluster.masters[0].rpc;
     let (opened, _stream) = open(rpc, "127.0.0.1:25002", register(NODE, "s")).await?;
@@ -125,7 +125,7 @@ async fn deregistered_node_is_down_without_a_grace_period() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_breaks_the_protocol_is_told_so() -> Result<()> {
+async fn malformed_report_is_refused_as_a_protocol_error() -> Result<()> {
     let cluster = TestCluster::start(1).await?;
     let node = FakeNode::start(&cluster.masters[0].rpc, NODE, Manner::Works).await?;
     let report = pb::TaskReport {

@@ -1,4 +1,4 @@
-//! What the consensus tests share: clusters in this process, masters as processes, questions over the Raft port.
+//! Helpers for the consensus tests: in-process clusters, settings for master processes, and probes of the Raft port.
 #![allow(dead_code, reason = "each test file uses its part")]
 
 mod exit;
@@ -22,17 +22,17 @@ use mooncake_state::{
 };
 use tonic::transport::Channel;
 
-/// Longest wait for anything: generous, since these machines are shared; a pass never takes it.
+/// The timeout of each wait. It is generous because test machines are shared, and a passing test never reaches it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// For tests of anything but elections: a machine that stands still for seconds starts none. (A leader whose process
-/// dies, or that hands over, is replaced without waiting for any of these.)
+/// Long timers for tests that are not about elections, so that a machine that stalls for seconds starts none. A leader
+/// whose process dies, or that transfers leadership, is replaced without waiting for them.
 pub const CALM: Timers = Timers {
     heartbeat_ms: 200,
     election_min_ms: 1500,
     election_max_ms: 3000,
 };
-/// [`CALM`] for the binary.
+/// [`CALM`] as command-line arguments.
 pub const CALM_ARGS: [&str; 6] = [
     "--heartbeat-ms",
     "200",
@@ -48,7 +48,7 @@ pub fn secret() -> Secret {
     Secret::new(SECRET.as_bytes()).unwrap()
 }
 
-/// A node registration, which leaves a trace that can be looked for.
+/// An entry that registers a node, which a test can later look for in the state.
 pub fn register(name: &str) -> Entry {
     Mutation::RegisterNode {
         node: NodeId(name.to_owned()),
@@ -59,7 +59,7 @@ pub fn register(name: &str) -> Entry {
     .at(1)
 }
 
-/// Speaks to a Raft port as a master that is not one.
+/// A client for a Raft port that claims to be master 99, which is not a member.
 pub fn raft_client(
     address: &str,
     cluster_id: &str,
@@ -141,12 +141,12 @@ impl Setup {
             snapshot_every: 10_000,
             snapshot_keep: 2_000,
         };
-        // Once, before any process starts: a second write would show a starting one an empty file.
+        // Write the secret once, before any process starts. A second write could show a starting process an empty file.
         std::fs::write(setup.secret_file(), SECRET).unwrap();
         setup
     }
 
-    /// Holds what [`secret`] gives.
+    /// The path of the file that holds [`secret`].
     pub fn secret_file(&self) -> std::path::PathBuf {
         self.folder.join("secret")
     }
@@ -198,7 +198,7 @@ impl Local {
     }
 }
 
-/// Waits until one of the masters leads and serves; gives its id.
+/// Waits until one of the masters leads and serves, and returns its id.
 pub async fn serving(masters: &BTreeMap<u64, Local>) -> u64 {
     let wait = masters
         .iter()
@@ -216,13 +216,13 @@ pub async fn serving(masters: &BTreeMap<u64, Local>) -> u64 {
         .0
 }
 
-/// [`serving`], and all of them, who are all members, are under the newest cluster version: from now on nothing gets into
-/// the log by itself.
+/// Like [`serving`], but also waits until all masters, which must be members, have the newest cluster version. After
+/// that, the leader appends no entries by itself.
 pub async fn settled(masters: &BTreeMap<u64, Local>) -> u64 {
     let leader = serving(masters).await;
     for master in masters.values() {
         eventually("the newest cluster version", async || {
-            // The identity follows that version.
+            // The leader sets the cluster's identity after it has raised the version.
             Ok(!master.handle.state().identity().is_empty())
         })
         .await
