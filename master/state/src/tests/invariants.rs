@@ -523,7 +523,7 @@ pub fn attempts_only_grow(before: &State, after: &State) -> Check {
     Ok(())
 }
 
-/// A live job is never pruned, and no job is forgotten together with its id.
+/// A live job is never pruned.
 pub fn live_jobs_stay(before: &State, after: &State) -> Check {
     for (id, _) in before.jobs().filter(|(_, j)| j.is_live()) {
         ensure(after.job(id).is_some(), || format!("live job {id} is gone"))?;
