@@ -1,9 +1,9 @@
-//! What losing masters costs a distribution: the same one with the masters at rest, and with the leader killed -9 every
-//! few seconds.
+//! Measures what losing masters costs a distribution, by running it once without faults and once with the leader killed
+//! (SIGKILL) every few seconds.
 //!
-//! Each run has a testbed of its own, with links of one rate, so that the network decides how long it takes. The clock
-//! runs from the request to the moment at which a caller reads `completed`: a failover in which that cannot be read
-//! counts. Whatever was fetched twice is counted by the nodes and by the source.
+//! Each run has its own testbed with links of one rate, so that the network is the bottleneck. The time runs from the
+//! request until a caller reads `completed`, so it includes any failover during which the status cannot be read. The
+//! nodes and the source count the bytes that were fetched twice.
 
 use crate::{
     model::{Model, Prepared},
@@ -19,32 +19,32 @@ use std::{
 /// A killed master is started again after this time, as a supervisor does.
 const RESTART: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(50);
-/// A run may take so many times what the link needs, and [`SPARE`]: beyond it, it is given up.
+/// A run times out after this many times the link's minimum transfer time, plus [`SPARE`].
 const PATIENCE: u32 = 5;
 const SPARE: Duration = Duration::from_secs(120);
-/// No file of the model is larger.
+/// The maximum size of one file of the model.
 const FILE_BYTES: u64 = 256 << 20;
 const JOB: &str = "distribution";
 
-/// What is distributed, and over what.
+/// The model size, the number of nodes and the link rate.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// Of the model.
+    /// The size of the model.
     pub size_bytes: u64,
-    /// Targets; the first is the seed.
+    /// The number of target nodes. The first is the seed.
     pub clients: usize,
-    /// Of every link, both ways.
+    /// The rate of every link, in both directions.
     pub link_bits_per_s: u64,
 }
 
 impl Setup {
-    /// Size by rate: no run can be quicker.
+    /// The lower bound on a run's time: the size divided by the link rate.
     pub fn bound(&self) -> Duration {
         Duration::from_secs_f64(self.size_bytes as f64 * 8.0 / self.link_bits_per_s as f64)
     }
 }
 
-/// Makes the model below `folder`, which is served in every run.
+/// Creates the model in `folder`, which is served in every run.
 pub fn prepare(folder: &Path, setup: &Setup) -> Result<Prepared> {
     let count = setup.size_bytes.div_ceil(FILE_BYTES);
     let names: Vec<String> = (0..count).map(|i| format!("model-{i:05}.bin")).collect();
@@ -55,33 +55,34 @@ pub fn prepare(folder: &Path, setup: &Setup) -> Result<Prepared> {
     Prepared::of(model)
 }
 
-/// What one run brought.
+/// The result of one run.
 #[derive(Clone, Debug)]
 pub struct Distributed {
-    /// From the request to `completed`.
+    /// The time from the request until the job was read as `completed`.
     pub took: Duration,
-    /// Leaders killed meanwhile.
+    /// The number of leaders killed during the run.
     pub kills: usize,
-    /// Terms of Raft from the first to the last, a kill's own included.
+    /// The increase of the Raft term during the run, including the elections that the kills caused.
     pub terms: u64,
     /// Bytes that the source served more than once.
     pub source_again_bytes: u64,
-    /// Bytes that nodes read again although they had read and taken them before.
+    /// Bytes that nodes fetched again although they had already fetched and accepted them.
     pub refetched_bytes: u64,
-    /// Bytes that arrived at nodes and were not taken, such as second copies at the end.
+    /// Bytes that nodes received and discarded, such as duplicate blocks at the end of a transfer.
     pub duplicate_bytes: u64,
-    /// How often the status could not be read for longer than a poll, at most; the longest such time.
+    /// The longest time that one read of the job's status took.
     pub longest_unreadable: Duration,
 }
 
 impl Distributed {
-    /// Everything that was fetched twice.
+    /// The total number of bytes that were fetched twice.
     pub fn twice_bytes(&self) -> u64 {
         self.source_again_bytes + self.refetched_bytes + self.duplicate_bytes
     }
 }
 
-/// One distribution, from nothing. `progress` gets the verified bytes of all nodes and how many leaders were killed.
+/// Runs one distribution on a new testbed. `progress` receives the verified bytes of all nodes, and the number of
+/// leaders killed so far.
 pub async fn distribute(
     setup: &Setup,
     prepared: &Prepared,
@@ -146,7 +147,7 @@ pub async fn distribute(
     })
 }
 
-/// Kills the leader when it is time, and starts it again.
+/// Kills the leader periodically, and restarts it.
 struct Killer {
     every: Option<Duration>,
     next: Instant,
@@ -169,7 +170,7 @@ impl Killer {
         if self.down.is_some_and(|(_, at)| at.elapsed() >= RESTART) {
             self.restart(bed)?;
         }
-        // Two of three must be there to lose one of them.
+        // Wait until the last killed master has been restarted, so that two of the three stay up.
         if Instant::now() >= self.next && self.down.is_none() {
             let leader = bed.cluster.leader().await?;
             bed.cluster.masters[leader].kill();
@@ -197,7 +198,7 @@ fn staged(snapshot: &Value) -> u64 {
     bytes.map(Option::unwrap_or_default).sum()
 }
 
-/// A counter, over all clients.
+/// The sum of a counter metric over all clients.
 async fn sum(bed: &Testbed, name: &str) -> Result<u64> {
     let mut total = 0;
     for client in 0..bed.cluster.clients.len() {

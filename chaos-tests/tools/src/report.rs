@@ -1,4 +1,4 @@
-//! What all benchmarks have in common: tables, numbers, what they say of the machine, how they end.
+//! Helpers that all benchmarks share: tables, statistics, the machine's description, and exit handling.
 
 pub use mooncake_testing::benchmark::{exit_code, percentile};
 
@@ -6,7 +6,7 @@ use crate::testbed::run::before_removal;
 use comfy_table::{Cell, CellAlignment, Table, presets};
 use std::time::{Duration, Instant};
 
-/// SIGINT and SIGTERM end the program with what was measured so far ([`before_removal`]).
+/// Calls `print` when SIGINT or SIGTERM ends the program, to show the results so far. See [`before_removal`].
 pub fn print_if_interrupted(print: impl FnOnce() + Send + 'static) {
     before_removal(move || {
         eprintln!("interrupted: this is what was measured so far");
@@ -14,7 +14,7 @@ pub fn print_if_interrupted(print: impl FnOnce() + Send + 'static) {
     });
 }
 
-/// What a reader needs to know of the machine: its cores, and who else used them.
+/// A line with the machine's core count, its load average before and after the run, and the run's duration.
 pub fn machine_line(load_before: f64, began: Instant) -> String {
     format!(
         "{} cores; load average {load_before:.2} before, {:.2} after; the run took {} s.\n",
@@ -32,12 +32,12 @@ pub fn table(header: &[&str]) -> Table {
     table
 }
 
-/// A number's cell.
+/// A right-aligned table cell, for a number.
 pub fn right(number: impl Into<String>) -> Cell {
     Cell::new(number.into()).set_alignment(CellAlignment::Right)
 }
 
-/// In the largest unit of which it is a whole number.
+/// Formats a size in the largest binary unit that divides it exactly.
 pub fn size_text(bytes: u64) -> String {
     for (unit, name) in [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")] {
         if bytes.is_multiple_of(unit) {
@@ -57,14 +57,14 @@ pub fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Of the last minute; 0 where the kernel does not say.
+/// The load average of the last minute, or 0 if it cannot be read.
 pub fn load_average() -> f64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let first = text.split(' ').next().unwrap_or_default();
     first.parse().unwrap_or(0.0)
 }
 
-/// The median (the lower of the two in the middle) and the largest; `None` of nothing.
+/// Returns the median (the lower middle value for an even count) and the maximum, or `None` if there are no values.
 pub fn median_and_worst(values: impl IntoIterator<Item = f64>) -> Option<(f64, f64)> {
     let mut sorted: Vec<f64> = values.into_iter().collect();
     sorted.sort_by(f64::total_cmp);

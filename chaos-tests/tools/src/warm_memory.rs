@@ -7,16 +7,17 @@ use crate::broadcast::available_memory;
 use anyhow::{Result, ensure};
 use std::{io, os::fd::AsRawFd};
 
-/// One page of each stride stays allocated.
+/// One page in every this many bytes stays allocated, so that no whole 2 MiB block becomes free.
 const STRIDE_BYTES: usize = 2 << 20;
 /// The capacity of a pipe of the default maximum size.
 const PIPE_PAGES: usize = 256;
 
-/// Leaves `bytes` of free memory, at most two thirds of what is available, backed by the host until this process exits.
-/// Half of it is in blocks of 1 MiB, the rest in smaller ones.
+/// Pre-faults `bytes` of memory, at most two thirds of what is available, and frees it so that it stays backed by the
+/// host until this process exits. Half of it is then in free blocks of 1 MiB, and the rest in smaller ones.
 pub fn warm_memory(bytes: u64) -> Result<()> {
     let len = (bytes.min(available_memory()? / 3 * 2) as usize + 1).next_multiple_of(STRIDE_BYTES);
-    // SAFETY: every access is inside the new private mapping, which nothing else refers to.
+    // SAFETY: `start` is a new private mapping of `len` bytes that nothing else refers to and that is never unmapped.
+    // Every offset below is less than `len`, and each `iovec` outlives its `vmsplice` call.
     unsafe {
         let page = libc::sysconf(libc::_SC_PAGESIZE) as usize;
         let flags = libc::MAP_PRIVATE | libc::MAP_ANONYMOUS;
@@ -37,7 +38,7 @@ pub fn warm_memory(bytes: u64) -> Result<()> {
         for offset in (0..len).step_by(page) {
             start.cast::<u8>().add(offset).write_volatile(1);
         }
-        // Compaction would move the remaining pages together and free whole blocks. It cannot move a page in a pipe.
+        // Pin the remaining pages in pipes. Memory compaction would otherwise move them together and free whole blocks.
         for first in (0..len).step_by(PIPE_PAGES * STRIDE_BYTES) {
             let (reader, writer) = io::pipe()?;
             libc::fcntl(

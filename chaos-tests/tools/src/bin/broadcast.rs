@@ -1,4 +1,4 @@
-//! `broadcast`: how near a distribution comes to the time that one plain stream takes, beside other tools.
+//! `broadcast`: compares the time of a distribution with that of one plain TCP stream, and with other tools.
 
 use anyhow::{Context, Result};
 use clap::{Parser, ValueEnum};
@@ -236,10 +236,11 @@ async fn measure(arguments: &Arguments) -> Result<bool> {
     if memory {
         setup.memory_is_there(available_memory()?)?;
     }
-    // The targets' copies, the seed's, the source and a margin.
+    // Memory is needed for one copy per target, plus the seed's copy, the source, and one copy as a margin.
     let copies = setup.followers.last().map_or(0, |&most| most as u64) + 3;
     let copies = copies * if setup.base().is_some() { 2 } else { 1 };
-    // On a disk, the page cache takes one folio per block, and only half of the warm memory is that contiguous.
+    // On a disk, twice as much is pre-faulted: the page cache allocates one large folio per block, and only half of the
+    // pre-faulted memory is contiguous enough for that.
     mooncake_chaos::warm_memory(setup.size_bytes * copies * if memory { 1 } else { 2 })?;
     let machine = Machine {
         disk_bytes_per_s,

@@ -1,4 +1,4 @@
-//! `control-plane`: what the masters can do apart from moving bytes.
+//! `control-plane`: measures the masters' request rates and scalability, without transferring model data.
 
 use anyhow::Result;
 use clap::{Parser, builder::PossibleValuesParser};

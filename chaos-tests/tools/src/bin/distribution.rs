@@ -1,4 +1,4 @@
-//! `distribution`: what losing the leader again and again costs a distribution.
+//! `distribution`: measures how much repeated leader kills slow down a distribution.
 
 use anyhow::Result;
 use clap::Parser;
@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use serde_json::json;
 use std::{process::ExitCode, sync::Arc, time::Duration};
 
-/// How much longer it may take with kills.
+/// The highest allowed ratio of the median time with leader kills to the median time without.
 const RATIO: f64 = 1.05;
 
 /// Distributes a model to nodes over shaped links, in turn without faults and with the leading master killed -9 (and
@@ -122,7 +122,7 @@ impl Results {
         self.at_rest.iter().chain(&self.killed)
     }
 
-    /// Of the medians.
+    /// The median time with leader kills, divided by the median time without.
     fn ratio(&self) -> Option<f64> {
         let median = |runs: &[Distributed]| {
             let (median, _) = median_and_worst(runs.iter().map(|run| run.took.as_secs_f64()))?;
@@ -131,7 +131,7 @@ impl Results {
         Some(median(&self.killed)? / median(&self.at_rest)?)
     }
 
-    /// A line for each thing that does not hold.
+    /// Returns one message for each target that was missed.
     fn missed(&self) -> Vec<String> {
         let mut missed = Vec::new();
         match self.ratio() {
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn every_bound_is_looked_at() {
+    fn each_missed_target_is_reported() {
         let results = |at_rest, killed| Results {
             at_rest: vec![at_rest],
             killed: vec![killed],

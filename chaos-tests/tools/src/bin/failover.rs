@@ -1,4 +1,4 @@
-//! `failover`: how long writes stop when the leader is lost, beside etcd on the same machine.
+//! `failover`: measures how long writes stop when the leader is lost, compared with etcd on the same machine.
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
@@ -70,7 +70,7 @@ async fn main() -> ExitCode {
     exit_code(measure(&arguments).await)
 }
 
-/// Whether all holds that is promised; what does not is printed.
+/// Runs the benchmark and prints the report. Returns whether all targets were met.
 async fn measure(arguments: &Arguments) -> Result<bool> {
     let counts = Counts {
         kills: arguments.kills,
@@ -176,7 +176,7 @@ async fn all(
             report.lock().cost(how, cost);
         }
     }
-    // Of a cluster that fell out, or did not hold what is promised, the logs are kept: its samples say where to look.
+    // Keep the logs if the cluster dropped out of the run or missed a target. The samples show where to look in them.
     if !out
         && report
             .lock()

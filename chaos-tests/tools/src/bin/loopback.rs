@@ -1,4 +1,5 @@
-//! `loopback`: what it costs a receiver to take a model in, beside the least that it could cost.
+//! `loopback`: compares a node's cost of receiving a model with the floor, a minimal receiver that only reads, hashes,
+//! writes and syncs.
 
 use anyhow::{Context, Result, ensure};
 use clap::Parser;
@@ -92,7 +93,7 @@ fn parse_disk_rate(text: &str) -> Result<u64, String> {
 }
 
 impl Arguments {
-    /// --first-read uses only the first chunk size.
+    /// The chunk sizes to measure. `--first-read` uses only the first one.
     fn chunks(&self) -> &[u64] {
         match self.first_read {
             Some(_) => &self.chunk[..1],
@@ -217,7 +218,7 @@ fn measure(arguments: &Arguments) -> Result<bool> {
             print(&report.lock(), json);
         }
     });
-    // A source per chunk size and two copies, twice over.
+    // Pre-fault twice the memory needed for one source per chunk size and two copies.
     mooncake_chaos::warm_memory(2 * setup.size_bytes * (setup.chunks.len() as u64 + 2))?;
     let runtime = tokio::runtime::Runtime::new()?;
     let loopback =

@@ -1,4 +1,4 @@
-//! `overload`: what the masters do when more is asked of them than they can do.
+//! `overload`: checks how the masters behave under more requests than they can handle.
 
 use anyhow::{Result, ensure};
 use clap::Parser;
@@ -17,7 +17,8 @@ use std::{process::ExitCode, time::Duration};
 
 const MEMORY_LIMIT_BYTES: u64 = 3 << 29;
 const HEARTBEAT_LIMIT: Duration = Duration::from_millis(100);
-/// Of what was to be offered, the generator may fail to send so much: beyond it less was asked than the numbers say.
+/// The fraction of the planned writes that the generator may fail to send. Above it, the reported load would overstate
+/// the real one.
 const NOT_SENT_LIMIT: f64 = 0.01;
 
 /// Opens thousands of long polls and writes at a high rate, then writes far beyond what three masters can take.
@@ -85,7 +86,7 @@ impl Phase {
     }
 }
 
-/// Whether all holds.
+/// Runs both phases and prints their results. Returns whether all checks passed.
 fn measure(arguments: &Arguments) -> Result<bool> {
     ensure!(
         arguments.seconds + arguments.beyond_seconds > 0,
@@ -127,7 +128,7 @@ fn measure(arguments: &Arguments) -> Result<bool> {
     Ok(holds)
 }
 
-/// What did not hold.
+/// Returns one message for each check that failed.
 fn broken(phase: Phase, load: Load, outcome: &Outcome) -> Vec<String> {
     let mut broken = Vec::new();
     let mut check = |holds: bool, what: String| {
@@ -323,9 +324,9 @@ mod tests {
     }
 
     #[test]
-    fn each_phase_is_judged_by_its_own() {
+    fn each_phase_is_checked_against_its_own_criteria() {
         let missed = |phase, outcome: &Outcome| {
-            // There are no heartbeats here, which the first phase judges.
+            // The test data has no heartbeats, so ignore the first phase's heartbeat check.
             let mut missed = broken(phase, load(), outcome);
             missed.retain(|what| !what.starts_with("heartbeats"));
             missed

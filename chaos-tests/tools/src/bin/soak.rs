@@ -13,12 +13,12 @@ use std::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Every so many seeds wall clocks jump too.
+/// Wall clocks also jump in one of this many rounds, chosen by the seed.
 const CLOCKS_EVERY: u64 = 3;
-/// Every so many seeds masters take snapshots and purge their logs, with the clocks of every third one of these jumping. In
-/// the other rounds the whole log is judged.
+/// In one of this many rounds, the masters take snapshots and purge their logs. A third of those rounds also have clock
+/// jumps. In the other rounds, the checkers see the whole log.
 const SNAPSHOTS_EVERY: u64 = 4;
-/// Every so many seeds a node that is away is soon taken for lost.
+/// In one of this many rounds, the grace period is short, so a disconnected node is soon declared down.
 const SHORT_GRACE_EVERY: u64 = 4;
 
 /// Runs a cluster under load and random faults, round after round, and checks everything. Needs root.
@@ -95,7 +95,7 @@ async fn run(args: &Args) -> Result<Report> {
         };
         let judged = tokio::select! {
             judged = round_with(&options, args.secure) => judged,
-            // What the round made is removed as it is dropped.
+            // Dropping the round's future removes everything that the round created.
             _ = tokio::signal::ctrl_c() => break,
             _ = terminate.recv() => break,
         };
@@ -125,7 +125,7 @@ async fn run(args: &Args) -> Result<Report> {
             }
         }
         report.took_s = began.elapsed().as_secs();
-        // After each round: a soak that is ended has said what it found.
+        // Write the report after each round, so that an interrupted soak test keeps its results.
         std::fs::write(args.out.join("report.md"), report.markdown())?;
         std::fs::write(args.out.join("report.json"), serde_json::to_vec_pretty(&report)?)?;
     }

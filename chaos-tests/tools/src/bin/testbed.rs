@@ -1,4 +1,4 @@
-//! Runs a cluster in network namespaces for people to try things on.
+//! Runs a cluster in network namespaces, for manual experiments.
 
 use anyhow::Result;
 use clap::{Parser, Subcommand, ValueEnum};

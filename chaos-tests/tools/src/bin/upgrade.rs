@@ -25,11 +25,11 @@ use std::{
 const CLIENT: &str = "mooncake_client";
 const BLOCK_BYTES: u64 = 256 << 10;
 const WEIGHTS: &str = "weights.bin";
-/// The pin, and the id of its model.
+/// The name of the pin, which is also the id of its model.
 const PIN: &str = "chat";
-/// The hold of a cluster that can return to 0.5.0.
-/// Only the last release must allow a rolling upgrade.
+/// The cluster version of the last release. Only that release must allow a rolling upgrade.
 const LAST_RELEASE_VERSION: u32 = 22;
+/// The flag that holds the cluster version low enough for a return to 0.5.0.
 const OLD_HOLD: &str = "--max-cluster-version=18";
 
 /// Upgrades a cluster after a full stop.
@@ -81,9 +81,10 @@ async fn main() -> Result<()> {
 struct Bed {
     cluster: Cluster,
     source: HttpSource,
-    /// One directory per model. Their contents differ, or nodes would copy files locally.
+    /// The source directory, with one subdirectory per model. The models' contents differ, because nodes would
+    /// otherwise copy the files locally.
     folder: PathBuf,
-    /// Otherwise the logs are printed at the end.
+    /// Unless this is set, the processes' logs are printed on drop.
     has_passed: bool,
 }
 
@@ -107,7 +108,7 @@ impl Bed {
         Ok(bed)
     }
 
-    /// Uses only what every release has, and starts nothing.
+    /// Prepares a cluster of the old binaries without starting it. Uses only options that every release has.
     async fn prepare(old: &Path, options: ClusterOptions) -> Result<Self> {
         let mut cluster = Cluster::prepare(&options)?;
         let folder = cluster.dir().join("source");
@@ -131,7 +132,7 @@ impl Bed {
         })
     }
 
-    /// A master that has just started is no candidate yet, so this retries.
+    /// Transfers leadership to master `id`. Retries, because a master that has just started is not eligible yet.
     async fn transfer(&self, id: usize) -> Result<()> {
         let (new, id) = (binary_path("")?, id.to_string());
         eventually(&format!("a transfer to master {id}"), async || {
@@ -204,7 +205,8 @@ impl Bed {
             .try_for_each(|root| model.assert_equal(&copy(root)))
     }
 
-    /// Starts the job `partial`, and holds it once every node has journaled `blocks` blocks.
+    /// Starts the job `partial`, and pauses its source after `blocks` blocks. Returns once every node has journaled
+    /// them.
     async fn start_partial(&mut self, blocks: usize) -> Result<Value> {
         self.source.hold_at(0);
         let request = self.request("partial", "partial", &self.source.url, 0)?;
@@ -329,7 +331,8 @@ impl Bed {
         Ok(fs::write(self.token_file("team"), self.ctl(binaries, &args)?)?)
     }
 
-    /// Fails a job on a source that nodes may not read. The token `team` must not learn which ones they may.
+    /// Runs a job that fails because nodes may not read its source. Checks that the error shown to the token `team`
+    /// does not reveal the allowed sources.
     async fn refuse(&mut self, id: &str, seed: usize) -> Result<()> {
         let mut request = self.request(id, "staged", "/forbidden", seed)?;
         for part in ["model", "manifest"] {
@@ -350,7 +353,8 @@ impl Bed {
         Ok(())
     }
 
-    /// A checksum that the old release does not verify is refused with the upgrade step, until the whole cluster is upgraded.
+    /// Checks that a checksum type that the old release cannot verify is refused, with advice to upgrade, until the
+    /// whole cluster is upgraded.
     async fn check_new_checksum(&mut self, id: &str, is_upgraded: bool) -> Result<()> {
         let mut request = self.request(id, "staged", "/forbidden", 0)?;
         for part in ["model", "manifest"] {
@@ -367,7 +371,8 @@ impl Bed {
         Ok(())
     }
 
-    /// A revocation succeeds only once every process is upgraded. Until then, it names the old nodes.
+    /// Checks that revoking a certificate succeeds only once every process is upgraded, and that until then the error
+    /// names the old nodes.
     async fn check_revocation(&self, version: u32, new_clients: usize) -> Result<()> {
         let revoke = ["certs", "revoke", "--force", &"7".repeat(64)];
         let (code, _, error) = self.cluster.ctl(&[0, 1, 2], &revoke).await?;
@@ -432,7 +437,7 @@ impl Bed {
         Ok(())
     }
 
-    /// Follows the pin with an engine until its current version is the good one.
+    /// Runs `mooncakectl follow` on the pin until the pin's current version has become its good version.
     async fn make_good(&mut self, binaries: &Path, pin: &str) -> Result<()> {
         let security = self.cluster.security().context("no TLS")?;
         let _follow = tokio::process::Command::new(binaries.join("mooncakectl"))
@@ -483,7 +488,8 @@ async fn stop_and_upgrade(old: &Path, hold: Option<&str>) -> Result<u64> {
     let (follower, dead) = ((leader + 1) % 3, (leader + 2) % 3);
     bed.cluster.masters[dead].kill();
     bed.distribute("second", "second", 1).await?;
-    // The leader proposes that these nodes are suspected, and nobody acknowledges it.
+    // Create an uncommitted entry: the leader proposes marking the killed nodes as suspected, and no follower
+    // acknowledges it.
     bed.cluster.masters[follower].freeze()?;
     bed.cluster.clients.iter_mut().for_each(Process::kill);
     eventually("an uncommitted entry", async || {
@@ -545,7 +551,8 @@ async fn stop_and_upgrade(old: &Path, hold: Option<&str>) -> Result<u64> {
     Ok(version)
 }
 
-/// A new master does not end the hold that old masters have on a version below its own lowest.
+/// Checks that an upgraded leader gives up leadership while an old master holds the cluster version below the new
+/// release's minimum.
 async fn yield_to_old_hold(old: &Path) -> Result<()> {
     let mut bed = Bed::prepare(old, ClusterOptions::calm()).await?;
     bed.cluster.masters[2].args_mut().push(OLD_HOLD.into());
@@ -611,7 +618,7 @@ async fn roll(bed: &mut Bed, old: &Path, order: [&str; 2]) -> Result<()> {
         bed.cluster.wait_ready().await?;
         if program == MASTER {
             new_masters += 1;
-            // First a new leader with old followers, then an old leader with new followers.
+            // Test a new leader with old followers first, and then an old leader with new followers.
             bed.transfer(if index == 0 { 1 } else { 3 }).await?;
         } else {
             new_clients += 1;
@@ -782,7 +789,7 @@ async fn write_fixture(old: &Path, archive: &str) -> Result<()> {
         ..ClusterOptions::default()
     };
     let mut bed = Bed::start(old, options).await?;
-    // Compresses well, and no two blocks are equal.
+    // Use content that compresses well, and in which no two blocks are equal.
     for (id, first) in [("staged", 1), ("partial", 5)] {
         let content: Vec<_> = (0..4 * BLOCK_BYTES)
             .map(|at| (first + at / BLOCK_BYTES) as u8)

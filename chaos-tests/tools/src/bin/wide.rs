@@ -1,4 +1,4 @@
-//! `wide`: how many streams each path that moves a model keeps busy on a large machine.
+//! `wide`: measures how many concurrent I/O streams each transfer path uses on a machine with many cores.
 
 use anyhow::Result;
 use clap::{Parser, ValueEnum};

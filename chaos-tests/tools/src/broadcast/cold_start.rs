@@ -21,7 +21,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Mooncake's time, relative to one download over the uplink.
+/// The highest allowed ratio of Mooncake's time to that of one download over the uplink.
 const TARGET: f64 = 1.1;
 const NAME: &str = "model.safetensors";
 
@@ -33,7 +33,7 @@ enum Way {
     Aria2,
 }
 
-/// One file of weights, and the network that it crosses.
+/// The parameters of a cold-start benchmark: one weights file and the link rates.
 pub struct ColdStart<'a> {
     /// A safetensors file.
     pub file: &'a Path,
@@ -47,7 +47,8 @@ impl ColdStart<'_> {
     /// Prints a table for this many nodes, and returns whether Mooncake meets its target.
     pub async fn measure(&self, nodes: usize) -> Result<bool> {
         let (size_bytes, source) = (self.file.metadata()?.len(), client_host(0));
-        // The page cache takes one folio per block, and only half of the warm memory is that contiguous.
+        // Pre-fault twice the size of all copies: the page cache allocates one large folio per block, and only half of
+        // the pre-faulted memory is contiguous enough for that.
         crate::warm_memory(2 * size_bytes * (nodes as u64 + 1))?;
         let mut bed = Testbed::prepare(TestbedOptions {
             clients: 1 + nodes,
@@ -99,7 +100,8 @@ impl ColdStart<'_> {
         Ok(holds)
     }
 
-    /// Returns the time until every node's copy was synced, and their paths.
+    /// Delivers the file with the given tool. Returns the time until every node's copy was synced, and the copies'
+    /// paths.
     async fn carry(&self, way: Way, bed: &mut Testbed, origin: &Origin) -> Result<(Duration, Vec<PathBuf>)> {
         let (took, copies) = match way {
             Way::Mooncake => return distribute(bed).await,

@@ -1,17 +1,17 @@
-//! One source, many receivers: how near the distribution comes to the time that one plain stream takes.
+//! The broadcast benchmark: compares a distribution from one source to many nodes with one plain TCP stream.
 //!
-//! Each [`Round`] has a testbed of its own with the seed (`c0`), the followers (`c1` and up) and three masters, all behind
-//! links of one rate. First a plain TCP stream between two hosts that take no part says what the links give (B), then
-//! Mooncake distributes the file, then the peers carry the same file over the same links, one after the other, with the
-//! masters and nodes stopped. The bound is S/B: a receiver cannot be quicker than its own link.
+//! Each [`Round`] has its own testbed with the seed (`c0`), the target nodes (`c1` and up, called followers in the
+//! code) and three masters, all behind links of the same rate. First, a plain TCP stream between two hosts other than
+//! the seed measures the links' goodput B. Then Mooncake distributes the file of size S. Finally, with the masters and
+//! nodes stopped, the other tools (called peers in the code) deliver the same file over the same links, one after the
+//! other. The lower bound on the time is S/B, because a receiver cannot be faster than its own link.
 //!
-//! The clock of Mooncake runs from the moment before the request is sent to the moment at which a caller who waits for
-//! it reads that the last placement that counts is `staged`; the seed's counts too. Afterwards every copy is compared
-//! with the source, byte by byte, of the peers too.
+//! Mooncake's time runs from just before the request is sent until a long-polling caller reads that the last relevant
+//! placement, including the seed's, is `staged`. Afterwards, every tool's copies are compared with the source, byte by
+//! byte.
 //!
-//! Not measured: machines. All hosts share the cores of this one, so at high rates the cores are measured and not the
-//! network. The kernel's counters of the links have frames' headers in them and what was sent again; those of the
-//! payload are the nodes' own.
+//! All hosts share this machine's cores, so at high link rates the benchmark measures the CPU instead of the network.
+//! The kernel's link counters include frame headers and retransmissions. The payload counters come from the nodes.
 
 mod cold_start;
 pub(crate) mod mooncake;
@@ -47,49 +47,51 @@ use std::{
     time::Duration,
 };
 
-/// The plain stream carries so much at most: a rate needs no more.
+/// The maximum size of the plain stream, which is enough to measure the rate.
 const MOST_PLAIN_BYTES: u64 = 256 << 20;
-/// Whatever carries the file may take so many times what a star would need, and [`SPARE`]: it is given up then.
+/// A tool times out after this many times the duration of a star (the seed serves each node in turn), plus [`SPARE`].
 const PATIENCE: u32 = 3;
 const SPARE: Duration = Duration::from_secs(120);
 
-/// What one run of one subject brought.
+/// The result of one run of one tool.
 #[derive(Clone, Debug)]
 pub struct Measured {
-    /// Who.
+    /// The tool that was measured.
     pub subject: Subject,
-    /// Of how many.
+    /// The number of target nodes, excluding the seed.
     pub followers: usize,
-    /// Of the manifest; of Mooncake only.
+    /// The manifest's chunk size. Only set for Mooncake.
     pub chunk_bytes: Option<u64>,
-    /// No follower with the usual link can be quicker: S/B, or what the capped source takes.
+    /// The lower bound for a target with the normal link rate: size divided by goodput, or the download time from the
+    /// rate-limited source.
     pub bound: Duration,
-    /// Until the last of those with the usual link had it; without those that were killed or joined later.
+    /// The time until the last node with the normal link rate had the file. Excludes nodes that were killed or joined
+    /// later.
     pub makespan: Duration,
-    /// Until the last of those with a slower link had it.
+    /// The time until the last node with a slower link had the file.
     pub slow: Option<Duration>,
-    /// From the second job's request until the one that joined had it.
+    /// The time from the second job's request until the node that joined late had the file.
     pub joined: Option<Duration>,
-    /// What the seed's link carried out.
+    /// The bytes sent over the seed's link.
     pub sent_bytes: u64,
-    /// The most that the link of a follower carried in, of those that `makespan` is about.
+    /// The most bytes received over one target's link, among the targets that count for `makespan`.
     pub received_bytes: u64,
-    /// As the nodes count it.
+    /// The block bytes according to the nodes' own metrics. Only set for Mooncake.
     pub payload: Option<Payload>,
-    /// Terms of Raft from the first to the last.
+    /// The increase of the Raft term during the run.
     pub elections: Option<u64>,
 }
 
-/// Bytes of blocks, as the nodes count them.
+/// The bytes of block data, according to the nodes' metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Payload {
-    /// By the seed.
+    /// The bytes that the seed sent.
     pub sent_bytes: u64,
-    /// The most that one follower read, repeats included.
+    /// The most bytes that one target fetched, including blocks that it fetched again.
     pub received_bytes: u64,
 }
 
-/// The file, and what is made of it once.
+/// The benchmark's model, with the manifest and torrent that are computed once for all rounds.
 pub struct Benchmark {
     setup: Setup,
     memory: bool,
@@ -101,7 +103,7 @@ pub struct Benchmark {
     folder: PathBuf,
 }
 
-/// When each client had the file, from its own clock, and where it is; and what the links carried meanwhile.
+/// The raw result of a delivery: when each client had the file, the path of its copy, and the traffic on each link.
 struct Carried {
     at: BTreeMap<usize, (Duration, PathBuf)>,
     joined: Option<Duration>,
@@ -112,8 +114,8 @@ struct Carried {
 }
 
 impl Benchmark {
-    /// Makes the model below `folder`, which is the seed's folder in every round. `memory`: nodes keep their folders in
-    /// memory.
+    /// Creates the model in `folder`, which the seed reads in every round. With `memory`, the nodes keep their stores
+    /// in memory.
     pub fn prepare(setup: Setup, folder: &Path, memory: bool) -> Result<Self> {
         setup.check()?;
         let layout = setup.layout();
@@ -126,7 +128,7 @@ impl Benchmark {
             .base()
             .map(|base| Prepared::of(Model::existing(base, "broadcast")));
         let file = folder.join(files[0].0);
-        // Or it would be written to the disk while something is measured.
+        // Sync now, so that the model is not written back to the disk during a measurement.
         rustix::fs::syncfs(File::open(&file)?)?;
         let torrent = match setup.peers.contains(&Peer::Aria2) {
             true => Some(Torrent::of(&file, files[0].0)?),
@@ -148,8 +150,8 @@ impl Benchmark {
         Self { direct_io, ..self }
     }
 
-    /// Starts the round's testbed and measures its subjects. `measured` gets each result at once, for Mooncake with the
-    /// [`Usage`] of its target nodes.
+    /// Starts the round's testbed and measures each of its tools. `measured` receives each result immediately, for
+    /// Mooncake together with the [`Usage`] of the target nodes.
     pub async fn measure(
         &self,
         round: &Round,
@@ -195,7 +197,7 @@ impl Benchmark {
         }
         for &subject in &round.subjects {
             begins(subject);
-            // What it would take from a seed that serves one after the other.
+            // The time that a seed would need to serve the nodes one after the other.
             let star = bound * (round.followers as u32 + 1);
             let patience = star * PATIENCE * self.slowest_by() + SPARE;
             let carried = tokio::time::timeout(patience, self.carry(&mut bed, round, subject, bound));
@@ -213,7 +215,7 @@ impl Benchmark {
         Ok(())
     }
 
-    /// How many times slower than the others the slow ones are.
+    /// The factor by which a slow link, or the cap per flow, is slower than the normal link rate.
     fn slowest_by(&self) -> u32 {
         let usual = self.setup.link_bits_per_s;
         let slow = self.setup.slow.map_or(usual, |slow| slow.link_bits_per_s);
@@ -237,7 +239,7 @@ impl Benchmark {
             }
             return Ok(took);
         }
-        // Neither is the seed, whose link may be another; the first follower always has the usual one.
+        // Avoid the seed, whose link may have a different rate. The first target always has the normal rate.
         let plain = size.min(MOST_PLAIN_BYTES);
         let goodput = stream::goodput(bed, "src", "c1", plain).await?;
         Ok(time_for(size, goodput))
@@ -300,7 +302,7 @@ impl Benchmark {
             followers: round.followers,
             chunk_bytes: (!matches!(subject, Subject::Peer(_))).then_some(round.chunk_bytes),
             bound,
-            // The seed is one of those that count: it seals last of all bytes.
+            // The seed counts too, because it is staged only once it has sealed the model, after the last byte.
             makespan: last(&|client| client == 0 || usual.contains(&client)).context("nobody has it")?,
             slow: last(&|client| slow.contains(&client)),
             joined: carried.joined,
@@ -311,7 +313,7 @@ impl Benchmark {
         })
     }
 
-    /// A copy that is not the source was not carried.
+    /// Fails unless every copy is identical to the source.
     async fn compare(&self, carried: &Carried) -> Result<()> {
         for (_, copy) in carried.at.values() {
             let (source, copy, layout) = (self.folder.clone(), copy.clone(), self.setup.layout());
@@ -326,7 +328,7 @@ impl Benchmark {
         Ok(())
     }
 
-    /// Stops masters and nodes, and makes room for the next subject.
+    /// Kills the masters and nodes, and empties the stores for the next tool.
     fn clear(&self, bed: &mut Testbed) -> Result<()> {
         let cluster = &mut bed.cluster;
         let processes = cluster.masters.iter_mut().chain(&mut cluster.clients);
@@ -334,7 +336,7 @@ impl Benchmark {
         for root in &cluster.roots {
             std::fs::remove_dir_all(root)?;
             std::fs::create_dir(root)?;
-            // The next subject must not pay for these deletions.
+            // Sync now, so that these deletions do not slow down the next tool.
             rustix::fs::syncfs(File::open(root)?)?;
         }
         Ok(())
@@ -348,7 +350,7 @@ fn since(before: &BTreeMap<String, Traffic>, now: &BTreeMap<String, Traffic>) ->
         .collect()
 }
 
-/// Byte by byte.
+/// Compares two files byte by byte, and fails if they differ.
 fn same(source: &Path, copy: &Path) -> Result<()> {
     const BUFFER_BYTES: u64 = 1 << 20;
     let open = |path: &Path| File::open(path).with_context(|| format!("no copy at {}", path.display()));
@@ -377,7 +379,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_copy_is_found() {
+    fn comparison_fails_for_truncated_modified_or_missing_copy() {
         let folder = tempfile::tempdir().unwrap();
         let path = |name| folder.path().join(name);
         let mut bytes = vec![1; (1 << 20) + 7];

@@ -1,4 +1,4 @@
-//! One distribution by Mooncake, watched by a caller who waits for each change.
+//! Runs one distribution with Mooncake, and follows the job's status with long polls.
 
 use super::{Benchmark, Carried, Payload, Round, since, usage::Monitor};
 use crate::testbed::Testbed;
@@ -12,12 +12,13 @@ use std::{
 
 const JOB: &str = "broadcast";
 const SECOND_JOB: &str = "broadcast-joined";
-/// Of one long poll.
+/// The maximum duration of one long poll.
 pub(crate) const WAIT: Duration = Duration::from_secs(20);
 const SENT: &str = "mooncake_client_served_bytes_total";
 const READ: &str = "mooncake_client_fetched_bytes_total";
 
-/// Distributes to the seed and all followers; `disturbed_after`: what was asked for happens then.
+/// Distributes the model to the seed and all targets. After `disturbed_after`, kills a target or adds one, as the setup
+/// requests.
 pub(super) async fn run(
     benchmark: &Benchmark,
     bed: &mut Testbed,
@@ -37,7 +38,8 @@ pub(super) async fn run(
     if setup.seeds > 1 {
         body["seeds"] = setup.seeds.into();
     }
-    // The last with the usual link: a slow one would tell nothing.
+    // Kill the last target with the normal link rate. Killing a slow one would say nothing about the effect on the
+    // others.
     let victim = *setup.usual(round.followers).end();
     let disturbs = disturbed_after.is_some();
     let mut waited: BTreeSet<usize> = (0..=round.followers).collect();
@@ -122,7 +124,7 @@ pub(super) async fn run(
     })
 }
 
-/// When each of some clients was first read to be staged, and where.
+/// Follows a job, and records when each selected client was first seen as staged, and the path of its copy.
 pub(crate) struct Watch {
     job: String,
     waited: BTreeSet<usize>,
@@ -131,7 +133,7 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    /// The clients that are waited for, in this job.
+    /// Watches `job` for the clients whose indexes are in `waited`.
     pub(crate) fn new(job: impl Into<String>, waited: BTreeSet<usize>) -> Self {
         Self {
             job: job.into(),
@@ -141,12 +143,12 @@ impl Watch {
         }
     }
 
-    /// Whether all have it.
+    /// Whether all watched clients have staged the model.
     pub(crate) fn is_done(&self) -> bool {
         self.at.len() == self.waited.len()
     }
 
-    /// Waits for one change, or for so long.
+    /// Waits up to `wait` for the job to change, and records the clients that are now staged.
     pub(crate) async fn look(&mut self, bed: &mut Testbed, wait: Duration) -> Result<()> {
         let snapshot = bed.cluster.job_after(&self.job, self.version, wait).await?;
         let now = Instant::now();
@@ -185,7 +187,7 @@ impl Watch {
         Ok(())
     }
 
-    /// By client.
+    /// Returns, by client index, the time from `began` until the client was staged, and the path of its copy.
     pub(crate) fn since(self, began: Instant) -> BTreeMap<usize, (Duration, PathBuf)> {
         let at = self.at.into_iter();
         at.map(|(client, (at, file))| (client, (at - began, file)))
@@ -210,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn each_is_taken_when_it_was_first_read() {
+    fn watch_records_when_each_client_was_first_seen_staged() {
         let mut watch = Watch::new(JOB, BTreeSet::from([0, 1]));
         let began = Instant::now();
         let at = |s| began + Duration::from_secs(s);
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_end_well_is_an_error() {
+    fn watch_fails_on_failed_client_canceled_job_or_unverified_copy() {
         let now = Instant::now();
         let take = |snapshot: &Value| {
             let mut watch = Watch::new(JOB, BTreeSet::from([0, 1]));

@@ -1,39 +1,39 @@
-//! What a run does, decided before anything starts. Pure.
+//! Plans the rounds of a broadcast benchmark before anything starts.
 
 use anyhow::{Result, ensure};
 use std::{path::Path, time::Duration};
 
-/// Hosts of one testbed beside the seed; one more may join.
+/// The maximum number of target nodes in one testbed. The seed and a node that joins late are not counted.
 const MAX_FOLLOWERS: usize = 100;
-/// Below it, what starts a transfer is most of what is measured.
+/// The minimum model size. Below it, the measurement would mostly show the time to start a transfer.
 const LEAST_SIZE_BYTES: u64 = 1 << 20;
-/// Room beside the models in a tmpfs: journals, staging folders, the filesystem's own.
+/// Extra space in the tmpfs, for journals, staging directories and file system overhead.
 const MEMORY_SPARE_BYTES: u64 = 256 << 20;
-/// All followers together may need so much of the disk's rate before folders are better in memory.
+/// If all targets together would need more than this share of the disk's write rate, their stores are kept in memory.
 const DISK_SHARE: f64 = 0.7;
-/// And so much of the memory that is there.
+/// The share of the available memory that in-memory stores may use.
 const MEMORY_SHARE: f64 = 0.8;
 
-/// Another way to do it, measured beside Mooncake under the same links.
+/// Another tool that is compared with Mooncake over the same links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Peer {
     /// BitTorrent by aria2: every piece's SHA-1 is checked.
     Aria2,
-    /// One nginx, every follower fetches with curl: no checks.
+    /// One nginx on the seed, from which every target fetches with curl. Nothing is verified.
     Nginx,
-    /// A chain of socat and tee: no checks and no recovery, so nothing that follows a chain can be quicker.
+    /// A chain of socat and tee. It neither verifies nor recovers, so no other chain can be faster.
     Socat,
     /// One rsync daemon; every node, the seed too, copies the directory and syncs it.
     Rsync,
-    /// A patch or a compressed file, sent down a chain.
+    /// A zstd patch or compressed file, sent through a socat chain.
     Zstd,
 }
 
 impl Peer {
-    /// Those that carry a single file.
+    /// The tools that are compared by default for a single file.
     pub const ALL: [Self; 3] = [Self::Aria2, Self::Nginx, Self::Socat];
 
-    /// As the table says it.
+    /// The name shown in the report.
     pub fn name(self) -> &'static str {
         match self {
             Self::Aria2 => "aria2",
@@ -44,7 +44,7 @@ impl Peer {
         }
     }
 
-    /// What must be installed: programs and Debian's package of each.
+    /// The required programs, each with its Debian package.
     pub fn needs(self) -> &'static [(&'static str, &'static str)] {
         match self {
             Self::Aria2 => &[("aria2c", "aria2")],
@@ -55,7 +55,7 @@ impl Peer {
         }
     }
 
-    /// On `--peers`.
+    /// The value of `--peers` that selects this tool.
     pub fn flag(self) -> &'static str {
         match self {
             Self::Aria2 => "aria2",
@@ -67,7 +67,7 @@ impl Peer {
     }
 }
 
-/// Says how to get what the peers need and these folders (those of `PATH`) do not have.
+/// Fails, with installation advice, if a program that the tools need is in none of the directories in `path`.
 pub fn tools_are_there<'a>(peers: &[Peer], path: impl IntoIterator<Item = &'a Path> + Clone) -> Result<()> {
     for peer in peers {
         for (program, package) in peer.needs() {
@@ -92,19 +92,19 @@ pub fn tools_are_there<'a>(peers: &[Peer], path: impl IntoIterator<Item = &'a Pa
     Ok(())
 }
 
-/// Who is measured.
+/// The tool or variant that is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Subject {
-    /// Mooncake, left alone.
+    /// Mooncake, without any disturbance.
     Mooncake,
-    /// Mooncake, with a follower killed or joining in the middle.
+    /// Mooncake, with a target that is killed or joins halfway through.
     Disturbed,
-    /// Somebody else.
+    /// Another tool.
     Peer(Peer),
 }
 
 impl Subject {
-    /// As the table says it.
+    /// The name shown in the report.
     pub fn name(self) -> &'static str {
         match self {
             Self::Mooncake => "mooncake",
@@ -114,69 +114,69 @@ impl Subject {
     }
 }
 
-/// Some followers with slower links.
+/// The targets that have slower links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slow {
-    /// So many, the last ones.
+    /// The number of slow targets, which are the last ones.
     pub followers: usize,
-    /// Of their links, both ways.
+    /// The rate of their links, in both directions.
     pub link_bits_per_s: u64,
 }
 
-/// What is asked for.
+/// The parameters of a broadcast benchmark.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Of the model.
+    /// The total size of the model.
     pub size_bytes: u64,
-    /// Files of equal size that the model consists of.
+    /// The number of equally sized files in the model.
     pub files: u64,
-    /// Real weights instead of noise. `size_bytes` and `files` are then theirs.
+    /// Real weights to send instead of random data. `size_bytes` and `files` then describe these weights.
     pub weights: Option<super::Work>,
     /// The nodes' `--compression`.
     pub compression: String,
-    /// Nodes that each download a part of the source.
+    /// The number of nodes that each download a part of the source.
     pub seeds: u32,
     /// The source's limit applies to each node instead of to their sum.
     pub source_per_node: bool,
     /// Cap on each TCP flow between nodes.
     pub flow_bits_per_s: Option<u64>,
-    /// How many receivers there are beside the seed: one row each.
+    /// The numbers of targets to measure, excluding the seed. Each gets a row in the report.
     pub followers: Vec<usize>,
-    /// Sizes of the manifest's chunks: Mooncake has a row for each.
+    /// The manifest chunk sizes to measure. Mooncake gets a row in the report for each.
     pub chunks: Vec<u64>,
-    /// Of every link, both ways.
+    /// The rate of every link, in both directions.
     pub link_bits_per_s: u64,
-    /// Of the seed's link, if another.
+    /// The rate of the seed's link, if it differs.
     pub seed_link_bits_per_s: Option<u64>,
-    /// Followers with slower links.
+    /// The targets that have slower links.
     pub slow: Option<Slow>,
-    /// The source is not on the seed but on a host of its own, over HTTP, and gives no more than this.
+    /// If set, the source is an HTTP server on its own host, limited to this rate, instead of a directory on the seed.
     pub source_bits_per_s: Option<u64>,
-    /// Measured too: a follower is killed in the middle.
+    /// Whether to also measure a run in which a target is killed halfway through.
     pub kill: bool,
-    /// Measured too: a further one joins in the middle, by a job of its own.
+    /// Whether to also measure a run in which another target joins halfway through, with a second job.
     pub join: bool,
-    /// Measured beside.
+    /// The other tools to compare with.
     pub peers: Vec<Peer>,
-    /// So many of each; medians are compared.
+    /// The number of runs of each measurement. Their medians are compared.
     pub runs: usize,
 }
 
-/// One testbed, and who is measured on it, one after the other.
+/// One testbed, and the tools that are measured on it, one after the other.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Round {
-    /// From 1.
+    /// The number of the run, starting at 1.
     pub run: usize,
-    /// Beside the seed.
+    /// The number of targets, excluding the seed.
     pub followers: usize,
-    /// Of the manifest.
+    /// The manifest's chunk size.
     pub chunk_bytes: u64,
-    /// In this order.
+    /// The tools to measure, in order.
     pub subjects: Vec<Subject>,
 }
 
 impl Setup {
-    /// Refuses what cannot be measured.
+    /// Fails if the parameters are invalid or cannot be combined.
     pub fn check(&self) -> Result<()> {
         ensure!(self.runs > 0, "--runs must be at least 1");
         ensure!(
@@ -251,8 +251,8 @@ impl Setup {
             .collect()
     }
 
-    /// The rounds in their order. Those of one run come together, so that a benchmark that is cut short has some of
-    /// each.
+    /// Returns the rounds in order. They are grouped by run, so that an interrupted benchmark has results of every
+    /// kind.
     pub fn rounds(&self) -> Vec<Round> {
         let mut rounds = Vec::new();
         for run in 1..=self.runs {
@@ -267,7 +267,7 @@ impl Setup {
                         });
                     };
                     let mut subjects = vec![Subject::Mooncake];
-                    // Nobody else knows of chunks.
+                    // The other tools have no chunk size, so measure them only once.
                     if i == 0 {
                         subjects.extend(self.peers.iter().copied().map(Subject::Peer));
                     }
@@ -281,17 +281,17 @@ impl Setup {
         rounds
     }
 
-    /// Clients of a round's testbed: the seed, the followers, and who joins.
+    /// The number of clients in a round's testbed: the seed, the targets, and the node that joins late, if any.
     pub fn clients(&self, followers: usize) -> usize {
         1 + followers + usize::from(self.join)
     }
 
-    /// The followers with the usual link, as indices of clients; the seed is client 0.
+    /// The client indexes of the targets that have the normal link rate and do not lack the base. The seed is client 0.
     pub fn usual(&self, followers: usize) -> std::ops::RangeInclusive<usize> {
         1..=followers - self.slow.map_or(0, |slow| slow.followers) - self.without_base()
     }
 
-    /// The last followers, which lack the base.
+    /// The number of targets that lack the base version. They are the last ones.
     pub fn without_base(&self) -> usize {
         self.weights.as_ref().map_or(0, |work| work.without_base)
     }
@@ -301,7 +301,8 @@ impl Setup {
         self.weights.as_ref()?.base.as_deref()
     }
 
-    /// Whether all followers at once would be about the disk and not about the network.
+    /// Whether the stores should be in memory, because with all targets writing concurrently the disk would be the
+    /// bottleneck instead of the network.
     pub fn wants_memory(&self, disk_bytes_per_s: f64) -> bool {
         let most = self.followers.iter().copied().max().unwrap_or_default();
         let needed = most as f64 * self.link_bits_per_s as f64 / 8.0;
@@ -309,14 +310,14 @@ impl Setup {
         needed * speedup > DISK_SHARE * disk_bytes_per_s
     }
 
-    /// Of the tmpfs of a round's testbed.
+    /// The size of the tmpfs for a round's testbed.
     pub fn memory_bytes(&self, followers: usize) -> u64 {
         // Each file can waste most of a page.
         let copies = self.clients(followers) as u64 * if self.weights.is_some() { 2 } else { 1 };
         (self.size_bytes + self.files * 4096) * copies + MEMORY_SPARE_BYTES
     }
 
-    /// Refuses folders in memory where there is not enough.
+    /// Fails if there is not enough memory for in-memory stores.
     pub fn memory_is_there(&self, available_bytes: u64) -> Result<()> {
         let most = self.followers.iter().copied().max().unwrap_or_default();
         let needed = self.memory_bytes(most);
@@ -332,7 +333,7 @@ impl Setup {
     }
 }
 
-/// How long so many bytes take at this rate.
+/// The time to transfer `bytes` at this rate.
 pub fn time_for(bytes: u64, bytes_per_s: f64) -> Duration {
     Duration::from_secs_f64(bytes as f64 / bytes_per_s)
 }
@@ -364,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn peers_are_measured_once_and_mooncake_with_every_chunk_size() {
+    fn other_tools_are_measured_once_and_mooncake_once_per_chunk_size() {
         let rounds = setup().rounds();
         assert_eq!(rounds.len(), 12);
         let of = |subject| {
@@ -374,12 +375,12 @@ mod tests {
         assert_eq!(of(Subject::Mooncake), 12);
         assert_eq!(of(Subject::Peer(Peer::Socat)), 6);
         assert_eq!(of(Subject::Peer(Peer::Nginx)), 0);
-        // Whatever it is cut short to has whole runs first.
+        // All rounds of the first run come before those of the second.
         assert!(rounds[..4].iter().all(|r| r.run == 1) && rounds[4].run == 2);
     }
 
     #[test]
-    fn a_disturbed_one_has_an_undisturbed_one_beside_it() {
+    fn each_disturbed_round_follows_an_undisturbed_round() {
         let disturbed = Setup {
             followers: vec![8],
             chunks: vec![4 << 20],
@@ -398,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn the_slow_ones_are_the_last() {
+    fn slow_targets_are_last_and_cannot_be_all_targets() {
         let slow = Slow {
             followers: 2,
             link_bits_per_s: 50_000_000,
@@ -415,9 +416,9 @@ mod tests {
     }
 
     #[test]
-    fn folders_are_in_memory_where_the_disk_would_decide() {
+    fn stores_are_in_memory_when_disk_is_the_bottleneck() {
         let setup = setup();
-        // 8 followers write 200 MB/s.
+        // Eight targets together write 200 MB/s.
         assert!(setup.wants_memory(250e6));
         assert!(!setup.wants_memory(300e6));
         assert!(setup.memory_is_there(8 << 30).is_ok());
@@ -426,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missing_tool_is_named_with_its_package_and_the_way_around_it() {
+    fn missing_tool_error_names_its_package_and_how_to_skip_it() {
         let folder = tempfile::tempdir().unwrap();
         std::fs::write(folder.path().join("aria2c"), "").unwrap();
         let path = [folder.path()];
@@ -440,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_measured_is_refused() {
+    fn invalid_setups_are_rejected() {
         for broken in [
             Setup { runs: 0, ..setup() },
             Setup { files: 0, ..setup() },

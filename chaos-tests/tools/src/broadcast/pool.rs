@@ -1,4 +1,5 @@
-//! A node joins a pool: how soon it has the model that an engine waits for, and how many bytes cross between zones.
+//! Benchmarks of a node that joins a pool: how soon it has the model that an engine waits for, and how many bytes cross
+//! between zones.
 
 use super::{
     MOST_PLAIN_BYTES,
@@ -33,11 +34,11 @@ pub struct PoolArgs {
     zones: Option<u8>,
 }
 
-/// What was measured, its value, and its limit.
+/// A result's name, value and upper limit.
 type Figure = (&'static str, f64, f64);
 
 impl PoolArgs {
-    /// Whether one of them is set.
+    /// Whether `--pins` or `--zones` was given.
     pub fn is_selected(&self) -> bool {
         self.pins.or(self.zones).is_some()
     }
@@ -86,7 +87,7 @@ struct Pool<'a> {
     bed: Testbed,
     sources: &'a Path,
     size_bytes: u64,
-    /// The time that one model takes on one link.
+    /// The time to transfer one model over one link.
     bound: Duration,
 }
 
@@ -141,7 +142,7 @@ impl Pool<'_> {
             .json(&json!({"versions": [version]}));
         let joined = Instant::now();
         self.label(joiner, "pool=gpu").await?;
-        // By now all transfers are running.
+        // Wait until the transfers of all pins are running.
         tokio::time::sleep(self.bound / 10).await;
         let requested = Instant::now();
         request.send().await?.error_for_status()?;
@@ -187,7 +188,8 @@ impl Pool<'_> {
         ])
     }
 
-    /// Returns the time as a multiple of the bound. The last `lost` targets are killed half way.
+    /// Distributes the model to `targets`, and returns the time as a multiple of `self.bound`. The last `lost` targets
+    /// are killed halfway through.
     async fn distribute(
         &mut self,
         model: &Prepared,

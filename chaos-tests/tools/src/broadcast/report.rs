@@ -1,5 +1,5 @@
-//! What a run measured, as a table for people and as lines of JSON for programs, complete at every moment; and what of
-//! it is not as it must be.
+//! The broadcast benchmark's results and missed targets, as a table or as JSON lines. The report can be printed at any
+//! point during a run.
 
 use super::{Measured, Payload, Peer, Setup, Subject, Usage};
 use crate::{
@@ -10,47 +10,47 @@ use comfy_table::{Cell, Table};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
-/// Median and worst of the ratio to the bound.
+/// The limits on the median and the worst ratio of the distribution time to its lower bound.
 const RATIO: f64 = 1.10;
 const WORST_RATIO: f64 = 1.15;
-/// Of those with the usual link, where others have a slower one.
+/// The limit on the median ratio of the targets with the normal link rate, when other targets have slower links.
 const RATIO_BESIDE_SLOW: f64 = 1.15;
-/// The most followers against one.
+/// The limit on the time with many targets, relative to the time with one.
 const FLAT: f64 = 1.05;
-/// Those left, against the same without anybody killed or joining.
+/// The limit on the other targets' time when a node is killed or joins, relative to an undisturbed run.
 const DISTURBED: f64 = 1.05;
-/// Copies out of the seed, where its link would carry several.
+/// The most copies of the model that the seed may send, when its link is fast enough for several.
 const SEED_COPIES: f64 = 1.15;
-/// Copies into each follower.
+/// The most copies of the model that each target may receive.
 const RECEIVED_COPIES: f64 = 1.02;
 
-/// Median ratio of a model in several files.
+/// The limit on the median ratio to the lower bound, for a model in several files.
 const RATIO_SHARDED: f64 = 1.07;
-/// Share of the link that is used although each flow is capped.
+/// The share of the link rate that must be used although each flow is capped.
 const CAPPED_FLOW_SHARE: f64 = 0.85;
-/// Median ratio when filling the link takes at least [`MANY_FLOWS`] capped flows.
+/// The limit on the median ratio to the lower bound, when filling the link takes at least [`MANY_FLOWS`] capped flows.
 const RATIO_MANY_FLOWS: f64 = 1.25;
 const MANY_FLOWS: u64 = 40;
-/// Share of the model that a relay may read back from its disk with direct I/O.
+/// The share of the model that a target that serves other nodes may read back from its disk with direct I/O.
 const DISK_READ_SHARE: f64 = 0.05;
-/// Speedup per seed: 3.3 with four.
+/// The required speedup per seed. Four seeds must be 3.3 times as fast as one.
 const SEED_EFFICIENCY: f64 = 0.825;
 /// Below this file size the file system is the bottleneck, so the reference is rsync instead of the link.
 const SMALL_FILE_BYTES: u64 = 256 << 10;
 const TIMES_RSYNC: f64 = 2.0;
-/// Up to this rate, the targets for real weights apply.
+/// The limits for real weights apply only to links up to this rate.
 const SLOW_LINK_BITS_PER_S: u64 = 200_000_000;
 
-/// Where it was measured.
+/// The properties of the machine that ran the benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Machine {
-    /// What the disk takes, syncs included.
+    /// The disk's write rate, including syncs.
     pub disk_bytes_per_s: f64,
-    /// Whether folders were in memory instead.
+    /// Whether the stores were in memory instead of on the disk.
     pub memory: bool,
 }
 
-/// See the module docs.
+/// The results of a broadcast benchmark so far.
 #[derive(Debug)]
 pub struct Report {
     setup: Setup,
@@ -61,7 +61,7 @@ pub struct Report {
     measured: Vec<(Measured, Option<Usage>)>,
 }
 
-/// All runs of one kind.
+/// All runs with the same tool, number of targets and chunk size.
 struct Row<'a> {
     subject: Subject,
     followers: usize,
@@ -71,7 +71,7 @@ struct Row<'a> {
 }
 
 impl Report {
-    /// Nothing yet.
+    /// Creates an empty report.
     pub fn new(setup: Setup, machine: Machine) -> Self {
         Self {
             setup,
@@ -83,7 +83,7 @@ impl Report {
         }
     }
 
-    /// Records the nodes' `--direct-io`, which selects the targets.
+    /// Records the nodes' `--direct-io`, which determines the limits that apply.
     pub fn with_direct_io(self, direct_io: DirectIo) -> Self {
         Self { direct_io, ..self }
     }
@@ -93,7 +93,7 @@ impl Report {
         self.measured.push((measured, usage));
     }
 
-    /// By followers, so that subjects stand side by side.
+    /// Groups the results into rows, sorted by the number of targets so that the tools to compare are adjacent.
     fn rows(&self) -> Vec<Row<'_>> {
         let key = |m: &Measured| (m.followers, m.subject, m.chunk_bytes);
         let mut keys: Vec<_> = self.measured.iter().map(|(m, _)| key(m)).collect();
@@ -114,7 +114,7 @@ impl Report {
             .collect()
     }
 
-    /// What is not as it must be; empty also where nothing was measured that must be anything.
+    /// Returns one message for each exceeded limit. It is also empty if nothing with a limit was measured.
     pub fn broken(&self) -> Vec<String> {
         let mut broken = Vec::new();
         let rows = self.rows();
@@ -123,7 +123,8 @@ impl Report {
             if self.setup.weights.is_some() {
                 check_beats_all(row, &rows, &mut broken);
             } else if row.subject == Subject::Mooncake {
-                // Under a flow cap, the number of peers determines how many flows a node starts with.
+                // Skip this comparison under a flow cap, where the number of peers determines how many flows a node
+                // starts with.
                 if !self.has_small_files() && self.setup.flow_bits_per_s.is_none() {
                     check_flat(row, &rows, &mut broken);
                 }
@@ -187,7 +188,8 @@ impl Report {
         }
         let size = setup.size_bytes as f64;
         let copies = |of: fn(&Measured) -> Option<u64>| row.worst(|m| Some(of(m)? as f64 / size));
-        // Only where more could come out than one copy in the time it takes.
+        // Check the seed's output only if it has its own link rate. At the normal rate, it cannot send more than one
+        // copy in that time.
         if setup.seed_link_bits_per_s.is_some() && row.subject == Subject::Mooncake {
             let blocks = copies(|m| Some(m.payload?.sent_bytes));
             check("the copies out of the seed (blocks)", blocks, SEED_COPIES);
@@ -200,7 +202,8 @@ impl Report {
         }
         let link = copies(|m| Some(m.received_bytes)).filter(|_| !self.has_small_files());
         check("the copies into a follower (link)", link, RECEIVED_COPIES);
-        // A node has to read its base from the disk, and also the blocks that a slow or late target asks for.
+        // Skip the check with a base or a slow target: a node must read its base from the disk, and also the blocks
+        // that a slow or late target requests.
         let relays_from_memory = row.subject == Subject::Mooncake
             && row.followers > 1
             && setup.base().is_none()
@@ -219,7 +222,7 @@ impl Report {
         }
     }
 
-    /// For people.
+    /// Formats the report as text with a table.
     pub fn text(&self) -> String {
         let setup = &self.setup;
         let mut text = format!("{}\n", self.table());
@@ -326,7 +329,7 @@ impl Report {
         table
     }
 
-    /// For programs: one object per row and line, and one of the run.
+    /// Formats the report as JSON: one object that describes the run, and one for each row.
     pub fn json_lines(&self) -> Vec<Value> {
         let setup = &self.setup;
         let size = setup.size_bytes as f64;
@@ -441,7 +444,7 @@ impl Row<'_> {
     }
 }
 
-/// The row against that with one follower.
+/// Checks that the row's time is within [`FLAT`] times that of the same setup with one target.
 fn check_flat(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
     let one = rows
         .iter()
@@ -458,7 +461,8 @@ fn check_flat(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
     }
 }
 
-/// The chain without checks is the floor and no rival; a star of one is a plain download without checks.
+/// Compares Mooncake's time with the other tools'. Two are exempt because they verify nothing: the socat chain, which
+/// is the lower bound, and nginx with one target, which is a plain download.
 fn check_peers(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
     for peer in rows.iter().filter(|peer| peer.followers == row.followers) {
         let allowed = match peer.subject {
@@ -496,7 +500,7 @@ fn check_beats_all(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
     }
 }
 
-/// Those that are left against all without a disturbance.
+/// Checks that a run with a killed or joining node takes at most [`DISTURBED`] times as long as the undisturbed run.
 fn check_disturbed(row: &Row<'_>, rows: &[Row<'_>], broken: &mut Vec<String>) {
     let calm = rows.iter().find(|r| {
         r.subject == Subject::Mooncake && r.chunk_bytes == row.chunk_bytes && r.followers == row.followers
@@ -566,7 +570,7 @@ mod tests {
         }
     }
 
-    /// What is broken, with one more change to the first one.
+    /// The exceeded limits for these results, after `setup` has modified the default setup.
     fn broken(setup: impl FnOnce(&mut Setup), all: &[Measured]) -> Vec<String> {
         let mut report = report(setup);
         all.iter().cloned().for_each(|m| report.record(m, None));
@@ -574,7 +578,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_may_not_be_above_one_limit_nor_the_worst_above_another() {
+    fn median_and_worst_ratios_have_separate_limits() {
         let runs = |ratios: [f64; 3]| ratios.map(|r| measured(Subject::Mooncake, 8, r));
         assert_eq!(broken(|_| {}, &runs([1.02, 1.09, 1.14])), Vec::<String>::new());
         assert!(broken(|_| {}, &runs([1.02, 1.11, 1.12]))[0].contains("median ratio: 1.110"));
@@ -609,7 +613,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_reads_are_limited_for_relays_with_direct_io() {
+    fn disk_reads_are_limited_only_with_direct_io_and_several_targets() {
         let failures = |direct_io, memory, followers, disk_read_bytes| {
             let mut report = report(|_| {}).with_direct_io(direct_io);
             report.machine.memory = memory;
@@ -629,7 +633,7 @@ mod tests {
     }
 
     #[test]
-    fn many_followers_are_compared_with_one() {
+    fn many_targets_may_take_at_most_5_percent_longer_than_one() {
         let one = measured(Subject::Mooncake, 1, 1.00);
         assert!(broken(|_| {}, &[one.clone(), measured(Subject::Mooncake, 8, 1.05)]).is_empty());
         let all = broken(|_| {}, &[one, measured(Subject::Mooncake, 8, 1.06)]);
@@ -640,7 +644,7 @@ mod tests {
     }
 
     #[test]
-    fn rivals_are_those_that_could_be_beaten() {
+    fn mooncake_time_is_checked_only_against_comparable_tools() {
         let with = |peer, followers, ratio| {
             let ours = measured(Subject::Mooncake, followers, 1.05);
             broken(|_| {}, &[ours, measured(Subject::Peer(peer), followers, ratio)]).len()
@@ -655,7 +659,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_and_elections() {
+    fn excess_block_copies_and_elections_are_reported() {
         let mut one = measured(Subject::Mooncake, 8, 1.0);
         one.elections = Some(1);
         one.payload = Some(Payload {
@@ -670,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn what_links_carried_counts_too() {
+    fn excess_bytes_on_links_are_reported_only_for_mooncake() {
         let carried = |subject, sent_bytes, received_bytes| Measured {
             sent_bytes,
             received_bytes,
@@ -702,7 +706,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disturbed_one_is_compared_with_an_undisturbed_one() {
+    fn disturbed_run_may_take_at_most_5_percent_longer_than_undisturbed() {
         let calm = measured(Subject::Mooncake, 8, 1.0);
         let fine = [calm.clone(), measured(Subject::Disturbed, 8, 1.04)];
         assert!(broken(|s| s.kill = true, &fine).is_empty());
@@ -711,7 +715,7 @@ mod tests {
     }
 
     #[test]
-    fn rows_say_how_many_runs_there_were() {
+    fn report_shows_completed_and_planned_runs_per_row() {
         let mut report = report(|_| {});
         report.record(measured(Subject::Mooncake, 8, 1.1), None);
         report.record(measured(Subject::Mooncake, 8, 1.0), None);

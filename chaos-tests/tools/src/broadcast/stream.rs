@@ -1,4 +1,4 @@
-//! What the links and the disk give by themselves: the measures that everything else is compared with.
+//! Measures the raw rates of the links and the disk, which are the baselines for all other results.
 
 use crate::{cluster::http_client, testbed::Testbed};
 use anyhow::{Context, Result, ensure};
@@ -17,11 +17,11 @@ use tokio::{
 
 const PORT: u16 = 7001;
 const BUFFER_BYTES: usize = 256 << 10;
-/// Beyond it the rate does not change any more.
+/// The most bytes written to measure the disk. Writing more does not change the rate.
 const MOST_DISK_BYTES: u64 = 512 << 20;
 
-/// Bytes per second of one TCP stream from one host to another, from the connection to the last byte received: no disk,
-/// no checks.
+/// Measures the bytes per second of one TCP stream between two hosts, from the connection to the last byte received. No
+/// disk or checksum is involved.
 pub async fn goodput(bed: &mut Testbed, from: &str, to: &str, bytes: u64) -> Result<f64> {
     let address = SocketAddrV4::new(bed.network.host(to)?.address, PORT);
     let receiver = bed.network.host_mut(to)?.runtime()?.clone();
@@ -65,13 +65,13 @@ pub async fn goodput(bed: &mut Testbed, from: &str, to: &str, bytes: u64) -> Res
     Ok(bytes as f64 / (ended - began).as_secs_f64())
 }
 
-/// How long one download of the whole object takes to the host, with nothing written.
+/// Measures how long the host `to` takes to download `url`, discarding the data.
 pub async fn download(bed: &mut Testbed, to: &str, url: String, bytes: u64) -> Result<Duration> {
     let runtime = bed.network.host_mut(to)?.runtime()?.clone();
     let http = http_client()?;
     let task = runtime.spawn(async move {
         let began = Instant::now();
-        // The client's own time-out is for answers, not for a model.
+        // Override the HTTP client's default timeout, which is too short for downloading a model.
         let request = http.get(&url).timeout(Duration::from_secs(24 * 3600));
         let mut body = request.send().await?.error_for_status()?.bytes_stream();
         let mut received = 0;
@@ -84,7 +84,7 @@ pub async fn download(bed: &mut Testbed, to: &str, url: String, bytes: u64) -> R
     task.await?
 }
 
-/// Bytes per second that the disk below `folder` takes, the final sync included.
+/// Measures the write rate, in bytes per second, of the disk that holds `folder`, including the final sync.
 pub fn disk_rate(folder: &Path, bytes: u64) -> Result<f64> {
     let bytes = bytes.min(MOST_DISK_BYTES);
     let path = folder.join("disk-rate.bin");
@@ -104,7 +104,7 @@ pub fn disk_rate(folder: &Path, bytes: u64) -> Result<f64> {
     Ok(bytes as f64 / took.as_secs_f64())
 }
 
-/// Memory that programs can have, in bytes.
+/// The machine's available memory (`MemAvailable`), in bytes.
 pub fn available_memory() -> Result<u64> {
     let text = std::fs::read_to_string("/proc/meminfo")?;
     let line = text.lines().find_map(|l| l.strip_prefix("MemAvailable:"));

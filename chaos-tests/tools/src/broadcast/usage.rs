@@ -52,7 +52,7 @@ impl Monitor {
             loop {
                 let is_last = stopped.recv_timeout(INTERVAL) != Err(RecvTimeoutError::Timeout);
                 for node in &mut nodes {
-                    // A node that was killed has no sample.
+                    // Sampling fails for a node that was killed, so ignore errors.
                     let _ = node.sample(port, &mut usage);
                 }
                 if is_last {

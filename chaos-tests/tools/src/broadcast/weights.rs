@@ -1,4 +1,4 @@
-//! A broadcast of real weights, alone or onto a base that the nodes already have.
+//! Options for broadcasting real weights, either to empty nodes or as an update of a base version that they have.
 
 use crate::weights::{Weights, weight_files};
 use anyhow::{Context, Result};
@@ -37,14 +37,14 @@ pub struct Work {
     pub layout: Vec<(String, u64)>,
     /// The directory of the base.
     pub base: Option<PathBuf>,
-    /// The last followers, which lack the base.
+    /// The number of targets that lack the base version. They are the last ones.
     pub without_base: usize,
-    /// The targets on a slow link: bytes over the size, and time over the bound.
+    /// The limits on a slow link: received bytes relative to the model's size, and time relative to the lower bound.
     pub targets: (f64, f64),
 }
 
 impl WeightsArgs {
-    /// Writes the model into `model`, and its base into `base`. `None` for a broadcast of noise.
+    /// Writes the model into `model`, and its base version into `base`. Returns `None` for a broadcast of random data.
     pub fn prepare(&self, model: &Path, base: &Path) -> Result<Option<Work>> {
         let Some(from) = self.model.as_ref().or(self.base.as_ref()) else {
             return Ok(None);

@@ -14,7 +14,7 @@ pub async fn run(leader: &str, nodes: u64, model_bytes: u64) -> Result<()> {
     allow_files(nodes + 256)?;
     let mut running = JoinSet::new();
     for index in 0..nodes {
-        // Loopback, so that a tool that probes these addresses stays on this machine.
+        // Use loopback addresses, so that a tool that probes them stays on this machine.
         let id = format!("127.1.{}.{}:1", index / 100, 100 + index % 100);
         let session = NodeSession::join(leader, &id).await?;
         let work = Work {

@@ -1,5 +1,5 @@
-//! Many nodes, simulated by this process over real sessions: what the leader spends on them while they do nothing, and
-//! what one job for all of them, or an update of all pins, costs.
+//! Simulates many nodes over real sessions, and measures the leader's load while they are idle, during one job for all
+//! of them, and during an update of all pins.
 
 use super::{
     Report,
@@ -24,50 +24,52 @@ use std::{
 use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Registrations under way at once.
+/// The number of nodes that register concurrently.
 const JOINING: usize = 32;
-/// Concurrent jobs that stock the nodes. Reports of different models share Raft round trips.
+/// The number of concurrent jobs that stage further models on the nodes. Reports for different models then share Raft
+/// round trips.
 const STOCKING: usize = 8;
 pub(super) const POOL: &str = "simulated";
 pub(super) const CHUNK_BYTES: u64 = 4 << 20;
-/// By what part the slowest node takes longer than the quickest: tasks that end one by one wake the planner one by one.
+/// The fraction by which the slowest node takes longer than the fastest. Tasks then end at different times, and each
+/// wakes the planner separately.
 const STAGGER: f64 = 0.25;
-/// Until the job is complete; far beyond what is worth a number.
+/// The timeout for a job, far above any meaningful result.
 const PATIENCE: Duration = Duration::from_secs(600);
-/// Until all simulated nodes have taken note that they are to stop.
+/// The timeout for all simulated nodes to stop.
 const STOPPED: Duration = Duration::from_secs(10);
-/// Until the masters agree on a leader after the run.
+/// The timeout for the masters to agree on a leader after the run.
 const SETTLED: Duration = Duration::from_secs(30);
-/// Descriptors for each session, and for the rest.
+/// The file descriptors needed in addition to one per session.
 const FILES: u64 = 256;
 
-/// What to simulate.
+/// The parameters of a simulated fleet.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Nodes.
+    /// The number of nodes.
     pub nodes: usize,
-    /// Chunks of the model, one object each.
+    /// The number of chunks in the model, each of which is one object.
     pub chunks: u64,
-    /// How long nothing is asked for.
+    /// The duration of each idle phase.
     pub idle: Duration,
-    /// How long the quickest node works at its task.
+    /// The time that the fastest node takes for its task.
     pub task: Duration,
-    /// Models that every node holds after the job; 1 skips that phase.
+    /// The number of models staged on every node after the first job. With 1, that phase is skipped.
     pub models: usize,
-    /// Pins that select every node; 0 skips their phases.
+    /// The number of pins that select every node. With 0, the pin phases are skipped.
     pub pins: usize,
 }
 
-/// What came of it.
+/// The results of a fleet simulation.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
-    /// Until all were registered.
+    /// The seconds until all nodes had registered.
     pub joined_s: f64,
-    /// While nothing was asked for; `None`: it did not come so far.
+    /// The first idle phase. A phase is `None` if the run did not reach it.
     pub idle: Option<Phase>,
-    /// From the job's POST until it was complete.
+    /// The phase from the job's POST until its completion.
     pub job: Option<Phase>,
-    /// While nothing was asked for afterwards, with the model on every node.
+    /// The idle phase after the job, with the model on every node.
     pub idle_after: Option<Phase>,
     /// Idle, with [`Plan::models`] models on every node.
     pub idle_stocked: Option<Phase>,
@@ -79,33 +81,33 @@ pub struct Measured {
     pub pins_updated: Option<Phase>,
     /// Idle, with two versions of every pin on every node.
     pub idle_updated: Option<Phase>,
-    /// Entries of the log during the job.
+    /// The number of log entries written during the job.
     pub entries: u64,
-    /// Peak resident memory of the leader, of all that.
+    /// The leader's peak resident memory, up to the end of the job.
     pub leader_peak_bytes: u64,
-    /// Terms before and after: equal if there was no election.
+    /// The Raft terms before and after the run. They are equal if there was no election.
     pub terms: (u64, u64),
-    /// Why a node's session ended before its time, and the run with it.
+    /// The reason why a node's session ended early, which also ended the run.
     pub ended: Option<String>,
 }
 
-/// What a time cost.
+/// The measurements of one phase.
 #[derive(Clone, Debug, Default)]
 pub struct Phase {
-    /// How long.
+    /// The duration in seconds.
     pub took_s: f64,
-    /// The leader's process, in cores.
+    /// The leader's average CPU use, in cores.
     pub leader_cores: f64,
-    /// Frames from nodes per second, all together.
+    /// The frames per second from all nodes together.
     pub up_per_s: f64,
     /// Frames to nodes per second.
     pub down_per_s: f64,
-    /// Round trips of heartbeats in milliseconds: p50, p99, largest.
+    /// The heartbeat round-trip times in milliseconds: p50, p99 and maximum.
     pub heartbeat_ms: [f64; 3],
 }
 
 impl Phase {
-    /// Microseconds of the leader's process for a frame of a node, with all that it brings about.
+    /// The leader's total CPU time per frame received from a node, in microseconds.
     pub fn leader_us_per_frame(&self) -> f64 {
         match self.up_per_s > 0.0 {
             true => self.leader_cores / self.up_per_s * 1e6,
@@ -114,8 +116,8 @@ impl Phase {
     }
 }
 
-/// Simulates it; what is measured is in the report as each phase ends, and `progress` is told what begins. A session that
-/// ends before its time ends the run: it is something that does not hold, not an error of the measurement.
+/// Runs the simulation. Each phase's results are added to `report` when it ends, and `progress` is called when one
+/// begins. A session that ends early stops the run, and is reported as a failed check instead of an error.
 pub async fn run(plan: Plan, report: &Mutex<Report>, progress: impl FnMut(&str)) -> Result<()> {
     ensure!(plan.nodes > 0 && plan.chunks > 0, "nothing to simulate");
     let mut cluster = Cluster::prepare(&ClusterOptions {
@@ -129,14 +131,14 @@ pub async fn run(plan: Plan, report: &Mutex<Report>, progress: impl FnMut(&str))
         ..Default::default()
     });
     let fleet = Fleet::default();
-    // Also where something fails below.
+    // Stop the nodes on an early return too.
     let _stopped = fleet.stop.clone().drop_guard();
     let (failed, mut failures) = mpsc::unbounded_channel();
     let done = tokio::select! {
         done = phases(plan, &mut cluster, &fleet, failed, report, progress) => done.map(|()| None),
         Some(why) = failures.recv() => Ok(Some(why)),
     };
-    // What a failing phase waits for may be what a node has just died of.
+    // Prefer a node's failure to the phase's error, because both may have the same cause.
     let ended = match done {
         Ok(ended) => ended.or_else(|| failures.try_recv().ok()),
         Err(error) => Some(failures.try_recv().map_err(|_| error)?),
@@ -147,7 +149,7 @@ pub async fn run(plan: Plan, report: &Mutex<Report>, progress: impl FnMut(&str))
     stopped.with_context(|| format!("simulated nodes do not stop within {STOPPED:?}"))?;
     let after = match tokio::time::timeout(SETTLED, cluster.term()).await {
         Ok(Ok(after)) => after,
-        // No answer to that either: the session's end is what is told.
+        // If the term cannot be read either, report only the session that ended.
         _ if ended.is_some() => before,
         Ok(Err(error)) => return Err(error.context("the term after the run")),
         Err(_) => bail!("no master says its term within {SETTLED:?} after the run"),
@@ -168,7 +170,7 @@ pub(super) struct Fleet {
 }
 
 impl Fleet {
-    /// Registers the nodes at the leader, and returns their ids. `failed` is told if a session ends early.
+    /// Registers the nodes with the leader, and returns their ids. `failed` receives the error if a session ends early.
     pub(super) async fn join(
         &self,
         rpc: &str,
@@ -177,7 +179,7 @@ impl Fleet {
         failed: mpsc::UnboundedSender<String>,
     ) -> Result<Vec<String>> {
         crate::failover::generator::allow_files(nodes as u64 + FILES)?;
-        // Loopback, so that a program that probes these addresses stays on this machine.
+        // Use loopback addresses, so that a program that probes them stays on this machine.
         let ids = Vec::from_iter((0..nodes).map(|i| format!("127.1.{}.{}:1", i / 100, 100 + i % 100)));
         let mut joining = stream::iter(ids.clone())
             .map(|id| async move {
@@ -211,7 +213,7 @@ impl Fleet {
     }
 }
 
-/// Registers the nodes, lets them be, gives them a job, and lets them be again.
+/// Registers the nodes, and measures an idle phase, a job, another idle phase, and then the optional phases.
 async fn phases(
     plan: Plan,
     cluster: &mut Cluster,
@@ -317,7 +319,7 @@ async fn applied(cluster: &mut Cluster, leader: usize) -> Result<u64> {
     view["applied_index"].as_u64().context("no applied_index")
 }
 
-/// One file, which no node ever reads: its digests are made up.
+/// A manifest with one file. Its checksum is made up, because no node ever reads the file.
 pub(super) fn manifest(name: &str, revision: &str, work: Work) -> Value {
     let file = json!({
         "path": "model.safetensors",
@@ -351,7 +353,7 @@ fn job(name: &str, work: Work, targets: &[String]) -> Value {
     })
 }
 
-/// Of all nodes, since the last call.
+/// The heartbeat round-trip times of all nodes since the last call, in microseconds.
 fn heartbeats_us(counts: &Counts) -> Vec<u64> {
     let nodes = counts.heartbeats.lock();
     nodes.iter().flat_map(|node| node.lock().take()).collect()
@@ -365,7 +367,7 @@ struct Look {
 }
 
 impl Look {
-    /// Heartbeats are counted from here on.
+    /// Starts a measurement, and discards the earlier heartbeat samples.
     fn now(leader: u32, counts: &Counts) -> Result<Self> {
         drop(heartbeats_us(counts));
         Ok(Self {
@@ -384,7 +386,8 @@ impl Look {
         let now = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
         Ok(Phase {
             took_s,
-            // Softirqs are the whole machine's: the nodes' side of the same connections is in them too.
+            // Leave out softirq time, which is counted for the whole machine and so includes the nodes' side of the
+            // connections.
             leader_cores: (used.user_s + used.system_s) / took_s,
             up_per_s: (now(&counts.up) - self.up) as f64 / took_s,
             down_per_s: (now(&counts.down) - self.down) as f64 / took_s,

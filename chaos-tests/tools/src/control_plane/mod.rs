@@ -1,9 +1,9 @@
-//! What the masters can do apart from moving bytes: jobs created and read beside etcd's puts and ranges ([`rates`]), and
-//! a thousand nodes that do nothing, take part in one job, or keep and update pins ([`fleet`]). [`scale`] times what
-//! users call, at ten times the usual size.
+//! Benchmarks of the masters, without model data. [`rates`] compares job creation and reads with etcd's puts and
+//! ranges. [`fleet`] simulates a thousand nodes that are idle, take part in one job, or follow pins. [`scale`] times
+//! user-facing operations at ten times the usual size.
 //!
-//! Not measured: machines. Masters, etcd, HAProxy, callers and simulated nodes share this one's cores, so that absolute
-//! rates are those of a fraction of a machine each; what is compared ran under the same burden.
+//! The masters, etcd, HAProxy, callers and simulated nodes share this machine's cores, so each absolute rate is that of
+//! a fraction of a machine. Compared systems run under the same load.
 
 pub mod attach;
 pub mod fleet;

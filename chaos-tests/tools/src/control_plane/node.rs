@@ -1,6 +1,6 @@
-//! One simulated node: a real session, heartbeats by the clock, and tasks that are finished by time instead of work.
-//! It says what a client says, as often: holdings as a task begins and ends, progress every [`PROGRESS`], the outcome.
-//! It responds to the leader's requests immediately.
+//! One simulated node. It has a real session and sends periodic heartbeats, but finishes tasks after a set time without
+//! moving data. It sends the same reports as a real client, and as often: its inventory when a task begins and ends,
+//! progress every [`PROGRESS`], and the outcome. It responds to the leader's requests immediately.
 
 use crate::session::NodeSession;
 use anyhow::{Context, Result, bail};
@@ -26,24 +26,24 @@ use std::{
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-/// As `mooncake_client` reports it (`PROGRESS_INTERVAL`).
+/// The interval between progress reports, as in `mooncake_client` (`PROGRESS_INTERVAL`).
 const PROGRESS: Duration = Duration::from_millis(200);
-/// A heartbeat without an answer counts after this time, however a phase ends.
+/// A heartbeat that has had no response for this long is included in a phase's samples, with its current age.
 const OVERDUE: Duration = Duration::from_secs(1);
-/// Heartbeats whose answers are waited for; one more, and the first of them counts as it is.
+/// The most heartbeats that may await a response. Beyond that, the oldest is recorded with its current age.
 const MAX_UNANSWERED: usize = 64;
 
 /// The free space that a node always reports: enough for two versions of 1,000 models.
 pub(super) const FREE_BYTES: u64 = 1 << 46;
 
-/// What all nodes of a fleet count together.
+/// The counters that all nodes of a fleet share.
 #[derive(Default)]
 pub struct Counts {
     /// Frames sent.
     pub(super) up: AtomicU64,
     /// Frames received.
     pub(super) down: AtomicU64,
-    /// Pin links by revision, summed over each node's latest policy.
+    /// The number of pin links by revision, summed over each node's latest policy.
     pub(super) links: Mutex<BTreeMap<String, usize>>,
     /// Heartbeats of all nodes.
     pub(super) heartbeats: Mutex<Vec<Arc<Mutex<Heartbeats>>>>,
@@ -53,7 +53,8 @@ pub struct Counts {
 #[derive(Default)]
 pub(super) struct Heartbeats {
     unanswered: VecDeque<(u64, Instant)>,
-    /// Round trips in microseconds since [`Heartbeats::take`]; of one that is given up, its age then.
+    /// The round-trip times in microseconds since the last [`Heartbeats::take`]. For an abandoned heartbeat, this is
+    /// its age when it was abandoned.
     took_us: Vec<u64>,
 }
 
@@ -65,7 +66,7 @@ impl Heartbeats {
         }
     }
 
-    /// Whatever was sent before the answered one is answered with it.
+    /// Records the response to heartbeat number `answers`, which also acknowledges all earlier ones.
     fn answered(&mut self, answers: u64) {
         while self
             .unanswered
@@ -76,15 +77,15 @@ impl Heartbeats {
         }
     }
 
-    /// From here on its time counts as it is.
+    /// Stops waiting for the oldest heartbeat, and records its current age as its round-trip time.
     fn give_up_first(&mut self) {
         if let Some((_, sent)) = self.unanswered.pop_front() {
             self.took_us.push(sent.elapsed().as_micros() as u64);
         }
     }
 
-    /// All since the last call, in microseconds. Those that have waited for longer than [`OVERDUE`] count with what they
-    /// have waited so far: a master that says nothing must not look quick.
+    /// Returns the round-trip times since the last call, in microseconds. Heartbeats that have waited longer than
+    /// [`OVERDUE`] are included with their current age, so that an unresponsive master does not look fast.
     pub(super) fn take(&mut self) -> Vec<u64> {
         let mut took = std::mem::take(&mut self.took_us);
         let waiting = self.unanswered.iter().map(|(_, sent)| sent.elapsed());
@@ -97,25 +98,26 @@ impl Heartbeats {
     }
 }
 
-/// What the fleet's model is like.
+/// The size of the simulated model, and the time to transfer it.
 #[derive(Clone, Copy, Debug)]
 pub struct Work {
-    /// Of the model.
+    /// The size of the model.
     pub bytes: u64,
-    /// Of one block.
+    /// The size of one block.
     pub block_bytes: u32,
-    /// Of the model.
+    /// The number of objects (chunks) in the model.
     pub objects: u64,
-    /// How long a task takes; a real one takes as long as its link.
+    /// The duration of a task. On a real node, this depends on the link.
     pub takes: Duration,
 }
 
-/// What goes wrong with one task.
+/// The delay or failure that is injected into one task.
 #[derive(Default)]
 pub struct Mishap {
-    /// Added to the time that it takes.
+    /// The time added to the task's duration.
     pub delay: Duration,
-    /// The time since its start in which it reports that its source or peers fail. It is part of `delay`.
+    /// The interval, measured from the task's start, in which it reports that its source or peers are failing. It is
+    /// part of `delay`.
     pub blocked: Range<Duration>,
     /// How the task fails after the delay, if it does.
     pub failure: Option<pb::Failure>,
@@ -130,13 +132,13 @@ struct Task {
     manifest_digest: Vec<u8>,
     began: Instant,
     seal: Option<pb::Seal>,
-    /// It has reported that in this session.
+    /// The task has all of its bytes, and has reported that in the current session.
     has_every_byte: bool,
 }
 
 /// A node that reports tasks as done without moving any data.
 pub struct Node<'a> {
-    /// Called for each task, with the first source of a download.
+    /// Chooses what goes wrong with each task. For a download, the argument is the first source URL.
     pub mishap: fn(Option<&str>) -> Mishap,
     /// The first source of each source list, by its digest.
     sources: BTreeMap<Vec<u8>, String>,
@@ -150,7 +152,7 @@ pub struct Node<'a> {
     links: BTreeMap<String, usize>,
 }
 
-/// What the digests of this model would give: any 32 bytes will do.
+/// A made-up seal. Any 32 bytes serve as the root digest, because no data exists.
 fn seal(work: Work) -> pb::Seal {
     pb::Seal {
         block_size_bytes: work.block_bytes,
@@ -181,7 +183,7 @@ impl<'a> Node<'a> {
         self.tasks.iter_mut().for_each(|task| task.has_every_byte = false);
     }
 
-    /// Sends all that it holds.
+    /// Sends the node's full inventory.
     pub async fn report_inventory(&self) -> Result<()> {
         let partial = self
             .tasks
@@ -190,7 +192,7 @@ impl<'a> Node<'a> {
         self.report(partial.chain(self.staged.clone()).collect()).await
     }
 
-    /// Until it is told to stop; an error if the master ends the session before.
+    /// Runs the node until `stop` is canceled. Fails if the master ends the session first.
     pub async fn run(&mut self, stop: CancellationToken) -> Result<()> {
         let every = Duration::from_millis(u64::from(self.session.welcome.heartbeat_interval_ms));
         let mut heartbeats = tokio::time::interval(every);
@@ -211,7 +213,7 @@ impl<'a> Node<'a> {
                 _ = progress.tick(), if !self.tasks.is_empty() => {
                     for mut task in std::mem::take(&mut self.tasks) {
                         if self.go_on(&mut task).await? {
-                            // Only the first job is measured; later ones just stock the node.
+                            // Only the first job is measured, so later tasks finish immediately.
                             self.work.takes = Duration::from_nanos(1);
                             if task.mishap.loses_copy || task.mishap.failure.is_some() {
                                 self.report(vec![self.holding(&task, pb::HoldingState::Absent)]).await?;
@@ -342,14 +344,14 @@ impl<'a> Node<'a> {
         Ok(())
     }
 
-    /// Reports what would have been done by now. Returns whether the task has ended.
+    /// Reports the progress that the task would have made by now. Returns whether the task has ended.
     async fn go_on(&self, task: &mut Task) -> Result<bool> {
         let done = task.began.elapsed().as_secs_f64() / (self.work.takes + task.mishap.delay).as_secs_f64();
         let outcome = match (done >= 1.0, task.kind, &task.seal) {
             (true, ..) if task.mishap.failure.is_some() => TaskOutcome::Failed,
             (true, _, Some(_)) => TaskOutcome::Staged,
             (true, TaskKind::Acquire, None) if !task.has_every_byte => TaskOutcome::Acquired,
-            // There is nothing new to say.
+            // The task has reported all of its bytes and is waiting for the seal, so there is nothing to report.
             (true, _, None) if task.has_every_byte => return Ok(false),
             _ => TaskOutcome::Running,
         };
@@ -431,7 +433,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "current_thread")]
-    async fn a_heartbeat_without_an_answer_does_not_vanish() {
+    async fn heartbeat_without_response_is_still_counted_in_samples() {
         let mut beats = Heartbeats::default();
         beats.sent(1);
         beats.sent(2);

@@ -1,9 +1,9 @@
-//! Closed loops: so many callers, each of whom asks again as soon as it is answered. Mooncake and etcd are up at once
-//! and take turns, so that the machine is the same for both.
+//! Closed-loop request rates: a fixed number of callers each send the next request as soon as they get a response.
+//! Mooncake and etcd are both running and are measured alternately, so that the machine's state is the same for both.
 //!
-//! Both are asked directly, without a load balancer, in the way of their own clients: Mooncake over HTTP/1.1 with JSON,
-//! etcd over gRPC (through its JSON gateway it would be the gateway that is measured). Each caller has one long-lived
-//! connection to one member, members by turns, on both sides alike.
+//! Both are called directly, without a load balancer, using their clients' own protocol: HTTP/1.1 with JSON for
+//! Mooncake, and gRPC for etcd (whose JSON gateway would be the bottleneck). Each caller has one long-lived connection
+//! to one member, assigned round-robin.
 
 use super::Report;
 use crate::{
@@ -21,34 +21,34 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Before each loop's clock starts: connections are made, caches warm.
+/// The time before each measurement starts, in which connections are opened and caches warm up.
 const WARM_UP: Duration = Duration::from_secs(1);
-/// Of each cluster.
+/// The number of members in each cluster.
 const MEMBERS: usize = 3;
-/// As the table says it.
+/// Mooncake's name in the report.
 pub const MOONCAKE: &str = "mooncake, HTTP";
-/// See [`MOONCAKE`].
+/// The name of etcd in the report.
 pub const ETCD: &str = "etcd (100/1000 ms), gRPC";
-/// Until a cluster answers a first request.
+/// The timeout for a cluster's first successful response.
 const GIVE_UP: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
-/// What is asked.
+/// The kind of request that is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// A job; a put of a value of its size.
+    /// Creates a job. For etcd, puts a value of the same size.
     Create,
-    /// A snapshot that shows everything acknowledged before; a linearizable range of one key.
+    /// A linearizable read of a job's status. For etcd, a linearizable range of one key.
     Read,
-    /// What the asked member has applied; a serializable range.
+    /// A read of what the contacted member has applied. For etcd, a serializable range.
     StaleRead,
 }
 
 impl Kind {
-    /// All of them, in the order of a round.
+    /// All kinds, in the order in which a round measures them.
     pub const ALL: [Self; 3] = [Self::Create, Self::Read, Self::StaleRead];
 
-    /// As the table says it.
+    /// The name shown in the report.
     pub fn name(self) -> &'static str {
         match self {
             Self::Create => "creates / puts",
@@ -58,32 +58,32 @@ impl Kind {
     }
 }
 
-/// How to ask.
+/// The parameters of the request-rate benchmark.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
-    /// Callers at once.
+    /// The number of concurrent callers.
     pub callers: usize,
-    /// Of one loop.
+    /// The duration of one measurement.
     pub lasts: Duration,
-    /// How often each is repeated, in turn.
+    /// The number of times that each measurement is repeated.
     pub rounds: usize,
 }
 
-/// What came of all rounds of one kind with one subject.
+/// The results of all rounds of one request kind on one system.
 #[derive(Clone, Debug, Default)]
 pub struct Measured {
-    /// Of those that were answered as wished, in order.
+    /// The latencies of the successful requests, sorted.
     pub latencies: Vec<Duration>,
-    /// The others.
+    /// The number of failed requests.
     pub failed: u64,
-    /// Why the first of them failed.
+    /// The error of the first failed request.
     pub first_failure: Option<String>,
-    /// Answered per second, of each round.
+    /// The successful requests per second, for each round.
     pub rates: Vec<f64>,
 }
 
 impl Measured {
-    /// Adds other rounds, or all callers of one.
+    /// Merges in the results of other rounds, or of the callers of one round.
     pub fn add(&mut self, others: impl IntoIterator<Item = Self>) {
         for other in others {
             self.latencies.extend(other.latencies);
@@ -94,16 +94,16 @@ impl Measured {
         self.latencies.sort_unstable();
     }
 
-    /// Milliseconds below which the share `p` is.
+    /// The latency at quantile `p` (0 to 1), in milliseconds.
     pub fn ms_at(&self, p: f64) -> f64 {
         ms(percentile(&self.latencies, p))
     }
 }
 
-/// By kind and subject.
+/// The results, by request kind and system name.
 pub type Rates = BTreeMap<(Kind, &'static str), Measured>;
 
-/// Runs it all; what is measured is in the report as each loop ends, and `progress` is called then.
+/// Runs all rounds. After each measurement, adds its result to `report` and calls `progress`.
 pub async fn all(plan: Plan, report: &Mutex<Report>, mut progress: impl FnMut()) -> Result<()> {
     ensure!(plan.callers > 0 && plan.rounds > 0, "nothing to ask");
     let mut mooncake = Mooncake::start().await?;
@@ -138,7 +138,7 @@ enum Whom {
 }
 
 impl Whom {
-    /// As the table says it.
+    /// The name shown in the report.
     fn name(self) -> &'static str {
         match self {
             Self::Mooncake => MOONCAKE,
@@ -147,7 +147,7 @@ impl Whom {
     }
 }
 
-/// Each goes first in turn: whoever comes second finds the disk as the other one left it.
+/// Alternates which system goes first, because the second is affected by the disk state that the first leaves.
 fn order(round: usize) -> [Whom; 2] {
     match round % 2 {
         0 => [Whom::Mooncake, Whom::Etcd],
@@ -155,13 +155,13 @@ fn order(round: usize) -> [Whom; 2] {
     }
 }
 
-/// What the ids of one loop begin with.
+/// The prefix of the job ids or keys of one measurement.
 fn series(round: usize, kind: Kind) -> String {
     format!("rates-{round}-{}-", kind as u8)
 }
 
-/// What is read was written just before: masters forget the oldest of 10,000 ended jobs, and the creates of one loop are
-/// more than that.
+/// Builds the callers for Mooncake. A read measurement creates its own job just before, because the masters keep only
+/// the last 10,000 finished jobs and one create measurement makes more than that.
 async fn of_mooncake(mooncake: &Mooncake, plan: Plan, round: usize, kind: Kind) -> Result<Vec<Asker>> {
     let series = series(round, kind);
     if kind == Kind::Create {
@@ -177,7 +177,7 @@ async fn of_etcd(etcd: &Etcd, plan: Plan, round: usize, kind: Kind, bytes: usize
     if kind == Kind::Create {
         return etcd.putters(plan.callers, &series, bytes);
     }
-    // Number 0 of this series, by one caller of each member, and read from each before the clock starts.
+    // Before the clock starts, put key 0 of this series through each member, and read it from each.
     let key = format!("{series}0");
     for put in etcd.putters(MEMBERS, &series, bytes)? {
         retried(|| put(0)).await?;
@@ -188,7 +188,7 @@ async fn of_etcd(etcd: &Etcd, plan: Plan, round: usize, kind: Kind, bytes: usize
     etcd.readers(plan.callers, &key, kind == Kind::StaleRead)
 }
 
-/// Until it is answered as wished.
+/// Retries the request until it succeeds, for at most [`GIVE_UP`].
 async fn retried<F: Future<Output = Result<()>>>(ask: impl Fn() -> F) -> Result<()> {
     let deadline = Instant::now() + GIVE_UP;
     while let Err(error) = ask().await {
@@ -198,8 +198,8 @@ async fn retried<F: Future<Output = Result<()>>>(ask: impl Fn() -> F) -> Result<
     Ok(())
 }
 
-/// One loop, with a caller for each asker. What is sent in the first moments ([`WARM_UP`]) is asked, but not counted,
-/// unless it fails.
+/// Runs one measurement, with one caller per element of `askers`. Requests sent during [`WARM_UP`] are counted only if
+/// they fail.
 async fn one(plan: Plan, askers: Vec<Asker>) -> Result<Measured> {
     let numbers = Arc::new(AtomicU64::new(0));
     let began = Instant::now() + WARM_UP;
@@ -239,14 +239,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_goes_first_in_turn() {
+    fn mooncake_and_etcd_alternate_in_going_first() {
         assert_eq!(order(0)[0], Whom::Mooncake);
         assert_eq!(order(1)[0], Whom::Etcd);
         assert_eq!(order(2), order(0));
     }
 
     #[test]
-    fn rounds_are_added_up() {
+    fn merging_rounds_combines_latencies_failures_and_rates() {
         let of = |ms: &[u64], failure: Option<&str>| Measured {
             latencies: ms.iter().map(|ms| Duration::from_millis(*ms)).collect(),
             failed: u64::from(failure.is_some()),

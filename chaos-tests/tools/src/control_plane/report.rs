@@ -1,4 +1,4 @@
-//! What the benchmark prints, and what of it does not hold.
+//! The control-plane benchmark's results and missed targets.
 
 use super::{
     fleet,
@@ -9,7 +9,7 @@ use crate::report::{load_average, machine_line, median_and_worst, right, table};
 use serde_json::{Value, json};
 use std::{fmt::Write as _, time::Instant};
 
-/// For up to 1,000 nodes, and in proportion beyond.
+/// The limit on an idle leader's CPU use, in cores, for up to 1,000 nodes. It grows in proportion beyond that.
 const IDLE_CORES: f64 = 0.2;
 /// Limits for an idle leader whose nodes hold many models: CPU relative to one model, and heartbeat p99.
 const STOCKED_RATIO: f64 = 1.3;
@@ -17,7 +17,7 @@ const STOCKED_P99_MS: f64 = 50.0;
 /// Limit for the heartbeat p99 while all pins are updated.
 const UPDATE_P99_MS: f64 = 50.0;
 const ENTRIES_PER_TARGET: f64 = 20.0;
-/// `tool` of the lines that are not about rates, which say how it was asked too.
+/// The `tool` field of the JSON lines that are not about rates. In the rate lines, that field also names the protocol.
 const PRODUCT: &str = "mooncake";
 
 /// What was measured so far.
@@ -26,16 +26,16 @@ pub struct Report {
     load_before: f64,
     plan: rates::Plan,
     fleet_plan: fleet::Plan,
-    /// Beside etcd.
+    /// The request rates of Mooncake and etcd.
     pub rates: Rates,
-    /// The simulated nodes.
+    /// The results with simulated nodes.
     pub fleet: Option<fleet::Measured>,
-    /// What users call, at several sizes.
+    /// The timings of user-facing operations, at several cluster sizes.
     pub scale: scale::Measured,
 }
 
 impl Report {
-    /// Begins now.
+    /// Creates an empty report, and starts its clock.
     pub fn new(plan: rates::Plan, fleet_plan: fleet::Plan) -> Self {
         Self {
             began: Instant::now(),
@@ -48,12 +48,12 @@ impl Report {
         }
     }
 
-    /// What one loop brought.
+    /// Adds the result of one rate measurement.
     pub(super) fn add_rate(&mut self, kind: Kind, subject: &'static str, measured: Measured) {
         self.rates.entry((kind, subject)).or_default().add([measured]);
     }
 
-    /// What does not hold.
+    /// Returns one message for each missed target.
     pub fn broken(&self) -> Vec<String> {
         let mut broken = Vec::from_iter(self.scale.broken());
         for ((kind, subject), measured) in &self.rates {
@@ -119,7 +119,7 @@ impl Report {
         broken
     }
 
-    /// For people.
+    /// Formats the report as text with tables.
     pub fn text(&self) -> String {
         let mut text = machine_line(self.load_before, self.began) + &self.scale.text();
         if !self.rates.is_empty() {
@@ -215,7 +215,7 @@ impl Report {
         text
     }
 
-    /// For machines: an object per row.
+    /// Formats the report as JSON, with one object per row.
     pub fn json_lines(&self) -> Vec<Value> {
         let mut lines = Vec::from_iter(self.scale.json_lines());
         for ((kind, subject), measured) in &self.rates {
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_hold_is_named() {
+    fn each_missed_target_is_reported() {
         let mut report = report();
         assert!(report.broken().is_empty());
         let mut fleet = fleet::Measured {
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pin_phases_have_limits() {
+    fn pin_phases_are_checked_against_cpu_and_heartbeat_limits() {
         let broken = |leader_cores, p99_ms| {
             let phase = Some(fleet::Phase {
                 leader_cores,
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_are_compared_with_etcds() {
+    fn median_rates_are_reported_relative_to_etcd() {
         let of = |rates: &[f64]| Measured {
             rates: rates.to_vec(),
             ..Default::default()

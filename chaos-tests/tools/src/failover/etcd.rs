@@ -1,4 +1,4 @@
-//! The `etcd` on the `PATH` under the same measurement, as the yardstick.
+//! Runs the `etcd` on the `PATH` under the same measurement, as the baseline.
 
 use super::{Asker, Event, Fault, GIVE_UP, Subject, WRITE_TIMEOUT, cut_off, etcd_rpc::Kv, testbed};
 use crate::{
@@ -15,7 +15,7 @@ const PROGRAM: &str = "etcd";
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
 const MEMBERS: usize = 3;
-/// In the alphabet of base64, which is how the HTTP gateway takes keys and values.
+/// The key, encoded in base64 as etcd's HTTP gateway requires.
 const KEY: &str = "bW9vbmNha2U=";
 
 fn version() -> Result<String> {
@@ -23,7 +23,8 @@ fn version() -> Result<String> {
     Ok(text.split_whitespace().nth(2).context("no version")?.into())
 }
 
-/// Says how to get it where it is wanted and missing, or which arguments do `without` it.
+/// Fails if etcd is `wanted` but not installed. The error says how to install it, and names the arguments in `without`
+/// that skip it.
 pub fn etcd_is_there(wanted: bool, without: &str) -> Result<()> {
     ensure!(
         !wanted || version().is_ok(),
@@ -33,9 +34,10 @@ pub fn etcd_is_there(wanted: bool, without: &str) -> Result<()> {
     Ok(())
 }
 
-/// Three members behind HAProxy, on the hosts that masters have. Every write is a `put` of a value of the size of a
-/// small job through the HTTP gateway; a member that does not lead passes it on, as a master does. (Rates are measured over
-/// gRPC, see [`Etcd::putters`]: the gateway is not what etcd's own clients use, and would be the limit.)
+/// Three etcd members behind HAProxy, on the hosts that the masters would use. Every write is a `put`, through the HTTP
+/// gateway, of a value the size of a small job. A follower forwards it to the leader, as a master does. Request rates
+/// are measured over gRPC instead ([`Etcd::putters`]), because etcd's own clients do not use the gateway and it would
+/// be the bottleneck.
 pub struct Etcd {
     bed: Testbed,
     members: Vec<Process>,
@@ -46,12 +48,13 @@ pub struct Etcd {
 }
 
 impl Etcd {
-    /// Starts it with these timers; `None`: its defaults (100 and 1000 ms).
+    /// Starts the cluster with this heartbeat interval and election timeout. `None` selects etcd's defaults (100 and
+    /// 1000 ms).
     pub async fn start(timers_ms: Option<(u64, u64)>) -> Result<Self> {
         Self::launch(timers_ms, None).await
     }
 
-    /// The same, with the disks or logs that the event needs.
+    /// Like [`Self::start`], with the disks or log pipes that injecting `event` needs.
     pub async fn start_for(event: Event, timers_ms: Option<(u64, u64)>) -> Result<Self> {
         Self::launch(timers_ms, Some(event)).await
     }
@@ -115,8 +118,8 @@ impl Etcd {
         })
     }
 
-    /// Callers over gRPC, each with a connection of its own to one member; members by turns. Puts of a value of this size
-    /// under keys that begin with `prefix` and end with a number.
+    /// Returns gRPC callers that each put a value of `value_bytes` under a key made of `prefix` and a number. Each has
+    /// its own connection to one member, assigned round-robin.
     pub fn putters(&self, callers: usize, prefix: &str, value_bytes: usize) -> Result<Vec<Asker>> {
         let value = Bytes::from(vec![b'v'; value_bytes]);
         let ask = |kv: Kv| -> Asker {
@@ -129,7 +132,7 @@ impl Etcd {
         Ok(self.connect(callers)?.into_iter().map(ask).collect())
     }
 
-    /// The same, ranges over one key that is there.
+    /// Like [`Self::putters`], but each caller reads one existing key.
     pub fn readers(&self, callers: usize, key: &str, stale: bool) -> Result<Vec<Asker>> {
         let key = Bytes::from(key.to_owned());
         let ask = |kv: Kv| -> Asker {
@@ -158,7 +161,7 @@ impl Etcd {
         self.bed.cluster.http.post(format!("{}/v3/kv/{what}", self.url))
     }
 
-    /// Removes it all.
+    /// Kills the members and removes the testbed.
     pub fn finish(mut self) {
         self.members.iter_mut().for_each(Process::kill);
         self.bed.finish();

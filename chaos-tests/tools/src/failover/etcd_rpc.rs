@@ -1,5 +1,5 @@
-//! What this project needs of etcd's gRPC service `etcdserverpb.KV`: put and range of one key, written down by hand. Fields
-//! that are not asked for are left out; their numbers are etcd's.
+//! A minimal client of etcd's gRPC service `etcdserverpb.KV`, for a put and a range of one key. The messages are
+//! declared here instead of generated. They use etcd's field numbers, and omit unused fields.
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -51,7 +51,7 @@ struct KeyValue {
 pub(super) struct Kv(Channel);
 
 impl Kv {
-    /// It connects with the first request, and again whenever it has to.
+    /// Creates a client that connects on its first request, and reconnects when needed.
     pub(super) fn new(member: &str, timeout: Duration) -> Result<Self> {
         let endpoint = Endpoint::from_shared(member.to_owned())?;
         Ok(Self(endpoint.timeout(timeout).tcp_nodelay(true).connect_lazy()))
@@ -62,7 +62,7 @@ impl Kv {
         Ok(())
     }
 
-    /// The value, from this member's own state or as a quorum has it.
+    /// Reads the key's value: from this member's own state if `serializable`, and linearizably otherwise.
     pub(super) async fn get(&self, key: Bytes, serializable: bool) -> Result<Bytes> {
         let answer: RangeResponse = self.ask(RANGE, RangeRequest { key, serializable }).await?;
         ensure!(answer.kvs.len() == 1, "{} keys instead of one", answer.kvs.len());

@@ -1,8 +1,8 @@
-//! The generator of an overload: a process of its own, pinned to one core, so that it takes from the masters no more
-//! than that.
+//! The load generator of the overload benchmark. It is a separate process pinned to one core, so that it takes at most
+//! that core from the masters.
 //!
-//! It has to offer what it is told however busy the machine is, or it measures itself: bodies are encoded once, answers
-//! are read whole so that connections are used again, and it runs before others that want its core.
+//! It must sustain the requested load however busy the machine is, or the benchmark would measure the generator. So it
+//! encodes bodies once, reads responses fully to reuse connections, and runs at a raised priority.
 
 use super::mooncake::Create;
 use anyhow::{Context, Result, ensure};
@@ -23,83 +23,84 @@ use std::{
 };
 use tokio_util::task::TaskTracker;
 
-/// The one argument of the generator; see [`main`].
+/// The argument that makes the program run as the generator; see [`main`].
 pub const FLAG: &str = "--as-generator";
-/// Writes without an answer, and writes that were offered but not sent, among the statuses of [`Generated::writes`].
+/// The key in [`Generated::writes`] for writes that got no response.
 pub const UNANSWERED: &str = "unanswered";
-/// See [`UNANSWERED`].
+/// The key in [`Generated::writes`] for writes that were due but were not sent.
 pub const NOT_SENT: &str = "not sent";
-/// The generator runs before others that want its core.
+/// The generator's nice value, which gives it priority over other processes on its core.
 const NICENESS: i32 = -10;
-/// What is due is sent so often.
+/// The interval at which the writes that are due are sent.
 const SEND_EVERY: Duration = Duration::from_millis(1);
 /// How long one request may take before it counts as unanswered.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
-/// Writes under way at once. What is offered beyond it is counted as not sent: a generator that queues without end
-/// would measure itself.
+/// The most writes in flight. Further writes are counted as not sent, because with an unbounded queue the benchmark
+/// would measure the generator.
 const MAX_WRITES: usize = 4_000;
-/// A poll that is refused is opened again after this time, as `Retry-After` says.
+/// A refused long poll is retried after this time, which matches `Retry-After`.
 const REOPEN: Duration = Duration::from_secs(1);
-/// Polls opened per second before the writes begin.
+/// The number of long polls opened per second, before the writes begin.
 const OPEN_PER_S: u32 = 1_000;
-/// How long a poll asks the master to hold it, and how long the generator waits for the answer.
+/// How long a long poll asks the master to wait, and how long the generator waits for the response.
 const POLL_WAIT: &str = "60s";
 const POLL_TIMEOUT: Duration = Duration::from_secs(75);
-/// A poll that has not been answered for so long is one that the master holds.
+/// A long poll that has had no response for this long counts as held open by the master.
 const HELD_AFTER: Duration = Duration::from_secs(2);
-/// The generator's own sockets and files beside one per poll and write.
+/// The file descriptors needed in addition to one per long poll and write.
 const SPARE_FILES: u64 = 4_096;
 
-/// What to offer, and to whom.
+/// The load to generate, and the masters to send it to.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Offer {
-    /// Long polls open at once.
+    /// The number of concurrent long polls.
     pub polls: usize,
     /// Writes per second.
     pub writes_per_s: u32,
-    /// The writes.
+    /// How long writes are sent, in milliseconds.
     pub lasts_ms: u64,
-    /// To be pinned to.
+    /// The CPU core to which the generator is pinned.
     pub core: usize,
-    /// The masters; polls and writes are spread over them.
+    /// The masters' base URLs. Long polls and writes are spread over them.
     pub endpoints: Vec<String>,
-    /// Of a write, but for its job id.
+    /// The request body of every write, apart from its job id.
     pub body: Value,
-    /// The job that polls wait for.
+    /// The id of the job that the long polls wait for.
     pub waiting: String,
 }
 
-/// What came of it.
+/// The generator's results.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Generated {
-    /// Writes by HTTP status; [`UNANSWERED`] and [`NOT_SENT`] beside them.
+    /// The number of writes by HTTP status, or by [`UNANSWERED`] or [`NOT_SENT`].
     pub writes: BTreeMap<String, u64>,
-    /// Answers of 429 and 503 without `Retry-After`.
+    /// The number of 429 and 503 responses without `Retry-After`.
     pub without_retry_after: u64,
-    /// Latencies of the writes that were acknowledged, in microseconds, sorted. They hold the generator's own queue.
+    /// The latencies of the acknowledged writes, in microseconds, sorted. They include queueing in the generator.
     pub acknowledged_us: Vec<u64>,
-    /// Long polls that the masters held in the middle of the load.
+    /// The number of long polls that the masters held open halfway through the load.
     pub polls_held: usize,
-    /// Long polls that were refused, ever.
+    /// The number of long polls that were refused during the whole run.
     pub polls_refused: u64,
 }
 
-/// The generator's whole life: the offer on the first line of standard input, what came of it on one of standard
-/// output. The polls stay open until standard input ends: ten thousand callers that hang up at once are a load of
-/// another kind.
+/// Runs the generator. It reads an [`Offer`] from the first line of standard input, and prints its results as one line.
+/// The long polls stay open until standard input ends, because ten thousand simultaneous disconnects are a different
+/// kind of load.
 pub fn main() -> Result<()> {
     let mut input = String::new();
     std::io::stdin().read_line(&mut input)?;
     let offer: Offer = serde_json::from_str(&input).context("the offer on standard input")?;
     allow_files((offer.polls + MAX_WRITES) as u64 + SPARE_FILES)?;
     pin_to(&[offer.core])?;
-    // Refused without the right to it: then it waits for its turn behind masters, and may not offer what it should.
+    // This fails without the privilege. The generator then competes with the masters for its core, and may fall short
+    // of the requested load.
     let _ = rustix::process::setpriority_process(None, NICENESS);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let done = runtime.block_on(generate(&offer));
-    // Polls, and a read of standard input that was left behind, must not hold up the end.
+    // Do not wait for the open long polls, or for a pending read of standard input.
     runtime.shutdown_background();
     done
 }
@@ -115,7 +116,7 @@ async fn generate(offer: &Offer) -> Result<()> {
         let url = format!("{to}{}/{}?wait={POLL_WAIT}", super::mooncake::JOBS, offer.waiting);
         tokio::spawn(poll(http.clone(), url.parse()?, number, Arc::clone(&seen)));
     }
-    // The last ones are held by then, or refused.
+    // After this time, the last long polls are either held or refused.
     tokio::time::sleep(HELD_AFTER).await;
 
     let create = Create::new(&offer.body);
@@ -150,7 +151,7 @@ async fn generate(offer: &Offer) -> Result<()> {
         }
         offered = offered.max(due.min(all));
     }
-    // What is under way was offered: it is answered, or counts as not; no write is under way for longer than its time-out.
+    // Wait for the writes in flight. Each gets a response, or times out and counts as unanswered.
     writes.close();
     writes.wait().await;
     println!(
@@ -163,8 +164,8 @@ async fn generate(offer: &Offer) -> Result<()> {
 
 type Http = Client<HttpConnector, Full<Bytes>>;
 
-/// The status, and whether an answer that says "later" says when. The whole answer is read, so that the connection can
-/// be used again.
+/// Sends the request. Returns its status, and `false` if a 429 or 503 lacks `Retry-After`. The whole response is read,
+/// so that the connection can be reused.
 async fn ask(http: Http, request: hyper::Request<Full<Bytes>>) -> Result<(StatusCode, bool)> {
     let (head, body) = http.request(request).await?.into_parts();
     body.collect().await?;
@@ -195,13 +196,13 @@ async fn write(http: Http, request: hyper::Request<Full<Bytes>>, seen: Arc<Mutex
 
 #[derive(Clone, Copy, Default)]
 struct Poll {
-    /// If it is not answered.
+    /// When the open request was sent. `None` once it has a response.
     sent: Option<Instant>,
-    /// Whether the one before it was held to its end.
+    /// Whether the previous request of this long poll ended with 200.
     before: bool,
 }
 
-/// What was seen so far.
+/// The generator's counters so far.
 struct Seen {
     polls: Vec<Poll>,
     polls_refused: u64,
@@ -225,7 +226,8 @@ impl Seen {
         }
     }
 
-    /// One that was sent again a moment ago is held if the one before it was.
+    /// The number of long polls that the masters hold open. One that was just reopened counts if its previous request
+    /// ended with 200.
     fn polls_held(&self) -> usize {
         let held = |poll: &&Poll| {
             poll.sent
@@ -234,7 +236,7 @@ impl Seen {
         self.polls.iter().filter(held).count()
     }
 
-    /// Whether it was held to its end.
+    /// Records the end of a long poll. Returns whether it ended with 200.
     fn poll_ended(&mut self, number: usize, answer: Option<(StatusCode, bool)>) -> bool {
         let good = answer.is_some_and(|(status, _)| status == StatusCode::OK);
         self.polls[number] = Poll {
@@ -278,7 +280,7 @@ impl Seen {
     }
 }
 
-/// This thread runs on any core but this one; on the only one if there is no other.
+/// Pins this thread to all cores except `core`. Does nothing on a machine with one core.
 pub(super) fn keep_off(core: usize) -> Result<()> {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let others: Vec<usize> = (0..cores).filter(|other| *other != core).collect();
@@ -288,11 +290,12 @@ pub(super) fn keep_off(core: usize) -> Result<()> {
     }
 }
 
-/// This thread, and those that it starts, run on these cores only.
+/// Pins this thread, and the threads that it starts, to these cores.
 fn pin_to(wanted: &[usize]) -> Result<()> {
     let last = wanted.iter().max().copied().unwrap_or(0);
     ensure!(last < libc::CPU_SETSIZE as usize, "there is no core {last}");
-    // SAFETY: the set is plain data, all zeroes is the empty one; CPU_SET writes inside it as was checked above.
+    // SAFETY: all zeros is a valid, empty `cpu_set_t`. `CPU_SET` writes inside it, because every index was checked
+    // against `CPU_SETSIZE` above. `cores` is a local variable that outlives the `sched_setaffinity` call.
     let pinned = unsafe {
         let mut cores: libc::cpu_set_t = std::mem::zeroed();
         for core in wanted {
@@ -308,7 +311,7 @@ fn pin_to(wanted: &[usize]) -> Result<()> {
     Ok(())
 }
 
-/// Lets this process have so many files open.
+/// Raises this process's limit on open files to at least `wanted`.
 pub(crate) fn allow_files(wanted: u64) -> Result<()> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
@@ -328,7 +331,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_seen_is_counted() {
+    fn seen_counts_held_polls_write_statuses_and_missing_retry_after() {
         let mut seen = Seen::new(3);
         let long_ago = Instant::now().checked_sub(HELD_AFTER);
         seen.polls[0].sent = long_ago;

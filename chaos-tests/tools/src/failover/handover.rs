@@ -1,4 +1,4 @@
-//! Planned hand-overs under load: how many requests fail, and how long a write takes while leadership moves.
+//! Planned leadership transfers under load: how many requests fail, and how long a write takes during a transfer.
 
 use super::{GIVE_UP, MAX_WRITES, Mooncake, Subject, WRITE_TIMEOUT, Write};
 use anyhow::{Context, Result, ensure};
@@ -16,25 +16,25 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long the writes that are still under way at the end may take: each has its own time-out before that.
+/// The time allowed for the writes still in flight at the end. Each write's own timeout expires before that.
 const DRAIN: Duration = WRITE_TIMEOUT.saturating_mul(2);
 
-/// How leadership is made to move.
+/// The way in which a leadership transfer is triggered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HandOver {
-    /// SIGTERM of the leader, which is started again when it has ended.
+    /// The leader gets SIGTERM, and is restarted after it exits.
     Stop,
-    /// A request to the leader, which stays and follows.
+    /// The leader gets a transfer request, and keeps running as a follower.
     Transfer,
-    /// Each master in turn is stopped and started again, the leader where it is.
+    /// Each master is stopped and restarted in order of its index, whether or not it is the leader.
     Rolling,
 }
 
 impl HandOver {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 3] = [Self::Stop, Self::Transfer, Self::Rolling];
 
-    /// As the table says it.
+    /// The name shown in the report.
     pub fn name(self) -> &'static str {
         match self {
             Self::Stop => "leader stopped",
@@ -44,47 +44,47 @@ impl HandOver {
     }
 }
 
-/// What hand-overs cost their callers.
+/// The effect of a series of leadership transfers on the callers' writes.
 #[derive(Clone, Debug, Default)]
 pub struct Cost {
-    /// Hand-overs (of [`HandOver::Rolling`]: restarts).
+    /// The number of transfers, or of restarts for [`HandOver::Rolling`].
     pub count: usize,
-    /// Writes sent.
+    /// The number of writes sent.
     pub writes: u64,
-    /// Of these, acknowledged with 200: see [`hand_over`].
+    /// The number of writes acknowledged with 200, because a master retried them. See [`hand_over`].
     pub repeated: u64,
-    /// Writes that were not acknowledged, with the reason.
+    /// The error of each write that was not acknowledged.
     pub failed: Vec<String>,
-    /// Latencies of writes sent while a hand-over was under way, sorted.
+    /// The latencies of the writes that overlapped a transfer, sorted.
     pub during: Vec<Duration>,
-    /// Latencies of all others, sorted.
+    /// The latencies of all other writes, sorted.
     pub otherwise: Vec<Duration>,
-    /// Each hand-over by itself, in the order in which they came.
+    /// The details of each transfer, in order.
     pub each: Vec<One>,
 }
 
-/// One hand-over.
+/// One leadership transfer or restart.
 #[derive(Clone, Copy, Debug)]
 pub struct One {
-    /// Index of the master that was stopped, or led.
+    /// The index of the master that was stopped, or that gave up leadership.
     pub master: usize,
-    /// When it began, to be found in the masters' logs.
+    /// The start time, for finding the transfer in the masters' logs.
     pub began: SystemTime,
-    /// From there until the master was stopped, or did not lead any more.
+    /// The time until the master had stopped, or was no longer the leader.
     pub took: Duration,
-    /// The write during it that took longest: when it was sent, and its latency.
+    /// The send time and latency of the slowest write during this transfer.
     pub slowest: Option<(SystemTime, Duration)>,
 }
 
 struct Written {
-    /// During which hand-over, by its index.
+    /// The index of the transfer that this write overlapped, if any.
     during: Option<usize>,
     sent: SystemTime,
     took: Duration,
     answer: Result<StatusCode, String>,
 }
 
-/// Which hand-over is under way, for those who write.
+/// The index of the transfer in progress, shared with the writer tasks.
 #[derive(Default)]
 struct Moving(AtomicUsize);
 
@@ -99,7 +99,7 @@ impl Moving {
     }
 }
 
-/// The whole answer: one that breaks off is a failed request too.
+/// Waits for a write's acknowledgement, and reads the whole response. A truncated response counts as a failure.
 async fn acknowledged(write: Write) -> Result<StatusCode> {
     let answer = write.await?;
     let status = answer.status();
@@ -109,11 +109,11 @@ async fn acknowledged(write: Write) -> Result<StatusCode> {
     Ok(status)
 }
 
-/// Hands over `count` times at `per_second` writes. Nothing is repeated: what fails, fails. Every write that was sent is
-/// in the result, those that were under way at the end too.
+/// Transfers leadership `count` times while sending `per_second` writes a second. Failed writes are not retried. The
+/// result includes every write that was sent, even those still in flight at the end.
 ///
-/// An acknowledgement is 201, or 200: a master that passes a write on once more, because the leader's answer was lost, is
-/// told that the job is there already. Every write is a job of its own, so nobody else can have made it.
+/// A write is acknowledged with 201 or 200. It gets 200 when a master forwards it again because the leader's response
+/// was lost, and the job already exists. Each write has its own job id, so no other request can have created the job.
 pub async fn hand_over(
     subject: &mut Mooncake,
     how: HandOver,
@@ -127,7 +127,7 @@ pub async fn hand_over(
     subject.begin_series();
     let writer = subject.writer();
     let stop = CancellationToken::new();
-    // Also where something fails below.
+    // Stop the writer on an early return too.
     let _stopped = stop.clone().drop_guard();
     let sending = Arc::new(tokio::sync::Notify::new());
     let load = tokio::spawn({
@@ -180,7 +180,7 @@ pub async fn hand_over(
             HandOver::Rolling => number % subject.masters(),
         };
         tokio::time::sleep(Duration::from_secs(1)).await;
-        // Start together with a write: a transfer can be shorter than the gap between two.
+        // Start together with a write, because a transfer can be shorter than the gap between two writes.
         let write_sent = sending.notified();
         moving.set(Some(number));
         write_sent.await;

@@ -1,13 +1,13 @@
-//! How long a cluster takes no writes after its leader is lost: Mooncake's masters, and etcd measured the same way on
-//! the same machine in the same run.
+//! Measures how long a cluster accepts no writes after its leader is lost, for Mooncake's masters and for etcd, in the
+//! same way and in the same run.
 //!
-//! Around each fault a write is sent every [`WRITE_EVERY`] through HAProxy, whatever became of those before it. The
-//! clock runs from the moment before the fault to the first acknowledgement of a write that was *sent after it* and
-//! carries a higher term. So it holds detection, election, the load balancer's part, and the commit.
+//! Around each fault, a write is sent through HAProxy every [`WRITE_EVERY`], whatever happened to the earlier ones. The
+//! time runs from just before the fault to the first acknowledgement of a write that was *sent after it* and has a
+//! higher term. So it includes detection, election, the load balancer's reaction, and the commit.
 //!
-//! All clusters are up at once and take turns, see [`run`]: what one loses is measured while the others are at rest.
+//! All clusters run concurrently, but only one has a fault at a time while the others are idle. See [`run`].
 //!
-//! Not measured: clients' own retries. A write that fails is not repeated; the next one is 10 ms behind it.
+//! Client retries are not measured. A failed write is not retried, and the next write follows 10 ms later.
 
 mod etcd;
 mod etcd_rpc;
@@ -34,34 +34,34 @@ use anyhow::Result;
 use futures_util::future::BoxFuture;
 use std::time::Duration;
 
-/// Between two writes.
+/// The interval between two writes.
 pub const WRITE_EVERY: Duration = Duration::from_millis(10);
-/// How long one write may take; longer than any failover that is worth a number.
+/// The timeout of one write, which is longer than any meaningful failover time.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Writes under way at once: those of one time-out. Beyond it the measurement waits, and says so.
+/// The most writes in flight, which is the number sent within one timeout. Beyond it, the sender waits.
 const MAX_WRITES: usize = 1_000;
-/// How long until writes are acknowledged again, or a cluster has caught up: the run fails after that.
+/// The run fails if writes are not acknowledged again, or a cluster has not caught up, within this time.
 const GIVE_UP: Duration = Duration::from_secs(60);
-/// Of a member whose disk can be frozen.
+/// The size of a member's disk, when it needs one that can be frozen.
 const DISK_BYTES: u64 = 2 << 30;
 const POLL: Duration = Duration::from_millis(20);
 
-/// What happens to the leader.
+/// The fault that is injected into the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// kill -9 of its process: its host refuses connections from then on.
+    /// SIGKILL: the leader's host refuses connections from then on.
     Kill,
-    /// SIGSTOP: its host accepts connections, nobody answers.
+    /// SIGSTOP: the leader's host accepts connections, but nothing responds.
     Freeze,
-    /// All packets to and from it are dropped.
+    /// All packets to and from the leader are dropped.
     CutOff,
 }
 
 impl Fault {
-    /// All of them.
+    /// All variants.
     pub const ALL: [Self; 3] = [Self::Kill, Self::Freeze, Self::CutOff];
 
-    /// As the table says it.
+    /// The name shown in the report.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill -9",
@@ -71,19 +71,20 @@ impl Fault {
     }
 }
 
-/// A row of the table.
+/// A kind of leader failure. Each has its own row in the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The leader is lost.
     Lost(Fault),
-    /// Its filesystem is frozen.
+    /// The leader's file system is frozen.
     HungDisk,
-    /// Nobody reads its standard error. This needs no election, so the sample is the longest pause between writes.
+    /// The leader's standard error is not read, so logging blocks. This needs no election, so the sample is the longest
+    /// pause between writes.
     BlockedLog,
 }
 
 impl Event {
-    /// As the table says it.
+    /// The name shown in the report.
     pub fn name(self) -> &'static str {
         match self {
             Self::Lost(fault) => fault.name(),
@@ -93,44 +94,44 @@ impl Event {
     }
 }
 
-/// A cluster whose leader can be lost.
+/// A cluster whose failover is measured.
 pub trait Subject: Send {
-    /// As the table says it.
+    /// The name shown in the report.
     fn name(&self) -> String;
-    /// Whether the targets of this benchmark are its targets; a yardstick has none.
+    /// Whether the benchmark's targets apply to this cluster. They do not apply to a baseline such as etcd.
     fn is_judged(&self) -> bool {
         false
     }
-    /// The numbers of writes begin at 0 again.
+    /// Starts a new series of writes, whose numbers begin at 0 again.
     fn begin_series(&mut self) {}
-    /// Who leads, and in which term, once all members are there, agree and have caught up.
+    /// Waits until all members are up, agree and have caught up. Returns the leader's index and the term.
     fn settled(&mut self) -> BoxFuture<'_, Result<(usize, u64)>>;
-    /// One write through the load balancer; the term in which it was acknowledged.
+    /// Sends one write through the load balancer. Returns the term in which it was acknowledged.
     fn write(&self, number: u64) -> BoxFuture<'static, Result<u64>>;
-    /// Does it to this member.
+    /// Injects the fault into this member.
     fn inject(&mut self, member: usize, fault: Fault) -> Result<()>;
-    /// Undoes it.
+    /// Removes the fault from this member.
     fn heal(&mut self, member: usize, fault: Fault) -> Result<()>;
-    /// The member's process and disk, if it can be made sick.
+    /// The member's process and disk, if the cluster supports a blocked log or a hung disk.
     fn member(&self, _member: usize) -> Option<(&Process, Option<&Disk>)> {
         None
     }
-    /// Stages a new model version on a node, if it has nodes.
+    /// Stages a new model version on a node. Returns `None` if the cluster has no nodes.
     fn job(&self, _number: u64) -> Option<BoxFuture<'static, Result<()>>> {
         None
     }
-    /// Starts a job that cannot end before [`Self::release_job`], if it has nodes. The future ends once long polls through
-    /// the load balancer, on every member, have all learned of that end.
+    /// Starts a job that cannot end before [`Self::release_job`]. The future completes once long polls through the load
+    /// balancer, on every member, have all seen the job end. Returns `None` if the cluster has no nodes.
     fn watch_job(&self, _number: u64) -> Option<BoxFuture<'static, Result<()>>> {
         None
     }
-    /// Lets that job end.
+    /// Lets the job started by [`Self::watch_job`] finish.
     fn release_job(&self) -> Result<()> {
         Ok(())
     }
 }
 
-/// A testbed that a subject stands on: `masters` and `clients` as asked, HAProxy where Mooncake needs it.
+/// Creates a testbed for a measured cluster. With a `balancer`, it also starts Mooncake's processes.
 async fn testbed(
     masters: usize,
     clients: usize,
@@ -160,7 +161,7 @@ async fn testbed(
     }
 }
 
-/// One caller's request, again and again, by its number; anything but what was wished for is an error.
+/// Sends one caller's request with the given sequence number. Any unexpected response is an error.
 pub type Asker = Box<dyn Fn(u64) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
 fn cut_off(network: &mut Network, host: &str) -> Result<()> {

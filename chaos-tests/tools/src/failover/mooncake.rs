@@ -1,4 +1,4 @@
-//! Mooncake's masters under the measurement.
+//! The Mooncake cluster that the failover, overload and rate benchmarks measure.
 
 use super::{Asker, Event, Fault, POLL, Subject, WRITE_TIMEOUT, cut_off, testbed};
 use crate::{
@@ -17,44 +17,44 @@ use std::{path::PathBuf, pin::Pin, time::Duration};
 
 pub(super) const JOBS: &str = "/api/v1/model-distribution/jobs";
 const JOB: Duration = Duration::from_secs(60);
-/// Callers that watch one job: two for each master.
+/// The number of callers that long-poll one job: two for each master.
 const WATCHERS: usize = 6;
 const STOPPED: Duration = Duration::from_secs(60);
 
-/// What a master said to a write.
+/// A master's response to a write.
 pub type Answer = reqwest::Response;
-/// A write under way.
+/// A write in flight.
 pub type Write = Pin<Box<dyn Future<Output = Result<Answer>> + Send>>;
 
-/// Three masters behind HAProxy, and one node. Every write is a new job for a model that the node holds already, so
-/// that what is measured is the masters' work: the job is created, decided and complete in one entry of the log.
+/// Three masters behind HAProxy, and one node. Every write creates a job for a model that the node already has, so only
+/// the masters' work is measured: one log entry creates and completes the job.
 pub struct Mooncake {
     bed: Testbed,
     body: Value,
-    /// Job ids of one series of writes differ from those of the next.
+    /// The number of the current series of writes, which makes its job ids unique.
     series: u32,
     folder: PathBuf,
 }
 
 impl Mooncake {
-    /// Starts it all, with one node.
+    /// Starts the cluster with one node.
     pub async fn start() -> Result<Self> {
         Self::start_with(1).await
     }
 
-    /// Starts it all, with so many nodes.
+    /// Starts the cluster with this many nodes.
     pub async fn start_with(nodes: usize) -> Result<Self> {
         Self::launch(nodes, None).await
     }
 
-    /// With one node, and with the disks or logs that the event needs.
+    /// Starts the cluster with one node, and with the disks or log pipes that injecting `event` needs.
     pub async fn start_for(event: Event) -> Result<Self> {
         Self::launch(1, Some(event)).await
     }
 
     async fn launch(nodes: usize, event: Option<Event>) -> Result<Self> {
         let mut bed = testbed(3, nodes, Some(BalancerKind::HaProxy), event).await?;
-        // Below the run's folder: removed with it, whatever happens.
+        // Keep the models in the run's directory, so that they are always removed with it.
         let folder = bed.dir().join("models");
         let model = Model::create(&folder, "failover", &[("weights.bin", 4096)])?;
         let source = bed.serve(&folder).await?.url.clone();
@@ -74,7 +74,8 @@ impl Mooncake {
         self.bed.cluster.masters.len()
     }
 
-    /// Makes writes, apart from what happens to the masters meanwhile.
+    /// Returns a function that sends writes through the load balancer. It does not borrow `self`, so the masters can be
+    /// stopped meanwhile.
     pub fn writer(&self) -> impl Fn(u64) -> Write + Send + Sync + 'static {
         self.writer_at(self.bed.url())
     }
@@ -84,8 +85,8 @@ impl Mooncake {
         writer(self.bed.cluster.http.clone(), endpoint, &self.body, prefix)
     }
 
-    /// Callers, each with a connection of its own to one master; masters by turns. Each write makes a job, whose id is this
-    /// prefix and a number, and has to be answered with 201.
+    /// Returns callers that each have their own connection to one master, assigned round-robin. Each write creates a
+    /// job whose id is `prefix` and a number, and must get 201.
     pub fn creators(&self, callers: usize, prefix: &str) -> Result<Vec<Asker>> {
         let ask = |caller| -> Result<Asker> {
             let write = writer(
@@ -96,7 +97,7 @@ impl Mooncake {
             );
             Ok(Box::new(move |number| {
                 let answer = write(number);
-                // The whole answer, so that the connection can be used again.
+                // Read the whole response, so that the connection can be reused.
                 async move {
                     created(answer.await?)?
                         .bytes()
@@ -110,7 +111,7 @@ impl Mooncake {
         (0..callers).map(ask).collect()
     }
 
-    /// The same, reads of this job's snapshot.
+    /// Like [`Self::creators`], but each caller reads this job's status.
     pub fn readers(&self, callers: usize, job: &str, stale: bool) -> Result<Vec<Asker>> {
         let consistency = if stale { "&consistency=stale" } else { "" };
         let ask = |caller| -> Result<Asker> {
@@ -132,13 +133,13 @@ impl Mooncake {
         &self.bed.cluster.endpoints[caller % self.masters()]
     }
 
-    /// How many bytes the body of a write has, with such a job id.
+    /// The size in bytes of a write's body with this job id.
     pub fn body_bytes(&self, job: &str) -> usize {
         Create::new(&self.body).body(job).len()
     }
 
-    /// Makes this job, and waits until every master has it, so that stale reads find it too. An earlier try may have made
-    /// it, and only its answer been lost.
+    /// Creates this job, and waits until every master has it, so that stale reads find it too. It also accepts 200,
+    /// because an earlier attempt may have created the job and lost the response.
     pub async fn make(&self, job: &str) -> Result<()> {
         let url = format!("{}{JOBS}", self.endpoint(0));
         let request = self.http().post(url).header(CONTENT_TYPE, "application/json");
@@ -158,7 +159,7 @@ impl Mooncake {
         Ok(())
     }
 
-    /// The body of every write, but for its job id.
+    /// The body of every write, apart from its job id.
     pub fn body(&self) -> Value {
         self.body.clone()
     }
@@ -168,19 +169,19 @@ impl Mooncake {
         self.bed.cluster.client_endpoints.clone()
     }
 
-    /// SIGTERM, and waits for its end.
+    /// Sends SIGTERM to the master, and waits for it to exit.
     pub async fn stop(&mut self, master: usize) -> Result<()> {
         let status = self.bed.cluster.masters[master].terminate(STOPPED).await?;
         ensure!(status.success(), "master {} ended with {status}", master + 1);
         Ok(())
     }
 
-    /// Starts a stopped one again.
+    /// Restarts a stopped master.
     pub fn start_again(&mut self, master: usize) -> Result<()> {
         self.bed.cluster.masters[master].start()
     }
 
-    /// Leadership away from this master, by request through the load balancer.
+    /// Requests, through the load balancer, a leadership transfer away from this master.
     pub async fn transfer(&self, master: usize) -> Result<()> {
         let url = format!("{}/api/v1/cluster/transfer", self.bed.url());
         let wish = json!({ "from": master + 1 });
@@ -199,19 +200,19 @@ impl Mooncake {
         self.bed.cluster.endpoints.clone()
     }
 
-    /// For requests.
+    /// The HTTP client for requests to the cluster.
     pub fn http(&self) -> reqwest::Client {
         self.bed.cluster.http.clone()
     }
 
-    /// The request of a job for a new model of 4 KiB. Both have this id.
+    /// Builds a job request for a new 4 KiB model. `id` is the id of both the job and the model.
     fn new_model(&self, id: &str) -> Result<Value> {
         let node = &self.bed.cluster.nodes[0];
         let model = Model::create(&self.folder.join(id), id, &[("weights.bin", 4096)])?;
         model.request(id, &format!("{}/{id}", self.bed.source()?.url), node, &[node])
     }
 
-    /// A job that waits and goes on waiting: what it downloads comes byte by byte.
+    /// Creates a job that stays unfinished, because its source is limited to 1 KiB/s. Returns its id.
     pub async fn unfinished_job(&mut self) -> Result<String> {
         let model = Model::create(&self.folder, "unfinished", &[("weights.bin", 8 << 20)])?;
         let source = self.bed.source()?;
@@ -222,8 +223,8 @@ impl Mooncake {
         Ok("unfinished".into())
     }
 
-    /// How many times a node of this cluster was suspected or declared down since its masters started, as they logged
-    /// it: nothing that happens between two looks is missed.
+    /// The number of times that a node was suspected or declared down since the masters started. It is counted from
+    /// their logs, because polling could miss short events.
     pub fn nodes_lost(&self) -> u64 {
         let masters = self.bed.cluster.masters.iter();
         let logs = masters.map(crate::Process::log);
@@ -231,13 +232,13 @@ impl Mooncake {
             .sum()
     }
 
-    /// Of each master.
+    /// The peak resident memory of each master.
     pub fn peak_memory_bytes(&self) -> Result<Vec<u64>> {
         let masters = self.bed.cluster.masters.iter();
         masters.map(|master| master.peak_memory_bytes()).collect()
     }
 
-    /// Removes it all.
+    /// Stops the cluster and removes the testbed.
     pub fn finish(self) {
         self.bed.finish();
     }
@@ -321,7 +322,7 @@ impl Subject for Mooncake {
     fn inject(&mut self, member: usize, fault: Fault) -> Result<()> {
         match fault {
             Fault::Kill => {
-                // Not waiting for its end: the clock runs from the signal.
+                // Do not wait for the process to exit, because the measured time starts at the signal.
                 self.bed.cluster.masters[member].signal(rustix::process::Signal::KILL)
             }
             Fault::Freeze => self.bed.cluster.masters[member].freeze(),
@@ -341,7 +342,8 @@ impl Subject for Mooncake {
     }
 }
 
-/// Polls the job at `url` until it has completed. It retries errors, but leaves a silent master to the load balancer.
+/// Polls the job at `url` until it has completed. Errors are retried, but it relies on the load balancer to end a
+/// request to an unresponsive master.
 async fn watch(http: &reqwest::Client, url: &str) -> Result<()> {
     let mut since = json!(0);
     loop {
@@ -358,7 +360,7 @@ async fn watch(http: &reqwest::Client, url: &str) -> Result<()> {
     }
 }
 
-/// Makes writes to one master or balancer; their job ids are this prefix and a number.
+/// Returns a function that sends writes to one master or load balancer. Their job ids are `prefix` and a number.
 pub(super) fn writer(
     http: reqwest::Client,
     endpoint: &str,
@@ -376,13 +378,13 @@ pub(super) fn writer(
     }
 }
 
-/// The body of a create, encoded once: what differs from one to the next is the job id, which comes first.
+/// The body of a job creation request, encoded once. Only the job id, which comes first, differs between requests.
 pub(super) struct Create {
     rest: String,
 }
 
 impl Create {
-    /// From a body with whatever job id.
+    /// Encodes `body` without its job id.
     pub(super) fn new(body: &Value) -> Self {
         let mut body = body.clone();
         if let Some(members) = body.as_object_mut() {
@@ -394,18 +396,18 @@ impl Create {
         }
     }
 
-    /// For this job. The alphabet of job ids needs no escapes.
+    /// The body for this job id. Job ids contain no characters that need JSON escaping.
     pub(super) fn body(&self, job_id: &str) -> String {
         format!("{{\"job_id\":\"{job_id}\",{}", self.rest)
     }
 }
 
-/// As the reconciler logs it when it commits it.
+/// Whether this log line of a master says that a node was suspected or declared down.
 fn tells_of_a_lost_node(line: &str) -> bool {
     line.contains("node suspected") || line.contains("node down")
 }
 
-/// Only 201 will do.
+/// Fails unless the response's status is 201.
 pub(super) fn created(answer: Answer) -> Result<Answer> {
     ensure!(answer.status() == StatusCode::CREATED, "{}", answer.status());
     Ok(answer)
@@ -416,7 +418,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_job_id_differs() {
+    fn encoded_bodies_differ_only_in_job_id() {
         let create = Create::new(&json!({"job_id": "first", "model": {"a": 1}}));
         for id in ["job-1", "job-2"] {
             let body: Value = serde_json::from_str(&create.body(id)).unwrap();

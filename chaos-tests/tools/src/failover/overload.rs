@@ -1,13 +1,11 @@
-//! More than the masters can do: thousands of open long polls and more writes than they take.
+//! Overloads the masters with thousands of open long polls, and more writes than they can accept.
 //!
-//! Three parts, so that none measures another's queue. The generator is a process of its own on one core
-//! ([`generate`]). The probe is a thread that keeps off that core and is served before it is preempted: a small read and
-//! one write ten times a second, as a caller meets the masters. And what decides whether nodes stay up is not looked at
-//! from outside at all: every node measures the round trips of its own heartbeats, and its `/metrics` are read before
-//! and after.
+//! The benchmark has three parts, so that none measures another's queue. The [`generator`] is a separate process on one
+//! core. The probe is a high-priority thread on the other cores, which sends a small read and a write ten times a
+//! second, like an ordinary caller. Heartbeats, which decide whether nodes stay up, are timed by the nodes themselves,
+//! whose `/metrics` are read before and after the load.
 //!
-//! Not measured: machines. Masters, nodes and generator share this one's cores, so that the masters have less than a
-//! machine each.
+//! The masters, nodes and generator share this machine's cores, so each master has less than a whole machine.
 
 use super::{
     GIVE_UP, Mooncake, Subject, generator,
@@ -30,62 +28,64 @@ use tokio::{
     process::{Child, ChildStdin, ChildStdout},
 };
 
-/// Nodes: enough heartbeats for a 99th percentile of a minute.
+/// The number of nodes, which gives enough heartbeats in a minute for a 99th percentile.
 const NODES: usize = 4;
-/// Between two probes of each kind.
+/// The interval between two probes of each kind.
 const PROBE_EVERY: Duration = Duration::from_millis(100);
-/// The probe's own threads run before others that want its core: it measures the masters, not its turn.
+/// The probe's nice value. The raised priority keeps its own scheduling delay out of the measurement.
 const PROBE_NICENESS: i32 = -15;
-/// One of a second is sent by each node per second (`heartbeat_interval`).
+/// The interval between a node's heartbeats (`heartbeat_interval`).
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 const HEARTBEAT: &str = "mooncake_client_heartbeat_seconds_bucket{le=\"";
-/// How long the generator may take beyond the load: it opens the polls first, and at the end waits for answers.
+/// The time allowed to the generator beyond the load's duration, for opening the long polls and awaiting the last
+/// responses.
 const GENERATOR_SPARE: Duration = Duration::from_secs(90);
 
-/// How long heartbeats are looked at after the load.
+/// How long heartbeats are still measured after the load.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
-/// What to offer.
+/// The load to generate.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Long polls open at once, spread over the masters.
+    /// The number of concurrent long polls, spread over the masters.
     pub polls: usize,
     /// Writes offered per second, spread over the masters.
     pub writes_per_s: u32,
-    /// For how long.
+    /// How long writes are sent.
     pub lasts: Duration,
-    /// The generator's.
+    /// The CPU core to which the generator is pinned.
     pub core: usize,
 }
 
-/// What came of it.
+/// The results of one overload run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
-    /// As the generator saw it.
+    /// The generator's own results.
     pub generated: Generated,
     /// Peak resident memory of each master.
     pub peak_memory_bytes: Vec<u64>,
-    /// Terms before and after: equal if there was no election.
+    /// The Raft terms before and after the load. They are equal if there was no election.
     pub terms: (u64, u64),
     /// How many times a node was suspected or declared down.
     pub nodes_lost: u64,
-    /// Of the nodes, during the load.
+    /// The nodes' heartbeat round-trip times during the load.
     pub heartbeats: Heartbeats,
-    /// How many there should be at least.
+    /// The minimum number of heartbeats expected during the load.
     pub heartbeats_due: u64,
-    /// Those of the moments after it, when all polls hang up at once.
+    /// The heartbeat round-trip times just after the load, when all long polls disconnect simultaneously.
     pub heartbeats_after: Heartbeats,
-    /// Small reads at the leader: latencies, sorted, of those answered with 200.
+    /// The latencies of the probe's reads from the leader that got 200, sorted.
     pub reads: Vec<Duration>,
-    /// Reads that were answered with something else, or not.
+    /// The number of the probe's reads that got another status, or no response.
     pub reads_failed: u64,
-    /// Writes at the leader: latencies, sorted, of those answered with 201.
+    /// The latencies of the probe's writes to the leader that got 201, sorted.
     pub writes: Vec<Duration>,
-    /// Writes that were refused, or not answered.
+    /// The number of the probe's writes that were refused, or got no response.
     pub writes_refused: u64,
 }
 
-/// Offers the load and looks at what it does. `program` is started as the generator, see [`generate`].
+/// Applies the load to a new cluster, and measures its effects. The current executable is started again as the
+/// [`generator`].
 pub async fn overload(load: Load, mut progress: impl FnMut()) -> Result<Outcome> {
     let mut subject = Mooncake::start_with(NODES).await?;
     subject.begin_series();
@@ -140,7 +140,7 @@ async fn settled(subject: &mut Mooncake) -> Result<(usize, u64)> {
         .context("the masters do not settle")?
 }
 
-/// This program again, as the generator.
+/// The generator's process, which runs the current executable.
 struct Generator {
     child: Child,
     input: ChildStdin,
@@ -154,7 +154,8 @@ impl Generator {
             .arg(generator::FLAG)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        // SAFETY: prctl is async-signal-safe; the kernel ends the generator with this thread, which waits for it.
+        // SAFETY: the closure only calls prctl, which is async-signal-safe and so may run between fork and exec. The
+        // kernel then kills the generator when this thread exits, and this thread waits for the generator.
         unsafe {
             command.pre_exec(|| {
                 let signal = Some(rustix::process::Signal::KILL);
@@ -172,7 +173,7 @@ impl Generator {
         Ok(Self { child, input, output })
     }
 
-    /// What came of the offer. The polls are open until [`Generator::hang_up`].
+    /// Waits for the generator's results. Its long polls stay open until [`Generator::hang_up`].
     async fn answer(&mut self, deadline: Duration, progress: &mut impl FnMut()) -> Result<Generated> {
         let mut line = String::new();
         {
@@ -209,7 +210,7 @@ impl Generator {
     }
 }
 
-/// What the probe saw.
+/// The probe's latencies and failure counts.
 #[derive(Default)]
 struct Probed {
     reads: Vec<Duration>,
@@ -227,14 +228,14 @@ impl Probe {
     fn start(subject: &Mooncake, leader: &str, job: &str, not_on: usize) -> Result<Self> {
         let stop = Arc::new(AtomicBool::new(false));
         let read = format!("{leader}{}/{job}", super::mooncake::JOBS);
-        // A client of its own: its connections do not queue behind others.
+        // Use a separate HTTP client, so that the probe's requests do not queue behind others.
         let http = crate::cluster::http_client()?;
         let write = super::mooncake::writer(http.clone(), leader, &subject.body(), "probe-".into());
         let thread = std::thread::Builder::new().name("probe".into()).spawn({
             let stop = Arc::clone(&stop);
             move || {
                 generator::keep_off(not_on)?;
-                // Refused without the right to it: then the numbers hold the probe's turns too.
+                // This fails without the privilege. The latencies then include the probe's own scheduling delay.
                 let _ = rustix::process::setpriority_process(None, PROBE_NICENESS);
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
@@ -288,7 +289,8 @@ async fn probe(
     probed
 }
 
-/// Round trips by the upper end of their bucket, in microseconds; `u64::MAX`: slower than all.
+/// A histogram of heartbeat round-trip times: the count for each bucket's upper bound in microseconds. `u64::MAX` is
+/// the overflow bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Heartbeats(BTreeMap<u64, u64>);
 
@@ -329,12 +331,13 @@ impl Heartbeats {
         self
     }
 
-    /// All of them.
+    /// The total number of heartbeats.
     pub fn count(&self) -> u64 {
         self.0.values().sum()
     }
 
-    /// No more than this for the share `p` of them; `None`: slower than the last bucket's end, or there are none.
+    /// The upper bound of the bucket that contains quantile `p`. `None` if that is the overflow bucket, or if there are
+    /// no heartbeats.
     pub fn at_most(&self, p: f64) -> Option<Duration> {
         let rank = (p * self.count() as f64).ceil() as u64;
         let mut seen = 0;
@@ -349,12 +352,12 @@ impl Heartbeats {
 }
 
 impl Outcome {
-    /// The probe's read below which the share `p` is.
+    /// The latency of the probe's reads at quantile `p` (0 to 1).
     pub fn read_at(&self, p: f64) -> Duration {
         percentile(&self.reads, p)
     }
 
-    /// The probe's write below which the share `p` of the acknowledged ones is.
+    /// The latency of the probe's acknowledged writes at quantile `p` (0 to 1).
     pub fn write_at(&self, p: f64) -> Duration {
         percentile(&self.writes, p)
     }
@@ -365,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn heartbeats_of_all_nodes_since_the_start_of_the_load() {
+    fn heartbeat_histogram_sums_nodes_and_subtracts_earlier_counts() {
         let text = |counts: [u64; 3]| {
             let [a, b, all] = counts;
             format!(

@@ -1,4 +1,4 @@
-//! What a run measured, as a table for people and as lines of JSON for programs, complete at every moment.
+//! The failover benchmark's results, as tables or as JSON lines. The report can be printed at any point during a run.
 
 use super::{Cost, Event, Fault, HandOver};
 use crate::report::{cores, load_average, machine_line, ms, percentile, right, table};
@@ -10,35 +10,37 @@ use std::{
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
-/// What is promised of a leader that is killed: its host refuses connections at once (p50, p99).
+/// The target failover times after the leader is killed. Its host refuses connections immediately, so detection is
+/// fast.
 const KILLED: Targets = Targets {
     p50: Duration::from_millis(150),
     p99: Duration::from_millis(700),
 };
-/// Of one that is frozen or cut off: nothing but its silence tells.
+/// The target failover times after the leader is frozen or cut off, which only a timeout can detect.
 const SILENT: Targets = Targets {
     p50: Duration::from_millis(250),
     p99: Duration::from_millis(1200),
 };
-/// The 99th percentile of writes during a planned hand-over, of which none may fail.
+/// The limit on the p99 write latency during a planned leadership transfer. No write may fail.
 const HAND_OVER_P99: Duration = Duration::from_millis(100);
 
-/// Until a new job has completed: always with a hung disk, and in the median after a kill or a silent fault.
+/// The limits on the time until a new job has completed. With a hung disk, the limit applies to the p99. After a kill,
+/// a freeze or a cut-off, it applies to the median.
 const HUNG_DISK: Duration = Duration::from_secs(5);
 const JOB_AFTER_KILL: Duration = Duration::from_millis(300);
 const JOB_AFTER_SILENCE: Duration = Duration::from_secs(1);
 
-/// Until every long poll has returned.
+/// The limit on the time from a fault until every long poll has returned.
 const SLOWEST_POLL: Duration = Duration::from_secs(5);
 
-/// The times that one fault cost, counted from the fault.
+/// The recovery times after one fault, measured from the fault.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Times {
-    /// Until a write was acknowledged.
+    /// The time until a write was acknowledged.
     pub write: Duration,
-    /// Until a new job had completed.
+    /// The time until a new job had completed.
     pub job: Option<Duration>,
-    /// Until the last long poll had learned of the end of a job that began before the fault.
+    /// The time until the last long poll had seen the end of a job that began before the fault.
     pub poll: Option<Duration>,
 }
 
@@ -64,16 +66,16 @@ impl Event {
     }
 }
 
-/// What became of the targets.
+/// The result of checking the measurements against the targets.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Verdict {
-    /// A line for each that was missed, or of which there is no sample.
+    /// One message for each target that was missed, or that has no sample.
     pub missed: Vec<String>,
 }
 
 impl Verdict {
-    /// `sorted` against one target. By the nearest rank: a p99 of fewer than a hundred samples is their largest, so that
-    /// few are judged more strictly, never less.
+    /// Checks quantile `p` of `sorted` against `target`. It uses the nearest rank, so the p99 of fewer than a hundred
+    /// samples is their maximum, and having few samples never makes the check more lenient.
     fn percentile(&mut self, what: &str, sorted: &[Duration], p: f64, target: Duration) {
         let name = format!("p{:.0}", p * 100.0);
         if sorted.is_empty() {
@@ -89,17 +91,17 @@ impl Verdict {
     }
 }
 
-/// See the module docs.
+/// The results of a failover benchmark so far.
 #[derive(Debug)]
 pub struct Report {
     began: Instant,
     load_before: f64,
     interval: Duration,
-    /// What was asked for: faults of each kind per cluster.
+    /// The planned number of faults of each kind, per cluster.
     planned: Vec<(Event, usize)>,
     clusters: Vec<Cluster>,
     costs: Vec<(HandOver, Cost)>,
-    /// Every sample as it comes, if wanted.
+    /// The file to which each sample is appended immediately, if one was requested.
     samples: Option<File>,
 }
 
@@ -107,9 +109,9 @@ pub struct Report {
 struct Cluster {
     name: String,
     rows: Vec<Row>,
-    /// Whether the targets are its targets.
+    /// Whether the benchmark's targets apply to this cluster.
     judged: bool,
-    /// Elections while no fault was under way.
+    /// The number of elections while no fault was active.
     at_rest: u64,
     error: Option<String>,
 }
@@ -118,22 +120,22 @@ struct Cluster {
 struct Row {
     fault: Event,
     samples: Vec<Duration>,
-    /// Until a new job had completed; sorted.
+    /// The times from each fault until a new job had completed, sorted.
     jobs: Vec<Duration>,
     slowest_poll: Option<Duration>,
-    /// Terms beyond the one that a fault needs, until the first acknowledgement.
+    /// The number of extra terms until the first acknowledgement, beyond the one that each fault needs.
     more_terms: u64,
-    /// Terms from there until the lost leader was back.
+    /// The number of further terms between the first acknowledgement and the former leader's return.
     on_return: u64,
 }
 
-/// Seconds since 1970, as the samples say it.
+/// Converts the time to seconds since the Unix epoch, as written in the samples file.
 fn unix_s(at: SystemTime) -> f64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64()
 }
 
 impl Report {
-    /// Nothing yet. Samples are appended to the file as lines of JSON.
+    /// Creates an empty report. Samples are appended to the `samples` file as JSON lines.
     pub fn new(planned: &[(Fault, usize)], interval: Duration, samples: Option<File>) -> Self {
         Self {
             began: Instant::now(),
@@ -237,7 +239,7 @@ impl Report {
         }
     }
 
-    /// Of Mooncake.
+    /// Records the results of Mooncake's planned leadership transfers.
     pub fn cost(&mut self, how: HandOver, cost: Cost) {
         for one in &cost.each {
             self.write_sample(&json!({
@@ -252,12 +254,12 @@ impl Report {
         self.costs.push((how, cost));
     }
 
-    /// The errors of clusters that fell out.
+    /// The errors of the clusters that dropped out of the run.
     pub fn errors(&self) -> Vec<String> {
         self.clusters.iter().filter_map(|c| c.error.clone()).collect()
     }
 
-    /// For people.
+    /// Formats the report as text with tables.
     pub fn text(&self) -> String {
         let mut text = String::new();
         if !self.planned.is_empty() {
@@ -286,7 +288,7 @@ impl Report {
         text
     }
 
-    /// What was measured against what is promised.
+    /// Checks the measurements against the targets.
     pub fn verdict(&self) -> Verdict {
         let mut verdict = Verdict::default();
         for cluster in self.clusters.iter().filter(|cluster| cluster.judged) {
@@ -336,14 +338,14 @@ impl Report {
         verdict
     }
 
-    /// Of the first cluster that is not judged, which is etcd with its default timers if that ran.
+    /// The median time of the first baseline cluster, which is etcd with its default timers if that ran.
     fn median_of_etcd(&self, fault: Event) -> Option<Duration> {
         let etcd = self.clusters.iter().find(|cluster| !cluster.judged)?;
         let sorted = etcd.rows.iter().find(|row| row.fault == fault)?.sorted();
         (!sorted.is_empty()).then(|| percentile(&sorted, 0.5))
     }
 
-    /// For programs: one object per row and line.
+    /// Formats the report as JSON: one object that describes the run, and one for each row.
     pub fn json_lines(&self) -> Vec<Value> {
         let verdict = self.verdict();
         let mut lines = vec![json!({
@@ -394,7 +396,7 @@ impl Report {
     }
 
     fn rows(&self) -> impl Iterator<Item = (&Cluster, &Row, usize)> {
-        // By fault, so that clusters stand side by side.
+        // Order the rows by fault, so that the clusters to compare are adjacent.
         self.planned.iter().flat_map(|(fault, planned)| {
             self.clusters.iter().flat_map(move |cluster| {
                 let rows = cluster.rows.iter().filter(move |row| row.fault == *fault);
@@ -500,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_is_cut_short_says_so() {
+    fn interrupted_run_reports_sample_counts_and_failed_clusters() {
         let mut report = Report::new(
             &[(Fault::Kill, 300), (Fault::Freeze, 0)],
             Duration::from_secs(10),
@@ -527,7 +529,7 @@ mod tests {
         assert_eq!(lines[2]["times"], 0);
     }
 
-    /// As many samples, one of which takes `worst`.
+    /// Adds `count` samples of a leader kill. The first two take `worst_ms`, and the others `usual_ms`.
     fn killed(report: &mut Report, name: &str, count: usize, usual_ms: u64, worst_ms: u64) {
         for i in 0..count {
             let took = if i < 2 { worst_ms } else { usual_ms };
@@ -542,7 +544,7 @@ mod tests {
     }
 
     #[test]
-    fn every_missed_target_has_a_line() {
+    fn each_missed_target_is_reported_except_for_baselines() {
         let mut good = report(true);
         killed(&mut good, "a", 100, 150, 700);
         good.cost(HandOver::Stop, cost(&[], 100));
@@ -573,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn hung_disk_is_judged_against_etcd_and_a_freeze_by_the_next_job_and_the_polls() {
+    fn hung_disk_slower_than_etcd_or_slow_job_or_poll_after_freeze_misses_target() {
         for (hung_ms, job_ms, poll_ms, misses) in [
             (1500, 1000, 5000, 0),
             (1501, 1000, 5000, 1),
@@ -599,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn few_samples_are_judged_by_their_largest_and_none_is_a_miss() {
+    fn p99_of_few_samples_is_their_maximum_and_no_samples_miss_the_target() {
         let mut few = report(true);
         killed(&mut few, "a", 5, 100, 700);
         assert_eq!(few.verdict(), Verdict::default());
@@ -612,7 +614,7 @@ mod tests {
         assert!(missed.len() == 2 && missed.iter().all(none), "{missed:?}");
     }
 
-    /// A hundred writes during the hand-over, of which two take `worst_ms`.
+    /// A hundred writes during a leadership transfer, of which two take `worst_ms`.
     fn cost(failed: &[&str], worst_ms: u64) -> Cost {
         let mut during = vec![Duration::from_millis(10); 98];
         during.extend([Duration::from_millis(worst_ms); 2]);

@@ -1,11 +1,11 @@
-//! The schedule: several clusters side by side lose their leaders in turn.
+//! Schedules the faults: several clusters run concurrently, and lose their leaders one at a time.
 //!
-//! A round is one fault for each cluster, spread evenly over the interval. Everything of one fault happens in its
-//! cluster's turn: caught up, load, fault, first acknowledgement, load for a moment longer, healed, caught up again.
-//! A turn that takes longer than its share delays those behind it: faults of one cluster are *at least* the interval
-//! apart. The kinds of faults are mixed, so that a run that is cut short has some of each.
+//! A round has one fault for each cluster, spread evenly over the interval. In its turn, a cluster catches up, gets
+//! load, suffers the fault, acknowledges a first write, gets load a little longer, is healed, and catches up again. A
+//! turn that overruns delays the later ones, so one cluster's faults are *at least* the interval apart. The kinds of
+//! faults are interleaved, so that an interrupted run has some of each.
 //!
-//! Terms are looked at between the turns too: one that rose with no fault under way is an election nobody caused.
+//! Terms are also compared between turns. An increase while no fault was active is a spurious election.
 
 use super::{Event, Fault, GIVE_UP, MAX_WRITES, Report, Subject, WRITE_EVERY, WRITE_TIMEOUT, report::Times};
 use anyhow::{Context, Result, bail, ensure};
@@ -19,24 +19,24 @@ use tokio::{
     task::JoinSet,
 };
 
-/// Writes come for so long before a fault; what they warm up (connections, caches) is warm by then.
+/// Writes are sent for this long before a fault, to warm up connections and caches.
 const LOAD_BEFORE: Duration = Duration::from_secs(1);
 /// The fault and the writes last this long after the first acknowledgement. A leader that returned within the 1 s timeout of a
 /// health check would count as slow, which turns off early elections for the next samples.
 const LOAD_AFTER: Duration = Duration::from_millis(1200);
 /// A blocked log is watched for this long.
 const BLOCKED_FOR: Duration = Duration::from_secs(2);
-/// From the first acknowledgement until one completes, new jobs start at this interval.
+/// After the first acknowledged write, new jobs are started at this interval until one completes.
 const JOB_EVERY: Duration = Duration::from_millis(100);
-/// Faults come up to this much later than the schedule says, so that they are in step with nothing.
+/// The maximum delay added to each fault, in milliseconds, so that faults are not synchronized with any timer.
 const JITTER_MS: u64 = 97;
 
 /// How many faults of each kind each cluster gets.
 #[derive(Clone, Copy, Debug)]
 pub struct Counts {
-    /// kill -9.
+    /// The number of kills with SIGKILL.
     pub kills: usize,
-    /// SIGSTOP, and as many times cut off.
+    /// The number of freezes with SIGSTOP, which is also the number of network cut-offs.
     pub silences: usize,
 }
 
@@ -44,17 +44,17 @@ pub struct Counts {
 #[derive(Clone, Debug)]
 pub struct Plan {
     rounds: Vec<Event>,
-    /// From one fault of a cluster to its next.
+    /// The time from one fault of a cluster to its next.
     pub interval: Duration,
 }
 
 impl Plan {
-    /// Each kind spread evenly over the whole.
+    /// Creates a plan in which each kind of fault is spread evenly over the run.
     pub fn new(counts: Counts, interval: Duration) -> Self {
         Self::with_sickness(counts, 0, interval)
     }
 
-    /// Also with this many hung disks, and as many blocked logs.
+    /// Like [`Self::new`], plus `sicknesses` hung disks and as many blocked logs.
     pub fn with_sickness(counts: Counts, sicknesses: usize, interval: Duration) -> Self {
         let kinds = [
             (Event::HungDisk, sicknesses),
@@ -63,7 +63,7 @@ impl Plan {
             (Event::Lost(Fault::Freeze), counts.silences),
             (Event::Lost(Fault::CutOff), counts.silences),
         ];
-        // Number i of n belongs at (2i + 1) / 2n of the whole.
+        // Place fault i of n at the fraction (2i + 1) / 2n of the run.
         let mut places: Vec<(f64, Event)> = kinds
             .into_iter()
             .flat_map(|(fault, n)| (0..n).map(move |i| ((2 * i + 1) as f64 / (2 * n) as f64, fault)))
@@ -93,8 +93,8 @@ impl Plan {
     }
 }
 
-/// Carries the plan out. What it measures is in `report` at every moment. A cluster that does not come back is out from
-/// then on, and its error is in the report.
+/// Runs the plan, and adds each result to `report` immediately. A cluster that does not recover is dropped from the
+/// run, and its error is recorded in the report.
 pub async fn run(
     subjects: &mut [&mut dyn Subject],
     plan: &Plan,
@@ -109,7 +109,7 @@ pub async fn run(
     .await
 }
 
-/// Like [`run`], with progress for sick leaders too.
+/// Like [`run`], but also reports progress for hung disks and blocked logs.
 pub async fn run_events(
     subjects: &mut [&mut dyn Subject],
     plan: &Plan,
@@ -127,7 +127,7 @@ pub async fn run_events(
         for (subject, seat) in subjects.iter_mut().zip(&mut states) {
             let Some(state) = seat else { continue };
             tokio::time::sleep(slot.saturating_duration_since(Instant::now())).await;
-            // Late for whatever reason: all that follows is as late.
+            // If this turn starts late, shift all later turns by the same delay.
             slot = slot.max(Instant::now()) + share;
             match turn(*subject, state, *fault, round as u64, report).await {
                 Ok(took) => progress(&subject.name(), *fault, took),
@@ -143,11 +143,11 @@ pub async fn run_events(
 #[derive(Default)]
 struct State {
     writes: u64,
-    /// As last seen, with all faults healed.
+    /// The last term observed while all faults were healed.
     term: Option<u64>,
 }
 
-/// What one write brought.
+/// The timing and term of one acknowledged write.
 #[derive(Clone, Copy, Debug)]
 struct Acknowledged {
     sent: Instant,
@@ -168,7 +168,7 @@ async fn turn(
         report.lock().at_rest(&name, term.saturating_sub(before));
     }
     let (times, led) = lose(subject, state, fault, leader, term, round).await?;
-    // Healed whatever came of it was done inside; the rest belongs to this fault.
+    // `lose` has already healed the fault. Any further terms until the cluster settles are attributed to this fault.
     let (_, after) = settled(subject).await?;
     state.term = Some(after);
     report.lock().sample(
@@ -187,7 +187,8 @@ async fn settled(subject: &mut dyn Subject) -> Result<(usize, u64)> {
         .with_context(|| format!("{} does not settle within {GIVE_UP:?}", subject.name()))?
 }
 
-/// Load, fault, first acknowledgement, heal: how long it took, and the term that the acknowledgement carried.
+/// Sends writes, injects the fault, waits for the first acknowledgement, and heals the fault. Returns the recovery
+/// times and the term of that acknowledgement.
 async fn lose(
     subject: &mut dyn Subject,
     state: &mut State,
@@ -202,7 +203,7 @@ async fn lose(
     let mut writes = JoinSet::new();
     let mut ticks = tokio::time::interval(WRITE_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // A multiple of a prime: spread over the whole range, in step with no interval.
+    // Multiplying by a prime spreads the jitter over its whole range, without matching any timer's interval.
     let jitter = Duration::from_micros(round * 7_919 % (JITTER_MS * 1_000));
     let moment = tokio::time::sleep(LOAD_BEFORE + jitter);
     let end = tokio::time::sleep(LOAD_BEFORE + jitter + GIVE_UP);
@@ -269,7 +270,7 @@ async fn lose(
             Some(_) = writes.join_next() => {}
         }
     }
-    // What is still under way hangs at the lost leader; the others' turn shall not hear of it.
+    // Abort the writes still stuck at the lost leader, so that they do not affect the next cluster's turn.
     writes.shutdown().await;
     if let (Event::BlockedLog, Some((longest, _))) = (fault, &mut first) {
         *longest = last_write.elapsed().max(*longest);
@@ -294,7 +295,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plan_that_is_cut_short_has_some_of_each() {
+    fn plan_spreads_each_kind_of_fault_evenly_over_the_run() {
         let counts = Counts {
             kills: 30,
             silences: 3,

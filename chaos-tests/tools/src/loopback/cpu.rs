@@ -27,7 +27,7 @@ impl Cpu {
     }
 
     fn read(pid: u32, parse: fn(&str) -> Option<(u64, u64)>) -> Result<Self> {
-        // SAFETY: asks for a constant.
+        // SAFETY: `sysconf` takes no pointers, and only returns a constant.
         let ticks_per_s = unsafe { libc::sysconf(libc::_SC_CLK_TCK) }.max(1) as f64;
         let process = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let machine = std::fs::read_to_string("/proc/stat")?;
@@ -58,12 +58,13 @@ impl Sub for Cpu {
     }
 }
 
-/// User and system ticks (proc_pid_stat(5): fields 14 and 15; the name may hold anything).
+/// Parses the user and system ticks, which are fields 14 and 15 in proc_pid_stat(5). The process name before them may
+/// contain any character.
 fn of_process(stat: &str) -> Option<(u64, u64)> {
     ticks(stat, 14)
 }
 
-/// The field with the number `first`, and the next one.
+/// Parses field number `first` of `/proc/PID/stat`, and the next field.
 fn ticks(stat: &str, first: usize) -> Option<(u64, u64)> {
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(first - 3);
     Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))

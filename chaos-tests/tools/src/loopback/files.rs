@@ -57,7 +57,8 @@ pub(super) fn read(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Leaves the files at or below `path` in the same cache state, however they were written.
+/// Evicts the files at or below `path` and reads them again, so that their cache state does not depend on how they were
+/// written.
 pub(super) fn reload(path: &Path) -> Result<()> {
     evict(path)?;
     read(path)

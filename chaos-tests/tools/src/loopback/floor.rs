@@ -1,4 +1,5 @@
-//! The floor's two ends, each a process of its own: this program with [`FLAG`] first.
+//! The floor: a minimal sender and receiver, which give the lower bound on a transfer's cost. Each is a separate
+//! process that runs this program with [`FLAG`].
 
 use super::{Cpu, RECEIVER, SEED, Sample, Sender, Setup, files::SenderFile};
 use crate::{
@@ -23,7 +24,7 @@ use std::{
 };
 use tokio::io::AsyncReadExt;
 
-/// The first argument of an end; the second one is its order.
+/// The first argument of the floor's sender or receiver. The second is its parameters as JSON.
 pub const FLAG: &str = "--as-floor";
 const PORT: u16 = 7002;
 const HUGE_PAGE_BYTES: usize = 2 << 20;
@@ -32,7 +33,7 @@ const DIRECT_WRITE_BYTES: u64 = 4 << 20;
 /// A direct write blocks its thread, so more threads are needed to keep both the cores and the disk busy.
 pub(super) const DIRECT_STREAMS_FACTOR: usize = 4;
 
-/// What one end does.
+/// The parameters of the floor's sender or receiver.
 #[derive(Debug, Serialize, Deserialize)]
 struct Order {
     receives: bool,
@@ -57,7 +58,7 @@ impl Order {
     }
 }
 
-/// The whole life of one end. Each prints what it took.
+/// Runs the floor's sender or receiver, and prints its measurements as JSON.
 pub fn main(order: Option<String>) -> Result<()> {
     let order = order.with_context(|| format!("{FLAG} needs an order"))?;
     let order: Order = serde_json::from_str(&order).context("the order")?;
@@ -101,7 +102,8 @@ pub(super) async fn transfer(
             piped: true,
         })
     };
-    // The product's seed sends from its store, and the cost of `sendfile` depends on the file system.
+    // Put the file in the seed's store, from which Mooncake's seed also sends, because the cost of `sendfile` depends
+    // on the file system.
     let stored = SenderFile::create(model, bed.cluster.roots[SEED].join("floor.bin"))?;
     let mut receiver = Tool::start(start(RECEIVER, "floor-receiver", order(true, &written))?)?;
     receiver.listens(PORT).await?;
@@ -112,7 +114,7 @@ pub(super) async fn transfer(
     Ok(sample)
 }
 
-/// What an end printed when it was done.
+/// Waits for the sender or receiver to exit, and parses the JSON that it printed.
 async fn said<T: DeserializeOwned>(end: &mut Tool) -> Result<T> {
     let mut said = String::new();
     end.stdout()?.read_to_string(&mut said).await?;
@@ -120,7 +122,7 @@ async fn said<T: DeserializeOwned>(end: &mut Tool) -> Result<T> {
     serde_json::from_str(&said).with_context(|| format!("{} said '{said}'", end.name()))
 }
 
-/// Stream `i` of `n` carries the blocks `i`, `i + n`, … in this order.
+/// The offset and length of each block that a stream carries. Stream `i` of `n` carries blocks `i`, `i + n`, and so on.
 fn blocks(order: &Order, stream: u64) -> impl Iterator<Item = (u64, usize)> + use<> {
     let (size, block, streams) = (order.size_bytes, order.write_bytes(), order.streams);
     (stream..size.div_ceil(block))
@@ -133,10 +135,10 @@ fn receive(order: &Order) -> Result<Sample> {
     let connections = (0..order.streams).map(|_| Ok(listener.accept()?.0));
     let connections: Vec<TcpStream> = connections.collect::<Result<_>>()?;
     let (began, before) = (Instant::now(), Cpu::of(std::process::id())?);
-    // Counted, as the product's is.
+    // Creating the file is part of the measured time, as it is for Mooncake.
     let file = File::create(&order.file)?;
     file.set_len(order.size_bytes)?;
-    // As the product does; not every filesystem can.
+    // Preallocate the file, as Mooncake does. Errors are ignored, because not every file system supports this.
     if rustix::fs::fstatfs(&file)?.f_type != libc::TMPFS_MAGIC {
         let _ = rustix::fs::fallocate(&file, rustix::fs::FallocateFlags::empty(), 0, order.size_bytes);
     }
@@ -167,7 +169,8 @@ fn receive(order: &Order) -> Result<Sample> {
     })
 }
 
-/// Reads each block, hashes it while it is in the cache, and writes it. The tail never goes to `direct`.
+/// Reads each block, hashes it while it is in the CPU cache, and writes it. A final partial write goes to `file`, never
+/// to `direct`.
 fn take(order: &Order, mut connection: TcpStream, file: &File, direct: Option<&File>) -> Result<()> {
     let mut number = [0; 8];
     connection.write_all(b"!")?;
@@ -177,7 +180,8 @@ fn take(order: &Order, mut connection: TcpStream, file: &File, direct: Option<&F
     let start = memory.as_ptr().align_offset(HUGE_PAGE_BYTES);
     let buffer = &mut memory[start..start + write_bytes];
     if order.direct {
-        // SAFETY: the range is the buffer, and this advice does not change its contents.
+        // SAFETY: the range is exactly `buffer`, which is borrowed exclusively from the local `memory` and outlives the
+        // call. `MADV_HUGEPAGE` does not change its contents.
         unsafe { libc::madvise(buffer.as_mut_ptr().cast(), buffer.len(), libc::MADV_HUGEPAGE) };
     }
     for (at, len) in blocks(order, u64::from_le_bytes(number)) {
@@ -221,7 +225,7 @@ fn send(order: &Order) -> Result<Sender> {
 }
 
 fn give(order: &Order, stream: u64, mut connection: TcpStream, file: &File) -> Result<()> {
-    // The receiver's clock is running when it says so.
+    // Wait for the receiver's signal that its clock has started.
     connection.read_exact(&mut [0])?;
     connection.write_all(&stream.to_le_bytes())?;
     if order.cipher {
@@ -276,12 +280,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_received_is_what_is_sent() {
+    fn buffered_floor_copies_the_file_unchanged() {
         copy(100_003, false, false);
     }
 
     #[test]
-    fn direct_floor_writes_whole_units_and_the_tail() {
+    fn direct_floor_copies_full_writes_and_partial_tail_unchanged() {
         copy(DIRECT_WRITE_BYTES + 100_003, true, false);
     }
 
@@ -309,7 +313,7 @@ mod tests {
         let (receives, sends) = (order(true, &to), order(false, &from));
         std::thread::scope(|scope| {
             let receiver = scope.spawn(|| receive(&receives));
-            // It may not listen yet.
+            // Retry, because the receiver may not be listening yet.
             while send(&sends).is_err() && !receiver.is_finished() {
                 std::thread::yield_now();
             }

@@ -1,19 +1,19 @@
-//! What it costs a receiver to take a model in: CPU time and throughput with nothing shaped, beside a floor that does
-//! the least that any receiver with these digests must do.
+//! Measures a receiver's CPU time and throughput over unshaped links. It is compared with the floor, which does the
+//! minimum that any receiver with the same digests must do.
 //!
-//! Both run between the same two hosts of one testbed, in turn. The seed has the model before: what is measured is the
-//! transfer alone. Of the receiver counts the user and system time of its process, and the softirq time of the whole
-//! machine meanwhile, which the kernel charges to nobody: on both sides alike.
+//! Both run alternately between the same two hosts of one testbed. The seed already has the model, so only the transfer
+//! is measured. For both, the receiver's CPU time is its process's user and system time, plus the whole machine's
+//! softirq time, which the kernel charges to no process.
 //!
-//! The floor reads blocks of the product's size from a socket, computes the product's digest of each, writes it at its
-//! place, and syncs at the end: one thread and one connection for each core, a sender with `sendfile`. It has no
-//! journal, asks nobody, and finds nothing wrong.
+//! The floor reads blocks of Mooncake's size from a socket, computes Mooncake's digest of each, writes it at its
+//! offset, and syncs at the end. It has one thread and one connection per core, and its sender uses `sendfile`. It
+//! keeps no journal, sends no requests, and detects no errors.
 //!
-//! A second floor does the same with direct I/O. Mooncake Store ([`store`]) and XRootD ([`xrootd`]) are measured if they
-//! are installed. Every sender's files are read into the page cache before the clock starts.
+//! A second floor does the same with direct I/O. Mooncake Store ([`store`]) and XRootD ([`xrootd`]) are measured if
+//! they are installed. Every sender's files are read into the page cache before the clock starts.
 //!
-//! The sender's CPU is told beside, for all hosts share the cores of one machine: what it takes the receiver has not. Not
-//! measured: a machine for each host.
+//! The sender's CPU time is reported too, because all hosts share one machine's cores, so the sender takes CPU from the
+//! receiver. Hosts on separate machines are not measured.
 
 mod cpu;
 mod files;
@@ -47,47 +47,47 @@ use std::{
 
 const SEED: usize = 0;
 const RECEIVER: usize = 1;
-/// Room beside the models in a tmpfs.
+/// Extra space in the tmpfs, in addition to the models.
 const MEMORY_SPARE_BYTES: u64 = 256 << 20;
 /// Capacity of a throttled disk beyond twice the model. Its image is sparse.
 const DISK_SPARE_BYTES: u64 = 1 << 30;
-/// One transfer is given up after so long for each GiB, and [`SPARE`].
+/// A transfer times out after this long per GiB, plus [`SPARE`].
 const PATIENCE_PER_GIB: Duration = Duration::from_secs(120);
 const SPARE: Duration = Duration::from_secs(120);
 
-/// What is moved, and how the floor is built.
+/// The parameters of the loopback benchmark.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// Of the model.
+    /// The size of the model.
     pub size_bytes: u64,
-    /// Of the manifests: the product moves the same file once with chunks of each size.
+    /// The manifest chunk sizes. Mooncake transfers a model once with each.
     pub chunks: Vec<u64>,
-    /// Connections and threads of the floor.
+    /// The number of the floor's connections and threads.
     pub streams: usize,
-    /// Whether nodes and floor write to memory.
+    /// Whether the nodes and the floor write to memory instead of the disk.
     pub memory: bool,
 }
 
-/// One transfer.
+/// The measurements of one transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
-    /// From the request (the floor: from the first connection) until all is written and synced. With
-    /// [`Options::baseline`], until it has also been read once.
+    /// The seconds from the request (for the floor, from the first connection) until everything is written and synced.
+    /// With [`Options::baseline`], this includes reading it once.
     pub took_s: f64,
-    /// Of the receiver meanwhile.
+    /// The receiver's CPU time during the transfer.
     pub cpu: Cpu,
-    /// Most memory that the receiver had resident in its life; of Mooncake Store what it receives into, too.
+    /// The peak resident memory of the receiver's process. For Mooncake Store, this includes the destination buffers.
     pub peak_rss_bytes: u64,
-    /// Of the floor and the product.
+    /// The sender's measurements. `None` for Mooncake Store.
     pub sender: Option<Sender>,
 }
 
-/// The other end of a transfer.
+/// The measurements of a transfer's sender.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sender {
-    /// User and system time of its process.
+    /// The user and system time of the sender's process, in seconds.
     pub cpu_s: f64,
-    /// Most memory that it had resident in its life: of the product also while it acquired the model.
+    /// The peak resident memory of the sender's process. For Mooncake, this includes its download from the source.
     pub peak_rss_bytes: u64,
 }
 
@@ -101,24 +101,24 @@ impl Sender {
     }
 }
 
-/// The model, made once.
+/// The loopback benchmark, with its models, which are created once for all runs.
 pub struct Loopback {
     setup: Setup,
     options: Options,
-    /// By chunk size. Their contents differ, or the receiver would reuse its own copy instead of fetching.
+    /// One model for each chunk size. Their contents differ, because the receiver would otherwise reuse its own copy.
     prepared: BTreeMap<u64, Prepared>,
     folder: PathBuf,
-    /// A Python that has Mooncake Store.
+    /// A Python interpreter that has Mooncake Store installed.
     store: Option<PathBuf>,
 }
 
 impl Loopback {
-    /// Makes the model below `folder`. `store`: a Python that has Mooncake Store, which is then measured beside.
+    /// Creates the models in `folder`. If `store` names a Python interpreter with Mooncake Store, that is measured too.
     pub fn prepare(setup: Setup, folder: &Path, store: Option<PathBuf>) -> Result<Self> {
         Self::prepare_shards(setup, 1, folder, store)
     }
 
-    /// [`Self::prepare`] of a model with this many files. The floor always moves one.
+    /// Like [`Self::prepare`], for a model of `shards` files. The floor always transfers a single file.
     pub fn prepare_shards(setup: Setup, shards: u64, folder: &Path, store: Option<PathBuf>) -> Result<Self> {
         let mut prepared = BTreeMap::new();
         for &chunk_bytes in &setup.chunks {
@@ -144,7 +144,7 @@ impl Loopback {
         Self { options, ..self }
     }
 
-    /// Measures every subject once. The order rotates with `turn`, because later transfers find other caches.
+    /// Measures every subject once. The order rotates with `turn`, because earlier transfers affect the caches.
     pub async fn measure(&self, turn: usize) -> Result<Samples> {
         let mut testbeds = self
             .options
@@ -169,7 +169,7 @@ impl Loopback {
             let sample = sample
                 .with_context(|| format!("{} timed out\n{}", subject.name(), bed.cluster.log_tails()))??;
             samples.insert(subject, sample);
-            // The next subject must not pay for deleting this one's files.
+            // Sync now, so that deleting this subject's files does not slow down the next one.
             rustix::fs::syncfs(File::open(&bed.cluster.roots[RECEIVER])?)?;
         }
         bed.finish();
@@ -259,7 +259,7 @@ impl Loopback {
         PATIENCE_PER_GIB * size.div_ceil(1 << 30) as u32 + Duration::from_secs(disk_s) + SPARE
     }
 
-    /// The seed acquires the model first, which does not count.
+    /// Measures one transfer by Mooncake. The seed first downloads the model from the source, which is not timed.
     async fn product(&self, bed: &mut Testbed, chunk_bytes: u64) -> Result<Sample> {
         let (acquire, receive) = (format!("acquire-{chunk_bytes}"), format!("receive-{chunk_bytes}"));
         let base = format!("file://{}/{chunk_bytes}", self.folder.display());

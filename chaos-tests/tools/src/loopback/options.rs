@@ -1,4 +1,4 @@
-//! What a run measures.
+//! The options and subjects of a loopback run.
 
 use super::{Setup, store};
 use crate::{report::size_text, testbed::DirectIo};
@@ -13,7 +13,8 @@ pub struct Options {
     pub tls: bool,
     /// Whether to measure [`Subject::Xrdcp`].
     pub xrdcp: bool,
-    /// Another release's `mooncake_client`. It replaces the floors and peers, and times include the first read.
+    /// Another release's `mooncake_client`, to compare with instead of the floors and other tools. Times then include
+    /// the first read.
     pub baseline: Option<PathBuf>,
     /// The limit on the reads and on the writes of the receiver's disk.
     pub disk_bytes_per_s: Option<u64>,
@@ -68,7 +69,7 @@ pub enum Subject {
     Floor,
     /// The floor that writes with `O_DIRECT`.
     DirectFloor,
-    /// The product.
+    /// Mooncake itself.
     Product {
         /// The manifest's chunk size.
         chunk_bytes: u64,
@@ -116,7 +117,7 @@ impl Subject {
         }
     }
 
-    /// The size of its transfer.
+    /// The number of bytes that this subject transfers.
     pub(super) fn size_bytes(self, setup: &Setup) -> u64 {
         match self {
             Self::Store => setup.size_bytes.min(store::MAX_BYTES),

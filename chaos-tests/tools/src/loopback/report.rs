@@ -1,4 +1,4 @@
-//! CPU seconds per GiB and throughput, the product's by the floor's, for people and for programs.
+//! Reports CPU seconds per GiB and throughput, and Mooncake's ratios to the floor, as text or JSON.
 
 use super::{Options, Sample, Setup, Subject, floor::DIRECT_STREAMS_FACTOR, store};
 use crate::report::{cores, load_average, median_and_worst, right, size_text, table};
@@ -6,30 +6,30 @@ use comfy_table::Cell;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// CPU of the product's receiver by that of the floor's.
+/// The highest allowed ratio of the CPU time of Mooncake's receiver to the floor's.
 const CPU: f64 = 1.5;
-/// Throughput of the product by that of the floor.
+/// The lowest allowed ratio of Mooncake's throughput to the floor's.
 const THROUGHPUT: f64 = 0.9;
-/// Both limits with `--memory`.
+/// The CPU and throughput limits with `--memory`.
 const IN_MEMORY: (f64, f64) = (1.15, THROUGHPUT);
-/// Both limits with direct I/O, relative to the better floor.
+/// The CPU and throughput limits with direct I/O, relative to the better floor.
 const DIRECT: (f64, f64) = (1.3, 0.95);
-/// Throughput with delayed writes and syncs, relative to that without.
+/// The minimum throughput with delayed writes and syncs, relative to that without delays.
 const DELAYED_THROUGHPUT: f64 = 0.8;
-/// Time until the end of the first read, relative to the baseline release.
+/// The maximum time until the end of the first read, relative to the baseline release.
 const FIRST_READ: f64 = 1.05;
-/// Throughput with TLS, relative to plaintext.
+/// The minimum throughput with TLS, relative to plaintext.
 const TLS_THROUGHPUT: f64 = 0.7;
-/// CPU of both ends with TLS, relative to the cipher floor.
+/// The maximum CPU time of both ends with TLS, relative to the cipher floor.
 const TLS_CPU: f64 = 1.2;
-/// Resident memory of the product's receiver, whatever the sizes of model and chunks.
+/// The maximum resident memory of Mooncake's receiver, for any model and chunk size.
 const RSS_MIB: u64 = 256;
 const GIB: f64 = (1u64 << 30) as f64;
 
 /// One run of all subjects.
 pub type Samples = BTreeMap<Subject, Sample>;
 
-/// Complete at every moment.
+/// The results so far. The report can be printed at any point during a run.
 #[derive(Debug)]
 pub struct Report {
     setup: Setup,
@@ -40,7 +40,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Nothing yet of so many runs.
+    /// Creates an empty report for `runs` planned runs.
     pub fn new(setup: Setup, runs: usize) -> Self {
         Self {
             setup,
@@ -133,7 +133,7 @@ impl Report {
         })
     }
 
-    /// What is not as it must be.
+    /// Returns one message for each missed target.
     pub fn broken(&self) -> Vec<String> {
         let (max_cpu, min_throughput) = self.limits();
         let mut broken = Vec::new();
@@ -205,7 +205,7 @@ impl Report {
         broken
     }
 
-    /// For people.
+    /// Formats the report as text with a table.
     pub fn text(&self) -> String {
         let mut table = table(&[
             "receiver",
@@ -317,7 +317,7 @@ impl Report {
         text
     }
 
-    /// For programs: one object per run and side, and one for each size of chunks that compares.
+    /// Formats the report as JSON: one object per run and subject, and one with the ratios for each chunk size.
     pub fn json_lines(&self) -> Vec<Value> {
         let mut lines = Vec::new();
         for (side, sample) in self.measured.iter().flatten() {
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn medians_by_the_floor() {
+    fn report_compares_mooncake_medians_with_floor_medians() {
         let good = (sample(2.0, 1.0), sample(2.2, 1.8));
         let outlier = (sample(2.0, 1.0), sample(9.0, 9.0));
         let all = report(&[good, outlier, good]);
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn direct_io_must_beat_both_peers_per_gib() {
+    fn direct_io_must_beat_store_in_cpu_per_gib_and_xrdcp_in_throughput() {
         assert_eq!(missed(DirectIo::On, 2, Subject::Store, 1.0, 2.1).len(), 0);
         assert_eq!(missed(DirectIo::On, 2, Subject::Store, 1.0, 1.9).len(), 1);
         assert_eq!(missed(DirectIo::On, 20, Subject::Store, 1.0, 1.9).len(), 0);
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn variants_are_compared_with_the_product() {
+    fn tls_delayed_and_baseline_runs_are_compared_with_plain_mooncake() {
         for (subject, passing_s, failing_s) in [
             (Subject::Tls, 2.8, 2.9),
             (Subject::Delayed, 2.4, 2.6),
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn each_size_of_chunks_is_judged() {
+    fn each_chunk_size_is_checked_separately() {
         let mut all = report(&[(sample(2.0, 1.0), sample(2.0, 1.0))]);
         all.setup.chunks.push(1 << 30);
         let large = Subject::Product { chunk_bytes: 1 << 30 };
@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_asked_for_has_a_row_and_no_say() {
+    fn mooncake_store_is_reported_but_sets_no_target_without_direct_io() {
         let mut asked = report(&[(sample(2.0, 1.0), sample(2.0, 1.0))]);
         assert!(!asked.text().contains("mooncake store"));
         asked.measured[0].insert(Subject::Store, sample(0.5, 3.0));

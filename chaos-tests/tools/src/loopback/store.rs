@@ -1,7 +1,8 @@
-//! Mooncake Store beside: its get over TCP, between the same two hosts.
+//! Measures Mooncake Store's get over TCP between the same two hosts, for comparison.
 //!
-//! A master, a seed that offers objects from its memory and a receiver that gets all of them into memory which it
-//! registered before. No digest, no file, no sync: what its users have, and less than what is asked of a receiver here.
+//! It runs a master, a seed that serves objects from its memory, and a receiver that gets all of them into previously
+//! registered memory. It computes no digest, writes no file and syncs nothing. That is how its users run it, and is
+//! less work than the other receivers do.
 
 use super::{Cpu, RECEIVER, SEED, Sample};
 use crate::{
@@ -25,18 +26,20 @@ use tokio::{
 const ENDS: &str = include_str!("store.py");
 const MASTER_PORT: u16 = 7011;
 const METRICS_PORT: u16 = 7012;
-/// Size of an object, and how many are asked for at once: the quickest of those that were tried.
+/// The size of an object, and the number requested per batch. These were the fastest of the values tried.
 const OBJECT_BYTES: u64 = 16 << 20;
 const BATCH: usize = 8;
 /// Larger models are measured with this size, because both ends hold several copies in memory.
 pub(super) const MAX_BYTES: u64 = 2 << 30;
 
-/// A Python that has it, by the repository's script, which says on stderr what it does and what it lacks.
+/// Runs the repository's setup script, and returns a Python interpreter that has Mooncake Store. The script prints its
+/// progress and any missing requirements to standard error.
 pub fn made() -> Result<PathBuf> {
     made_by(&script())
 }
 
-/// Installs Mooncake Store if need be, and prints the Python that has it. Without cargo, run from the repository's root.
+/// The path of the script that installs Mooncake Store if needed, and prints its Python interpreter. Outside cargo, the
+/// path assumes that the program runs in the repository's root.
 fn script() -> PathBuf {
     let package = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or("chaos-tests/tools".into());
     Path::new(&package).join("../../scripts/mooncake-store.sh")
@@ -53,7 +56,7 @@ fn made_by(script: &Path) -> Result<PathBuf> {
     Ok(python)
 }
 
-/// An error if this Python does not have it.
+/// Fails if this Python interpreter cannot import Mooncake Store.
 pub fn is_there(python: &Path) -> Result<()> {
     let mut import = Command::new(python);
     let output = import.args(["-c", "import mooncake.store"]).output();
@@ -67,7 +70,7 @@ pub fn is_there(python: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Gets `size_bytes` from the seed's host to the receiver's.
+/// Transfers `size_bytes` from the seed's host to the receiver's with Mooncake Store.
 pub(super) async fn get(bed: &Testbed, python: &Path, size_bytes: u64) -> Result<Sample> {
     let address = |client| anyhow::Ok(bed.network.host(&client_host(client))?.address);
     let start = |client, name: &str, program: &Path, args: Vec<String>, piped| {
@@ -89,7 +92,7 @@ pub(super) async fn get(bed: &Testbed, python: &Path, size_bytes: u64) -> Result
         format!("--rpc_port={MASTER_PORT}"),
         format!("--metrics_port={METRICS_PORT}"),
     ];
-    // The wheel puts it beside its Python.
+    // Mooncake Store's wheel installs its own `mooncake_master` next to the Python interpreter.
     let program = python.with_file_name("mooncake_master");
     let mut server = start(SEED, "store-master", &program, args, false)?;
     server.listens(MASTER_PORT).await?;
@@ -124,7 +127,7 @@ pub(super) async fn get(bed: &Testbed, python: &Path, size_bytes: u64) -> Result
         sender: None,
     };
     drop(order);
-    // It looks at what it got.
+    // The receiver checks the data that it got before it exits.
     receiver.finished().await?;
     seed.stop().await?;
     server.stop().await?;
@@ -146,13 +149,13 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     #[test]
-    fn the_script_is_where_it_is_looked_for() {
+    fn setup_script_exists_and_is_executable() {
         let mode = std::fs::metadata(script()).unwrap().permissions().mode();
         assert_ne!(mode & 0o111, 0, "it cannot be run");
     }
 
     #[test]
-    fn a_script_that_brings_no_python_is_an_error() {
+    fn setup_script_that_fails_or_prints_no_python_is_an_error() {
         let said = |script: &str| format!("{:#}", made_by(Path::new(script)).unwrap_err());
         assert!(said("/bin/false").contains("/bin/false failed, exit status: 1"));
         assert!(said("/no/such/script").contains("cannot run /no/such/script"));

@@ -1,7 +1,8 @@
 //! Stages a model far larger than the machine's disk on a seed and a target, with TLS and default settings, while the
 //! leader, the seed and the target are each killed once.
 //!
-//! The stores are thin disks. The files are sparse, with one numbered page per block so that a misplaced block shows.
+//! The stores are on disks that keep no zero pages. The files are sparse, with one numbered page per block so that a
+//! misplaced block is detected.
 
 use super::{Cpu, RECEIVER, SEED};
 use crate::{
@@ -29,9 +30,10 @@ const GIB: f64 = (1u64 << 30) as f64;
 const POLL: Duration = Duration::from_millis(200);
 /// The shares of the model that the seed and the target have when they are killed.
 const KILL_AT: [f64; 2] = [0.5, 0.6];
-/// The same for the leader, by the seed's progress.
+/// The share of the model that the seed has when the leader is killed.
 const KILL_LEADER_AT: f64 = 0.25;
-/// What a restarted node may read beyond what it serves, relative to what it had.
+/// The most that a restarted node may read from its disk, beyond what it serves, relative to what it had fetched before
+/// the kill.
 const MAX_REREAD: f64 = 1.1;
 
 /// Sparse files of equal size.
@@ -101,18 +103,18 @@ impl SparseModel {
 
 #[derive(Debug, Default, Serialize)]
 struct NodeUsage {
-    /// Before and after the restart.
+    /// The node's total CPU seconds, before and after its restart.
     cpu_s: f64,
     peak_rss_bytes: u64,
-    /// Its progress when it was killed.
+    /// The bytes that the node had fetched when it was killed.
     had_bytes: u64,
-    /// After the restart.
+    /// The bytes that the node read from its disk, and served to peers, after its restart.
     read_bytes: u64,
     served_bytes: u64,
 }
 
 impl NodeUsage {
-    /// Call it at the end of each process.
+    /// Adds the usage of one of the node's processes. Call this just before that process ends.
     fn add(&mut self, process: &Process) -> Result<()> {
         let pid = process.pid().context("a node is not running")?;
         let cpu = Cpu::of(pid)?;
@@ -129,7 +131,7 @@ pub struct Report {
     size_bytes: u64,
     took_s: f64,
     budget_bytes: u64,
-    /// The seed, then the target.
+    /// The usage of the seed, and then of the target.
     nodes: [NodeUsage; 2],
 }
 
@@ -201,7 +203,7 @@ pub async fn measure(size_bytes: u64, files: u64, with_sha256: bool) -> Result<R
     let (began, mut nodes, mut has_killed_leader) = (Instant::now(), <[NodeUsage; 2]>::default(), false);
     let progress = indicatif::ProgressBar::new(size_bytes >> 30);
     cluster.create(&request).await?;
-    // The masters end a job that makes no progress.
+    // This loop needs no timeout, because the masters fail a job that makes no progress.
     let job = loop {
         let job = cluster.job(JOB).await?;
         match job["status"].as_str() {

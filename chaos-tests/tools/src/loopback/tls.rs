@@ -7,7 +7,8 @@ use crate::{
 use anyhow::{Result, ensure};
 use std::process::Command;
 
-/// Mode `prefer` encrypts every connection within the cluster, and still accepts the benchmark's plaintext requests.
+/// Enables TLS in mode `prefer`, which encrypts every connection within the cluster but still accepts the benchmark's
+/// plaintext requests.
 pub(super) fn enable_tls(bed: &mut Testbed) -> Result<()> {
     let (pki, cluster) = (bed.dir().join("pki"), &mut bed.cluster);
     let mut init = Command::new(binary_path("mooncakectl")?);

@@ -1,4 +1,4 @@
-//! A disk-to-disk peer: `xrdcp` copies the model from an XRootD server on the seed, verifies a CRC32C, and syncs.
+//! A disk-to-disk comparison: `xrdcp` copies the model from an XRootD server on the seed, verifies a CRC32C, and syncs.
 
 use super::{Cpu, RECEIVER, SEED, Sample, Sender, Setup, files::SenderFile};
 use crate::{
@@ -68,7 +68,7 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path) -> Resu
     let mut server = start(SEED, "xrootd", "xrootd", &["-R", USER, "-I", "v4", "-c", &config])?;
     server.listens(PORT).await?;
     let url = format!("root://{}:{PORT}", bed.network.host(&client_host(SEED))?.address);
-    // The port opens before the server has finished starting.
+    // Wait for a successful request, because the port opens before the server has finished starting.
     start(RECEIVER, "xrdfs", "xrdfs", &[&url, "stat", "/model.bin"])?
         .finished()
         .await?;
@@ -78,7 +78,7 @@ pub(super) async fn transfer(bed: &Testbed, setup: &Setup, model: &Path) -> Resu
         .display()
         .to_string();
     let args = [
-        // A second checksum, for each page, would only slow it down.
+        // Turn off the additional per-page checksum, which would only slow xrdcp down.
         "XRD_CPUSEPGWRTRD=0",
         "xrdcp",
         "--nopbar",

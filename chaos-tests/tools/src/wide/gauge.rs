@@ -1,4 +1,4 @@
-//! Slows down one node's reads or writes, and counts how many of them run at once.
+//! Slows down one node's reads or writes, and counts how many of them run concurrently.
 
 use crate::{process::Process, testbed::command};
 use anyhow::{Result, ensure};
@@ -12,11 +12,11 @@ use tokio::time::sleep;
 
 const CORES: &str = "128";
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
-/// Samples per average. They cover several writes of one block.
+/// The number of samples per average, enough to span several writes of one block.
 const SAMPLES: u32 = 150;
-/// Connections are added in steps, so the count gets this many averages to rise.
+/// The most averages taken. Connections are added in steps, so the count needs time to rise.
 const MAX_AVERAGES: usize = 15;
-/// A push hashes the whole model first.
+/// The timeout for the first slowed call. It is long, because a push hashes the whole model first.
 const START_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Which calls are slow.
@@ -24,7 +24,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(900);
 pub(super) enum Slow {
     Reads = 1,
     Writes = 2,
-    /// Of TLS records to a socket.
+    /// Sends of TLS records to a socket.
     Sends = 3,
 }
 
@@ -32,7 +32,7 @@ pub(super) enum Slow {
 pub(super) struct Gauge(File);
 
 impl Gauge {
-    /// Makes the node a large machine, from its next start on. Needs `cc`.
+    /// Preloads `large_host.c` into the node, so that from its next start it sees 128 cores. Needs `cc`.
     pub(super) fn attach(node: &mut Process, path: &Path) -> Result<Self> {
         let library = format!("{}.so", path.display());
         let compile = [
@@ -47,7 +47,7 @@ impl Gauge {
         Ok(gauge)
     }
 
-    /// For a process that has been killed in the middle of its calls.
+    /// Clears the gauge, which is needed after a process was killed in the middle of its calls.
     pub(super) fn reset(&self) -> Result<()> {
         Ok(self.0.write_all_at(&[0; 8], 0)?)
     }
@@ -58,7 +58,8 @@ impl Gauge {
         Ok(u32::from_ne_bytes(bytes))
     }
 
-    /// The highest average of the calls that `work` causes. `work` is dropped once that has stopped rising above `target`.
+    /// Returns the highest average number of concurrent slowed calls while `work` runs. `work` is dropped once the
+    /// average has reached `target` and stopped rising.
     pub(super) async fn measure(
         &self,
         slow: Slow,

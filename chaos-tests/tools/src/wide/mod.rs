@@ -1,7 +1,8 @@
-//! Measures how many streams each path that moves a model keeps busy on a large machine.
+//! Measures how many concurrent I/O streams each transfer path uses on a large machine.
 //!
-//! The nodes count 128 cores and have the budget that such a machine gets by default. Each large read or write runs at 5 MB/s,
-//! however many run, and only the start of each transfer is watched. The shards are sparse, and the stores keep no zeros.
+//! The nodes see 128 cores, and have the default memory budget of such a machine. Each large read or write is slowed to
+//! 5 MB/s, however many are running, and only the start of each transfer is observed. The shards are sparse, and the
+//! stores keep no zero pages.
 
 mod gauge;
 
@@ -20,10 +21,11 @@ use std::{
     time::Duration,
 };
 
-/// The streams that every path must keep busy.
+/// The minimum number of concurrent streams for every path.
 pub const TARGET: f64 = 16.0;
 const SHARDS: u64 = 30;
-/// The node that has the model, the one that gets it too, and the one that is emptied after each measurement.
+/// The indexes of the node that has the model, the node that gets a second copy, and the node that is emptied after
+/// each measurement.
 const HOLDER: usize = 0;
 const SECOND_HOLDER: usize = 1;
 const FRESH: usize = 2;
@@ -63,7 +65,7 @@ fn create_shards(directory: &Path, shard_bytes: u64) -> Result<Vec<Served>> {
 pub struct Wide {
     origin: Origin,
     gauges: Vec<Gauge>,
-    /// The shards in memory, and on the disk, where their times show changes.
+    /// Two directories with the shards: one in memory, and one on the disk, whose file timestamps reveal changes.
     directories: [PathBuf; 2],
     file_bytes: u64,
     report: fn(&str, f64),
@@ -71,7 +73,7 @@ pub struct Wide {
 }
 
 impl Wide {
-    /// `report` gets each path's name and streams.
+    /// Starts the cluster. `report` is later called with each path's name and number of streams.
     pub async fn start(shard_bytes: u64, report: fn(&str, f64)) -> Result<Self> {
         let flags = [
             "--memory-budget=16GiB",
@@ -99,12 +101,13 @@ impl Wide {
             node.args_mut().push(format!("--allow-source={}", dir.display()));
             gauges.push(Gauge::attach(node, &dir.join(format!("gauge-{number}")))?);
         }
-        // A repair allocates its files, which takes their whole size in tmpfs. A large machine would have the memory to cache them.
+        // Use a thin disk, because a repair preallocates its files, which takes their whole size in tmpfs. Turn off
+        // direct I/O, because a large machine would have the memory to cache them.
         thin_disk::mount(&bed.cluster.roots[SECOND_HOLDER], 10 * SHARDS * shard_bytes)?;
         bed.cluster.clients[SECOND_HOLDER]
             .args_mut()
             .push("--direct-io=off".into());
-        // Without TLS, a node sends blocks with a system call that no library can slow down.
+        // Enable TLS. Without it, a node sends blocks with a system call that the preloaded library cannot slow down.
         bed.cluster.secure()?;
         bed.cluster.start_all().await?;
         Ok(Self {
@@ -117,7 +120,7 @@ impl Wide {
         })
     }
 
-    /// Reports the tasks that may use a core at once, from the limits that a node logs.
+    /// Reports how many CPU-bound tasks of each kind may run concurrently, from the limits that a node logs.
     pub fn processors(&self) -> Result<()> {
         let log = self.bed.cluster.clients[HOLDER].log();
         for (name, field) in [
@@ -273,7 +276,7 @@ impl Wide {
         self.bed.cluster.wait_node_up(FRESH).await
     }
 
-    /// Returns the copy's path.
+    /// Stages the model on `node` with `command`, and returns the copy's path.
     async fn stage(&mut self, command: &str, node: usize) -> Result<PathBuf> {
         let id = format!("stage-{node}");
         self.run(&format!(
@@ -304,7 +307,7 @@ impl Wide {
         try_join_all((0..SHARDS).map(read)).await.map(drop)
     }
 
-    /// The RFC's manifest, with a URL for each shard.
+    /// Writes an explicit manifest with a URL for each shard, and returns its path.
     fn write_manifest(&self) -> Result<PathBuf> {
         let file = |name: String| {
             json!({

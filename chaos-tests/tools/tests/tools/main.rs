@@ -5,9 +5,10 @@ mod testbed;
 use anyhow::Result;
 use mooncake_chaos::failover::{HandOver, Mooncake, hand_over};
 
-/// Nobody at the front door notices that masters are stopped or changed on purpose.
+/// Callers behind the load balancer see no failed write when masters are stopped or leadership is transferred on
+/// purpose.
 #[tokio::test]
-async fn planned_hand_overs_fail_no_write() -> Result<()> {
+async fn planned_leadership_transfers_fail_no_write() -> Result<()> {
     const TIMES: usize = 3;
     const PER_SECOND: u32 = 50;
     let mut mooncake = Mooncake::start().await?;

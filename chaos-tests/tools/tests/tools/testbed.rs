@@ -1,4 +1,4 @@
-//! The `testbed` program leaves nothing behind.
+//! Tests that the `testbed` program leaves nothing behind.
 
 use anyhow::{Context, Result};
 use mooncake_testbed::{
@@ -12,7 +12,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// What of run `number` is still there.
+/// Lists the namespaces, links, mounts, directory and record that remain of run `number`.
 fn left_of(number: u64, dir: &Path) -> Result<Vec<String>> {
     let mut left = Vec::new();
     let names = command("ip", &["netns", "list"], "")? + &command("ip", &["-o", "link"], "")?;
@@ -40,17 +40,17 @@ fn left_of(number: u64, dir: &Path) -> Result<Vec<String>> {
 }
 
 fn alive(pid: u64) -> bool {
-    // A zombie is dead.
+    // A zombie process counts as dead.
     std::fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|s| !s.contains(") Z "))
 }
 
 /// Starts the `testbed` program, ends it with `signal`, and requires that nothing is left.
 async fn ends_clean(signal: rustix::process::Signal) -> Result<()> {
-    // Every testbed that begins removes what dead ones left: nobody else may, meanwhile.
+    // Keep other testbeds from starting during this test, because each new one removes what dead ones left.
     let _turn = Cluster::turn().await?;
     mooncake_testbed::process::build_product()?;
     let mut child = Command::new(env!("CARGO_BIN_EXE_testbed"))
-        // As a person would start it; under cargo it would build the product first.
+        // Start it as a user would. With `CARGO` set, it would build the product first.
         .env_remove("CARGO")
         .args([
             "up",
@@ -76,7 +76,7 @@ async fn ends_clean(signal: rustix::process::Signal) -> Result<()> {
         .filter_map(|p| p["pid"].as_u64())
         .collect();
     assert_eq!(pids.len(), 3, "{up:#}");
-    // What it printed is true.
+    // Check that the URLs that it printed work.
     let http = mooncake_testbed::cluster::http_client()?;
     for url in [&up["url"], &up["masters"][0]["http"], &up["clients"][0]["http"]] {
         let url = url.as_str().context("url")?;
@@ -103,7 +103,7 @@ async fn ends_clean(signal: rustix::process::Signal) -> Result<()> {
     })
     .await?;
     if signal == rustix::process::Signal::KILL {
-        // Nobody could clean up; the record says whose it was.
+        // After SIGKILL nothing was cleaned up, so the run's record remains for `testbed clean` to find.
         assert!(left_of(number, &dir)?.contains(&"its record".to_owned()));
         let clean = Command::new(env!("CARGO_BIN_EXE_testbed"))
             .arg("clean")

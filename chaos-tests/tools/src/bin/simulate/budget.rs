@@ -1,5 +1,6 @@
-//! What must hold for rollouts to engines. The engines' own reports say what happened in each turn, and the committed log says
-//! in which order turns were granted and the operator acted. The rules are numbered as in `docs/rollouts.md`.
+//! Checks the invariants of rollouts to engines. A turn is one engine's permitted reload, identified by a ticket. The
+//! engines' own reports show what happened in each turn, and the committed log shows the order of the grants and of the
+//! operator's actions. The rules are numbered as in `docs/rollouts.md`.
 
 use crate::{interpose::now, network::Host, node, timeline};
 use mooncake_proto::{
@@ -17,9 +18,10 @@ use std::{
 };
 
 pub const PIN: &str = "served";
-/// While sessions last, a report reaches the leader, and its decision another node, within this time.
+/// While the nodes keep their sessions, a report reaches the leader, and the leader's resulting decision reaches
+/// another node, within this time.
 const REPORT_DELAY: Duration = Duration::from_secs(8);
-/// A node may still receive frames for this long after the leader has lost its session, or was replaced.
+/// A node may still receive frames for this long after the leader has lost the node's session or has been replaced.
 const SESSION_LAG: Duration = Duration::from_secs(4);
 
 fn is_down(report: &EngineReport) -> bool {
@@ -30,7 +32,7 @@ fn is_healthy(report: &EngineReport) -> bool {
     report.availability() == Available && !is_down(report)
 }
 
-/// How an engine has fared since it began to load with a ticket.
+/// One engine's reload under a ticket, and the engine's state since that reload began.
 #[derive(Clone, Debug, Default)]
 struct Turn {
     engine: usize,
@@ -38,21 +40,22 @@ struct Turn {
     ticket: u64,
     version: String,
     began: Duration,
-    /// The engine has been neither healthy since the verdict, nor stopped in a way that abandons the turn.
+    /// The turn has not ended: the engine has not been healthy since the verdict, and has not stopped in a way that
+    /// abandons the turn.
     is_open: bool,
-    /// The load runs, and is not late.
+    /// The load is still running, and is not overdue.
     is_loading: bool,
     has_vanished: bool,
-    /// The engine has begun another turn, or has another `follow`.
+    /// The engine has begun another turn, or its `follow` process was restarted.
     is_superseded: bool,
-    /// Since when the engine is down again, after the turn had closed.
+    /// The time at which the engine went down again, after the turn had closed.
     down: Option<Duration>,
-    /// Since when the engine reports that the version has failed, and whether the turn was open then.
+    /// The time since which the engine has reported the version as failed, and whether the turn was open at that time.
     failed: Option<(Duration, bool)>,
 }
 
 impl Turn {
-    /// `report` is `None` while `follow` is dead.
+    /// Updates the turn from the engine's latest report, which is `None` while its `follow` process is dead.
     fn observe(&mut self, report: Option<&EngineReport>) {
         let (down, failed) = (self.down.take(), self.failed.take());
         let Some(report) = report else {
@@ -76,7 +79,7 @@ impl Turn {
     }
 }
 
-/// The state of an engine while it waited with its ticket, at its worst.
+/// The worst state that an engine was in while it held a ticket and waited for its turn.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Condition {
     #[default]
@@ -95,17 +98,17 @@ impl Condition {
     }
 }
 
-/// The moment at which a turn began.
+/// A turn as it began, with the engine's condition and the state of the earlier turns at that moment.
 struct Start {
     turn: Turn,
     condition: Condition,
     earlier: Vec<Turn>,
 }
 
-/// What has happened to the engines.
+/// The record of the engines' turns and their nodes' sessions.
 #[derive(Default)]
 pub struct History {
-    /// The turns that can still matter.
+    /// The turns that are still open, or are their engine's latest.
     turns: Vec<Turn>,
     starts: Vec<Start>,
     /// The versions that a healthy engine has served.
@@ -146,7 +149,7 @@ impl History {
         self.turns.push(turn);
     }
 
-    /// The engine's later reports say nothing about the versions of its turns so far.
+    /// Marks the engine's turns as superseded, so that its later reports are not attributed to their versions.
     pub fn supersede(&mut self, engine: usize) {
         self.turns.retain_mut(|turn| {
             turn.is_superseded |= turn.engine == engine;
@@ -173,38 +176,40 @@ impl History {
     }
 }
 
-/// What the log says about a ticket.
+/// The history of one ticket's slot, according to the committed log.
 struct Grant {
     index: u64,
-    /// It is in the queue of unavailable engines.
+    /// The slot was granted from the queue of unavailable engines, outside the normal limit.
     is_outside: bool,
-    /// The leader has seen the load. It also marks a turn as started if its engine already counted, or may have begun before a switch.
+    /// The leader has actually observed the load. This differs from `started`, which the leader also sets if the engine
+    /// already counted against the limit, or may have begun loading before a switch.
     is_seen: bool,
-    /// The entries that first showed it as started, and as closed.
+    /// The indexes of the log entries that first showed the turn as started, and as closed.
     started: Option<u64>,
     closed: Option<u64>,
 }
 
-/// The log indexes of the events that the rules mention.
+/// The log indexes of the events that the rollout rules depend on.
 #[derive(Default)]
 pub struct Decisions {
     grants: BTreeMap<u64, Grant>,
-    /// The operator resumed or returned to the good version (`None`), or removed a node.
+    /// The entries in which the operator resumed the rollout or returned to the good version (`None`), or removed a
+    /// node.
     closures: Vec<(u64, Option<NodeId>)>,
-    /// The current or the good version changed.
+    /// The entries that changed the current or the good version.
     switches: BTreeSet<u64>,
-    /// No turn was open, so the rollout may have been over.
+    /// The entries after which no turn within the limit was open, so the rollout may have been over.
     pauses: BTreeSet<u64>,
-    /// When each version first became the good one.
+    /// The index of the entry at which each version first became the good one.
     good: BTreeMap<String, u64>,
-    /// The versions that were stopped, and not resumed.
+    /// The versions whose rollout was stopped, and not resumed.
     stopped: BTreeSet<String>,
     /// The ids of the current and the good version.
     versions: (String, Option<String>),
 }
 
 impl Decisions {
-    /// Checks what the log alone shows. `state` has applied the mutation.
+    /// Records a log entry, and checks the invariants that need only the log. `state` is the state after the mutation.
     pub fn observe(&mut self, index: u64, mutation: &Mutation, state: &State) {
         let Some(pin) = state.pin(PIN) else { return };
         let (reloads, current) = (state.reloads(PIN), &pin.current.content.model.model_id);
@@ -296,7 +301,8 @@ impl Decisions {
                 .iter()
                 .filter(|pair| pair.other.engine != turn.engine && pair.counts());
             let counted = BTreeMap::from_iter(counted.map(|pair| (pair.other.engine, pair.other)));
-            // An engine that is already down costs nothing more.
+            // Only a healthy engine is bound by the limit, because reloading an unhealthy one costs no more
+            // availability.
             if *condition == Condition::Healthy && counted.len() >= limit {
                 timeline::fail(
                     "reload_limit",
@@ -312,7 +318,7 @@ impl Decisions {
         }
     }
 
-    /// `None` unless `other` is within the limit, and was granted no later than `turn`.
+    /// Pairs `turn` with `other`. Returns `None` unless `other` was granted within the limit, and no later than `turn`.
     fn pair<'a>(&'a self, other: &'a Turn, turn: &'a Turn, history: &History) -> Option<Pair<'a>> {
         let (grant, end) = (
             self.grants.get(&other.ticket)?,
@@ -329,14 +335,14 @@ impl Decisions {
     }
 }
 
-/// A turn that begins, and an earlier one as it stands at that moment.
+/// A turn that is beginning (`turn`), and the state of an earlier turn (`other`) at that moment.
 struct Pair<'a> {
     decisions: &'a Decisions,
     other: &'a Turn,
     turn: &'a Turn,
-    /// Of `other`.
+    /// The grant of `other`.
     grant: &'a Grant,
-    /// The entries after that grant, up to the grant of `turn`.
+    /// The log indexes after the grant of `other`, up to and including the grant of `turn`.
     between: Range<u64>,
     were_connected: bool,
 }
@@ -355,7 +361,7 @@ impl Pair<'_> {
     /// Whether a failure of `other` should have prevented `turn` (rules 3 and 4).
     fn stops(&self) -> bool {
         let (decisions, version) = (self.decisions, &self.turn.version);
-        // A leader that has closed the turn has read the verdict.
+        // If the leader has closed the turn, it has read the engine's verdict and so knows of the failure.
         let is_known =
             |(since, was_open)| (was_open && self.has_happened(self.grant.closed)) || self.is_watched(since);
         self.other.failed.is_some_and(is_known)
@@ -376,7 +382,7 @@ impl Pair<'_> {
         })
     }
 
-    /// Whether the leader must have heeded what the engine of `other` has reported since this time.
+    /// Whether the leader must have taken into account what the engine of `other` has been reporting since `since`.
     fn is_watched(&self, since: Duration) -> bool {
         self.were_connected
             && since + REPORT_DELAY < self.turn.began

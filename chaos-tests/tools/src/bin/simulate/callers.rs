@@ -1,4 +1,5 @@
-//! The soak's workload of jobs behind a load balancer, callers that check pins and tokens, and an operator.
+//! The simulated API callers: the soak test's job workload behind a load balancer, callers that check pins and tokens,
+//! and an operator.
 
 use crate::{
     cluster::{CALLERS, HTTP_PORT, NODES, RPC_PORT, SECRET, Setup, url},
@@ -26,7 +27,7 @@ use tokio::{
 
 const MODELS: usize = 8;
 const PAUSE: Duration = Duration::from_secs(2);
-/// These callers give up early, so that a frozen master does not keep them from the others.
+/// The request timeout. It is short, so that a frozen master does not keep a caller from trying the other masters.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An HTTP client of the masters. Its connections belong to the process that uses it.
@@ -142,7 +143,7 @@ impl Api {
         }
     }
 
-    /// Replaces a master with the one on the spare host, however long that takes.
+    /// Replaces master `old` with the master on the spare host. Retries each step until it succeeds.
     pub async fn replace(self, old: Host) -> Result<()> {
         let new = self.setup.spare();
         let address = self.setup.address(new, RPC_PORT);
@@ -209,7 +210,8 @@ pub async fn run(api: Api, seed: u64, history: Arc<History>) -> Result<()> {
     balance(api).await
 }
 
-/// A TCP load balancer that closes its connections to a master that is not ready. Also probes itself and each master.
+/// Runs a TCP load balancer that closes its connections to a master that is not ready. Also starts the probes of the
+/// balancer and of each master.
 pub async fn balance(api: Api) -> Result<()> {
     for host in api.setup.master_hosts().chain([CALLERS]) {
         tokio::spawn(api.probes.clone().run(api.http.clone(), host));
@@ -241,7 +243,8 @@ pub async fn balance(api: Api) -> Result<()> {
     }
 }
 
-/// Creates a job for the version `name`, whose URL has this host.
+/// Creates a job for the model version `name`, with a download URL on `host`. `changes` overrides fields of the
+/// request.
 async fn distribute(
     api: &Api,
     library: &Library,
@@ -258,14 +261,14 @@ async fn distribute(
     for (field, value) in changes.as_object_mut().expect("an object") {
         job[field] = value.take();
     }
-    // The nodes may not have registered yet, so a refusal is no fault.
+    // The nodes may not have registered yet, so a refused request is not an error.
     if let Some(master) = api.pick() {
         let request = api.request(Method::POST, master, "model-distribution/jobs");
         let _ = request.json(&job).send().await;
     }
 }
 
-/// Asks for each new version in three jobs with their own URLs, of which only the last is sure to work.
+/// Requests each new model version in three jobs with different source URLs. Only the last URL is sure to work.
 async fn share_downloads(api: Api, library: Arc<Library>) {
     let nodes = Vec::from_iter(NODES.map(node::id));
     for version in 0..u64::MAX {
@@ -290,7 +293,8 @@ async fn share_downloads(api: Api, library: Arc<Library>) {
     }
 }
 
-/// Gives a node a long download at the lowest priority, and one at the highest whose source has an outage.
+/// Repeatedly gives a node two downloads: a long one at the lowest priority, and one at the highest priority whose
+/// source has an outage.
 async fn compete_for_slots(api: Api, library: Arc<Library>) {
     for round in 0..u64::MAX {
         sleep(6 * PAUSE).await;
@@ -316,7 +320,8 @@ async fn compete_for_slots(api: Api, library: Arc<Library>) {
     }
 }
 
-/// A pin is a register with compare-and-set: no read is older than a response that came before it, and a generation has one value.
+/// Updates a pin repeatedly, and checks that it behaves like a compare-and-set register: no read is older than an
+/// earlier response, and each generation has one value.
 async fn update_pin(api: Api, library: Arc<Library>) {
     let state = |pin: &Value| {
         let wanted = &pin[if pin["pending"].is_null() {
@@ -330,7 +335,7 @@ async fn update_pin(api: Api, library: Arc<Library>) {
         )
     };
     let mut latest = (0, None);
-    // The last model is the ghost's.
+    // Skip the last model, which is reserved for the workload's fake node (the ghost).
     for model in library.models[1..MODELS - 1].iter().cycle() {
         sleep(PAUSE).await;
         let settings =
@@ -370,7 +375,8 @@ async fn update_pin(api: Api, library: Arc<Library>) {
     }
 }
 
-/// Every master accepts a token once its creation is acknowledged, and none does after its revocation.
+/// Creates and revokes tokens. Checks that every master accepts a token once its creation is acknowledged, and that
+/// none accepts it after its revocation.
 async fn rotate_tokens(api: Api) {
     for number in 0..u64::MAX {
         sleep(PAUSE).await;

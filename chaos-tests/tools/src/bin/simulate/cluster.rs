@@ -16,10 +16,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 pub const NODES: RangeInclusive<Host> = 11..=13;
-/// Runs the callers, their load balancer and the probes.
+/// The host that runs the callers, their load balancer and the probes.
 pub const CALLERS: Host = 20;
 pub const OPERATOR: Host = 21;
-/// Sends the requests of the checks.
+/// The host that sends the checks' requests.
 pub const AUDITOR: Host = 22;
 /// The cluster version of the last release.
 pub const HELD_VERSION: u32 = mooncake_state::MIN_CLUSTER_VERSION;
@@ -27,14 +27,14 @@ pub const RPC_PORT: u16 = 50051;
 pub const HTTP_PORT: u16 = 9003;
 /// The cluster secret and the admin token.
 pub const SECRET: &str = "0123456789abcdef0123456789abcdef";
-/// The master of an unrelated cluster with the same secret.
+/// The id of the master of an unrelated cluster that has the same secret.
 pub const STRANGER_ID: u64 = 99;
 
 pub fn url(host: Host) -> String {
     format!("http://{}:{HTTP_PORT}", ip(host))
 }
 
-/// What stays the same throughout a simulation.
+/// The settings that stay fixed throughout a simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
     pub masters: Host,
@@ -44,7 +44,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// The host for a replacement.
+    /// The spare host, on which a replacement master runs.
     pub fn spare(self) -> Host {
         self.masters + 1
     }
@@ -69,7 +69,8 @@ impl Setup {
 
 pub struct Cluster {
     pub setup: Setup,
-    /// Declared before the network, which their sockets need when they are dropped.
+    /// The running processes. They are declared before `network` so that they are dropped first, because dropping their
+    /// sockets needs the network.
     pub processes: BTreeMap<Host, Process>,
     pub network: Network,
     pub disks: BTreeMap<Host, Arc<Disk>>,
@@ -78,9 +79,9 @@ pub struct Cluster {
     pub leaving: Option<Host>,
     /// The masters that start with `--max-cluster-version`.
     pub holding: Vec<Host>,
-    /// When a master that was told to stop last exited.
+    /// The last time at which a master exited after it was told to stop.
     pub last_stop: Duration,
-    /// Of the masters that have not been told to stop.
+    /// The senders for stop signals, for each master that has not been told to stop yet.
     signals: BTreeMap<Host, mpsc::Sender<Stop>>,
 }
 
@@ -104,7 +105,7 @@ impl Cluster {
         })
     }
 
-    /// Kills the host's process, if it has one.
+    /// Starts `main` as the host's process. Kills the previous process, if there is one.
     pub fn spawn(&mut self, host: Host, main: impl Future<Output = anyhow::Result<()>> + Send + 'static) {
         self.processes
             .insert(host, Process::new(host, &self.network, main));
@@ -133,7 +134,7 @@ impl Cluster {
         self.start_master(host, host.into(), self.disks[&host].clone(), &flags);
     }
 
-    /// Gives the host to a new cluster of one master.
+    /// Starts an unrelated single-master cluster on this host.
     pub fn start_stranger(&mut self, host: Host) {
         self.leaving = None;
         self.holding.retain(|other| *other != host);
@@ -187,7 +188,7 @@ impl Cluster {
         result.try_recv().expect("the auditor has not panicked")
     }
 
-    /// Sends SIGTERM.
+    /// Sends a simulated SIGTERM to the host's master.
     pub fn terminate(&mut self, host: Host) {
         if let (Some(signal), Some(process)) = (self.signals.remove(&host), self.processes.get_mut(&host)) {
             let _ = signal.try_send(Stop::Terminate);
@@ -226,7 +227,8 @@ impl Cluster {
             Ok(()) => return,
             Err(error) => error,
         };
-        // A master whose disk hangs fails to stop in time.
+        // Two errors are expected: a master whose disk hangs fails to stop in time, and a removed master exits with
+        // code 3.
         let is_expected = error.downcast_ref::<server::RunError>().is_some_and(|error| {
             !self.signals.contains_key(&host) || (self.leaving == Some(host) && error.exit_code() == 3)
         });

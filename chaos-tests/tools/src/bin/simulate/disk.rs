@@ -11,9 +11,9 @@ use parking_lot::Mutex;
 use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
-/// The version and checksum in front of each value.
+/// The size of the version and checksum that precede each stored value.
 const FRAME_BYTES: usize = 5;
-/// How soon a write notices that its disk has recovered.
+/// The interval at which a blocked write checks whether its disk has recovered.
 const POLL: Duration = Duration::from_millis(100);
 
 type Table = BTreeMap<(Family, Vec<u8>), Vec<u8>>;
@@ -39,7 +39,8 @@ impl CommittedLog {
 
 #[derive(Default)]
 pub struct Disk {
-    /// The time for a sync, beyond a few milliseconds. `Duration::MAX` is a hang.
+    /// The time that each sync takes, in addition to a jitter of a few milliseconds. `Duration::MAX` means that it
+    /// hangs.
     pub latency: Mutex<Duration>,
     content: Mutex<Content>,
     log: Arc<CommittedLog>,
@@ -50,7 +51,7 @@ struct Content {
     current: Table,
     durable: Table,
     unsynced: Vec<Change>,
-    /// The entries before this index are in the committed log.
+    /// The entries before this index have been copied to the shared `CommittedLog`.
     reported: u64,
 }
 
@@ -69,7 +70,8 @@ impl Disk {
         }
     }
 
-    /// The same data in a cluster of its own, whose log will differ.
+    /// Copies this disk for a new cluster. The copy has its own `CommittedLog`, because the two clusters' logs will
+    /// diverge.
     pub fn fork(&self) -> Self {
         Self {
             content: Mutex::new(self.content.lock().clone()),
@@ -86,7 +88,8 @@ impl Disk {
     fn report_committed(&self, content: &mut Content, committed: &[u8]) -> Option<()> {
         let last = decode_log_id(&committed[FRAME_BYTES..]).ok()??;
         let record = |index: u64| content.current.get(&(Family::Log, index.to_be_bytes().into()));
-        // After a snapshot, the log may lack that entry, and the ones before it may be a deposed leader's.
+        // After a snapshot is installed, the log may lack the last committed entry, and the entries before it may be
+        // uncommitted ones of a former leader. Record nothing in that case.
         decode_entry(&record(last.index())?[FRAME_BYTES..])
             .ok()
             .filter(|entry| entry.log_id == last)?;
@@ -108,7 +111,8 @@ impl Disk {
 impl Engine for Disk {
     fn write(&self, batch: Vec<Change>, sync: bool) -> io::Result<()> {
         let content = &mut *self.content.lock();
-        // A purge in this batch may remove entries that it also commits.
+        // Record committed entries before each change, because a purge in this batch may remove entries that the batch
+        // also commits.
         let committed = batch.iter().find_map(|change| match change {
             Change::Put(Family::Meta, key, value) if key == b"committed" => Some(value),
             _ => None,

@@ -28,13 +28,13 @@ use tokio::time::sleep;
 const ENGINES_PER_NODE: usize = 2;
 const MAX_HUNG: usize = 2;
 pub const TICK: Duration = Duration::from_millis(100);
-/// A load is late after this long.
+/// A load that takes longer than this is overdue, and its engine reports itself as unavailable.
 const OVERDUE: Duration = Duration::from_secs(5);
 const LOAD_TIMEOUT: Duration = Duration::from_secs(15);
-/// An engine has failed once its checks have failed for this long.
+/// An engine has failed once its health checks have failed for this long.
 const PATIENCE: Duration = Duration::from_secs(6);
-/// A version's id starts with its effect on engines. `crashes` strikes some time after the load, `wedges` fails every check,
-/// and `vanishes` kills `follow` too.
+/// The prefixes of version ids, which select the version's effect on engines. `crashes` crashes the engine some time
+/// after the load, `wedges` fails every health check, and `vanishes` kills both the engine and `follow`.
 const KINDS: [&str; 9] = [
     "sound", "sound", "sound", "crashes", "wedges", "fails", "hangs", "kills", "vanishes",
 ];
@@ -45,45 +45,46 @@ pub struct Fleet {
     engines: Vec<Engine>,
     limit: usize,
     history: History,
-    /// The faults are over, and engines no longer leave or fall sick.
+    /// Fault injection has ended, so engines no longer stop or fail health checks at random.
     pub is_ending: bool,
     /// The id of the operator's last version.
     last: Option<String>,
-    /// What each version consists of.
+    /// The manifest that all versions share, apart from the model id.
     manifest: Value,
 }
 
-/// An engine and its `follow`.
+/// A simulated engine and its `mooncakectl follow` process.
 struct Engine {
     /// Its index in the fleet, which is also the upper half of its tickets.
     number: usize,
     host: Host,
-    /// Every reload fails.
+    /// Whether every reload of this engine fails.
     is_broken: bool,
-    /// Its `follow` is of 0.6.0. That reports no single failed check, gives no late verdict, and abandons no turn.
+    /// Whether it runs `follow` of release 0.6.0, which does not report a single failed health check, gives no late
+    /// verdict, and never abandons a turn.
     is_old: bool,
     min_healthy: Duration,
     phase: Phase,
-    /// Its checks fail until then, whatever its version.
+    /// The engine's health checks fail until this time, whichever version it has loaded.
     sick_until: Duration,
     report: EngineReport,
     memory: Memory,
 }
 
-/// What `follow` knows besides its report.
+/// The state that `follow` keeps in memory and does not report.
 #[derive(Default)]
 struct Memory {
-    /// The version that it has given the engine since the engine's start.
+    /// The version that `follow` has loaded into the engine since the engine last started.
     given: Option<ModelRef>,
-    /// Since when the checks have failed, or passed.
+    /// The time since which the health checks have been failing, or passing.
     failing: Option<Duration>,
     passing: Option<Duration>,
-    /// These two are about the wanted version.
+    /// Whether loading the wanted version failed, and whether the engine died with that version.
     has_failed_load: bool,
     has_died: bool,
-    /// Since it took its ticket.
+    /// The engine's worst condition since it took its ticket.
     condition: Condition,
-    /// It was told to stop during the running load.
+    /// `follow` was told to stop during the running load.
     is_stopping: bool,
 }
 
@@ -123,19 +124,19 @@ impl Engine {
         matches!(self.phase, Phase::Loading { until: None, .. })
     }
 
-    /// What its node shows to the leader.
+    /// The report that the engine's node sends to the leader. There is none after `follow` was killed.
     fn shown(&self) -> Option<&EngineReport> {
         Some(&self.report).filter(|it| it.has_stopped || !matches!(self.phase, Phase::Absent { .. }))
     }
 
-    /// The ticket of the turn that awaits its verdict.
+    /// The ticket of the running turn, whose success or failure has not been decided yet.
     fn running(&self) -> Option<u64> {
         self.report
             .ticket
             .filter(|_| self.report.ticket != self.report.unused_ticket)
     }
 
-    /// Advances it by one tick. Returns whether it begins a load.
+    /// Advances the engine by one tick. Returns whether it should begin a load.
     fn step(&mut self, linked: &Option<ModelRef>, gate: &ReloadGate, is_ending: bool) -> bool {
         let happens = |chance| !is_ending && random_bool(chance);
         match self.phase {
@@ -174,7 +175,8 @@ impl Engine {
         may_load
     }
 
-    /// A new `follow` finds an engine without weights, and inherits a turn that its node still shows.
+    /// Starts a new `follow`. It finds an engine without weights, and inherits any ticket that the node still lists for
+    /// it.
     fn start_follow(&mut self, gate: &ReloadGate) {
         (self.phase, self.memory) = (Phase::Idle { crashes: None }, Memory::default());
         self.report = EngineReport::new(PIN.into(), self.number.to_string());
@@ -196,7 +198,8 @@ impl Engine {
         (self.report.model_ref, self.report.is_reloaded) = (None, None);
     }
 
-    /// Stops `follow` cleanly. The arguments are from the time of the signal.
+    /// Stops `follow` cleanly. The arguments are the running ticket and the engine's health when the stop signal
+    /// arrived.
     fn stop(&mut self, running: Option<u64>, was_failing: bool) {
         let report = &mut self.report;
         (self.phase, report.has_stopped, report.ticket) = (
@@ -292,7 +295,7 @@ impl Engine {
         memory.has_died |= !self.is_old && memory.given.is_some() && memory.given == self.report.wanted;
     }
 
-    /// Gives the verdict if it is due.
+    /// Ends the running turn once the engine has proved healthy or dead, or the ticket was withdrawn.
     fn judge(&mut self, gate: &ReloadGate) {
         let (running, Memory { failing, passing, .. }) = (self.running(), &self.memory);
         let is_dead = failing.is_some_and(|since| now() >= since + PATIENCE)
@@ -308,7 +311,7 @@ impl Engine {
         }
     }
 
-    /// Takes a ticket if it needs one. Returns whether it may load.
+    /// Takes a ticket if the engine needs one to reload. Returns whether the engine may load now.
     fn ask(&mut self, gate: &ReloadGate) -> bool {
         let (running, report) = (self.running(), &mut self.report);
         let is_first = report.model_ref.is_none();
@@ -371,7 +374,8 @@ impl Fleet {
         }
     }
 
-    /// Advances the host's engines, and returns their reports. `session` spans the frames of the node's latest session.
+    /// Advances the host's engines, and returns their reports. `session` is the time from the start of the node's
+    /// latest session to its last frame.
     pub fn tick(&mut self, host: Host, policy: &Policy, session: Range<Duration>) -> Vec<EngineReport> {
         self.history.note_session(host, session);
         let linked = policy.pins.iter().find(|link| link.name == PIN);
@@ -410,7 +414,7 @@ impl Fleet {
         decisions.check(&self.history, self.limit);
     }
 
-    /// What keeps the operator's last version from being on every healthy engine.
+    /// Describes why the operator's last version is not yet on every healthy engine, or returns `None` if it is.
     pub fn straggler(&self) -> Option<String> {
         let Some(last) = &self.last else {
             return Some("the operator cannot set a version".into());
@@ -438,8 +442,8 @@ pub async fn push(api: Api, number: u32) -> Option<Value> {
     api.write(Method::POST, "pins", Some(request)).await
 }
 
-/// Updates, rolls back, resumes and removes nodes at random, and ends with a sound version or a rollback to the good one.
-/// After that it resumes only if the pin shows that it is degraded.
+/// Acts as the operator: at random, updates the pin, rolls it back, resumes its rollout and removes nodes. It ends with
+/// a working version, or a rollback to the good one. After that, it resumes the rollout only if the pin is degraded.
 pub async fn operate(api: Api, mut manifest: Value) {
     FLEET.lock().manifest = manifest.clone();
     let (limit, resumes, removes) = (FLEET.lock().limit, random_bool(0.5), random_bool(0.5));
@@ -474,7 +478,8 @@ pub async fn operate(api: Api, mut manifest: Value) {
             )
             .await;
         }
-        // A broken engine rightly stops any other rollout. A bad version is the good one if it was replaced before it crashed.
+        // With a broken engine, end with a rollback, because that engine correctly stops any other rollout. Roll back
+        // only to a `sound` version: a bad version can become the good one if it was replaced before it crashed.
         let has_broken = FLEET.lock().engines.iter().any(|engine| engine.is_broken);
         let target =
             good.filter(|id| id.starts_with("sound") && (random_bool(0.25) || (is_ending && has_broken)));

@@ -1,4 +1,4 @@
-//! The faults that a seed draws from.
+//! The faults that the simulator chooses from at random.
 
 use crate::{
     cluster::{Cluster, HTTP_PORT, NODES, RPC_PORT},
@@ -22,14 +22,14 @@ pub enum Fault {
     Terminate(Host),
     Freeze(Host),
     Cut(Vec<(Host, Host)>),
-    /// From the first host of each pair to the second.
+    /// Drops the packets from the first host of each pair to the second.
     CutOneWay(Vec<(Host, Host)>),
-    /// In both directions.
+    /// Drops the packets that match the filter, in both directions.
     CutPartly(Vec<(Host, Host)>, Filter),
     Latency(Host, Duration),
     SlowDisk(Vec<Host>, Duration),
     HungDisk(Host),
-    /// In seconds.
+    /// Offsets the host's wall clock by this many seconds.
     ClockJump(Host, i64),
     DnsOutage,
     Transfer(Host),
@@ -85,7 +85,8 @@ pub const GENERATORS: &[Generator] = &[
     |_, rng| Fault::NewDisk(rng.random_range(NODES)),
 ];
 
-/// Leaves only a bare majority intact, without the leader. Each other master dies, or loses some of its links.
+/// Returns faults that leave only a bare majority intact, which excludes the leader. Each other master is killed, or
+/// loses some of its links.
 pub fn around_majority(mut masters: Vec<Host>, leader: Option<Host>, rng: &mut StdRng) -> Vec<Fault> {
     masters.shuffle(rng);
     masters.sort_by_key(|host| Some(*host) == leader);
@@ -113,7 +114,7 @@ fn cut_partly(masters: &[Host], filter: Filter, rng: &mut StdRng) -> Fault {
     Fault::CutPartly(links(&masters[..1], &some_of(&masters[1..], rng)), filter)
 }
 
-/// At least one, if there is any.
+/// A random subset of `hosts`, which is empty only if `hosts` is.
 fn some_of(hosts: &[Host], rng: &mut StdRng) -> Vec<Host> {
     let count = rng.random_range(1..=hosts.len().max(1));
     hosts.sample(rng, count).copied().collect()
@@ -124,7 +125,7 @@ pub fn links(from: &[Host], to: &[Host]) -> Vec<(Host, Host)> {
     all.filter(|(from, to)| from != to).collect()
 }
 
-/// In half of the cases, the leader comes first.
+/// Shuffles the masters. In half of the cases, the leader is then moved to the front.
 pub fn shuffle(mut masters: Vec<Host>, leader: Option<Host>, rng: &mut StdRng) -> Vec<Host> {
     masters.shuffle(rng);
     if rng.random() {
@@ -150,7 +151,7 @@ impl Fault {
             .collect()
     }
 
-    /// Whether the host's process is down or stopping.
+    /// Whether this fault kills or stops the host's process.
     pub fn stops(&self, host: Host) -> bool {
         match self {
             Self::Kill(hosts) | Self::PowerLoss(hosts) => hosts.contains(&host),
@@ -159,7 +160,7 @@ impl Fault {
         }
     }
 
-    /// Whether the host's process need not respond.
+    /// Whether this fault stops or freezes the host's process, so that it is not expected to respond.
     pub fn silences(&self, host: Host) -> bool {
         self.stops(host) || matches!(self, Self::Freeze(frozen) if *frozen == host)
     }
@@ -170,7 +171,7 @@ impl Fault {
     }
 }
 
-/// Gives the network, disks, clocks and processes the lasting effects of these faults, and of no others.
+/// Sets the state of the network, disks, clocks and processes to the lasting effects of exactly these faults.
 pub fn apply(faults: &[Fault], cluster: &mut Cluster) {
     let Cluster {
         setup,

@@ -24,15 +24,16 @@ use std::{
     time::Duration,
 };
 
-/// Just over the resolution of Tokio's timers, so that a timer that is set for the present fires in the next tick.
+/// One step of virtual time. It is just over the resolution of Tokio's timers, so that a timer that is set for the
+/// present fires in the next tick.
 pub const TICK: Duration = Duration::from_nanos(1_000_001);
 /// The wall clock at the start, in seconds since the Unix epoch.
 const START_S: i64 = 1_800_000_000;
 
-/// Set in a simulation.
+/// The seeded random generator. It is set only while a simulation is active.
 static RANDOM: OnceLock<Mutex<StdRng>> = OnceLock::new();
 static NOW_NS: AtomicU64 = AtomicU64::new(0);
-/// The error of the running process's wall clock.
+/// The offset of the running process's wall clock, in seconds.
 pub static CLOCK_ERROR_S: AtomicI64 = AtomicI64::new(0);
 pub static IS_DNS_DOWN: AtomicBool = AtomicBool::new(false);
 
@@ -57,7 +58,9 @@ macro_rules! interpose {
         unsafe extern "C" fn $name($($arg: $type),*) -> $output {
             type Function = unsafe extern "C" fn($($type),*) -> $output;
             static ORIGINAL: OnceLock<Function> = OnceLock::new();
-            // SAFETY: the signature is the C library's, and each body uses its pointers as that function's contract allows.
+            // SAFETY: `$name` has the signature of the C library's function, so the symbol from `dlsym` can be cast to
+            // it. The pointer arguments belong to the caller, who keeps them valid for the call, and each body uses
+            // them only as that function's contract allows.
             unsafe {
                 let $name = *ORIGINAL.get_or_init(|| {
                     let symbol = libc::dlsym(libc::RTLD_NEXT, concat!(stringify!($name), "\0").as_ptr().cast());
@@ -113,7 +116,7 @@ interpose! {
 
     fn socket(domain: c_int, kind: c_int, protocol: c_int) -> c_int {
         process::with_current(|current| {
-            // An unconnected local socket reserves the descriptor, and takes the calls that are not simulated.
+            // An unconnected Unix socket reserves the descriptor, and handles the calls that are not simulated.
             let fd = socket(libc::AF_UNIX, libc::SOCK_DGRAM | libc::SOCK_NONBLOCK, 0);
             assert!(fd >= 0, "{}", io::Error::last_os_error());
             current.sockets.open(fd);
@@ -193,7 +196,8 @@ type Deferred = (Arc<Barrier>, ThreadMain, *mut c_void);
 
 /// Runs a thread's function while the simulation waits for it.
 unsafe extern "C" fn run_deferred(deferred: *mut c_void) -> *mut c_void {
-    // SAFETY: `pthread_create` above passes this box, with the function and argument of its own caller.
+    // SAFETY: `deferred` comes from `Box::into_raw` in `pthread_create` above, and only this thread receives it. `main`
+    // and `argument` are the pair that the caller of `pthread_create` supplied.
     unsafe {
         let (gate, main, argument) = *Box::from_raw(deferred.cast::<Deferred>());
         gate.wait();
@@ -219,7 +223,7 @@ fn errno(error: &io::Error) -> c_int {
 
 fn count(result: io::Result<usize>) -> isize {
     if let Err(error) = &result {
-        // SAFETY: this is the thread's own `errno`.
+        // SAFETY: `__errno_location` points to this thread's own `errno`, which is valid for the thread's lifetime.
         unsafe { *libc::__errno_location() = errno(error) };
     }
     result.map_or(-1, |count| count as isize)
@@ -230,7 +234,8 @@ fn status(result: io::Result<()>) -> c_int {
 }
 
 unsafe fn read_address(address: *const sockaddr) -> SocketAddr {
-    // SAFETY: every simulated address is IPv4.
+    // SAFETY: `address` is the argument of `bind` or `connect`, which the caller keeps valid during the call. It holds
+    // a `sockaddr_in`, because every simulated address is IPv4.
     let address = unsafe { address.cast::<sockaddr_in>().read_unaligned() };
     (
         Ipv4Addr::from(u32::from_be(address.sin_addr.s_addr)),
@@ -249,7 +254,8 @@ unsafe fn write_address(address: SocketAddr, to: *mut sockaddr, len: *mut sockle
         },
         sin_zero: [0; 8],
     };
-    // SAFETY: the callers pass space for any address.
+    // SAFETY: `to` and `len` are the output arguments of a socket call, which its caller owns and keeps valid during
+    // the call. All callers pass a buffer that is large enough for any socket address.
     unsafe {
         to.cast::<sockaddr_in>().write_unaligned(address);
         *len = size_of::<sockaddr_in>() as socklen_t;

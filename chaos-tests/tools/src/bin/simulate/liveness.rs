@@ -1,4 +1,4 @@
-//! What must keep working while faults persist.
+//! The liveness checks, which verify that the cluster keeps serving while faults persist.
 
 use crate::{
     cluster::{CALLERS, url},
@@ -14,14 +14,15 @@ use std::{
     time::Duration,
 };
 
-/// A cluster has this long to adapt after its faults change. It is then judged for [`WINDOW`].
+/// The time that a cluster has to adapt after the faults change. It is then observed for [`WINDOW`].
 pub const SETTLE: Duration = Duration::from_secs(10);
 pub const WINDOW: Duration = Duration::from_secs(5);
-/// A leader gives way to a master whose disk has hung only this long afterwards, or slow disks would pass leadership in a circle.
+/// After a master's disk has hung, a leader waits this long before it transfers leadership to that master. Otherwise,
+/// masters with slow disks would pass leadership around in a circle.
 pub const PROBATION: Duration = Duration::from_secs(15);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a load balancer and a caller have seen of each master.
+/// The results of the readiness probes and write probes of each master.
 #[derive(Default)]
 pub struct Probes(Mutex<BTreeMap<Host, Seen>>);
 
@@ -29,7 +30,7 @@ pub struct Probes(Mutex<BTreeMap<Host, Seen>>);
 struct Seen {
     ready_since: Option<Duration>,
     last_served: Duration,
-    /// Since when no fault has kept it from responding.
+    /// The time since which no fault has stopped or frozen the master.
     running_since: Option<Duration>,
 }
 
@@ -92,11 +93,13 @@ impl Probes {
         }
     }
 
-    /// A master that has stayed ready since `start` must have served a request.
+    /// Checks that each master that has stayed ready since `start` has served a request.
     pub fn check_ready_masters(&self, start: Duration, last_stop: Duration) {
-        // A follower stays ready for 5 s without a leader. The probes of its writes and of its readiness each add an interval.
+        // Allow two probe intervals on top of the 5 s for which a follower stays ready without a leader: one for the
+        // write probe and one for the readiness probe.
         let earliest = start.saturating_sub(2 * PROBE_INTERVAL);
-        // A leader that stops sends heartbeats while it closes its connections, so the 5 s begin when it exits.
+        // A stopping leader still sends heartbeats while it closes its connections, so the followers' 5 s begin only
+        // when it exits. Skip the check if that was recent.
         if last_stop > earliest {
             return;
         }

@@ -6,7 +6,8 @@
 //! - `majority_serves`: A job is accepted, a write passes the load balancer, and every node that knows a serving master
 //!   has a session, provided that a majority runs, has had working disks for 15 s, and all reach each other.
 //! - `leadership_settles`: Under the same condition, no election follows another within 20 s.
-//! - `ready_serves`: Every master that stays ready completes a write, then or in the 2 s before.
+//! - `ready_serves`: Every master that stays ready completes a write, in the 5 s window or in the 2 s before that
+//!   window.
 //! - `requests_end`: A running master responds to every such write within 12 s.
 //! - `nodes_stay`: No node joins the unrelated cluster, even while all masters are down.
 //! - `tolerance_holds`: A write passes the load balancer after as many masters are killed as the failure tolerance
@@ -18,15 +19,16 @@
 //! - `links_stay`: After a restore of a backup from the middle of a rollout, no node's link moves until the pin is confirmed.
 //! - `split_named`: If two recovery epochs have nodes, both report it.
 //! - `keeps_running`, `panic`: No master exits unless it was stopped or removed, and no task panics.
-//! - `linear`: Besides jobs, no master shows an older pin, accepts a revoked token, or refuses a new one.
+//! - `linear`: Jobs are linearizable, and no master shows an older pin, accepts a revoked token, or refuses a new one.
 //! - `download_stays`, `pause_holds`: No log entry moves a download from a source that is merely slow, or reads a source
 //!   during its pause.
-//! - `download_moves`: Every download has a live job with its source and seed. One that is paused or timing out holds up
-//!   no other job for those 5 s.
-//! - `slot_limit`, `slot_order`: For those 5 s, no node is over its limit, and no download waits behind a lower rank or a
-//!   blocked transfer. These, and the previous wait, are judged only while links and disks work.
-//! - `reload_limit`: No healthy engine begins a reload while others that are loading, or hurt by a turn, fill the limit.
-//!   Only unavailable engines load outside it, and no more of them than the limit.
+//! - `download_moves`: Every download has a live job with its source and seed. A download that is paused or timing out
+//!   does not block another job throughout the 5 s window.
+//! - `slot_limit`, `slot_order`: No node exceeds its transfer limit throughout the 5 s window, and no download waits
+//!   that long behind a lower rank or a blocked transfer. These two checks, and the blocking in `download_moves`, apply
+//!   only while links and disks work.
+//! - `reload_limit`: No healthy engine begins a reload while others that are loading, or unhealthy after a reload, fill
+//!   the limit. Only unavailable engines load outside it, and no more of them than the limit.
 //! - `rollout_stops`: No turn is granted for a version after it has failed, unless it is the good one.
 //! - `good_version`: A healthy engine has served the good version, which is not stopped.
 //! - `rollout_converges`: After healing, a rollback or a sound version reaches every engine that can load. The operator
@@ -63,7 +65,7 @@ use std::{
     time::Duration,
 };
 
-/// A seed that takes this much real time is stuck.
+/// The simulation of one seed is considered stuck, and is killed, after this many seconds of real time.
 const SEED_TIMEOUT_S: u32 = 600;
 
 /// Run the masters under random faults in virtual time. Exits with code 1 if a seed fails.
@@ -104,7 +106,7 @@ struct Totals {
 fn main() -> Result<ExitCode> {
     let options = Options::parse();
     if options.child {
-        // SAFETY: this only sets a timer.
+        // SAFETY: `alarm` takes no pointers, and only sets this process's timer.
         unsafe { libc::alarm(SEED_TIMEOUT_S) };
         let outcome = scenario::run(*options.seeds.start(), options.log.as_deref())?;
         println!("{}", serde_json::to_string(&outcome)?);
@@ -141,7 +143,7 @@ fn check(seed: u64, options: &Options) -> Result<Outcome> {
     Ok(outcome)
 }
 
-/// Each seed gets a process, because libraries keep counters and random state in statics.
+/// Simulates one seed in a child process, because libraries keep counters and random state in statics.
 fn simulate(seed: u64, options: &Options) -> Result<Outcome> {
     let dir = tempfile::tempdir_in(Path::new("/dev/shm")).or_else(|_| tempfile::tempdir())?;
     let inherited = ["MOONCAKE_SABOTAGE", "LD_LIBRARY_PATH", "RUST_BACKTRACE"];
@@ -185,7 +187,8 @@ impl Totals {
     }
 
     fn print(&self) {
-        // SAFETY: the structure is plain data, which the call fills.
+        // SAFETY: all zeros is a valid `rusage`. `getrusage` writes only to this local variable, which outlives the
+        // call.
         let usage = unsafe {
             let mut usage: libc::rusage = std::mem::zeroed();
             libc::getrusage(libc::RUSAGE_CHILDREN, &mut usage);

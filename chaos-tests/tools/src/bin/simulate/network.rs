@@ -17,12 +17,13 @@ use std::{
 };
 use turmoil_net::{EnterGuard, HostId, KernelConfig, Net, Packet, Transport, shim::tokio::net::TcpListener};
 
-/// The last byte of its address. A master's host is also its id.
+/// A simulated host, identified by the last byte of its IP address. For a master, this is also its id.
 pub type Host = u8;
 
 const FIRST_RETRY: Duration = Duration::from_millis(200);
 const FIRST_SYN_RETRY: Duration = Duration::from_secs(1);
-/// More than any connection carries, because turmoil does not probe a closed window.
+/// The size of the socket buffers. It exceeds what any connection carries, because turmoil does not probe a closed TCP
+/// window.
 const BUFFER_BYTES: usize = 1 << 30;
 
 pub fn ip(host: Host) -> IpAddr {
@@ -45,13 +46,14 @@ fn host_of(ip: IpAddr) -> Host {
 }
 
 thread_local! {
-    /// Listeners outlive their processes, because turmoil has no `SO_REUSEADDR`. A port is open while a process shares one.
+    /// All listeners. They outlive their processes, because turmoil has no `SO_REUSEADDR`. A port counts as open while
+    /// a process also holds the `Rc`.
     static LISTENERS: RefCell<BTreeMap<SocketAddr, Rc<TcpListener>>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 pub fn listen(address: SocketAddr) -> io::Result<Rc<TcpListener>> {
     if let Some(listener) = LISTENERS.with_borrow(|all| all.get(&address).cloned()) {
-        // The connections that the last process did not accept.
+        // Discard the connections that the previous process did not accept.
         while let Some(Ok(_)) = listener.accept().now_or_never() {}
         return Ok(listener);
     }
@@ -79,7 +81,7 @@ type Ends = (Host, u16, Host, u16);
 pub enum Filter {
     Port(u16),
     NewConnections,
-    /// With more than this many bytes, as with a wrong MTU.
+    /// Packets with a payload of more than this many bytes, as on a link with a wrong MTU.
     Larger(usize),
 }
 
@@ -108,7 +110,7 @@ pub struct Network {
     pub filters: Vec<((Host, Host), Filter)>,
     /// The delay of each host's link, in each direction.
     pub latency: BTreeMap<Host, Duration>,
-    /// Hashes every packet and its time.
+    /// A hash of every packet and its time, used to check that two runs are identical.
     pub trace: DefaultHasher,
 }
 
@@ -143,7 +145,7 @@ impl Network {
             .collect()
     }
 
-    /// Takes the packets that the hosts have queued.
+    /// Takes the packets that the hosts have queued, and schedules their arrival.
     pub fn transmit(&mut self) {
         let mut packets = Vec::new();
         self.stack.egress_all(&mut packets);
@@ -194,7 +196,8 @@ impl Network {
                 (flow.retries, has_delivered) = (0, true);
                 self.arrive(packet);
             } else if !is_syn || flow.retries < 2 {
-                // By the third retry of a SYN, every program has given up.
+                // Retransmit the packet later. A SYN is retried only twice, because every program has given up by the
+                // third retry.
                 let delay = if is_syn { FIRST_SYN_RETRY } else { FIRST_RETRY } * (1 << flow.retries);
                 flow.packets.push_front((now() + delay, packet));
                 flow.retries += 1;
@@ -207,7 +210,7 @@ impl Network {
         has_delivered
     }
 
-    /// A port whose process has ended resets the connection.
+    /// Delivers a packet. If the process that listened on its port has ended, the connection is reset.
     fn arrive(&mut self, mut packet: Packet) {
         let Transport::Tcp(segment) = &mut packet.payload else {
             return;

@@ -1,4 +1,5 @@
-//! A node that finds its leader with the client's own code, and finishes transfers by time like the benchmarks' nodes.
+//! A simulated node. It finds the leader with the real client's code, but moves no data: like the benchmarks' nodes, it
+//! reports a transfer as finished after a set time.
 
 use crate::{
     budget::PIN,
@@ -36,7 +37,7 @@ use tonic::Streaming;
 
 pub const MODEL_BYTES: u64 = 1000;
 pub const LABEL: (&str, &str) = ("pool", "simulated");
-/// The client's limits.
+/// These three timeouts are the same as in the real client.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 const WELCOME_TIMEOUT: Duration = Duration::from_secs(12);
 const SILENCE: Duration = Duration::from_secs(3);
@@ -45,18 +46,18 @@ pub fn id(host: Host) -> String {
     format!("{}:7000", ip(host))
 }
 
-/// What survives a node's restart. Its copies do not.
+/// The state that survives a node's restart. The node's model copies do not survive.
 #[derive(Default)]
 pub struct Stored {
     pub configured: Vec<String>,
     pub policy: Policy,
-    /// How often the disk of its store was replaced.
+    /// The number of times that the disk of the node's store was replaced.
     pub disk: u32,
-    /// When a leader last welcomed it.
+    /// The last time at which a leader accepted the node's session.
     pub session_began: Duration,
-    /// When a leader last sent a frame.
+    /// The last time at which the node received a frame from a leader.
     pub heard: Duration,
-    /// The highest recovery epoch that it has obeyed.
+    /// The highest recovery epoch that the node has accepted.
     pub epoch: u64,
 }
 
@@ -65,12 +66,12 @@ impl Stored {
         (self.disk, self.policy, self.epoch) = (self.disk + 1, Policy::default(), 0);
     }
 
-    /// The version that it links for the engines' pin. A link moves as soon as the policy says so.
+    /// The version that the node links for the engines' pin. The link changes as soon as the policy does.
     pub fn link(&self) -> Option<ModelRef> {
         Some(self.pin()?.model.clone()?.into())
     }
 
-    /// Whether the masters have told it to leave that link alone.
+    /// Whether the masters have marked the engines' pin as unconfirmed, so that the node must not change its link.
     pub fn is_link_unconfirmed(&self) -> bool {
         self.pin().is_some_and(|pin| pin.is_unconfirmed)
     }
@@ -79,7 +80,7 @@ impl Stored {
         self.policy.pins.iter().find(|pin| pin.name == PIN)
     }
 
-    /// Stores the policy, and returns the frame that reports the link if that is unconfirmed.
+    /// Stores the policy. Returns the frame that reports the node's link if the pin is unconfirmed.
     fn adopt(&mut self, mut policy: Policy) -> NodeFrame {
         let mut unconfirmed = Vec::new();
         if let Some(pin) = policy
@@ -99,7 +100,7 @@ impl Stored {
         }
     }
 
-    /// The addresses from its policy, unless its configuration has changed since.
+    /// The masters' addresses from the node's policy. Empty if the node's configured addresses have changed since then.
     pub fn learned(&self) -> Vec<String> {
         let members = self.policy.masters.iter().map(|master| &master.rpc_address);
         members

@@ -1,6 +1,6 @@
 //! A simulated process: a Tokio runtime that runs only when the simulation says so, and only until it is idle.
 //!
-//! A thread that it starts, for blocking work or a name lookup, runs to its end while everything else waits.
+//! A thread that the process starts, for blocking work or a name lookup, runs to its end while everything else waits.
 
 use crate::{
     interpose::{self, now},
@@ -20,22 +20,23 @@ use std::{
 use tokio::{runtime::Runtime, task::JoinHandle};
 
 thread_local! {
-    /// Has no destructor, so that the C library's functions can read it at any point in a thread's life.
+    /// The kernel state of the running process. It has no destructor, so that the interposed C functions can read it at
+    /// any point in a thread's lifetime.
     static CURRENT: ManuallyDrop<RefCell<Option<Box<Kernel>>>> = const { ManuallyDrop::new(RefCell::new(None)) };
 }
 
-/// `None` unless a simulated process is calling.
+/// Calls `access` with the running process's kernel state. Returns `None` if the caller is not a simulated process.
 pub fn with_current<T>(access: impl FnOnce(&mut Kernel) -> T) -> Option<T> {
     CURRENT.with(|current| current.try_borrow_mut().ok()?.as_deref_mut().map(access))
 }
 
-/// What an operating system knows about a process.
+/// The simulated kernel's state for one process.
 #[derive(Default)]
 pub struct Kernel {
     pub sockets: Sockets,
-    /// Each deferred thread passes its barrier when it starts and when it ends.
+    /// One barrier per thread that has yet to run. The thread waits at it when it starts, and again when it ends.
     threads: Vec<Arc<Barrier>>,
-    /// Set while the process is idle.
+    /// The time of the process's next timer. It is `Some` only while the process is idle.
     next_timer: Option<Duration>,
     on_idle: Option<Waker>,
 }
@@ -47,7 +48,7 @@ impl Kernel {
         gate
     }
 
-    /// `epoll_wait`. Where that would block, the process is idle.
+    /// Implements `epoll_wait`. Instead of blocking, it marks the process as idle.
     pub fn poll(&mut self, capacity: usize, timeout_ms: Option<u64>) -> Vec<u64> {
         let tokens = Vec::from_iter(std::iter::from_fn(|| self.sockets.next_event()).take(capacity));
         if tokens.is_empty() && timeout_ms != Some(0) {
@@ -58,7 +59,7 @@ impl Kernel {
     }
 }
 
-/// Dropping it is a kill.
+/// A simulated process. Dropping it kills the process.
 pub struct Process {
     host: (Host, turmoil_net::HostId),
     runtime: Option<Runtime>,
@@ -91,7 +92,7 @@ impl Process {
         }
     }
 
-    /// Call it after waking one of its tasks from outside.
+    /// Makes the process runnable. Call this after waking one of its tasks from outside.
     pub fn interrupt(&mut self) {
         self.kernel.iter_mut().for_each(|kernel| kernel.next_timer = None);
     }
@@ -103,7 +104,7 @@ impl Process {
         }
     }
 
-    /// Runs until it is idle. Returns the result of `main` once that has ended.
+    /// Runs the process until it is idle. Returns the result of `main` once that has ended.
     pub fn run(&mut self) -> Option<anyhow::Result<()>> {
         let until_idle = || {
             poll_fn(|cx| {

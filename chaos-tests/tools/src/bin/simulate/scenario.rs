@@ -1,4 +1,4 @@
-//! One seed: draws a cluster and its faults, runs them, and checks the result.
+//! The simulation of one random seed: chooses a cluster and its faults, runs them, and checks the result.
 
 mod disaster;
 mod restored_pins;
@@ -39,7 +39,8 @@ const LAST_FAULT: Duration = Duration::from_secs(45);
 const JOB_LIMIT_S: u32 = 90;
 /// The time for the last rollout, which may have to wait out two hung loads.
 const ROLLOUT_LIMIT: Duration = Duration::from_secs(180);
-/// The soak's checkers that do not apply: these nodes have no files, and `leadership_settles` judges the elections.
+/// The soak test's checkers that do not apply, because simulated nodes have no files and `leadership_settles` already
+/// checks the elections.
 const SKIPPED: [&str; 5] = ["staged", "one_version", "last_copy", "drained", "elections"];
 
 #[derive(Serialize, Deserialize)]
@@ -51,13 +52,13 @@ pub struct Outcome {
     pub failure: Option<String>,
 }
 
-/// The progress of replacing the master on this host, which a seed does at most once.
+/// The progress of replacing one master, with that master's host. A simulation replaces at most one.
 #[derive(Clone, Copy, PartialEq)]
 enum Replacement {
     None,
     Running(Host),
     Done(Host),
-    /// An unrelated cluster has had its address since this time.
+    /// An unrelated cluster has used the replaced master's address since this time.
     Reused(Host, Duration),
 }
 
@@ -77,7 +78,7 @@ struct Scenario {
     successor: Option<Host>,
 }
 
-/// As a node has it in `--masters`.
+/// The master's address, as written in a node's `--masters`.
 fn address(master: Host) -> String {
     format!("{}:{RPC_PORT}", ip(master))
 }
@@ -107,7 +108,7 @@ pub fn run(seed: u64, log_filter: Option<&str>) -> Result<Outcome> {
             failure: timeline::failure(),
         })
     };
-    // A new thread takes the keys of its hash maps from the seed.
+    // Run in a new thread, so that the random keys of its hash maps are derived from the seed.
     let thread = std::thread::Builder::new().stack_size(16 << 20).spawn(simulate)?;
     thread
         .join()
@@ -141,7 +142,7 @@ impl Scenario {
             scenario.cluster.holding = setup.master_hosts().collect();
         }
         for host in NODES {
-            // With two addresses, one outlasts the replacement.
+            // Configure at least two addresses, so that one stays valid when a master is replaced.
             let masters = 1..=scenario.rng.random_range(2..=setup.spare());
             let configured = masters.map(address).collect();
             let stored = Arc::new(Mutex::new(Stored {
@@ -159,7 +160,7 @@ impl Scenario {
         Ok(scenario)
     }
 
-    /// Records a step that is no [`Fault`].
+    /// Records a step of the scenario that is not a [`Fault`].
     fn note(&mut self, name: &str, detail: impl std::fmt::Debug) {
         timeline::note(format!("{name}({detail:?})"));
         self.injected.push(name.into());
@@ -200,7 +201,7 @@ impl Scenario {
         self.elections().last().map(|(_, elected)| elected.id as Host)
     }
 
-    /// Bursts of faults, some of which last long enough to judge liveness.
+    /// Injects bursts of faults. Some of them last long enough to check liveness.
     fn inject_faults(&mut self) -> Result<()> {
         let count = self.rng.random_range(2..=8);
         let generators = Vec::from_iter(GENERATORS.sample(&mut self.rng, count).copied());
@@ -244,7 +245,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// Mostly short, so that faults meet elections.
+    /// Runs the cluster for a random time. It is usually short, so that the next fault can hit an election in progress.
     fn pause(&mut self) {
         let longest_ms = *[20, 500, 3000].choose(&mut self.rng).unwrap();
         let time = Duration::from_millis(self.rng.random_range(1..longest_ms));
@@ -269,12 +270,13 @@ impl Scenario {
                 self.cluster.spawn(OPERATOR, self.api()?.replace(old));
                 self.note("Replace", old);
             }
-            // A node that still takes it for a member's address would rightly see a rebuilt cluster.
+            // Reuse the address only once every node has forgotten it. A node that still lists it as a member's address
+            // would correctly conclude that its cluster was rebuilt.
             Replacement::Done(old) if is_forgotten(old) => {
                 self.replacement = Replacement::Reused(old, now());
                 self.cluster.start_stranger(old);
                 self.note("ReuseAddress", old);
-                // Nodes consider another cluster only while their own is silent.
+                // Kill all masters, because nodes consider another cluster only while their own does not respond.
                 self.inject(Fault::Kill(self.masters()))?;
                 self.run_for(WINDOW);
                 self.active.pop();
@@ -326,7 +328,8 @@ impl Scenario {
     fn replace_node(&mut self, host: Host) {
         let has_stranger = matches!(self.replacement, Replacement::Reused(..));
         if has_stranger {
-            // A new node that reaches only the unrelated cluster cannot know better.
+            // Heal all faults first: a new node that reaches only the unrelated cluster cannot know that it is the
+            // wrong one.
             timeline::note("heal everything");
             self.active.clear();
             self.run_for(WARM_UP);
@@ -335,7 +338,8 @@ impl Scenario {
         self.start_node(host);
         if has_stranger {
             self.run_for(WARM_UP);
-            // If it still waits, the operator corrects its list. Only a tie allows it to choose no cluster.
+            // If the node still has no cluster, the operator corrects its address list. A node may stay undecided only
+            // on a tie, with one address for each cluster.
             if self.nodes[&host].lock().policy.masters.is_empty() {
                 if self.nodes[&host].lock().configured.len() > 2 {
                     return self.run_for(SETTLE);
@@ -346,7 +350,7 @@ impl Scenario {
         }
     }
 
-    /// Runs with exactly the active faults.
+    /// Runs the cluster for `time`, with exactly the faults in `self.active`.
     fn run_for(&mut self, time: Duration) {
         let masters = self.masters();
         for host in self.cluster.setup.master_hosts() {
@@ -361,7 +365,7 @@ impl Scenario {
         }
         faults::apply(&self.active, &mut self.cluster);
         if let Replacement::Reused(host, _) = self.replacement {
-            // The operator has taken it out of the load balancer.
+            // The operator has removed the replaced master's address from the load balancer.
             self.cluster
                 .network
                 .cut
@@ -381,7 +385,8 @@ impl Scenario {
     }
 
     fn check_liveness(&mut self) -> Result<()> {
-        // A wrong MTU begins to hurt with the first large entry, and again under each new leader that it affects.
+        // A wrong MTU has no effect until a large entry is replicated, and has that effect again under each new leader
+        // on the link. So write a large entry before the settling time.
         if self
             .active
             .iter()
@@ -449,7 +454,8 @@ impl Scenario {
                 format!("the node on host {host} reaches every master, but has no session"),
             );
         }
-        // One transfer may still follow the nodes, or a removal. Then the leader must stay.
+        // Allow one more election: leadership may still move to the master that the nodes reach, or away from a removed
+        // master. After that, the leader must not change.
         let count = |scenario: &Self| scenario.elections().iter().filter(|(at, _)| *at > start).count();
         if count(self) > 0 {
             self.run_for(2 * SETTLE);
@@ -465,7 +471,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// Runs for one [`WINDOW`], and returns what the scheduler should have corrected throughout it.
+    /// Runs for one [`WINDOW`], and returns the scheduling problems that stayed uncorrected throughout it.
     fn watch_scheduler(&mut self) -> Result<BTreeSet<(&'static str, String)>> {
         let leader_age = now() - self.elections().last().map_or(now(), |(at, _)| *at);
         self.auditor.catch_up(&self.cluster.log)?;
@@ -489,7 +495,7 @@ impl Scenario {
         self.active.iter().all(is_harmless) && self.nodes.values().all(|node| node.lock().heard > start)
     }
 
-    /// Stops as many masters as the cluster says that it can spare.
+    /// Kills as many masters as the cluster's reported failure tolerance, and checks that writes still succeed.
     fn check_tolerance(&mut self) -> Result<()> {
         let status = self.cluster.audit(self.api()?.status(CALLERS));
         let tolerance = status["failure_tolerance"].as_u64().unwrap_or(0) as usize;
@@ -501,7 +507,7 @@ impl Scenario {
         victims.truncate(tolerance);
         self.note("SpendTolerance", tolerance);
         self.inject(Fault::Kill(victims))?;
-        // Responses may still be on their way.
+        // Ignore the first second, in which responses from before the kill may still arrive.
         let start = now() + Duration::from_secs(1);
         if !self.run_until(SETTLE + WINDOW, |scenario| {
             scenario.probes.has_served_since(CALLERS, start)
@@ -515,7 +521,7 @@ impl Scenario {
         Ok(())
     }
 
-    /// Returns whether the condition became true in time.
+    /// Runs the cluster until `condition` is true, for at most `limit`. Returns whether it became true.
     fn run_until(&mut self, limit: Duration, condition: impl Fn(&Self) -> bool) -> bool {
         let deadline = now() + limit;
         while !condition(self) && now() < deadline {

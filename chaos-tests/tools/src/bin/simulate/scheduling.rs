@@ -28,17 +28,17 @@ pub const UNRELIABLE: [(&str, u64); 5] = [
     ("stalled", 50),
     ("limited", 25),
 ];
-/// The start of the names of models that have one job, one node, and no rank beyond their priority.
+/// The name prefix of models that have one job and one node, and whose rank depends only on the job's priority.
 pub const RANKED: &str = "ranked-";
 /// The pause that the source `limited` asks for.
 const PAUSE: Duration = Duration::from_secs(60);
 
-/// By node id.
+/// What each node has reported, by node id.
 static NODES: Mutex<BTreeMap<String, Reported>> = Mutex::new(BTreeMap::new());
 
 #[derive(Default)]
 struct Reported {
-    /// Its `--max-transfers`, or 0.
+    /// The node's `--max-transfers`, or 0 for no limit.
     limit: u32,
     tasks: BTreeMap<ModelRef, Task>,
 }
@@ -46,11 +46,11 @@ struct Reported {
 struct Task {
     fence: Fence,
     reason: Option<WaitReason>,
-    /// It was backing off from its first report on.
+    /// The task was already backing off in its first report, which identifies the rate-limited source.
     is_limited: bool,
 }
 
-/// Draws the `--max-transfers` of a node that starts.
+/// Chooses a random `--max-transfers` for a node that is starting.
 pub fn draw_limit(node: &str) -> u32 {
     let limit = [0, 1, 1, 2, 3][rand::random_range(..5usize)];
     let tasks = BTreeMap::new();
@@ -91,7 +91,8 @@ pub fn mishap(source: Option<&str>) -> Mishap {
     }
 }
 
-/// Records what a node reports, and adds the newer fields. A source that refuses its first request asks for a pause.
+/// Records a node's task reports, and fills in `can_resume` and `source_pause_s`. A source that refuses its first
+/// request is reported as asking for a pause.
 pub fn observe(node: &str, mut frame: NodeFrame) -> NodeFrame {
     if let Some(Body::Reports(batch)) = &mut frame.body {
         for report in &mut batch.reports {
@@ -120,22 +121,23 @@ pub fn observe(node: &str, mut frame: NodeFrame) -> NodeFrame {
     frame
 }
 
-/// Follows the committed log.
+/// Applies the committed log to its own copy of the state, and checks the scheduling rules.
 #[derive(Default)]
 pub struct Auditor {
     state: State,
     next_index: u64,
-    /// By URL: the end of a pause for which a download was moved.
+    /// For each source URL that asked for a pause and so lost its download: the end of the pause, in cluster
+    /// milliseconds.
     pauses: BTreeMap<String, u64>,
     pub rollouts: crate::budget::Decisions,
 }
 
 impl Auditor {
-    /// Checks the rules that hold at every entry.
+    /// Applies the new log entries, and checks the rules that must hold after each one.
     pub fn catch_up(&mut self, log: &CommittedLog) -> Result<()> {
         for entry in log.entries_from(self.next_index)? {
             if entry.index > self.next_index.max(1) {
-                // A master that installed a snapshot has reported later entries first.
+                // Stop at a gap. A master that installed a snapshot has recorded later entries before the missing ones.
                 break;
             }
             self.next_index = entry.index + 1;
@@ -161,7 +163,7 @@ impl Auditor {
             let time_ms = self.state.time_ms();
             match moved {
                 Some(url) if host(&url) == "limited" => {
-                    // The leaders' clocks differ.
+                    // Enforce only half of the pause, because the clocks of successive leaders differ.
                     self.pauses.insert(url, time_ms + PAUSE.as_millis() as u64 / 2);
                 }
                 Some(url) if !matches!(host(&url), "limited" | "stalled") => {
@@ -213,7 +215,7 @@ impl Auditor {
     /// What the leader should correct now, as pairs of a check and a description. `leader_age` is the time since the election.
     pub fn overdue(&self, leader_age: Duration) -> BTreeSet<(&'static str, String)> {
         let (state, nodes, mut overdue) = (&self.state, NODES.lock(), BTreeSet::new());
-        // What the running attempt last reported.
+        // The wait reason that the current attempt last reported.
         let wait = |model: &ModelRef, node: &NodeId| {
             let placement = state.artifact(model)?.placements.get(node)?;
             let task = nodes.get(&node.0)?.tasks.get(model)?;
@@ -232,7 +234,7 @@ impl Auditor {
                     .artifact(&job.model)
                     .and_then(|it| it.placements.get(&job.seed)),
             );
-            // Other models may be awaited, which ranks above any priority.
+            // Compare only `RANKED` models. A caller may be waiting for any other model, which outranks every priority.
             let is_lower = |model: &ModelRef| {
                 model.model_id.starts_with(RANKED)
                     && state

@@ -25,7 +25,7 @@ pub struct Sockets {
 
 pub struct Socket {
     pub state: State,
-    /// Identifies it in epoll's events.
+    /// The token that identifies this socket in epoll events.
     token: Option<u64>,
     waker: Waker,
 }
@@ -132,7 +132,8 @@ impl Socket {
     pub fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let (waker, stream) = (self.waker.clone(), self.stream()?);
         let read = stream.try_read(buffer);
-        // After a short read, Tokio waits for the next event without reading again.
+        // Raise a new event if more data is waiting, because after a short read Tokio does not read again until the
+        // next event.
         if stream
             .poll_peek(&mut Context::from_waker(&waker), &mut ReadBuf::new(&mut [0]))
             .is_ready()

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-/// The log lines before a violation that its report shows, and their width.
+/// The number of log lines that the report of a violation shows, and their maximum width.
 const SHOWN_LINES: usize = 12;
 const SHOWN_CHARS: usize = 200;
 

@@ -1,7 +1,7 @@
-//! BitTorrent by aria2: a seed that offers at once, followers that go on to upload when they have all of it.
+//! BitTorrent with aria2. The seed offers the file immediately, and targets keep uploading after they have all of it.
 //!
-//! Its defaults, but for: no local discovery and no DHT (the tracker knows everybody), no limit of peers, disk space
-//! reserved without writing it. The seed does not hash its file first.
+//! aria2 runs with its defaults, except that local discovery and DHT are off (the tracker knows all hosts), the number
+//! of peers is unlimited, and disk space is reserved without writing it. The seed does not hash its file first.
 
 use super::{
     Delivered, Delivery, FILE, Tool, address, all, on_client, strings, target,
@@ -40,7 +40,7 @@ pub(super) async fn deliver(bed: &mut Testbed, delivery: &Delivery<'_>) -> Resul
         .spawn(TcpListener::bind((tracker, TRACKER_PORT)))
         .await?
         .context("the tracker cannot listen")?;
-    // Ends with this function, however it ends.
+    // Dropping the `JoinSet` stops the tracker, however this function returns.
     let mut tracking = JoinSet::new();
     tracking.spawn_on(track(listener, swarm), &runtime);
 
@@ -95,7 +95,7 @@ fn arguments(target: &Path, metainfo: &Path) -> Result<Vec<String>> {
         "--disable-ipv6=true",
         "--file-allocation=falloc",
         "--allow-overwrite=true",
-        // For ever.
+        // A ratio of 0 means seeding forever.
         "--seed-ratio=0.0",
     ]);
     args.extend([

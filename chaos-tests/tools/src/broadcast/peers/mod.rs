@@ -1,7 +1,7 @@
-//! What else could carry a file to many hosts, on the same hosts and links: when each follower has it.
+//! Runs other tools that deliver a file to many hosts, on the same hosts and links, and times each target.
 //!
-//! All start with the file on the seed. What must be there before (a server that listens, a chain that is connected) is
-//! there before the clock starts; what a follower starts itself counts. Only rsync syncs what it wrote.
+//! All tools start with the file on the seed. Prerequisites, such as a listening server or a connected chain, are set
+//! up before the clock starts. Whatever a target starts itself is timed. Only rsync syncs what it wrote.
 
 mod aria2;
 mod nginx;
@@ -25,24 +25,24 @@ use std::{
 };
 use tokio::task::JoinSet;
 
-/// What is to be carried, and where it goes.
+/// The file to deliver, and the number of targets.
 pub struct Delivery<'a> {
-    /// On the seed.
+    /// The file's path on the seed.
     pub file: &'a Path,
-    /// It is real weights, which a tool should compress.
+    /// Whether the file contains real weights, which a tool should compress.
     pub is_weights: bool,
     /// The directory of an earlier version, which every node has.
     pub base: Option<&'a Path>,
-    /// The same, for BitTorrent.
+    /// The torrent of `file`, for BitTorrent.
     pub torrent: Option<&'a Torrent>,
-    /// How many followers: clients 1 and up.
+    /// The number of targets, which are clients 1 and up.
     pub followers: usize,
 }
 
-/// For each follower, in their order: how long until it had the file, and where that is.
+/// For each target, in order: the time until it had the file, and the path of its copy.
 pub type Delivered = Vec<(Duration, PathBuf)>;
 
-/// Carries the file to all followers.
+/// Delivers the file to all targets with the tool `peer`.
 pub async fn deliver(peer: Peer, bed: &mut Testbed, delivery: &Delivery<'_>) -> Result<Delivered> {
     match peer {
         Peer::Aria2 => aria2::deliver(bed, delivery).await,
@@ -54,7 +54,7 @@ pub async fn deliver(peer: Peer, bed: &mut Testbed, delivery: &Delivery<'_>) -> 
     .with_context(|| format!("the peer {}", peer.name()))
 }
 
-/// A tool on the host of a client, without input.
+/// Describes how to start a tool on a client's host, with no standard input.
 pub(super) fn on_client<'a>(
     bed: &'a Testbed,
     client: usize,
@@ -78,7 +78,7 @@ fn address(bed: &Testbed, client: usize) -> Result<Ipv4Addr> {
     Ok(bed.network.host(&client_host(client))?.address)
 }
 
-/// Where a follower puts the file: its client's root, which is on the medium that is measured.
+/// The path of a target's copy. It is in the client's store directory, which is on the medium being measured.
 fn target(bed: &Testbed, client: usize, what: &str) -> Result<PathBuf> {
     let folder = bed.cluster.roots[client].join(what);
     std::fs::create_dir_all(&folder)?;
@@ -87,7 +87,7 @@ fn target(bed: &Testbed, client: usize, what: &str) -> Result<PathBuf> {
 
 const FILE: &str = "file.bin";
 
-/// Waits for all of them, each of which says when its follower had the file.
+/// Waits for all tasks. Each returns a target's index and the time at which that target had the file.
 async fn all(
     mut waits: JoinSet<Result<(usize, Instant)>>,
     began: Instant,

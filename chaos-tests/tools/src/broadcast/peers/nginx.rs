@@ -1,4 +1,4 @@
-//! A star: one nginx on the seed (sendfile), every follower fetches the whole file with curl.
+//! A star topology: one nginx on the seed uses sendfile, and every target fetches the whole file with curl.
 
 use super::{Delivered, Delivery, Tool, address, all, on_client, strings, target};
 use crate::testbed::Testbed;
@@ -39,7 +39,7 @@ pub(super) async fn deliver(bed: &mut Testbed, delivery: &Delivery<'_>) -> Resul
 
 fn render(dir: &Path, file: &Path) -> Result<String> {
     let (dir, root) = (dir.display(), file.parent().context("a file has a folder")?);
-    // One process: with a master process, killing that one would leave the worker.
+    // Run nginx as a single process, because killing an nginx master process would leave its worker running.
     Ok(format!(
         "daemon off;\nmaster_process off;\npid {dir}/star.pid;\nerror_log stderr;\nevents {{ }}\nhttp {{\n\
          access_log off;\nsendfile on;\nclient_body_temp_path {dir}/star-body;\nproxy_temp_path {dir}/star-proxy;\n\

@@ -1,6 +1,6 @@
 //! One rsync daemon on the seed. Every node copies the directory and syncs it. That includes the seed, which comes
 //! first in the result, so there are as many durable copies as Mooncake makes. Real weights are compressed,
-//! and go onto the old version if there is one.
+//! and are written over the old version if there is one.
 
 use super::{Delivered, Delivery, Tool, address, all, on_client, strings};
 use crate::testbed::Testbed;

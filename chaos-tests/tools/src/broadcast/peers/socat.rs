@@ -1,5 +1,5 @@
-//! A chain: each follower writes what it receives with tee and passes it on at once. Whatever follows a chain and does
-//! more (checks, recovery) can only be slower, so this is the floor.
+//! A socat chain: each target writes what it receives with tee, and forwards it immediately. A chain that also verifies
+//! or recovers can only be slower, so this is the lower bound for chains.
 
 use super::{Delivered, Delivery, Tool, address, all, on_client, strings, target};
 use crate::testbed::Testbed;
@@ -13,7 +13,7 @@ pub(super) async fn deliver(bed: &mut Testbed, delivery: &Delivery<'_>) -> Resul
     let last = delivery.followers;
     let mut links = Vec::new();
     let mut targets = Vec::new();
-    // From the end, so that each finds the next one listening.
+    // Start the chain from its end, so that each host finds the next one already listening.
     for client in (1..=last).rev() {
         let target = target(bed, client, "socat")?;
         let listen = format!("TCP4-LISTEN:{PORT},reuseaddr");
@@ -63,7 +63,7 @@ pub(super) async fn deliver(bed: &mut Testbed, delivery: &Delivery<'_>) -> Resul
     Ok(received)
 }
 
-/// One way, in pieces as large as a pipe takes several of.
+/// The arguments for a unidirectional socat with a 64 KiB buffer.
 fn socat(from: &str, to: &str) -> Vec<String> {
     let mut args = strings(&["-u", "-b", "65536"]);
     args.extend([from.to_owned(), to.to_owned()]);

@@ -1,4 +1,4 @@
-//! As much of BitTorrent as a peer needs from outside: the metainfo of one file, and a tracker that knows everybody.
+//! The parts of BitTorrent that aria2 needs from outside: the metainfo of one file, and a tracker that knows all hosts.
 
 use anyhow::Result;
 use axum::{
@@ -16,11 +16,11 @@ use std::{
 };
 use tokio::net::TcpListener;
 
-/// Bounds of a piece, and how many there are about: what makers of torrents choose.
+/// The minimum and maximum piece size, and the approximate number of pieces, as common torrent tools choose them.
 const LEAST_PIECE_BYTES: u64 = 256 << 10;
 const MOST_PIECE_BYTES: u64 = 16 << 20;
 const PIECES: u64 = 2048;
-/// Seconds until a client asks again.
+/// The interval, in seconds, at which clients announce themselves to the tracker.
 const ANNOUNCE_EVERY_S: u32 = 5;
 
 /// One file's pieces and their SHA-1.
@@ -33,7 +33,7 @@ pub struct Torrent {
 }
 
 impl Torrent {
-    /// Reads the whole file.
+    /// Reads the whole file and hashes its pieces.
     pub fn of(file: &Path, name: &str) -> Result<Self> {
         let mut file = File::open(file)?;
         let size_bytes = file.metadata()?.len();
@@ -79,7 +79,7 @@ impl Torrent {
     }
 }
 
-/// A power of two.
+/// Chooses the piece size for a file, which is a power of two.
 fn piece_bytes(size_bytes: u64) -> u64 {
     let wanted = size_bytes.div_ceil(PIECES).next_power_of_two();
     wanted.clamp(LEAST_PIECE_BYTES, MOST_PIECE_BYTES)
@@ -94,17 +94,17 @@ fn number(out: &mut Vec<u8>, number: u64) {
     out.extend(format!("i{number}e").bytes());
 }
 
-/// Where everybody listens.
+/// The addresses on which the BitTorrent clients listen.
 #[derive(Debug)]
 pub struct Swarm {
-    /// All of them, the seed too.
+    /// The address of every host, including the seed.
     pub hosts: Vec<Ipv4Addr>,
-    /// Everywhere the same.
+    /// The port, which is the same on every host.
     pub port: u16,
 }
 
 impl Swarm {
-    /// What a tracker tells one of them: all others, in compact form (BEP 23).
+    /// The tracker's response to the host `asks`: all other hosts, in compact form (BEP 23).
     fn answer(&self, asks: IpAddr) -> Vec<u8> {
         let mut peers = Vec::new();
         for host in self.hosts.iter().filter(|host| IpAddr::V4(**host) != asks) {
@@ -122,8 +122,8 @@ impl Swarm {
     }
 }
 
-/// Answers announcements for one torrent until it is aborted. It knows everybody from the start, which is more than a
-/// real one does: nobody has to wait for others to be announced.
+/// Runs a tracker for one torrent until the task is aborted. Unlike a real tracker, it knows all hosts from the start,
+/// so no client waits for the others to announce themselves.
 pub async fn track(listener: TcpListener, swarm: Swarm) -> io::Result<()> {
     let app = Router::new()
         .route(
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn metainfo_of_a_small_file() {
+    fn metainfo_of_small_file_has_expected_encoding() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("a");
         std::fs::write(&file, "abc").unwrap();
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_about_as_many_whatever_the_size() {
+    fn piece_size_grows_with_file_size_within_limits() {
         assert_eq!(piece_bytes(1), 256 << 10);
         assert_eq!(piece_bytes(512 << 20), 256 << 10);
         assert_eq!(piece_bytes((512 << 20) + 1), 512 << 10);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tracker_tells_each_of_the_others() {
+    fn tracker_response_lists_all_hosts_except_the_caller() {
         let swarm = Swarm {
             hosts: vec![Ipv4Addr::new(10, 0, 0, 1), Ipv4Addr::new(10, 0, 0, 2)],
             port: 6881,

@@ -1,5 +1,5 @@
 //! The seed makes a patch with `zstd --patch-from`, or compresses the file if there is no base. The patch goes down a
-//! socat chain, and then every follower applies it. Nothing is synced.
+//! socat chain, and then every target applies it. Nothing is synced.
 
 use super::{Delivered, Delivery, Tool, all, on_client, socat, strings, target};
 use crate::{testbed::Testbed, weights::weight_files};

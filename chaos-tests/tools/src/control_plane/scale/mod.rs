@@ -1,4 +1,5 @@
-//! Times what users call on a cluster of the usual size, and on clusters that have ten times as much of one thing.
+//! Times user-facing operations on a cluster of the usual size, and on clusters with ten times as many nodes, versions,
+//! pins, jobs or files.
 
 mod site;
 
@@ -12,18 +13,18 @@ const MAX_RATIO: f64 = 12.0;
 /// The longest that a listing command may take in the [`LARGE_FLEET`].
 const MAX_LISTING_MS: f64 = 1000.0;
 
-/// What a cluster has.
+/// The size of a cluster.
 #[derive(Clone, Copy, Debug)]
 struct Size {
-    /// Simulated ones, beside two real nodes.
+    /// The number of simulated nodes, in addition to two real ones.
     nodes: usize,
-    /// Of small models on the first real node.
+    /// The number of small model versions on the first real node.
     versions: usize,
-    /// Each selects all simulated nodes.
+    /// The number of pins, each of which selects all simulated nodes.
     pins: usize,
-    /// Finished ones, beside those of the versions and pins.
+    /// The number of finished jobs, in addition to those for the versions and pins.
     jobs: usize,
-    /// Of each large model on the first real node.
+    /// The number of files in each large model on the first real node.
     files: usize,
 }
 
@@ -69,12 +70,12 @@ impl Measured {
         Ok(Self(vec![(size.into(), Site::measure(Size::named(size)).await?)]))
     }
 
-    /// Adds other sizes.
+    /// Adds the timings of other sizes.
     pub fn extend(&mut self, other: Self) {
         self.0.extend(other.0);
     }
 
-    /// Each timing with its size, and its ratio to the usual one.
+    /// Each timing with the name of its size, and its ratio to the same operation at the usual size.
     fn timings(&self) -> impl Iterator<Item = (&str, &Timing, f64)> {
         self.0.iter().flat_map(|(size, timings)| {
             let pairs = timings.iter().zip(&self.0[0].1);
@@ -129,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_ratio_and_a_slow_listing_are_judged_each_at_its_size() {
+    fn ratio_limit_applies_to_scaled_sizes_and_listing_limit_to_large_fleet() {
         let broken = |size: &str, is_listing, ms| {
             let of = |size: &str, ms| {
                 (

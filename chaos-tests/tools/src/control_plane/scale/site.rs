@@ -46,7 +46,7 @@ pub(super) struct Site {
     dir: TempDir,
     /// A source that never responds.
     silent: TcpListener,
-    /// The follower that gets the requests, as it mostly would behind a balancer.
+    /// The index of the master that gets the requests. It is a follower, as it mostly would be behind a load balancer.
     master: usize,
     timings: Vec<Timing>,
 }
@@ -93,7 +93,7 @@ impl Site {
             done = all => done?,
             Some(why) = failures.recv() => bail!("a node's session ended before its time: {why}"),
         }
-        // Simulated nodes cannot follow a new leader.
+        // Stop the simulated nodes first, because they cannot reconnect to a new leader.
         fleet.stop.cancel();
         site.change_leader().await?;
         Ok(site.timings)
@@ -153,7 +153,7 @@ impl Site {
         json!({"job_id": id, "model": model, "manifest": manifest, "seed_node_id": node, "target_nodes": [node]})
     }
 
-    /// Creates all of them, and then polls each until it has completed.
+    /// Creates `count` jobs, and then polls each until it has completed.
     async fn create_jobs(&self, count: usize, job: impl Fn(usize) -> Value) -> Result<()> {
         let create = async |n| {
             let (status, answer) = self.cluster.post_job_to(self.master, &job(n)).await?;
@@ -188,7 +188,7 @@ impl Site {
             )?;
         }
         let pid = self.cluster.clients[0].pid().context("the node is gone")?;
-        // The leader compares a waiting engine's name with the versions in the queue.
+        // Simulate a waiting engine, so that the leader has to compare its model name with the versions in the queue.
         let _engine = awaited::announce(&self.cluster.roots[0], "org/absent")?;
         let (began, before) = (Instant::now(), Cpu::of(pid)?);
         self.create_jobs(count, |n| self.job(&format!("version-{n}"), n))
@@ -202,7 +202,7 @@ impl Site {
         Ok(())
     }
 
-    /// Writes what the operations read, and stages the model `large`.
+    /// Writes the source files that the operations read, and stages the model `large`.
     async fn write_sources(&self, files: usize) -> Result<()> {
         let (dir, node) = (self.dir.path(), &self.cluster.nodes[0]);
         for (name, files) in [
@@ -343,7 +343,7 @@ impl Site {
         Ok(added)
     }
 
-    /// Times a drill and a transfer, once only the real nodes are up.
+    /// Times `cluster drill` and `cluster transfer`, once only the real nodes are up.
     async fn change_leader(&mut self) -> Result<()> {
         eventually("only the real nodes are up", async || {
             let listing: Value = self.get("/api/v1/nodes").await?.json().await?;

@@ -1,6 +1,6 @@
 //! Loses every master, follows the runbook's recovery or restore, and then lets the earlier masters return.
 //!
-//! Both may lose acknowledged writes, so this comes after the history has been checked.
+//! A recovery or restore may lose acknowledged writes, so this comes after the history has been checked.
 
 use super::{Replacement, Scenario, WARM_UP, address};
 use crate::{
@@ -18,15 +18,16 @@ use anyhow::Result;
 use rand::{RngExt, seq::IndexedRandom};
 use std::time::Duration;
 
-/// A node notices the loss within 3 s, and accepts only its earlier masters for 10 s. It may then pause for 3 s, and spend 2 s on
-/// each of their names and addresses before it dials the successor again.
+/// The time limit for a node to join the new master. A node notices the loss within 3 s, and accepts only its earlier
+/// masters for 10 s. It may then pause for 3 s, and spend 2 s on each of their names and addresses before it dials the
+/// new master again.
 const JOIN_LIMIT: Duration = Duration::from_secs(40);
 
 pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     back_up(scenario)?;
 
     let mut earlier = scenario.masters();
-    // The first node stays on, because the earlier masters win unless one joins the successor.
+    // The first node stays powered on, because the earlier masters prevail unless a node joins the new master.
     let off = Vec::from_iter(NODES.skip(1).filter(|_| scenario.rng.random()));
     scenario.inject(Fault::PowerLoss(earlier.clone()))?;
     scenario.note("NodesOff", &off);
@@ -56,7 +57,8 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
             scenario.inject(fault)?;
         }
     }
-    // Otherwise a returning node can join the earlier masters before they learn of the successor.
+    // The earlier masters must yield only if the new master has a member's address and no fault is active. Otherwise, a
+    // returning node can join them before they learn of the new master.
     let must_yield = replaces_member && scenario.active.is_empty();
     scenario.pause();
     for host in off {
@@ -97,7 +99,7 @@ pub(super) fn back_up(scenario: &mut Scenario) -> Result<()> {
     Ok(())
 }
 
-/// Returns the host of the new master, which has yet to start.
+/// Restores the backup or recovers a master, at random. Returns the host of the new master, which has yet to start.
 fn restore_or_recover(scenario: &mut Scenario) -> Result<Host> {
     let member = *scenario
         .masters()
@@ -111,7 +113,7 @@ fn restore_or_recover(scenario: &mut Scenario) -> Result<Host> {
     restore(scenario, host, name).map(|()| host)
 }
 
-/// The host of a former master, or a standby, if every node has its address.
+/// A host without a master (a former master's or the spare one), provided that every node has its address configured.
 pub(super) fn unused_host(scenario: &Scenario) -> Option<Host> {
     let (members, mut hosts) = (scenario.masters(), scenario.cluster.setup.master_hosts());
     let host =
@@ -138,7 +140,7 @@ pub(super) fn restore(scenario: &mut Scenario, host: Host, name: &str) -> Result
     scenario.cluster.offline(host, Disk::default(), &command)
 }
 
-/// Both of these masters belong to a cluster with nodes, and must say so.
+/// Checks that both masters report the split. Each belongs to a different cluster that has nodes.
 pub(super) fn check_split(scenario: &mut Scenario, masters: [Host; 2]) -> Result<()> {
     scenario.note("Split", masters);
     for host in masters {
@@ -153,7 +155,7 @@ pub(super) fn check_split(scenario: &mut Scenario, masters: [Host; 2]) -> Result
     Ok(())
 }
 
-/// Only the successor takes writes, and it has every running node.
+/// Checks that only the successor accepts writes, and that every running node has a session with it.
 fn check_one_cluster(scenario: &mut Scenario, successor: Host, earlier: &[Host]) {
     scenario.run_for(SETTLE);
     let start = now();

@@ -1,4 +1,4 @@
-//! Restores a backup that was taken during a rollout, after the pin has moved on.
+//! Restores a backup that was taken during a rollout, after the pin has been updated again.
 
 use super::{Scenario, WARM_UP, disaster};
 use crate::{
@@ -11,12 +11,13 @@ use reqwest::Method;
 use serde_json::json;
 use std::{collections::BTreeMap, time::Duration};
 
-/// For every node to join the restored master, and for a pending update of the backup to be staged.
+/// How long the links are observed. It is enough for every node to join the restored master, and for a pending update
+/// in the backup to be staged.
 const OBSERVATION: Duration = Duration::from_secs(30);
 const CONFIRMATION_LIMIT: Duration = Duration::from_secs(30);
 
 pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
-    // A held cluster version cannot guard a restored pin.
+    // While the cluster version is held back, a restore cannot mark pins as unconfirmed, so there is nothing to check.
     if !scenario.cluster.holding.is_empty() {
         return Ok(());
     }
@@ -30,7 +31,7 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
 
     let mut earlier = scenario.masters();
     scenario.inject(Fault::PowerLoss(earlier.clone()))?;
-    // Policies may still be on their way.
+    // Let the policies that are still in flight reach the nodes.
     scenario.run_for(Duration::from_secs(3));
     let before = links(scenario);
     let successor = *earlier.choose(&mut scenario.rng).expect("a cluster has a master");
@@ -49,7 +50,7 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     timeline::note("confirm");
     let (api, path) = (scenario.api()?, format!("pins/{PIN}/confirm"));
     scenario.cluster.audit(async move {
-        // The request goes to a random master, and only one is up.
+        // Retry, because the request goes to a random master and only one is up.
         for _ in 0..100 {
             if api.write(Method::POST, &path, Some(json!({}))).await.is_some() {
                 break;

@@ -1,4 +1,5 @@
-//! Recovers a master that is merely cut off, or restores a backup, beside a cluster that works.
+//! Simulates an operator's mistake while the cluster still works: recovering a master that is only cut off, or
+//! restoring a backup. The resulting second cluster is called the copy.
 
 use super::{Scenario, WARM_UP, disaster};
 use crate::{
@@ -23,7 +24,7 @@ pub(super) fn run(scenario: &mut Scenario) -> Result<()> {
     };
     others.retain(|host| *host != copy);
 
-    // The copy's first search must fail, or it would never serve.
+    // Cut the copy off from the other masters. If its first search found the working cluster, it would never serve.
     let stranded = (copy == member && scenario.rng.random_bool(0.3)).then_some(*NODES.start());
     let zone = Vec::from_iter(stranded.into_iter().chain([copy]));
     let mut outside = others.clone();
