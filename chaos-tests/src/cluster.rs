@@ -1,4 +1,4 @@
-//! A cluster of real processes: on loopback, or wherever a [`Layout`] seats them (the testbed does).
+//! A cluster of real processes, on loopback or at the addresses and namespaces of a [`Layout`], such as the testbed's.
 
 mod clients;
 mod members;
@@ -26,14 +26,14 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// How long a cluster may take to form, or to have a leader again, on a busy 2-core machine.
 pub const READY_DEADLINE: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(20);
-/// The master's program, in the target folder.
+/// The name of the master's binary in the target directory.
 pub const MASTER: &str = "mooncake_master";
-/// What a master logs that got a snapshot from the leader (`master/src/consensus/service.rs`).
+/// The message that a master logs after installing the leader's snapshot (`master/src/consensus/service.rs`).
 pub const SNAPSHOT_INSTALLED: &str = "installed the received snapshot";
-/// What a master logs of a node that has not come back within the grace.
+/// The message that a master logs when a node has not returned within the grace period.
 pub const NODE_DOWN: &str = "node down node=";
 
-/// What to start.
+/// The size and configuration of a cluster.
 #[derive(Clone, Debug)]
 pub struct ClusterOptions {
     /// Number of masters, all voters.
@@ -42,18 +42,18 @@ pub struct ClusterOptions {
     pub clients: usize,
     /// Given to clients as `--allow-source`.
     pub allow_sources: Vec<String>,
-    /// Raft timers of every master: heartbeat, shortest and longest random part of an election's time-out. `None`:
-    /// the product's own.
+    /// The Raft timers of every master: the heartbeat interval, and the minimum and maximum random part of the election
+    /// timeout. `None` selects the defaults.
     pub raft_timers_ms: Option<[u64; 3]>,
     /// Further arguments of every master.
     pub master_args: Vec<String>,
-    /// What master `i` runs, in the target folder, if not [`MASTER`].
+    /// The binary in the target directory that master `i` runs, if it is not [`MASTER`].
     pub master_programs: Vec<&'static str>,
     /// Further arguments of every client.
     pub client_args: Vec<String>,
     /// Content of the cluster secret file, if there is to be one.
     pub secret: Option<String>,
-    /// Where client `i` keeps its models, if not in the cluster's own folder.
+    /// The store directory of client `i`, if it is outside the cluster's own directory.
     pub client_roots: Vec<Option<PathBuf>>,
     /// Node id of client `i`, if not its data address.
     pub node_ids: Vec<String>,
@@ -77,7 +77,8 @@ impl Default for ClusterOptions {
 }
 
 impl ClusterOptions {
-    /// For tests of anything but elections: a machine that stands still for seconds starts none.
+    /// Options with long election timeouts, so that a machine stall of seconds causes no election. Use them for tests
+    /// that are not about elections.
     pub fn calm() -> Self {
         Self {
             raft_timers_ms: Some([200, 1500, 3000]),
@@ -95,25 +96,25 @@ impl ClusterOptions {
     }
 }
 
-/// Where one process of a cluster lives.
+/// The addresses, network namespace and directory of one process.
 #[derive(Clone, Debug)]
 pub struct Seat {
     /// RPC address of a master, data address of a client.
     pub address: String,
     /// HTTP address.
     pub http: String,
-    /// If not the namespace of this program.
+    /// The process's network namespace, if it differs from this program's.
     pub namespace: Option<Namespace>,
-    /// Data folder of a master, root of a client.
+    /// The data directory of a master, or the store directory of a client.
     pub folder: PathBuf,
 }
 
-/// Where a whole cluster lives.
+/// The addresses and directories of all processes in a cluster.
 #[derive(Clone, Debug)]
 pub struct Layout {
-    /// Logs and the secret go here.
+    /// The directory for the logs and the cluster secret.
     pub dir: PathBuf,
-    /// Master `i` gets Raft id `i + 1` (until it is renewed).
+    /// The masters. Master `i` gets Raft id `i + 1`, until [`Cluster::renew_master`] replaces it.
     pub masters: Vec<Seat>,
     /// The clients.
     pub clients: Vec<Seat>,
@@ -123,9 +124,9 @@ pub struct Layout {
 pub struct Cluster {
     /// The masters.
     pub masters: Vec<Process>,
-    /// The Raft id of each master: `i + 1`, until it is renewed.
+    /// The Raft id of each master. It is `i + 1` until [`Cluster::renew_master`] replaces that master.
     pub ids: Vec<u64>,
-    /// Masters that are gone for good, with their Raft ids: for what they logged.
+    /// The masters that were removed or replaced, with their Raft ids. They are kept so that their logs can be read.
     pub retired: Vec<(u64, Process)>,
     /// The clients.
     pub clients: Vec<Process>,
@@ -133,7 +134,7 @@ pub struct Cluster {
     pub nodes: Vec<String>,
     /// Where client `i` keeps its models.
     pub roots: Vec<PathBuf>,
-    /// Data folder of each master.
+    /// The data directory of each master.
     pub data_dirs: Vec<PathBuf>,
     /// HTTP base URL of each master.
     pub endpoints: Vec<String>,
@@ -141,13 +142,13 @@ pub struct Cluster {
     pub rpc_addresses: Vec<String>,
     /// HTTP base URL of each client.
     pub client_endpoints: Vec<String>,
-    /// For requests to masters and clients.
+    /// The HTTP client for requests to masters and clients.
     pub http: reqwest::Client,
     dir: PathBuf,
     security: Option<Security>,
-    /// Of a cluster on loopback.
+    /// The temporary directory of a cluster on loopback, which is removed on drop.
     _temporary: Option<tempfile::TempDir>,
-    /// Whether its end prints the ends of all logs: the test runner shows them only for a test that failed.
+    /// Whether to print the end of every log on drop. The test runner shows that output only if the test failed.
     tells_on_drop: bool,
     /// Held while this cluster exists; see [`RUNNING`].
     _turn: Option<SemaphorePermit<'static>>,
@@ -166,7 +167,7 @@ impl Drop for Cluster {
 static RUNNING: Semaphore = Semaphore::const_new(MAX_RUNNING as usize);
 const MAX_RUNNING: u32 = 1024;
 
-/// Does nothing: clusters always run side by side.
+/// Does nothing, because clusters can always run concurrently.
 pub fn allow_side_by_side(_clusters: usize) {}
 
 impl Cluster {
@@ -180,7 +181,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Waits until no other cluster of this program exists that was started with a turn, and keeps new ones waiting.
+    /// Waits until this program's other clusters and testbeds are gone, and blocks new ones while the permit is held.
+    /// Clusters that were only prepared are not affected.
     pub async fn turn() -> Result<SemaphorePermit<'static>> {
         Ok(RUNNING.acquire_many(MAX_RUNNING).await?)
     }
@@ -197,7 +199,7 @@ impl Cluster {
         self.wait_ready().await
     }
 
-    /// Lays out folders, ports and arguments on loopback without starting anything.
+    /// Chooses directories, loopback ports and arguments, without starting anything.
     pub fn prepare(options: &ClusterOptions) -> Result<Self> {
         let dir = tempfile::Builder::new().prefix("mooncake-test-").tempdir()?;
         // The masters break ties by node id, so tests rely on ids that sort as the clients do.
@@ -227,8 +229,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The same where `layout` says; `options.client_roots` is not looked at. Nothing is started and nothing is
-    /// removed on drop but the processes.
+    /// Like [`Self::prepare`], with the addresses and directories in `layout`. `options.client_roots` is ignored.
+    /// Dropping the cluster kills its processes, but removes no files.
     pub fn lay_out(options: &ClusterOptions, layout: Layout) -> Result<Self> {
         let dir = layout.dir;
         let mut secret_args = Vec::new();
@@ -295,7 +297,8 @@ impl Cluster {
             }
             args.extend(secret_args.iter().cloned());
             args.extend(options.client_args.iter().cloned());
-            // What is shaped, cut and counted is the network of the testbed; a card of this machine would go around it.
+            // Default to TCP. An RDMA card would bypass the testbed's network, which is where links are shaped, cut and
+            // counted.
             if !args.iter().any(|a| a.starts_with("--transport")) {
                 args.push("--transport=tcp".into());
             }
@@ -340,7 +343,7 @@ impl Cluster {
         format!("{}={}/{http}", self.ids[master], self.rpc_addresses[master])
     }
 
-    /// Runs `mooncakectl` against these masters: (exit code, standard output, standard error).
+    /// Runs `mooncakectl` against these masters. Returns its exit code, standard output and standard error.
     pub async fn ctl(&self, endpoints: &[usize], args: &[&str]) -> Result<(i32, String, String)> {
         let mut all = Vec::new();
         for &master in endpoints {
@@ -354,12 +357,12 @@ impl Cluster {
         run_to_end("mooncakectl", &all).await
     }
 
-    /// The cluster's own folder; logs and secret are in it. Removed on drop, if the cluster made it.
+    /// The cluster's directory, which has the logs and the secret. It is removed on drop if the cluster created it.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The ends of all logs, for messages.
+    /// The last lines of every process's log, for error messages.
     pub fn log_tails(&self) -> String {
         let tails = self.masters.iter().chain(&self.clients).map(Process::log_tail);
         tails.collect::<Vec<_>>().join("\n")
@@ -374,7 +377,7 @@ impl Cluster {
         .await
     }
 
-    /// Waits until every running master is ready, whatever its nodes are.
+    /// Waits until every running master is ready, regardless of the nodes.
     pub async fn wait_masters_ready(&mut self) -> Result<()> {
         self.wait(async |cluster| cluster.masters_ready().await).await
     }
@@ -434,7 +437,7 @@ impl Cluster {
         self.wait(async |cluster| cluster.are_up(&[node]).await).await
     }
 
-    /// Waits until the masters say of client `node` that it has this status.
+    /// Waits until the masters report this status for client `node`.
     pub async fn wait_node_status(&mut self, node: usize, status: &str) -> Result<()> {
         let deadline = Deadline::after(READY_DEADLINE);
         loop {
@@ -452,7 +455,7 @@ impl Cluster {
         }
     }
 
-    /// Index of the leading master, once the running ones agree on it.
+    /// Waits until a running master reports that it is the leader, and returns its index.
     pub async fn leader(&mut self) -> Result<usize> {
         let deadline = Deadline::after(READY_DEADLINE);
         loop {
@@ -472,7 +475,8 @@ impl Cluster {
         }
     }
 
-    /// GET from any running master (503, 504 and connection errors move on to the next one, for a while).
+    /// Sends a GET to any running master. After a 503, a 504 or a connection error, it tries the next master, until
+    /// [`READY_DEADLINE`].
     pub async fn get(&mut self, path: &str) -> Result<Value> {
         let until = Instant::now() + READY_DEADLINE;
         let mut last = anyhow::anyhow!("no master is running");
@@ -497,14 +501,13 @@ impl Cluster {
         }
     }
 
-    /// POST a job to master `master`: (status, body). While the cluster has no leader, or a leader is lost on the way,
-    /// the same request is repeated for a while, as callers are told to do; an election in the middle may so turn
-    /// the 201 of a new job into the 200 of a repeat.
+    /// POSTs a job to master `master`, and returns the status and body. While the cluster has no leader or loses it,
+    /// the request is retried, as real callers should do. So an election can turn the 201 of a new job into a 200.
     pub async fn post_job_to(&self, master: usize, body: &Value) -> Result<(u16, Value)> {
         self.post_to(master, "", body).await
     }
 
-    /// Cancels a job through master `master`, repeated in the same way: (status, body).
+    /// Cancels a job through master `master`, with retries as in [`Self::post_job_to`]. Returns the status and body.
     pub async fn cancel_at(&self, master: usize, id: &str) -> Result<(u16, Value)> {
         self.post_to(master, &format!("/{id}/cancel"), &Value::Null).await
     }
@@ -523,7 +526,7 @@ impl Cluster {
         }
     }
 
-    /// Posts a job that must be accepted, new or repeated; gives the snapshot.
+    /// POSTs a job, which must get 201 or 200, and returns the job's status.
     pub async fn create(&mut self, body: &Value) -> Result<Value> {
         let (status, snapshot) = self.post_job(body).await?;
         ensure!(
@@ -541,13 +544,13 @@ impl Cluster {
         self.post_job_to(i, body).await
     }
 
-    /// The job's snapshot.
+    /// Reads the job's status.
     pub async fn job(&mut self, id: &str) -> Result<Value> {
         self.get(&format!("/api/v1/model-distribution/jobs?job_id={id}"))
             .await
     }
 
-    /// Waits until the job's snapshot satisfies `done`.
+    /// Waits until the job's status satisfies `done`.
     pub async fn wait_job(
         &mut self,
         id: &str,
@@ -586,7 +589,7 @@ impl Cluster {
         Ok(snapshot)
     }
 
-    /// The placement of client `node` in a snapshot.
+    /// The placement of client `node` in a job's status.
     pub fn placement<'a>(&self, snapshot: &'a Value, node: usize) -> &'a Value {
         snapshot["placements"]
             .as_array()
@@ -595,7 +598,8 @@ impl Cluster {
     }
 }
 
-/// No leader at the moment, or its answer was lost: asking again may help, and a repeat does no harm.
+/// Whether the status means that there is currently no leader, or that its response was lost. A retry is then safe and
+/// may succeed.
 fn is_passing(status: StatusCode) -> bool {
     matches!(
         status,
@@ -603,7 +607,7 @@ fn is_passing(status: StatusCode) -> bool {
     )
 }
 
-/// Runs one of the binaries to its end: (exit code, standard output, standard error).
+/// Runs one of the product's binaries until it exits. Returns its exit code, standard output and standard error.
 pub async fn run_to_end(binary: &str, args: &[String]) -> Result<(i32, String, String)> {
     let output = tokio::process::Command::new(binary_path(binary)?)
         .args(args)

@@ -1,9 +1,10 @@
-//! What callers did and what they were answered, and what was seen of the masters and of the nodes' disks meanwhile.
+//! The history of a run: the callers' requests and responses, and the observations of the masters and the nodes' disks.
 //!
-//! Guaranteed: times come from one monotonic clock; an operation is recorded when it has returned, with the moment it
-//! was invoked, so that two records tell whether one ended before the other began. Everything is in memory and, line
-//! by line, in a JSONL file that [`History::load`] reads again.
-//! Not guaranteed: the order of records. Sort by the times where order matters.
+//! All times come from one monotonic clock. An operation is recorded when it returns, together with its start time, so
+//! two records show whether one ended before the other began. Records are kept in memory, and are also written to a
+//! JSONL file that [`History::load`] reads.
+//!
+//! The order of the records is not guaranteed. Sort them by time where order matters.
 
 mod pool;
 
@@ -24,7 +25,7 @@ use std::{
     time::Instant,
 };
 
-/// Hex digits of [`JobSeen::rest`]: 64 bits, so that two different answers never look equal in a run.
+/// The number of hex digits in [`JobSeen::rest`]. 64 bits make a collision within one run negligible.
 const REST_DIGITS: usize = 16;
 
 /// One line of a history.
@@ -33,17 +34,17 @@ const REST_DIGITS: usize = 16;
 pub enum Record {
     /// A caller's operation.
     Op(Op),
-    /// Something that was done to the cluster.
+    /// The injection or healing of a fault.
     Event(Event),
-    /// A master as it told of itself.
+    /// A master's response to a probe.
     Master(MasterSeen),
-    /// A final folder as it was found on the disk.
+    /// The result of hashing a staged directory.
     Folder(FolderSeen),
     /// The copies of a job that has just ended.
     Copies(CopiesSeen),
-    /// A report that was sent again when its attempt was over.
+    /// A report that was resent after its attempt had ended.
     StaleReport(StaleReport),
-    /// The machine did nothing for a while.
+    /// A stall of the whole machine.
     Standstill(Standstill),
     /// An operation on the pool.
     Pool(PoolEvent),
@@ -51,227 +52,228 @@ pub enum Record {
     Protected(ProtectedSeen),
 }
 
-/// A time in which a thread of this program that was due did not run.
+/// A stall of the machine: an interval in which a thread of this program was due but did not run.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Standstill {
-    /// When it ran last.
+    /// When the thread last ran before the stall, in microseconds since the history began.
     pub from_us: u64,
-    /// When it ran again.
+    /// When the thread ran again, in microseconds since the history began.
     pub to_us: u64,
 }
 
 /// One operation of one caller.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Op {
-    /// Callers do one operation after the other.
+    /// The caller's number. Each caller runs one operation at a time.
     pub caller: u32,
-    /// `lb`, `m1`, …
+    /// The name of the endpoint that got the request, such as `lb` (the load balancer) or `m1`.
     pub endpoint: String,
-    /// What was asked.
+    /// The request.
     pub kind: Kind,
-    /// When it was sent, since the history began.
+    /// When the request was sent, in microseconds since the history began.
     pub invoked_us: u64,
-    /// When the answer (or its failure) was there.
+    /// When the response arrived or the request failed, in microseconds since the history began.
     pub returned_us: u64,
-    /// What came of it.
+    /// The response, or the reason why there was none.
     pub outcome: Outcome,
 }
 
-/// What a caller asked.
+/// A caller's request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]
 pub enum Kind {
     /// POST a job.
     Create {
-        /// Its id.
+        /// The job's id.
         job: String,
-        /// Names the body: two creates of one job with the same name sent the same body.
+        /// A label for the request body. Two creates of one job with the same label sent the same body.
         body: String,
     },
     /// GET a job.
     Read {
-        /// Its id.
+        /// The job's id.
         job: String,
-        /// `consistency=stale` with this `min_index`; `None`: linearizable.
+        /// The `min_index` of a read with `consistency=stale`. `None` for a linearizable read.
         stale_from: Option<u64>,
-        /// Waits for a change.
+        /// Whether the read waits for a change.
         long_poll: bool,
     },
     /// Cancel a job.
     Cancel {
-        /// Its id.
+        /// The job's id.
         job: String,
     },
-    /// The newest jobs.
+    /// List the newest jobs.
     List {
-        /// As in `Read`.
+        /// The `min_index` of a stale read. `None` for a linearizable read.
         stale_from: Option<u64>,
-        /// Lines asked for.
+        /// The maximum number of jobs requested.
         limit: usize,
     },
 }
 
-/// What came of an operation.
+/// The outcome of an operation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// An HTTP answer came.
+    /// An HTTP response arrived.
     Answer(Answer),
-    /// None came, for this reason: what was done is unknown.
+    /// No response arrived, for this reason, so the request's effect is unknown.
     NoAnswer(String),
 }
 
-/// An HTTP answer.
+/// An HTTP response.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Answer {
     /// HTTP status.
     pub status: u16,
-    /// The master that served it; none: it came from the load balancer itself.
+    /// The id of the master that served it. `None` if the load balancer itself responded.
     pub served_by: Option<u64>,
     /// That master's term.
     pub term: Option<u64>,
-    /// The log index that the answer was read at.
+    /// The log index at which the response was read.
     pub applied_index: Option<u64>,
-    /// What the job in the body waits for: of the whole state, not of the job alone.
+    /// What the job in the body is waiting for. It is kept apart from [`JobSeen`], because it also depends on other
+    /// jobs.
     #[serde(default)]
     pub waiting_for: Option<String>,
     /// The body.
     pub body: Body,
 }
 
-/// The body of an answer, as far as checkers look at it.
+/// The parts of a response's body that the checkers use.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Body {
-    /// A job's snapshot.
+    /// A job's status.
     Job(JobSeen),
     /// A list of jobs, newest first.
     List(Vec<LineSeen>),
     /// A problem document.
     Problem(ProblemCode),
-    /// Something else.
+    /// The start of a body that could not be parsed.
     Other(String),
 }
 
-/// A job's snapshot without what may differ between two reads at one log index.
+/// A job's status, without the fields that may differ between two reads at the same log index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobSeen {
-    /// Its id.
+    /// The job's id.
     pub job: String,
-    /// Its status.
+    /// The job's overall status.
     pub status: JobStatus,
-    /// Its version.
+    /// The job's version.
     pub version: u64,
-    /// Its placements.
+    /// The job's placements.
     pub placements: Vec<PlacementSeen>,
-    /// Digest of everything else in the snapshot that is recorded.
+    /// A digest of all other recorded fields of the job's status.
     pub rest: String,
 }
 
 /// One placement of [`JobSeen`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlacementSeen {
-    /// Where.
+    /// The node's id.
     pub node: String,
-    /// Its state.
+    /// The placement's state.
     pub state: PlacementState,
-    /// The last try.
+    /// The number of the latest attempt.
     pub attempt: u64,
-    /// Of a target.
+    /// Whether the node is one of the job's targets, and not only its seed.
     pub requested: bool,
     /// The final directory, while the copy is staged and not lost.
     pub local_path: Option<String>,
 }
 
-/// One line of a list.
+/// One entry in a list of jobs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LineSeen {
     /// Job id.
     pub job: String,
-    /// Its status.
+    /// The job's status.
     pub status: JobStatus,
 }
 
-/// Something that was done to the cluster.
+/// The injection or healing of a fault, or the recovery from it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Event {
-    /// When.
+    /// The event's time, in microseconds since the history began.
     pub at_us: u64,
-    /// The nemesis.
+    /// The fault's name.
     pub name: String,
-    /// Begun or healed.
+    /// Whether the fault was injected, healed or recovered from.
     pub phase: Phase,
-    /// What it befalls.
+    /// The parts of the cluster that the fault affects.
     #[serde(default)]
     pub concerns: Vec<Concern>,
-    /// For a person.
+    /// A human-readable description.
     pub detail: String,
 }
 
-/// What an [`Event`] befalls.
+/// A part of the cluster that an [`Event`] affects.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Concern {
-    /// The masters: a process, a disk, a clock, what is between them, or who is a member.
+    /// The masters: their processes, disks, clocks, network or membership.
     Masters,
     /// The client with this node id: its process, or what it receives.
     Node(String),
-    /// That client's disk is away: nothing on it can be read until it is healed.
+    /// The disk of the client with this node id. It is unreadable until the fault is healed.
     Disk(String),
-    /// What anybody gets from the source.
+    /// The source, or the data received from it.
     Source,
 }
 
-/// Of an [`Event`].
+/// The stage of a fault that an [`Event`] marks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// It is active from here on.
+    /// The fault is active from now on.
     Injected,
-    /// It is over.
+    /// The fault was removed.
     Healed,
-    /// All masters were seen well afterwards.
+    /// All masters were seen healthy after the healing.
     Well,
 }
 
-/// A master as it told of itself, all of it at one moment.
+/// A master's response to a probe. All of its fields describe the same instant.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MasterSeen {
-    /// When.
+    /// The time of the response, in microseconds since the history began.
     pub at_us: u64,
-    /// Its Raft id.
+    /// The master's Raft id.
     pub id: u64,
-    /// Its term.
+    /// The master's current term.
     pub term: u64,
     /// The leader of that term, if it knew one.
     pub leader: Option<u64>,
-    /// What it had applied.
+    /// The index of the last entry that the master had applied.
     pub applied_index: u64,
     /// The state's digest at `applied_index`, if asked for.
     pub digest: Option<String>,
 }
 
-/// A final folder as it was found on the disk.
+/// The result of hashing a staged directory.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct FolderSeen {
-    /// When.
+    /// The time of the audit, in microseconds since the history began.
     pub at_us: u64,
-    /// On which node.
+    /// The id of the node that has the directory.
     pub node: String,
-    /// Where.
+    /// The directory's path.
     pub path: String,
     /// The attempt that staged it.
     pub attempt: u64,
-    /// What is wrong with it; none: every file is there, byte for byte, and nothing else.
+    /// What is wrong with the directory. `None` if it has exactly the model's files, byte for byte.
     pub fault: Option<String>,
 }
 
-/// A report that was sent again when its attempt was over.
+/// A report that was resent after its attempt had ended.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StaleReport {
-    /// When.
+    /// When it was sent, in microseconds since the history began.
     pub at_us: u64,
-    /// Its attempt, which is over.
+    /// The number of the attempt that had ended.
     pub attempt: u64,
 }
 
@@ -281,11 +283,11 @@ pub type Files = BTreeMap<String, (u64, String)>;
 /// The copies of a job that has just ended.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct CopiesSeen {
-    /// When they had been read.
+    /// When the copies had been read, in microseconds since the history began.
     pub at_us: u64,
     /// Job id.
     pub job: String,
-    /// What the job had to cope with.
+    /// The disturbance that preceded or accompanied the job, if any.
     pub after: Option<Disturbance>,
     /// The versions of the source that the manifest allows.
     pub versions: Vec<Files>,
@@ -330,7 +332,7 @@ impl Disturbance {
 }
 
 impl JobSeen {
-    /// What is recorded of a snapshot. Live figures are left out.
+    /// Extracts the recorded fields from a job's status. Live progress figures are left out.
     pub fn of(snapshot: &JobDetails) -> Self {
         let mut rest = snapshot.clone();
         let placements = std::mem::take(&mut rest.placements)
@@ -350,10 +352,11 @@ impl JobSeen {
                 }
             })
             .collect();
-        rest.waiting_for = None; // of what other jobs do: see Answer::waiting_for
+        rest.waiting_for = None; // It depends on other jobs; see `Answer::waiting_for`.
         // The HTTP handler adds these, so a replayed state lacks them.
         (rest.transfer, rest.origin, rest.waiting) = Default::default();
-        // The label follows the model's names, and a node can report its traffic after the job has ended.
+        // Ignore the label, which changes with the model's names, and the traffic, which a node can report after the
+        // job has ended.
         rest.model_label.clear();
         if let Some(cost) = &mut rest.cost {
             (cost.source_bytes, cost.peer_bytes, cost.cross_zone_bytes) = Default::default();
@@ -380,7 +383,8 @@ impl JobSeen {
 }
 
 impl Body {
-    /// Reads the body of an answer to an operation of this kind; and what the job in it waits for, if it is one.
+    /// Parses the body of a response to an operation of this kind. If it is a job's status, also returns its
+    /// `waiting_for`.
     pub fn parse(kind: &Kind, status: u16, bytes: &[u8]) -> (Self, Option<String>) {
         if (200..300).contains(&status)
             && !matches!(kind, Kind::List { .. })
@@ -417,7 +421,7 @@ impl Body {
 }
 
 impl Kind {
-    /// The job it is about.
+    /// The id of the job that the request is about. `None` for a list.
     pub fn job(&self) -> Option<&str> {
         match self {
             Self::Create { job, .. } | Self::Read { job, .. } | Self::Cancel { job } => Some(job),
@@ -425,7 +429,7 @@ impl Kind {
         }
     }
 
-    /// The `min_index` of a stale read; `None`: linearizable, as every write is.
+    /// The `min_index` of a stale read. `None` for a linearizable request, which includes every write.
     pub fn stale_from(&self) -> Option<u64> {
         match self {
             Self::Read { stale_from, .. } | Self::List { stale_from, .. } => *stale_from,
@@ -435,7 +439,7 @@ impl Kind {
 }
 
 impl Op {
-    /// The answer, if one came.
+    /// The response, if one arrived.
     pub fn answer(&self) -> Option<&Answer> {
         match &self.outcome {
             Outcome::Answer(answer) => Some(answer),
@@ -443,7 +447,7 @@ impl Op {
         }
     }
 
-    /// The snapshot in the answer.
+    /// The job status in the response.
     pub fn seen(&self) -> Option<&JobSeen> {
         match &self.answer()?.body {
             Body::Job(seen) => Some(seen),
@@ -451,7 +455,7 @@ impl Op {
         }
     }
 
-    /// The problem in a master's answer.
+    /// The error code in the response, if a master sent it.
     pub fn problem(&self) -> Option<ProblemCode> {
         let answer = self.answer()?;
         answer.served_by?;
@@ -461,24 +465,24 @@ impl Op {
         }
     }
 
-    /// A create or cancel that was answered that it is done.
+    /// Whether this is a create or cancel that got 200 or 201.
     pub fn is_acknowledged_write(&self) -> bool {
         let write = matches!(self.kind, Kind::Create { .. } | Kind::Cancel { .. });
         write && self.answer().is_some_and(|a| matches!(a.status, 200 | 201))
     }
 }
 
-/// Of one node's disk, by the events with [`Concern::Disk`].
+/// Counts the faults of one node's disk, from the events with [`Concern::Disk`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskTrouble {
-    /// Times that it was taken away.
+    /// The number of times that the disk became unavailable.
     pub injected: u64,
-    /// Times that it was given back.
+    /// The number of times that the disk was restored.
     pub healed: u64,
 }
 
 impl DiskTrouble {
-    /// Whether it is away.
+    /// Whether the disk is currently unavailable.
     pub fn is_active(self) -> bool {
         self.injected > self.healed
     }
@@ -498,7 +502,7 @@ struct Inner {
 }
 
 impl History {
-    /// An empty one; `file` gets a copy of every record.
+    /// Creates an empty history. Every record is also written to `file`, if given.
     pub fn new(file: Option<&Path>) -> Result<Self> {
         let open =
             |path: &Path| File::create(path).with_context(|| format!("cannot create {}", path.display()));
@@ -514,12 +518,12 @@ impl History {
         })
     }
 
-    /// Microseconds since it began.
+    /// The microseconds since the history began.
     pub fn now_us(&self) -> u64 {
         self.began.elapsed().as_micros() as u64
     }
 
-    /// Adds one. A file that cannot be written is reported by [`History::records`].
+    /// Adds a record. A failure to write the file is reported later, by [`History::records`].
     pub fn record(&self, record: Record) {
         let mut line = serde_json::to_vec(&record).expect("a record encodes");
         line.push(b'\n');
@@ -544,12 +548,12 @@ impl History {
         inner.records.push(record);
     }
 
-    /// How often this node's disk was taken away and given back so far.
+    /// How often this node's disk has become unavailable, and been restored, so far.
     pub fn disk_trouble(&self, node: &str) -> DiskTrouble {
         self.inner.lock().disks.get(node).copied().unwrap_or_default()
     }
 
-    /// Adds an event of now.
+    /// Adds an event with the current time.
     pub fn event(&self, name: &str, phase: Phase, concerns: Vec<Concern>, detail: impl Into<String>) {
         self.record(Record::Event(Event {
             at_us: self.now_us(),
@@ -560,22 +564,22 @@ impl History {
         }));
     }
 
-    /// How many there are.
+    /// The number of records.
     pub fn len(&self) -> usize {
         self.inner.lock().records.len()
     }
 
-    /// Whether there are none.
+    /// Whether there are no records.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Looks at what there is so far.
+    /// Calls `look` with the records so far, without copying them.
     pub fn with<T>(&self, look: impl FnOnce(&[Record]) -> T) -> T {
         look(&self.inner.lock().records)
     }
 
-    /// Everything so far.
+    /// Returns a copy of all records so far. Fails if the file could not be written.
     pub fn records(&self) -> Result<Vec<Record>> {
         let mut inner = self.inner.lock();
         if let Some(e) = inner.failed.take() {
@@ -602,7 +606,7 @@ mod tests {
     use mooncake_state::LiveProgress;
 
     #[test]
-    fn a_file_gives_back_what_was_recorded() {
+    fn loading_the_history_file_returns_the_recorded_records() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history.jsonl");
         let history = History::new(Some(&path)).unwrap();
@@ -635,7 +639,7 @@ mod tests {
     }
 
     #[test]
-    fn live_figures_are_left_out_and_nothing_else() {
+    fn job_seen_ignores_live_progress_but_not_other_fields() {
         struct Half;
         impl mooncake_state::Live for Half {
             fn progress(
@@ -667,9 +671,9 @@ mod tests {
         assert_ne!(JobSeen::of(&dead), JobSeen::of(&other));
     }
 
-    /// Soak, seed 320000: the seed's other downloads came and went, and the job's version stayed.
+    /// The seed's other downloads change what a job waits for, while the job's version stays the same.
     #[test]
-    fn what_a_job_waits_for_changes_without_its_version() {
+    fn waiting_for_changes_without_a_new_job_version() {
         const MOST: usize = mooncake_proto::MAX_ACQUISITIONS;
         let mut log = crate::checks::testing::Log::new(1);
         let jobs: Vec<_> = (0..=MOST).map(|i| format!("job-{i}")).collect();
@@ -686,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_of_the_balancer_is_no_masters_problem() {
+    fn load_balancer_error_page_is_not_parsed_as_a_problem_code() {
         let kind = Kind::Cancel { job: "j".into() };
         let (body, _) = Body::parse(&kind, 503, b"<html>no server is available</html>");
         std::assert_matches!(body, Body::Other(_));

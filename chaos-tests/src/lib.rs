@@ -1,15 +1,18 @@
-//! The testbed: real binaries, real sockets, real disks, real kills.
+//! The testbed, which runs the real binaries with real sockets, disks and kills.
 //!
 //! - [`cluster`]: masters and clients as processes on loopback, with everything cleaned up on drop.
-//! - [`testbed`]: the same with a network namespace each, shaped links, load balancer, partitions, disks that fail.
-//! - [`nemesis`]: faults by name, injected into a testbed and healed.
-//! - [`process`]: one such process; [`disk`]: one such disk.
+//! - [`testbed`]: a cluster with a network namespace per process, shaped links, a load balancer, partitions and failing
+//!   disks.
+//! - [`nemesis`]: named faults that are injected into a testbed and healed.
+//! - [`process`]: one process of a cluster. [`disk`]: a disk that can fail.
 //! - [`source`]: an HTTP source that counts what it served and misbehaves on request.
-//! - [`session`]: a node's end of a session, without a node.
-//! - [`workload`]: callers; [`history`]: what they saw; [`checks`]: what must hold of it; [`soak`]: all of it for hours.
-//! - [`model`]: model folders and the requests that distribute them; [`weights`]: models that compress like real ones.
+//! - [`session`]: the node's end of a session with the leader, for fake nodes.
+//! - [`workload`]: API callers. [`history`]: what they observed. [`checks`]: the invariants of a history.
+//! - [`soak`]: runs the workload, faults and checks for hours.
+//! - [`model`]: model directories and the requests that distribute them.
+//! - [`weights`]: models that compress like real ones.
 //!
-//! The binaries are taken from the target folder that this test was built into: see [`process::build_product`].
+//! The binaries come from the target directory that this test was built into. See [`process::build_product`].
 
 pub mod checks;
 pub mod cluster;

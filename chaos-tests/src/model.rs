@@ -1,4 +1,4 @@
-//! Model folders and the requests that distribute them.
+//! Model directories and the requests that distribute them.
 
 pub use mooncake_testing::staging::{journaled_blocks, staging_folders};
 
@@ -13,15 +13,15 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// Written at once; a multiple of 8.
+/// The size of each write of random data. It must be a multiple of 8.
 const NOISE_BYTES: usize = 1 << 20;
 
-/// A model folder and how it is named.
+/// A model's source directory and id.
 #[derive(Clone, Debug)]
 pub struct Model {
-    /// Its source folder.
+    /// The model's source directory.
     pub folder: PathBuf,
-    /// `model_id`.
+    /// The model's `model_id`.
     pub id: String,
     /// Chunk size of its manifest.
     pub chunk_size: u64,
@@ -42,7 +42,7 @@ impl Model {
         })
     }
 
-    /// Takes an existing folder.
+    /// Uses an existing directory as the model.
     pub fn existing(folder: &Path, id: &str) -> Self {
         Self {
             folder: folder.to_owned(),
@@ -61,7 +61,8 @@ impl Model {
         Ok(sizes(&self.folder)?.values().sum())
     }
 
-    /// A create request: sources are below `base` (a folder or a URL), seed and targets are node ids.
+    /// Builds a request that creates a job. The files are below `base`, which is a directory or a URL. `seed` and
+    /// `targets` are node ids.
     pub fn request(&self, job_id: &str, base: &str, seed: &str, targets: &[&str]) -> Result<Value> {
         let mut files = Vec::new();
         for (n, (path, (size, digest))) in self.files()?.into_iter().enumerate() {
@@ -114,7 +115,7 @@ impl Model {
     }
 }
 
-/// A model and the request for it, with ids and addresses left out: its digests are made once.
+/// A model with a template of its job request, so that the files' digests are computed only once.
 #[derive(Clone, Debug)]
 pub struct Prepared {
     /// The model.
@@ -129,7 +130,7 @@ impl Prepared {
         Ok(Self { model, body })
     }
 
-    /// The same content in chunks of another size.
+    /// Returns the same model with another chunk size in its manifest.
     pub fn in_chunks_of(&self, chunk_bytes: u64) -> Result<Self> {
         let mut other = self.clone();
         other.model.chunk_size = chunk_bytes;
@@ -146,7 +147,7 @@ impl Prepared {
         Ok(other)
     }
 
-    /// The same content as another revision of the model.
+    /// Returns the same content under another revision.
     pub fn revised(mut self, revision: &str) -> Self {
         for names in ["model", "manifest"] {
             self.body[names]["revision"] = json!(revision);
@@ -154,7 +155,8 @@ impl Prepared {
         self
     }
 
-    /// The request: sources are below `base` (a folder or a URL), seed and targets are node ids.
+    /// Builds a request that creates a job. The files are below `base`, which is a directory or a URL. `seed` and
+    /// `targets` are node ids.
     pub fn request(&self, job: &str, base: &str, seed: &str, targets: &[String]) -> Result<Value> {
         let mut body = self.body.clone();
         body["job_id"] = json!(job);
@@ -236,7 +238,7 @@ pub fn sha256_file(path: &Path) -> Result<String> {
     }
 }
 
-/// Every final folder below a client's root: the only folders a server would load a model from.
+/// Every published model directory in a client's store. An engine would load a model only from these.
 pub fn final_folders(root: &Path) -> Vec<PathBuf> {
     let at_depth = |depth| walkdir::WalkDir::new(root).min_depth(depth).max_depth(depth);
     at_depth(4)
@@ -248,7 +250,7 @@ pub fn final_folders(root: &Path) -> Vec<PathBuf> {
         .collect()
 }
 
-/// Bytes that do not repeat, within one test process or across its calls (xorshift64*, Vigna 2016).
+/// Writes pseudo-random bytes that do not repeat, even across calls in one process (xorshift64*, Vigna 2016).
 fn write_noise(path: &Path, size: u64) -> Result<()> {
     static SEED: AtomicU64 = AtomicU64::new(0x9E37_79B9_7F4A_7C15);
     let mut x = SEED.fetch_add(0x9E37_79B9_7F4A_7C15, Ordering::Relaxed) | 1;
@@ -269,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_differs_by_one_byte_or_an_extra_file() -> Result<()> {
+    fn assert_equal_rejects_changed_byte_extra_byte_and_extra_file() -> Result<()> {
         let (source, copy) = (tempfile::tempdir()?, tempfile::tempdir()?);
         let model = Model::create(source.path(), "m", &[("w", 100_000)])?;
         let original = fs::read(source.path().join("w"))?;

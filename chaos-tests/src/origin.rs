@@ -1,4 +1,4 @@
-//! Serves one directory as a web server, a Hugging Face hub, an S3 bucket and an OCI registry at once.
+//! Serves one directory as a web server, a Hugging Face hub, an S3 bucket and an OCI registry on one port.
 
 use crate::{process::Process, testbed::Testbed};
 use anyhow::Result;
@@ -32,7 +32,7 @@ pub struct Served {
     pub sha256: String,
 }
 
-/// It stops when it is dropped.
+/// A running origin server, which stops when it is dropped.
 pub struct Origin {
     /// Where it listens.
     pub address: SocketAddrV4,

@@ -23,7 +23,7 @@ use std::{
 /// The kernel ends it when the *thread* that started it ends (however the test ends), so start it from a thread
 /// that lives as long as it: a test's own or a runtime's worker, never from `spawn_blocking`.
 pub struct Process {
-    /// `master-1`, `client-0`.
+    /// The process's name, such as `master-1` or `client-0`.
     pub name: String,
     program: PathBuf,
     args: Vec<String>,
@@ -51,8 +51,8 @@ impl Process {
         }
     }
 
-    /// Another process that is not started yet, with the same program, environment and place, and with its own name, log
-    /// and arguments.
+    /// Creates another process, not yet started, with the same program, environment and network namespace, but its own
+    /// name, log and arguments.
     pub fn successor(&self, dir: &Path, name: &str, args: Vec<String>) -> Self {
         let mut process = Self::new(dir, name, self.program.clone(), args);
         process.is_piped = self.is_piped;
@@ -60,12 +60,13 @@ impl Process {
         process.in_namespace(self.namespace.clone())
     }
 
-    /// Its arguments.
+    /// The process's command-line arguments.
     pub fn args(&self) -> &[String] {
         &self.args
     }
 
-    /// It will run in this network namespace. Its callers are then on other hosts, so it serves them without a token too.
+    /// Makes the process run in this network namespace. Its callers are then on other hosts, so this also allows
+    /// anonymous requests.
     pub fn in_namespace(mut self, namespace: Option<Namespace>) -> Self {
         for program in ["MASTER", "CLIENT"].iter().filter(|_| namespace.is_some()) {
             let name = format!("MOONCAKE_{program}_ALLOW_ANONYMOUS");
@@ -89,12 +90,12 @@ impl Process {
         }
     }
 
-    /// It logs through a pipe from its next start on, which enables [`Process::block_log`].
+    /// Makes the process log through a pipe from its next start on, which enables [`Process::block_log`].
     pub fn pipe_log(&mut self) {
         self.is_piped = true;
     }
 
-    /// Its writes to standard error block until the result is dropped.
+    /// Blocks the process's writes to standard error until the result is dropped.
     pub fn block_log(&self) -> Result<Box<dyn Send>> {
         Ok(Box::new(
             self.pipe
@@ -104,7 +105,7 @@ impl Process {
         ))
     }
 
-    /// What it runs from its next start on, as in an upgrade.
+    /// Sets the program to run from the next start on, as in an upgrade.
     pub fn set_program(&mut self, program: PathBuf) {
         self.program = program;
     }
@@ -120,17 +121,17 @@ impl Process {
         }
     }
 
-    /// Its arguments, from its next start on.
+    /// The command-line arguments. Changes apply from the next start on.
     pub fn args_mut(&mut self) -> &mut Vec<String> {
         &mut self.args
     }
 
-    /// Starts it (again).
+    /// Starts or restarts the process.
     pub fn start(&mut self) -> Result<()> {
         self.start_with(&[])
     }
 
-    /// Starts it (again) with arguments added.
+    /// Starts or restarts the process, with additional arguments for this start only.
     pub fn start_with(&mut self, more: &[String]) -> Result<()> {
         ensure!(self.child.is_none(), "{} is already running", self.name);
         let log = File::options().create(true).append(true).open(&self.log)?;
@@ -156,8 +157,8 @@ impl Process {
         if let Some(namespace) = &self.namespace {
             namespace.enter_on_exec(&mut command)?;
         }
-        // SAFETY: prctl is async-signal-safe. It makes the kernel end the process with this test, however the
-        // test ends.
+        // SAFETY: the closure only calls prctl, which is async-signal-safe and so may run between fork and exec. It
+        // makes the kernel kill the process when this test ends, however it ends.
         unsafe {
             command.pre_exec(|| {
                 rustix::process::set_parent_process_death_signal(Some(Signal::KILL)).map_err(Into::into)
@@ -173,7 +174,7 @@ impl Process {
         Ok(())
     }
 
-    /// SIGKILL, and waits until it is gone.
+    /// Sends SIGKILL, and waits until the process has exited.
     pub fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
             let _ = child.kill();
@@ -187,23 +188,23 @@ impl Process {
         Ok(())
     }
 
-    /// SIGSTOP: it stands still, its kernel goes on to accept connections and to acknowledge bytes.
+    /// Sends SIGSTOP. The process stops running, but its kernel still accepts connections and acknowledges data.
     pub fn freeze(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// SIGCONT.
+    /// Sends SIGCONT, which resumes a frozen process.
     pub fn thaw(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// SIGTERM, then waits for the exit status.
+    /// Sends SIGTERM, and waits for the exit status.
     pub async fn terminate(&mut self, deadline: Duration) -> Result<ExitStatus> {
         self.signal(Signal::TERM)?;
         self.wait_exit(deadline).await
     }
 
-    /// Waits for it to end by itself.
+    /// Waits for the process to exit by itself.
     pub async fn wait_exit(&mut self, deadline: Duration) -> Result<ExitStatus> {
         let deadline = Deadline::after(deadline);
         loop {
@@ -218,7 +219,7 @@ impl Process {
         }
     }
 
-    /// Its process id.
+    /// The process id, if the process has been started.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
@@ -230,7 +231,7 @@ impl Process {
         rustix::process::Pid::from_raw(pid as i32).context("pid 0")
     }
 
-    /// Whether it runs now.
+    /// Whether the process is running.
     pub fn is_running(&mut self) -> bool {
         self.child
             .as_mut()
@@ -246,12 +247,12 @@ impl Process {
     /// Starts a new measurement of [`peak_memory_bytes`](Self::peak_memory_bytes).
     pub fn reset_peak_memory(&self) -> Result<()> {
         let pid = self.pid().context("not running")?;
-        // 5 sets the high-water mark to what is resident now (proc_pid_clear_refs(5)).
+        // Writing 5 resets the peak to the current resident size. See proc_pid_clear_refs(5).
         std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?;
         Ok(())
     }
 
-    /// Everything it logged.
+    /// The process's whole log.
     pub fn log(&self) -> String {
         std::fs::read(&self.log)
             .map(String::from_utf8_lossy_owned)
@@ -269,7 +270,7 @@ impl Process {
         Ok(())
     }
 
-    /// The end of its log, for messages.
+    /// The last lines of the process's log, for error messages.
     pub fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<_> = log.lines().collect();
@@ -303,7 +304,7 @@ pub fn proc_number(pid: u32, file: &str, label: &str) -> Result<u64> {
         .parse()?)
 }
 
-/// Variables of whoever runs the tests that the processes under test would obey.
+/// Whether this variable of the test runner's environment would change the behavior of the processes under test.
 fn changes_behaviour(name: &str) -> bool {
     let name = name.to_ascii_uppercase();
     name.ends_with("_PROXY") || name.starts_with("MOONCAKE_") || name.starts_with("SSL_CERT_")

@@ -1,4 +1,5 @@
-//! The node's end of a session, without a node: frames go out and come in as a test or a benchmark wants them.
+//! The node's end of a session with the leader, for fake nodes. A test or benchmark sends and receives the frames
+//! itself.
 
 use anyhow::{Context, Result, bail};
 use mooncake_proto::{
@@ -14,14 +15,14 @@ use std::{pin::Pin, sync::Arc};
 use tokio::sync::mpsc;
 use tokio_stream::{Stream, StreamExt, wrappers::ReceiverStream};
 
-/// Frames that wait for the connection.
+/// The capacity of the queue of outgoing frames.
 const QUEUE: usize = 64;
 
 type Inbound = Pin<Box<dyn Stream<Item = Result<pb::MasterFrame, tonic::Status>> + Send + Sync>>;
 
-/// One session over a connection of its own. Its end is the node's silence.
+/// One session, over its own connection. When it is dropped, the leader sees the node go silent.
 pub struct NodeSession {
-    /// What the master said to the registration.
+    /// The master's response to the registration.
     pub welcome: pb::Welcome,
     frames: mpsc::Sender<pb::NodeFrame>,
     inbound: Inbound,
@@ -37,17 +38,17 @@ impl NodeSession {
         }
     }
 
-    /// Registers with a master, which must lead, and says that nothing is held.
+    /// Registers with `master`, which must be the leader, and reports an empty inventory.
     pub async fn join(master: &str, id: &str) -> Result<Self> {
         Self::join_with(master, id, None).await
     }
 
-    /// The same in a cluster that has a secret.
+    /// Like [`NodeSession::join`], for a cluster that may have a secret.
     pub async fn join_with(master: &str, id: &str, secret: Option<Secret>) -> Result<Self> {
         Self::join_as(master, Self::registration(id), secret).await
     }
 
-    /// The default registration: an empty 1 TiB store. Its user must respond to the leader's requests.
+    /// The default registration, for an empty 1 TiB store. A node that uses it must respond to the leader's requests.
     pub fn registration(id: &str) -> pb::Register {
         pb::Register {
             node_id: id.into(),
@@ -96,17 +97,17 @@ impl NodeSession {
         Ok(session)
     }
 
-    /// What the master says next. Loses nothing when it is dropped.
+    /// Receives the next frame from the master. This is cancel-safe.
     pub async fn next(&mut self) -> Result<Down> {
         loop {
-            // Like a released node, it ignores the frames that were added since.
+            // Skip frames of unknown types, as a node of an earlier release does.
             if let Some(body) = self.inbound.next().await.context("the session ended")??.body {
                 return Ok(body);
             }
         }
     }
 
-    /// Reports that the attempt of this order failed, for now.
+    /// Reports a retryable failure of this task assignment's attempt.
     pub async fn fail(&self, order: &pb::Order) -> Result<()> {
         let kind = match order.body {
             Some(pb::order::Body::Replicate(_)) => pb::TaskKind::Replicate,
@@ -153,7 +154,7 @@ impl NodeSession {
         self.send(Up::Response(response)).await
     }
 
-    /// Says it.
+    /// Sends a frame to the master.
     pub async fn send(&self, body: Up) -> Result<()> {
         let sent = self.frames.send(frame(body)).await;
         sent.ok().context("the session ended")

@@ -20,7 +20,7 @@ struct Tensor {
 }
 
 impl Weights {
-    /// About this many bytes of normally distributed BF16 numbers.
+    /// Generates about this many bytes of normally distributed BF16 numbers.
     pub fn synthetic(bytes: usize) -> Self {
         let count = bytes / 2 / SYNTHETIC_TENSORS;
         let tensor = |at| Tensor {
@@ -70,7 +70,7 @@ impl Weights {
         self
     }
 
-    /// Deals the tensors out to this many files, so that all of them move.
+    /// Writes the tensors round-robin into this many safetensors files, so that all of them change position.
     pub fn write(&self, dir: &Path, files: usize) -> Result<()> {
         fs::create_dir_all(dir)?;
         for at in 0..files {

@@ -1,7 +1,7 @@
-//! An acknowledged job is never lost within the retention.
+//! Checks that an acknowledged job is never lost within the retention period.
 //!
-//! Judged by linearizable reads that began after the acknowledgement, by stale reads whose `min_index` is at or behind
-//! the acknowledgement's, and by the committed log itself.
+//! The job must be found by linearizable reads that began after the acknowledgement, by stale reads whose `min_index`
+//! is at least the acknowledgement's index, and in the committed log.
 
 use super::{Evidence, Findings};
 use crate::history::Kind;
@@ -53,7 +53,7 @@ mod tests {
     fn a_job_may_be_missing_before_it_is_acknowledged() {
         let mut run = Run::new();
         run.create("a", 10, 20, 5);
-        // It overlaps the create.
+        // This read overlaps the create request.
         run.read_problem("a", 15, 25, JobNotFound, 4);
         run.stale_problem("a", 4, 30, 40, JobNotFound, 4);
         run.read("a", 30, 40, 6);
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_read_must_see_it() {
+    fn acknowledged_job_missing_from_later_read_is_a_violation() {
         let mut run = Run::new();
         run.create("a", 10, 20, 5);
         run.read_problem("a", 21, 30, JobNotFound, 4);
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_must_hold_it() {
+    fn acknowledged_job_missing_from_log_is_a_violation() {
         let mut run = Run::new();
         run.create("lost", 10, 20, 5);
         run.replay(Log::new(1));

@@ -1,8 +1,8 @@
-//! Every answer of a master is what the committed log gives at the index that the answer names.
+//! Checks that every response of a master matches the committed log at the index that the response names.
 //!
-//! Not judged: live figures (they are not in [`JobSeen`]); an answer whose index may be later than its reading, which are
-//! the problems of writes and long polls (of those only what later entries cannot change); answers without an index;
-//! answers from before the log that could be read, where masters had purged it.
+//! Not checked: live progress figures, which [`JobSeen`] omits; responses without an index; and responses from before
+//! the readable log, if the masters purged it. An error response to a write or long poll may name a later index than it
+//! was read at, so it is checked only for facts that later entries cannot change.
 
 use super::{Evidence, Findings, Replay};
 use crate::history::{Body, JobSeen, Kind, Op};
@@ -72,8 +72,8 @@ fn fault(replay: &Replay, op: &Op, index: u64, status: u16, body: &Body) -> Opti
     }
 }
 
-/// What a job waits for is a function of the whole state: it changes with other jobs, without a new version. Only a node's
-/// `--max-transfers` can add a reason, because the log does not know it.
+/// Compares a job's `waiting_for` with the log. It depends on the whole state, so other jobs can change it without a
+/// new job version. A reason that names a node's `--max-transfers` is ignored, because the log does not record it.
 fn waits(replay: &Replay, seen: &JobSeen, index: u64, answered: Option<&str>) -> Option<String> {
     let logged = replay.waits.get(&(index, seen.job.clone()))?;
     let answered = answered.filter(|reason| !reason.contains("--max-transfers"));
@@ -96,7 +96,7 @@ mod tests {
 
     const NAME: &str = "answers";
 
-    /// A log of two jobs, and the snapshot of the first one at each index.
+    /// A log of two jobs, with the indexes at which the first was created and began downloading.
     fn log() -> (Log, u64, u64) {
         let mut log = Log::new(2);
         log.create("a", 0, &[0, 1]);
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_log_says_is_accepted() {
+    fn responses_that_match_the_log_are_accepted() {
         let (log, made, acquiring) = log();
         let mut run = Run::new();
         let last = log.index();
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn what_it_does_not_say_is_noticed() {
+    fn responses_that_contradict_the_log_are_violations() {
         let (log, made, acquiring) = log();
         let mut run = Run::new();
         let last = log.index();
@@ -204,9 +204,9 @@ mod tests {
         assert_eq!(run.broken(NAME), 7);
     }
 
-    /// What a job waits for changes with other jobs; it is compared at the index of the answer.
+    /// A job's `waiting_for` changes with other jobs, so it is compared at the response's index.
     #[test]
-    fn what_a_job_waits_for_is_compared_too() {
+    fn waiting_for_is_compared_with_log_at_response_index() {
         const MOST: usize = mooncake_proto::MAX_ACQUISITIONS;
         let mut log = Log::new(1);
         let jobs: Vec<_> = (0..=MOST).map(|i| format!("job-{i}")).collect();

@@ -1,10 +1,11 @@
-//! `completed` if and only if every requested placement is staged and not lost: in every answer and along the committed log.
+//! Checks that a job is `completed` if and only if every requested placement is staged and not lost, in every response
+//! and along the committed log.
 
 use super::{Evidence, Findings};
 use crate::history::JobSeen;
 use mooncake_proto::api::{JobStatus, PlacementState};
 
-/// What contradicts it in one snapshot.
+/// Describes the violation in one job status, if there is one.
 fn fault(seen: &JobSeen) -> Option<String> {
     let mut requested = seen.placements.iter().filter(|p| p.requested);
     let all = requested.all(|p| p.state == PlacementState::Staged && p.local_path.is_some());
@@ -44,7 +45,7 @@ mod tests {
             placements: placements.map(Clone::clone).into(),
             ..job_seen("a", 5, status)
         };
-        // A seed beside the targets does not count.
+        // A seed that is not a target does not count.
         let mut seed = placement("seed", Acquiring, 1);
         seed.requested = false;
         seen.placements.push(seed);
@@ -53,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn exactly_when_all_are_staged() {
+    fn job_must_be_completed_exactly_when_all_targets_are_staged() {
         let [lost, acquiring, failed] = &[Staged, Acquiring, Failed].map(|state| placement("a", state, 1));
         let staged = &PlacementSeen {
             local_path: Some("/m/a".into()),

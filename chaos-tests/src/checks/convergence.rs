@@ -1,19 +1,19 @@
-//! After everything is healed, all is well within a bounded time: masters ready and equal, nodes up, jobs ended,
-//! drains finished, and every pin linked to its current version.
+//! Checks that the cluster recovers within a bounded time after all faults are healed: the masters are ready and agree,
+//! nodes are up, jobs have ended, drains have finished, and every pin links its current version.
 
 use super::{Evidence, Findings};
 use serde::{Deserialize, Serialize};
 
-/// How soon all was well again.
+/// How long the cluster took to recover from a fault.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Convergence {
-    /// What was healed.
+    /// The fault that preceded the recovery.
     pub after: String,
-    /// From the healing until all was well; none: it never was.
+    /// The time until the cluster had recovered, or `None` if it never did.
     pub took_ms: Option<u64>,
-    /// How long it may take.
+    /// The time allowed for the recovery.
     pub limit_ms: u64,
-    /// What was not well when it was looked at last before that.
+    /// The last unmet condition that was waited for.
     pub waited_for: String,
 }
 
@@ -39,7 +39,7 @@ mod tests {
     use crate::checks::testing::*;
 
     #[test]
-    fn late_and_never_are_noticed() {
+    fn late_or_missing_recovery_is_a_violation() {
         for (took_ms, broken) in [(Some(900), 0), (Some(1001), 1), (None, 1)] {
             let mut run = Run::new();
             run.evidence.convergence.push(Convergence {

@@ -1,5 +1,5 @@
-//! All masters have the same log and the same state: equal digests at equal index, equal to the replay's, and equal
-//! entries wherever two logs overlap below the committed end.
+//! Checks that all masters have the same log and state. At the same index, their state digests must equal each other
+//! and the replay's. Wherever two logs overlap in the committed range, their entries must be equal.
 
 use super::{Evidence, Findings};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
         }
     }
     let Some(replay) = &evidence.replay else { return };
-    // What was before the log that could be read is compared among masters only.
+    // Digests from before the readable log can only be compared among the masters.
     for (index, (id, digest)) in digests.split_off(&replay.first_index) {
         match replay.digests.get(&index) {
             Some(replayed) if replayed != digest => findings.add(format!(
@@ -41,7 +41,7 @@ mod tests {
     const NAME: &str = "digests";
 
     #[test]
-    fn equal_digests_are_fine() {
+    fn equal_digests_are_accepted() {
         let mut run = Run::new();
         let mut log = Log::new(2);
         log.create("a", 0, &[0, 1]);
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_that_differs_is_noticed() {
+    fn different_digests_at_same_index_are_a_violation() {
         let mut run = Run::new();
         run.master(1, 1, None, 7, Some("aa"));
         run.master(2, 1, None, 7, Some("bb"));
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn a_state_that_the_log_does_not_give_is_noticed() {
+    fn digest_that_differs_from_replayed_log_is_a_violation() {
         let mut run = Run::new();
         let log = Log::new(2);
         run.master(1, 1, None, log.index(), Some("aa"));

@@ -1,37 +1,38 @@
-//! One authorised download attempt per artifact at a time, apart from those for other networks, and each byte of the source at most once per attempt.
+//! Checks that each model version has one authorized download attempt at a time, apart from those for other networks,
+//! and that an attempt reads each byte of the source at most once.
 //!
-//! The bytes of broken requests do not count: what the source sent and nobody received has to be sent again. Nor do, once
-//! for each attempt, the faults that can make an attempt lose what it had received in whole requests: one of its node, or one of the
-//! source, that was active while the attempt was under way. A client that was killed has lost what it had not recorded.
+//! The bytes of interrupted requests are not counted, because they may never have arrived. Each fault of the attempt's
+//! node or of the source that overlaps an attempt allows one more read, because it can make the attempt lose data. For
+//! example, a killed client loses what it had not journaled.
 //!
-//! When an attempt was under way is known by log indexes; when a fault was active, by times. Answers and looks at the masters
-//! bind one to the other; where they leave it open whether both met, the fault is excused.
+//! Attempts are located by log indexes, and faults by times. Responses and probes of the masters relate the two. If
+//! they leave open whether a fault overlapped an attempt, it is assumed that it did.
 //!
-//! Not judged: how often bytes were served, where the log could not be read from its beginning.
+//! The read counts are not checked if the log could not be read from its beginning.
 
 use super::{Evidence, Findings, replay::Attempt};
 use crate::history::{Concern, Event, Phase};
 use serde::{Deserialize, Serialize};
 
-/// What the source served of one file in whole requests.
+/// How often the source served one file, counting only complete responses.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Served {
-    /// `model_id` of the model it belongs to.
+    /// The `model_id` of the file's model.
     pub model: String,
-    /// Its path at the source.
+    /// The file's path at the source.
     pub path: String,
-    /// How often the byte served most often was served.
+    /// The most times that any one byte of the file was served.
     pub times: u64,
 }
 
-/// How often the byte covered most often is covered by these half-open ranges.
+/// The largest number of these half-open ranges that cover the same byte.
 pub fn most_covered(ranges: &[(u64, u64)]) -> u64 {
     let mut ends: Vec<(u64, i64)> = ranges
         .iter()
         .filter(|(a, b)| a < b)
         .flat_map(|&(a, b)| [(a, 1), (b, -1)])
         .collect();
-    // At one place ends come before beginnings.
+    // At the same offset, range ends sort before range starts, so adjacent ranges do not overlap.
     ends.sort_unstable();
     let (mut now, mut most) = (0i64, 0i64);
     for (_, step) in ends {
@@ -62,7 +63,7 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     }
 }
 
-/// Those that can make a client lose what it received.
+/// The injected faults that can make a client lose data that it has received.
 struct Faults<'a> {
     faults: Vec<Fault<'a>>,
 }
@@ -70,9 +71,11 @@ struct Faults<'a> {
 struct Fault<'a> {
     name: &'a str,
     concerns: &'a [Concern],
-    /// What was surely applied when it was injected: an attempt that was over by then did not meet it.
+    /// An index known to be applied when the fault was injected. An attempt that had ended by then did not overlap the
+    /// fault.
     after: u64,
-    /// What was surely not surpassed when it was healed: an attempt that was authorised behind this did not meet it.
+    /// An upper bound on the committed index when the fault was healed. An attempt authorized after it did not overlap
+    /// the fault.
     before: u64,
 }
 
@@ -103,7 +106,7 @@ impl<'a> Faults<'a> {
         }
     }
 
-    /// The name of each fault, once for each of these attempts that it met.
+    /// The name of each fault, once for each of these attempts that it overlapped.
     fn met(&self, attempts: &[Attempt]) -> Vec<&str> {
         let met = |(fault, attempt): &(&Fault, &Attempt)| {
             let concerned = fault.concerns.iter().any(|c| match c {
@@ -121,7 +124,7 @@ impl<'a> Faults<'a> {
     }
 }
 
-/// The highest index that anybody saw applied before this time.
+/// The highest index that a response or probe showed as applied before this time.
 fn surely_applied(evidence: &Evidence, at_us: u64) -> u64 {
     let answers = evidence.ops.iter().filter(|op| op.returned_us <= at_us);
     let answers = answers.filter_map(|op| op.answer()?.applied_index);
@@ -129,7 +132,8 @@ fn surely_applied(evidence: &Evidence, at_us: u64) -> u64 {
     answers.chain(looks.map(|m| m.applied_index)).max().unwrap_or(0)
 }
 
-/// The lowest index of a linearizable answer to what was asked after this time: all that was committed by then is in it.
+/// An upper bound on the index committed at this time: the lowest index in a linearizable response to a request sent
+/// afterwards.
 fn surely_not_surpassed(evidence: &Evidence, at_us: u64) -> u64 {
     let later = evidence.ops.iter().filter(|op| op.invoked_us >= at_us);
     let read = |op: &crate::history::Op| {
@@ -155,7 +159,8 @@ mod tests {
         }]
     }
 
-    /// Two attempts by node 0, the first one from index 6 to 7, the second one from 8 on; reads at some times.
+    /// A run with reads at several times, and two download attempts by node 0: one from index 6 to 7, and one from
+    /// index 8 on. The source served a byte `times` times.
     fn run(times: u64) -> Run {
         let mut run = Run::new();
         let mut log = Log::new(2);
@@ -192,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn once_per_attempt() {
+    fn source_byte_may_be_served_once_per_attempt() {
         assert_eq!(run(2).broken(NAME), 0);
         assert_eq!(run(3).broken(NAME), 1);
     }
 
     #[test]
-    fn a_fault_that_an_attempt_met_is_excused_and_no_other() {
+    fn only_overlapping_fault_of_seed_or_source_allows_an_extra_read() {
         let broken = |concern: Concern, from, to| {
             let mut run = run(3);
             fault(&mut run, concern, from, to);
@@ -224,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_fault_of_the_source_costs_each_attempt_one_more_read() {
+    fn source_fault_spanning_two_attempts_allows_one_extra_read_each() {
         for (times, broken) in [(4, 0), (5, 1)] {
             let mut run = run(times);
             fault(&mut run, Concern::Source, 120, 550);
@@ -233,14 +238,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_before_a_snapshot_is_not_judged() {
+    fn read_counts_are_not_checked_when_replay_starts_at_a_snapshot() {
         let mut run = run(9);
         run.evidence.replay.as_mut().unwrap().first_index = 5;
         assert_eq!(run.broken(NAME), 0);
     }
 
     #[test]
-    fn two_downloads_at_once_are_noticed() {
+    fn concurrent_downloads_of_one_version_are_a_violation() {
         let mut run = run(1);
         let replay = run.evidence.replay.as_mut().unwrap();
         replay.overlapping_downloads.push("two".into());
@@ -248,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_nobody_was_authorised_for_are_noticed() {
+    fn bytes_served_without_authorized_attempt_are_a_violation() {
         let mut run = Run::new();
         run.replay(Log::new(1));
         run.evidence.served = served(1);

@@ -1,28 +1,30 @@
-//! No election without a fault: a term rises only while something befalls the masters, or shortly after.
+//! Checks that there is no election without a fault: the term may rise only during a fault of the masters, or shortly
+//! after one.
 //!
-//! A fault of the masters begins with its injection and ends when, after its healing, all masters were seen well. When a
-//! term rose is known by looks at the masters ([`MasterSeen`]): after the last look at which one of them was below it, and
-//! before the first at which one of them had it. It is a violation if all of that time was without such a fault.
+//! Such a fault lasts from its injection until all masters were seen healthy after its healing. Probes of the masters
+//! ([`MasterSeen`]) bound when a term began: after a probe that showed a lower term, and before the first that showed
+//! this one. It is a violation if no such fault overlaps that interval.
 //!
-//! A machine that stands still is a fault of the masters, too, though nobody injected it: see
+//! A stall of the whole machine also counts as a fault of the masters, although it was not injected. See
 //! [`Standstill`](crate::history::Standstill).
 //!
-//! Not judged: a rise of which the looks do not say that it was in quiet time, be it so. Judged wrongly: one of a machine
-//! that kept all threads of a master waiting, but not that of the round which watches for this.
+//! An election is accepted if the probes cannot prove that it happened outside a fault. A false violation is possible
+//! if the machine stalled all threads of a master, but not the thread that watches for stalls.
 
 use super::{Evidence, Findings};
 use crate::history::{Concern, MasterSeen, Phase};
 use std::collections::BTreeMap;
 
-/// After all masters were seen well: they are asked one after the other, so the first ones may have lost a leader who
-/// fell behind meanwhile (a second is four of the longest election time-outs); and a look is as old as its time-out allows,
-/// two seconds.
+/// How long elections are still excused after all masters were seen healthy. One second (four of the longest election
+/// timeouts) is for a leader that was lost while the masters were being checked one after the other. Two more are for
+/// the age of a probe, which its timeout bounds.
 pub const SETTLED_AFTER_US: u64 = 3_000_000;
 
-/// After a standstill: who stood for election because of it has won or lost (the longest time-out is half a second).
+/// How long elections are still excused after a machine stall. By then, an election that it caused is decided, because
+/// the longest timeout is half a second.
 const STANDSTILL_OVER_US: u64 = 1_000_000;
 
-/// Times during which the masters are disturbed: [from, to).
+/// The half-open time intervals, in microseconds, in which an election is excused.
 fn disturbed(evidence: &Evidence) -> Vec<(u64, u64)> {
     let mut events: Vec<_> = evidence
         .events
@@ -51,7 +53,7 @@ fn disturbed(evidence: &Evidence) -> Vec<(u64, u64)> {
     times
 }
 
-/// Between which times each term but the first ones began.
+/// For each term after the initial ones, the time interval in which it began.
 fn rises(masters: &[MasterSeen]) -> BTreeMap<u64, (u64, u64)> {
     let mut looks: Vec<_> = masters.iter().collect();
     looks.sort_by_key(|m| m.at_us);
@@ -60,7 +62,7 @@ fn rises(masters: &[MasterSeen]) -> BTreeMap<u64, (u64, u64)> {
     for look in looks {
         if let Some((at_us, term)) = last.insert(look.id, (look.at_us, look.term)) {
             for risen in term + 1..=look.term {
-                // Whichever master was the first to have it: at the earliest after the earliest of these looks.
+                // Any master may have reached the term first, so take the earliest bounds over all masters.
                 let (from, to) = rises.entry(risen).or_insert((at_us, look.at_us));
                 (*from, *to) = ((*from).min(at_us), (*to).min(look.at_us));
             }
@@ -111,7 +113,7 @@ mod tests {
         });
     }
 
-    /// A term that rises between second 10 and 11.
+    /// A run in which the term rises between seconds 10 and 11.
     fn risen() -> Run {
         let mut run = Run::new();
         for at in 0..20 {
@@ -122,7 +124,8 @@ mod tests {
         run
     }
 
-    /// And a fault from second 5 on, healed and well at these seconds.
+    /// The number of violations in `risen()` with a fault that is injected at second 5, and is healed and recovered
+    /// from at the given seconds.
     fn run(concern: Concern, healed: u64, well: u64) -> u64 {
         let mut run = risen();
         event(&mut run, 5 * SECOND, Phase::Injected, concern.clone());
@@ -132,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_of_the_masters_excuses_one_until_they_are_well_and_shortly_after() {
+    fn election_during_or_shortly_after_master_fault_is_accepted() {
         assert_eq!(run(Concern::Masters, 15, 16), 0, "active");
         assert_eq!(run(Concern::Masters, 6, 15), 0, "not well yet");
         let shortly = 10 - SETTLED_AFTER_US / SECOND + 1;
@@ -140,14 +143,14 @@ mod tests {
     }
 
     #[test]
-    fn an_election_in_quiet_times_is_noticed() {
+    fn election_without_master_fault_is_a_violation() {
         assert_eq!(run(Concern::Masters, 5, 5), 1, "long over");
         assert_eq!(run(Concern::Node("n".into()), 15, 16), 1, "not of the masters");
         assert_eq!(run(Concern::Source, 15, 16), 1, "not of the masters");
     }
 
     #[test]
-    fn a_machine_that_stands_still_is_a_fault_of_the_masters() {
+    fn election_during_machine_stall_is_accepted() {
         let stood_still = |from: u64, to: u64| {
             let mut run = risen();
             run.evidence.standstills.push(Standstill {
@@ -162,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_that_learns_of_a_term_later_is_no_election() {
+    fn master_learning_of_existing_term_late_is_not_an_election() {
         let mut run = Run::new();
         event(&mut run, 0, Phase::Injected, Concern::Masters);
         event(&mut run, 2 * SECOND, Phase::Well, Concern::Masters);
@@ -170,7 +173,7 @@ mod tests {
             look(&mut run, at * SECOND, id, term);
         }
         assert_eq!(run.broken(NAME), 0);
-        // The next term is one.
+        // A rise to a new term does count as an election.
         look(&mut run, 22 * SECOND, 3, 3);
         assert_eq!(run.broken(NAME), 1);
     }

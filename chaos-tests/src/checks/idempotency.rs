@@ -1,5 +1,5 @@
-//! One job per id: every acknowledged create of it had the same body, one of them at most made it, and the same body
-//! is no conflict until the job expires.
+//! Checks that each id has one job. All acknowledged creates with that id had the same body, at most one of them
+//! created the job, and resending that body is not a conflict until the job expires.
 
 use super::{Evidence, Findings};
 use crate::history::Kind;
@@ -51,7 +51,7 @@ mod tests {
     const NAME: &str = "idempotency";
 
     #[test]
-    fn repeats_and_conflicts_are_told_apart() {
+    fn retry_with_same_body_and_conflict_with_other_body_are_accepted() {
         let mut run = Run::new();
         run.create("a", 10, 20, 5);
         run.create_again("a", "body", 30, 40, 6);
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn mixed_up_bodies_are_noticed() {
+    fn double_creation_two_accepted_bodies_and_false_conflict_are_violations() {
         let mut run = Run::new();
         run.create("a", 10, 20, 5);
         run.create("a", 25, 28, 5);

@@ -1,7 +1,7 @@
-//! A protected model always has an intact copy, and has one outside any node that is reported as drained.
+//! Checks that a protected model always has an intact copy, and has one outside any node that is reported as drained.
 //!
-//! Protected: a model that a job staged, and a staged version that a pin lists. Not judged: a model that had a copy on
-//! a disk that the test destroyed without a drain, and times when a fault has taken a disk away.
+//! A model is protected if a job staged it, or if it is a staged version that a pin lists. Not checked: a model that
+//! had a copy on a disk that the test destroyed without a drain, and times when a fault has taken a disk away.
 
 use super::{Evidence, Findings};
 use std::collections::BTreeSet;

@@ -1,7 +1,8 @@
-//! One leader per term: by what masters tell of themselves and of each other, and by what they log when elected.
+//! Checks that each term has one leader, using the leader that each master reports and the elections that the masters
+//! log.
 //!
-//! Not judged: the term header of answers. It is written after the answer was made, by a master that may have lost the
-//! leadership meanwhile.
+//! The term header of responses is not checked. It is added after the response was built, by a master that may have
+//! lost leadership in between.
 
 use super::{Evidence, Findings};
 use serde::{Deserialize, Serialize};
@@ -13,15 +14,15 @@ const ELECTED: &str = "this master was elected leader";
 /// A master logged that it was elected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Elected {
-    /// Its Raft id.
+    /// The elected master's Raft id.
     pub id: u64,
-    /// The term.
+    /// The term in which it was elected.
     pub term: u64,
 }
 
 impl Elected {
-    /// Every election in the log of master `id`. An election whose term cannot be read is an error: the log's form
-    /// has changed.
+    /// Parses every election in the log of master `id`. Fails if an election's term cannot be parsed, which means that
+    /// the log format has changed.
     pub fn in_log(id: u64, log: &str) -> Result<Vec<Self>, String> {
         log.lines()
             .filter(|line| line.contains(ELECTED))
@@ -80,7 +81,7 @@ mod tests {
     const NAME: &str = "leaders";
 
     #[test]
-    fn a_new_leader_has_a_new_term() {
+    fn different_leaders_in_different_terms_are_accepted() {
         let mut run = Run::new();
         run.master(1, 3, Some(1), 10, None);
         run.master(2, 3, Some(1), 10, None);
@@ -91,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn two_leaders_of_one_term_are_noticed() {
+    fn two_leaders_in_one_term_are_a_violation() {
         let mut run = Run::new();
         run.master(1, 3, Some(1), 10, None);
         run.master(2, 3, Some(2), 10, None);

@@ -1,9 +1,11 @@
-//! Linearizability per job, without the log: a job is a register that only its version orders.
+//! Checks linearizability per job without the log, treating a job as a register that is ordered by its version.
 //!
-//! Of two linearizable answers, one of which was there before the other was asked for, the later has at least the
-//! earlier's version; equal versions are equal snapshots; a read that began after an acknowledged create finds the job
-//! (that is [`super::acknowledged`]); one that began after an acknowledged cancel finds it canceled.
-//! Not judged: stale reads (see [`super::monotone`]) and lists (see [`super::answers`]).
+//! If one linearizable response arrived before another request was sent, the later response must have at least the same
+//! version. Equal versions must have equal statuses. A read that began after an acknowledged cancel must find the job
+//! canceled.
+//!
+//! Other modules check reads after a create ([`super::acknowledged`]), stale reads ([`super::monotone`]) and lists
+//! ([`super::answers`]).
 
 use super::{Evidence, Findings};
 use crate::history::{JobSeen, Kind, Op};
@@ -83,7 +85,7 @@ mod tests {
     const NAME: &str = "linear";
 
     #[test]
-    fn overlapping_reads_may_be_answered_in_any_order() {
+    fn overlapping_reads_may_return_versions_in_any_order() {
         let mut run = Run::new();
         run.create("a", 0, 1, 3);
         run.read_as("a", 10, 30, 7, Seeding);
@@ -96,19 +98,19 @@ mod tests {
     }
 
     #[test]
-    fn a_later_read_of_an_older_version_is_noticed() {
+    fn later_read_of_older_version_is_a_violation() {
         let mut run = Run::new();
         run.read_as("a", 10, 20, 7, Seeding);
         run.read_as("a", 21, 40, 5, Seeding);
         assert_eq!(run.broken(NAME), 1);
-        // A master that answers without asking a quorum.
+        // This is what a master would return if it responded without contacting a quorum.
         run.cancel("b", 10, 20, 9);
         run.read_as("b", 21, 40, 7, Seeding);
         assert_eq!(run.broken(NAME), 3, "the version and the cancel");
     }
 
     #[test]
-    fn one_version_is_one_snapshot() {
+    fn two_different_statuses_with_same_version_are_a_violation() {
         let mut run = Run::new();
         run.read_as("a", 10, 20, 7, Seeding);
         run.read_as("a", 15, 25, 7, Replicating);

@@ -1,7 +1,7 @@
-//! Reads the committed log from the disks of masters that were stopped.
+//! Reads the committed log from the disks of stopped masters.
 //!
-//! Masters that were started with [`KEEP_THE_LOG`] have all of it. Of others there is what their last snapshots and what
-//! lies behind: [`merge`] takes the earliest snapshot from which the log goes on without a gap.
+//! Masters that were started with [`KEEP_THE_LOG`] have the whole log. Others have only their last snapshot and the
+//! later entries, so [`merge`] starts at the earliest snapshot from which the log continues without a gap.
 
 use anyhow::{Context, Result};
 use mooncake_raft_store::{Entry, LogId, Offline, OpenOptions, Store};
@@ -15,20 +15,20 @@ use std::{
 
 /// Arguments of a master that never removes an entry from its log.
 pub const KEEP_THE_LOG: [&str; 2] = ["--snapshot-every", "1000000000"];
-/// Arguments of a master that removes from its log what a follower lacks that was away for seconds, and whose last
-/// snapshots leave some seconds of the log to be judged. Two snapshots' entries behind, a follower is sent a snapshot.
+/// Arguments that make a master purge its log soon enough that a follower that was down for a few seconds needs a
+/// snapshot. That happens once it lags by two snapshot intervals. A few seconds of the log remain to be checked.
 pub const TAKE_SNAPSHOTS: [&str; 4] = ["--snapshot-every", "150", "--snapshot-keep", "20"];
-/// Of one of them, besides: its snapshot is older, and so there is more of the log to be judged.
+/// Additional arguments for one of those masters, so that its snapshot is older and more of the log can be checked.
 pub const KEEP_LONGER: [&str; 2] = ["--snapshot-every", "600"];
 
-/// One entry.
+/// One entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its place.
+    /// The entry's index in the log.
     pub index: u64,
     /// The term of the leader that wrote it.
     pub term: u64,
-    /// None: it is one of Raft's own.
+    /// The state machine command. `None` for Raft's own entries (blank or membership).
     pub command: Option<log::Entry>,
 }
 
@@ -47,28 +47,28 @@ impl LogEntry {
     }
 }
 
-/// A snapshot: everything up to its index, as one state.
+/// A Raft snapshot, from which a replay starts.
 #[derive(Clone, Debug)]
 pub struct Base {
-    /// Of the last entry in it.
+    /// The index of the last entry that the snapshot includes.
     pub index: u64,
     /// The term of that entry.
     pub term: u64,
-    /// All of it.
+    /// The state after that entry.
     pub state: State,
 }
 
 /// What is on one master's disk.
 #[derive(Clone, Debug, Default)]
 pub struct DiskLog {
-    /// Its snapshot, if it took or got one.
+    /// The master's snapshot, if it has taken or received one.
     pub base: Option<Base>,
-    /// Its entries, those that are in the snapshot too included.
+    /// The master's log entries, including any that the snapshot also covers.
     pub entries: Vec<LogEntry>,
 }
 
 impl DiskLog {
-    /// Where it ends: (term, index).
+    /// The term and index of the last entry, or of the snapshot if that is later.
     fn end(&self) -> Option<(u64, u64)> {
         let entry = self.entries.last().map(|e| (e.term, e.index));
         entry.max(self.base.as_ref().map(|b| (b.term, b.index)))
@@ -80,7 +80,7 @@ impl DiskLog {
     }
 }
 
-/// Everything in the data folder of master `node_id`, which must not run.
+/// Reads the snapshot and log in the data directory of master `node_id`, which must be stopped.
 pub async fn read(folder: &Path, cluster_id: &str, node_id: u64) -> Result<DiskLog> {
     let options = OpenOptions {
         cluster_id: cluster_id.to_owned(),
@@ -88,7 +88,7 @@ pub async fn read(folder: &Path, cluster_id: &str, node_id: u64) -> Result<DiskL
     };
     let path = folder.to_owned();
     let (base, store) = tokio::task::spawn_blocking(move || -> Result<_> {
-        // One after the other: each of them locks the folder.
+        // Read the snapshot before opening the store, because each locks the directory.
         let base = base(&path)?;
         Ok((base, Store::open(path, options)?))
     })
@@ -126,14 +126,14 @@ fn base(folder: &Path) -> Result<Option<Base>> {
     }))
 }
 
-/// What several masters' disks give together.
+/// The log that results from merging several masters' disks.
 #[derive(Clone, Debug, Default)]
 pub struct Merged {
-    /// What comes before the entries; none: nothing, they begin with the first.
+    /// The snapshot from which the entries continue. `None` if they start at the beginning of the log.
     pub base: Option<Base>,
-    /// Without a gap.
+    /// The entries, without gaps.
     pub entries: Vec<LogEntry>,
-    /// Where masters differ up to the committed end.
+    /// Descriptions of where the masters' logs differ within the committed range.
     pub conflicts: Vec<String>,
 }
 
@@ -161,8 +161,8 @@ impl Merged {
     }
 }
 
-/// The log that holds everything committed: of those read, the one with the newest end, as in an election, with what
-/// others still have before it; and where others differ from it up to `committed`.
+/// Merges the masters' logs into one that has every committed entry. It takes the most up-to-date log, as an election
+/// would, and prepends the earlier entries that others still have. Differences up to index `committed` are conflicts.
 pub fn merge(mut logs: Vec<(u64, DiskLog)>, committed: u64) -> Merged {
     logs.sort_by_key(|(_, log)| log.end());
     let Some((best, newest)) = logs.pop() else {
@@ -205,7 +205,7 @@ pub fn merge(mut logs: Vec<(u64, DiskLog)>, committed: u64) -> Merged {
     let mut bases: Vec<Base> = newest.base.into_iter().collect();
     logs.sort_by_key(|(_, log)| std::cmp::Reverse(log.entries.first().map(|e| e.index)));
     for (_, log) in logs {
-        // One log up to an entry is one with every other that has this entry in this term.
+        // By Raft's log matching property, two logs with the same term at one index are identical up to that index.
         if let Some(first) = entries.first()
             && let Some(same) = log.at(first.index)
             && same.term == first.term
@@ -217,7 +217,7 @@ pub fn merge(mut logs: Vec<(u64, DiskLog)>, committed: u64) -> Merged {
         bases.extend(log.base);
     }
     let first = entries.first().map_or(0, |e| e.index);
-    // Openraft numbers from 0; unit tests, from 1.
+    // A complete log starts at index 0 in openraft, and at index 1 in the unit tests.
     let base = match first <= 1 {
         true => None,
         false => bases
@@ -257,7 +257,7 @@ mod tests {
         log_from(1, terms)
     }
 
-    /// The same behind a snapshot of this index.
+    /// Gives `log` a snapshot at this index and term.
     fn behind(index: u64, term: u64, mut log: DiskLog) -> DiskLog {
         let state = State::new();
         log.base = Some(Base { index, term, state });
@@ -269,8 +269,8 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_end_wins_and_differences_below_the_commit_are_conflicts() {
-        // The second one is longer, but its end was never committed.
+    fn merge_picks_most_up_to_date_log_and_reports_committed_differences() {
+        // The second log is longer, but its last entries were never committed.
         let logs = || vec![(1, log(&[1, 1, 3])), (2, log(&[1, 1, 2, 2])), (3, log(&[1]))];
         let merged = merge(logs(), 2);
         assert_eq!(merged.entries, log(&[1, 1, 3]).entries);
@@ -282,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn one_index_and_term_with_two_contents_is_a_conflict() {
+    fn different_entries_with_same_index_and_term_are_a_conflict() {
         let mut other = log(&[1, 1]);
         other.entries[1].command = Some(log::Mutation::Prune {}.at(1));
         let conflicts = merge(vec![(1, log(&[1, 1])), (2, other)], 2).conflicts;
@@ -292,16 +292,16 @@ mod tests {
     #[test]
     fn purged_logs_are_joined_and_begin_at_the_earliest_snapshot_without_a_gap() {
         let newest = behind(7, 1, log_from(7, &[1, 2, 2]));
-        // It ends sooner and begins sooner.
+        // This log starts and ends earlier than `newest`.
         let other = behind(5, 1, log_from(4, &[1, 1, 1, 1]));
-        // A snapshot from before a gap is of no use.
+        // This snapshot is unusable, because a gap follows it.
         let old = behind(2, 1, log_from(3, &[]));
         let merged = merge(vec![(1, newest.clone()), (2, other), (3, old)], 9);
         assert_eq!(indexes(&merged), [4, 5, 6, 7, 8, 9]);
         assert_eq!(merged.base.map(|b| b.index), Some(5));
         assert_eq!(merged.conflicts, Vec::<String>::new());
 
-        // What differs where both have entries is a conflict all the same.
+        // Entries that differ where the logs overlap are still a conflict.
         let stale = behind(5, 1, log_from(6, &[1, 1, 1]));
         let merged = merge(vec![(1, newest), (2, stale)], 9);
         assert_eq!(indexes(&merged), [6, 7, 8, 9]);
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_master_that_has_nothing_but_a_snapshot_is_the_newest_by_it() {
+    fn merge_prefers_newer_snapshot_without_entries_to_older_log() {
         let snapshot = behind(9, 3, DiskLog::default());
         let merged = merge(vec![(1, snapshot), (2, log(&[1, 1]))], 9);
         assert_eq!(merged.base.map(|b| b.index), Some(9));

@@ -1,8 +1,8 @@
-//! What must hold of a whole run, one invariant per file.
+//! The invariants that a whole run must satisfy, one per file.
 //!
-//! [`check`] goes through [`INVARIANTS`] with all the [`Evidence`] there is. A checker never repairs, guesses or waits:
-//! what it cannot judge it leaves alone, and says so in its module docs. Each one has a unit test with a history that
-//! it accepts and one that it refuses; `tests/sabotage` shows that they notice a product that was broken on purpose.
+//! [`check`] applies [`INVARIANTS`] to the run's [`Evidence`]. A checker never repairs, guesses or waits. It skips what
+//! it cannot decide, and its module documentation lists those cases. Each checker has unit tests with a history that it
+//! accepts and one that it rejects. `tests/sabotage` shows that the checkers detect bugs injected into the product.
 
 pub mod acknowledged;
 pub mod answers;
@@ -39,19 +39,19 @@ use crate::history::{
 use anyhow::Result;
 use std::{collections::BTreeMap, fmt, path::PathBuf};
 
-/// Violations of one invariant that are written out; the rest is counted.
+/// The most violations of one invariant that are described. Further ones are only counted.
 const MAX_SHOWN: usize = 20;
 
 /// One invariant.
 pub struct Invariant {
-    /// Short, for reports.
+    /// A short name, for reports.
     pub name: &'static str,
-    /// Why somebody cares.
+    /// What the invariant says, and why it matters.
     pub reason: &'static str,
     check: fn(&Evidence, &mut Findings),
 }
 
-/// All of them.
+/// All invariants.
 pub const INVARIANTS: &[Invariant] = &[
     Invariant {
         name: "acknowledged",
@@ -158,15 +158,15 @@ pub const INVARIANTS: &[Invariant] = &[
 /// Everything that is known of a run.
 #[derive(Default)]
 pub struct Evidence {
-    /// What callers did.
+    /// The callers' requests and their outcomes.
     pub ops: Vec<Op>,
-    /// What was done to the cluster.
+    /// The injections and healings of faults.
     pub events: Vec<Event>,
-    /// What masters told of themselves.
+    /// The masters' responses to probes.
     pub masters: Vec<MasterSeen>,
-    /// When the machine did nothing.
+    /// The times at which the whole machine stalled.
     pub standstills: Vec<Standstill>,
-    /// What was found on disks.
+    /// The results of hashing staged directories.
     pub folders: Vec<FolderSeen>,
     /// What jobs staged after a model was disturbed.
     pub copies: Vec<CopiesSeen>,
@@ -174,24 +174,24 @@ pub struct Evidence {
     pub pool: Vec<PoolEvent>,
     /// The copies of protected models.
     pub protected: Vec<ProtectedSeen>,
-    /// What masters logged of their elections.
+    /// The elections that the masters logged.
     pub elected: Vec<Elected>,
-    /// Reports that were sent although their attempts were over.
+    /// The number of reports that were sent on purpose for attempts that had already ended.
     pub stale_sent: u64,
-    /// Snapshots that masters were sent and took over.
+    /// The number of snapshots that masters received and installed.
     pub installed: u64,
-    /// Nodes, other than the one that is a ghost, that masters gave up for lost.
+    /// The number of times that the masters declared a real node down. The workload's fake node is not counted.
     pub nodes_down: u64,
-    /// What the source served.
+    /// How often the source served each file.
     pub served: Vec<Served>,
-    /// The committed log; none: it could not be had (then what depends on it is not judged).
+    /// The replay of the committed log. If it is `None`, the checks that need the log are skipped.
     pub replay: Option<Replay>,
-    /// How soon all was well, after each healing and at the end.
+    /// The recovery times after each healing, and at the end.
     pub convergence: Vec<Convergence>,
 }
 
 impl Evidence {
-    /// Sorts a history's records.
+    /// Groups a history's records by kind.
     pub fn of(records: impl IntoIterator<Item = Record>) -> Self {
         let mut evidence = Self::default();
         for record in records {
@@ -210,14 +210,14 @@ impl Evidence {
         evidence
     }
 
-    /// The highest log index that anybody said was applied: all up to there is committed.
+    /// The highest log index that any response or probe showed as applied. Everything up to it is committed.
     pub fn applied_index(&self) -> u64 {
         let answers = self.ops.iter().filter_map(|op| op.answer()?.applied_index);
         let masters = self.masters.iter().map(|m| m.applied_index);
         answers.chain(masters).max().unwrap_or(0)
     }
 
-    /// What a replay has to say for checkers.
+    /// The digests and wait reasons that a replay must compute for the checkers.
     pub fn asks(&self) -> Asked {
         let mut asked = Asked::default();
         let digests = self.masters.iter().filter(|m| m.digest.is_some());
@@ -230,7 +230,7 @@ impl Evidence {
         asked
     }
 
-    /// Reads the logs of masters that were stopped, each with its Raft id and data folder, and applies what was committed.
+    /// Reads the logs of the stopped masters, given as Raft id and data directory, and replays the committed entries.
     pub async fn replay(&mut self, disks: &[(u64, PathBuf)], cluster_id: &str) -> Result<()> {
         let mut logs = Vec::new();
         for (id, folder) in disks {
@@ -257,7 +257,7 @@ impl Evidence {
         known.is_some_and(|((replay, job), index)| replay.has_expired(job, index))
     }
 
-    /// Operations by the job they are about.
+    /// The operations, grouped by job id.
     pub(crate) fn by_job(&self) -> BTreeMap<&str, Vec<&Op>> {
         let mut jobs: BTreeMap<&str, Vec<&Op>> = BTreeMap::new();
         for op in &self.ops {
@@ -274,9 +274,9 @@ impl Evidence {
 pub struct Violation {
     /// [`Invariant::name`].
     pub invariant: &'static str,
-    /// How often.
+    /// The number of violations.
     pub count: u64,
-    /// What was seen, the first ones.
+    /// Descriptions of the first violations.
     pub what: Vec<String>,
 }
 
@@ -295,7 +295,7 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// One violation.
+    /// Records one violation.
     pub fn add(&mut self, what: impl Into<String>) {
         self.count += 1;
         if self.what.len() < MAX_SHOWN {
@@ -304,7 +304,7 @@ impl Findings {
     }
 }
 
-/// Every broken invariant.
+/// Runs all checkers, and returns the invariants that were violated.
 pub fn check(evidence: &Evidence) -> Vec<Violation> {
     INVARIANTS
         .iter()
@@ -325,14 +325,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_differ_and_nothing_is_found_in_nothing() {
+    fn invariant_names_are_unique_and_empty_evidence_has_no_violations() {
         let names: std::collections::BTreeSet<_> = INVARIANTS.iter().map(|i| i.name).collect();
         assert_eq!(names.len(), INVARIANTS.len());
         assert_eq!(check(&Evidence::default()), vec![]);
     }
 
     #[test]
-    fn a_flood_is_counted_and_cut() {
+    fn all_violations_are_counted_but_only_the_first_are_described() {
         let mut findings = Findings::default();
         (0..100).for_each(|i| findings.add(i.to_string()));
         assert_eq!((findings.count, findings.what.len()), (100, MAX_SHOWN));

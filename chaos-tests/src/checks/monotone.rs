@@ -1,7 +1,7 @@
-//! For one caller nothing goes backwards: version, status, each placement's state and attempt.
+//! Checks that one caller never sees a job go backwards in its version, its status, or a placement's state and attempt.
 //!
-//! What promises it: a linearizable read, and a stale read whose `min_index` is at least the index of what the caller has
-//! seen of this job. A stale read without promises nothing, and is not judged; but it must honour its `min_index`.
+//! This applies to linearizable reads, and to stale reads whose `min_index` is at least the index at which the caller
+//! last saw the job. Other stale reads may go backwards, but must still honor their `min_index`.
 
 use super::{Evidence, Findings};
 use crate::history::{JobSeen, Op};
@@ -68,7 +68,8 @@ fn state_rank(state: PlacementState) -> u8 {
         PlacementState::Planned => 0,
         PlacementState::Acquiring => 1,
         PlacementState::Staged => 2,
-        // A lost copy may not return. The state's invariants check that nothing else fails a staged placement.
+        // `Failed` ranks last, because a lost copy must not become staged again. The state's own invariants check that
+        // a staged placement fails only by being lost.
         PlacementState::Failed => 3,
     }
 }
@@ -109,11 +110,11 @@ mod tests {
     const NAME: &str = "monotone";
 
     #[test]
-    fn a_stale_read_without_min_index_may_be_older() {
+    fn stale_read_with_low_min_index_may_return_older_version() {
         let mut run = Run::new();
         run.read_as("a", 0, 1, 9, Replicating);
         run.stale_as("a", 3, 2, 3, 5, Seeding);
-        // Another caller has promises of its own.
+        // The guarantee is per caller, so another caller may still see the older version.
         run.caller = 2;
         run.stale_as("a", 5, 2, 3, 5, Seeding);
         run.stale_as("a", 5, 4, 5, 9, Replicating);
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn with_min_index_it_may_not() {
+    fn stale_read_older_than_its_min_index_is_a_violation() {
         let mut run = Run::new();
         run.read_as("a", 0, 1, 9, Replicating);
         run.stale_as("a", 9, 2, 3, 5, Seeding);
@@ -129,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn each_field_is_looked_at() {
+    fn regression_of_version_status_placement_or_attempt_is_detected() {
         use PlacementState::*;
         let seen = |version, status, state, attempt| JobSeen {
             placements: vec![placement("n", state, attempt)],

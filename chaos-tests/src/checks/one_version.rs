@@ -1,6 +1,7 @@
-//! Every placement that a job newly reports as staged equals one version of the source, the same on all its nodes.
+//! Checks that every placement that a job newly reports as staged equals one version of the source, the same on all its
+//! nodes.
 //!
-//! Unlike [`super::staged`], this covers jobs that reuse an existing copy. Not judged: a copy whose deletion was
+//! Unlike [`super::staged`], this covers jobs that reuse an existing copy. Not checked: a copy whose deletion was
 //! committed before it could be read.
 
 use super::{Evidence, Findings};
@@ -63,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn either_version_is_accepted() {
+    fn copies_of_either_source_version_are_accepted() {
         for version in [["old"; 2], ["new"; 2]] {
             assert_eq!(violations(Ok(files(&version)), files(&version)), 0);
         }

@@ -1,6 +1,7 @@
-//! A job's outcome is true: it completes with no copy that is known to be lost, and answers only for its own sources.
+//! Checks that a job's outcome is correct: it does not complete with a copy that is known to be lost, and it is charged
+//! only with failures of its own sources.
 //!
-//! Judged on each entry of the committed log. The simulator's nodes provoke both.
+//! This is checked after each entry of the committed log. The simulator's nodes provoke both cases.
 
 use super::{Evidence, Findings};
 use mooncake_proto::{api::JobStatus, ids::JobId};
@@ -12,7 +13,8 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     }
 }
 
-/// What is wrong after `mutation` has changed the job. `before` is set if it is a report.
+/// Describes the violation, if any, after `mutation` has changed the job. `before` is the previous state, and is set if
+/// the mutation is a node's report.
 pub(super) fn judge(
     id: &JobId,
     before: Option<&State>,

@@ -1,7 +1,7 @@
-//! An answer that says that nothing was done is true.
+//! Checks that a request that was refused really had no effect.
 //!
-//! Judged where every create of a job was refused with such an answer by a master: the job must then not be anywhere.
-//! A balancer's own error says nothing about what a master did, so it counts as unknown.
+//! If a master refused every create of a job, the job must appear in no response and not in the log. An error from the
+//! load balancer says nothing about what a master did, so it counts as an unknown outcome.
 
 use super::{Evidence, Findings};
 use crate::history::{Kind, Op};
@@ -57,7 +57,7 @@ mod tests {
     const NAME: &str = "refused";
 
     #[test]
-    fn an_unknown_outcome_may_have_happened() {
+    fn create_with_unknown_outcome_may_have_created_the_job() {
         let mut run = Run::new();
         run.create_problem("a", 0, 5, OutcomeUnknown);
         run.create_problem("a", 5, 8, NoLeader);
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_create_must_not_appear() {
+    fn job_that_exists_after_refused_create_is_a_violation() {
         let mut run = Run::new();
         run.create_problem("a", 0, 5, NoLeader);
         run.read("a", 10, 20, 5);

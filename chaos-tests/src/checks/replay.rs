@@ -1,4 +1,4 @@
-//! The committed log, applied to the pure state machine: what every answer has to agree with.
+//! Replays the committed log on the pure state machine, to compute what every response must agree with.
 
 use super::log::{Base, LogEntry};
 use crate::history::JobSeen;
@@ -12,45 +12,46 @@ use mooncake_state::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Entries between two looks at all invariants of the state: each look is linear in it.
+/// The number of entries between two checks of the state's invariants. Each check takes time linear in the state's
+/// size.
 const INVARIANTS_EVERY: u64 = 64;
 
-/// What the log gives.
+/// The results of replaying the committed log.
 #[derive(Clone, Debug, Default)]
 pub struct Replay {
-    /// The first index at which the state is known: 0, but where masters had purged the log before.
+    /// The first index at which the state is known. It is 0 unless the masters had purged their logs.
     pub first_index: u64,
     /// The last index of the committed log.
     pub last_index: u64,
-    /// Each job, by the index of each of its changes.
+    /// For each job id, the log index and resulting status of each change.
     pub jobs: BTreeMap<String, Vec<(u64, JobSeen)>>,
-    /// (when it was created, id, index), newest first.
+    /// The creation time in milliseconds, id and log index of each job, newest first.
     created: Vec<(u64, String, u64)>,
     /// The index at which each job exceeded the retention and was removed.
     expired: BTreeMap<String, u64>,
-    /// The state's digest at the indexes that were asked for.
+    /// The state's digest at each index in [`Asked::digests`].
     pub digests: BTreeMap<u64, String>,
-    /// What jobs wait for, where it was asked for.
+    /// The `waiting_for` of each index and job in [`Asked::waits`].
     pub waits: BTreeMap<(u64, String), Option<String>>,
     /// Download attempts that were authorised, by `model_id`.
     pub downloads: BTreeMap<String, Vec<Attempt>>,
-    /// Downloads of one artifact at the same time.
+    /// Descriptions of concurrent downloads of one model version.
     pub overlapping_downloads: Vec<String>,
-    /// Reports of attempts that were over.
+    /// The number of reports for attempts that had already ended.
     pub stale_reports: u64,
-    /// Those that changed something.
+    /// Descriptions of the stale reports that changed the state.
     pub stale_changes: Vec<String>,
-    /// Broken invariants of the state, and changes that were not announced.
+    /// Violations of the state's invariants, and changes to jobs that the state machine did not announce.
     pub state_faults: Vec<String>,
     /// See [`super::outcomes`].
     pub false_outcomes: Vec<String>,
-    /// Places where two masters' logs differ; filled by who read them.
+    /// Descriptions of where two masters' logs differ. The caller that read the logs fills this in.
     pub log_conflicts: Vec<String>,
     /// Evictions that relied on another copy.
     pub evictions: u64,
     /// Evictions of versions that had fallen out of a pin.
     pub expendable_evictions: u64,
-    /// Commands applied, by name.
+    /// The number of applied commands, by name.
     pub commands: BTreeMap<&'static str, u64>,
 }
 
@@ -61,21 +62,21 @@ pub struct Attempt {
     pub node: String,
     /// The index at which it was authorised.
     pub from: u64,
-    /// The index at which it was over; none: it was not, when the log ended.
+    /// The index at which the attempt ended, or `None` if it was still running at the end of the log.
     pub to: Option<u64>,
 }
 
-/// What a replay is asked for.
+/// The values that a replay must record along the way.
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
-    /// The state's digest at these indexes.
+    /// The indexes at which to record the state's digest.
     pub digests: BTreeSet<u64>,
-    /// What these jobs wait for, at these indexes: it may change without the job.
+    /// For each index, the jobs whose `waiting_for` to record. That field can change while the job's version does not.
     pub waits: BTreeMap<u64, BTreeSet<String>>,
 }
 
 impl Replay {
-    /// Applies the entries behind `base` (all, if there is none) up to and including `last_index`.
+    /// Applies the entries after `base`, or all if there is none, up to and including `last_index`.
     pub fn of(base: Option<Base>, entries: &[LogEntry], last_index: u64, asked: &Asked) -> Self {
         let mut replay = Self::default();
         let mut state = State::new();
@@ -99,7 +100,8 @@ impl Replay {
                 replay.follow_downloads(&state, entry.index, &mut running);
             }
             replay.answer(&state, entry.index, asked);
-            // A deleted name may be sealed again, so no comparison may span both the deletion and that seal.
+            // Also check at every deletion. A deleted version may be sealed again, so no comparison of two states may
+            // span both the deletion and the new seal.
             let deletes = entry.command.as_ref().and_then(deleted_by);
             if entry.index % INVARIANTS_EVERY == 0 || deletes.is_some() {
                 replay.look_at(&checked, &state, entry.index, deletes);
@@ -112,7 +114,7 @@ impl Replay {
         replay
     }
 
-    /// Every job as the snapshot has it. When a job was created before is not known, nor how it came to be what it is.
+    /// Records every job as it is in the Raft snapshot. The index of its creation and its earlier changes are unknown.
     fn begin_at(&mut self, state: &State, running: &mut BTreeSet<(ModelRef, NodeId, u64)>) {
         let index = self.first_index;
         for (id, job) in state.jobs() {
@@ -180,7 +182,7 @@ impl Replay {
         let report = report_of(command);
         let is_prune = matches!(command, Mutation::Prune { .. });
         let before = (report.is_some() || is_prune).then(|| state.clone());
-        // A pin's job is created without `Reply::Job`.
+        // Detect new jobs from the command, because a pin's job is created without `Reply::Job`.
         let new_job = command
             .created()
             .filter(|create| state.job(&create.job).is_none());
@@ -258,7 +260,8 @@ impl Replay {
         }
     }
 
-    /// A caller's long poll is woken by what the state machine names; a change that it does not name is missed.
+    /// Checks that the state machine announced every change to a job. Long polls wake only for announced changes, and
+    /// would miss any other.
     fn nothing_changed_unannounced(&mut self, state: &State) {
         for (id, _) in state.jobs() {
             let now = state.job_snapshot(id, &()).map(|s| JobSeen::of(&s));
@@ -300,7 +303,7 @@ fn deleted_by(entry: &Entry) -> Option<&ModelRef> {
     }
 }
 
-/// The report in a mutation, if it is one of a running attempt.
+/// The id of the node's report in this mutation, if the mutation reports on an attempt.
 fn report_of(mutation: &Mutation) -> Option<&ReportId> {
     match mutation {
         Mutation::Seal { report, .. }
@@ -315,7 +318,7 @@ fn report_of(mutation: &Mutation) -> Option<&ReportId> {
     }
 }
 
-/// Judged from the records alone: another generation, another incarnation, another attempt.
+/// Whether the report's generation, incarnation or fencing token differs from the records in `before`.
 fn is_stale(report: &ReportId, before: &State) -> bool {
     let artifact = before.artifact(&report.model);
     let node = before.node(&report.node);
@@ -331,7 +334,7 @@ fn is_stale(report: &ReportId, before: &State) -> bool {
         || fence != report.fence
 }
 
-/// What a stale report changed, if it did.
+/// Describes the violation if a stale report changed the state.
 pub(super) fn judge_report(index: u64, report: &ReportId, before: &State, after: &State) -> Option<String> {
     (before.digest() != after.digest())
         .then(|| format!("index {index}: {report:?} is stale and changed the state"))
@@ -354,7 +357,7 @@ mod tests {
     use crate::checks::testing::{Log, node};
 
     #[test]
-    fn a_job_is_what_it_was_at_each_index() {
+    fn replay_records_job_status_and_download_attempts_by_index() {
         let mut log = Log::new(3);
         log.create("a", 0, &[0, 1, 2]);
         let made = log.index();
@@ -381,7 +384,7 @@ mod tests {
         );
         let first = &replay.job_at("a", staged).unwrap().placements[0];
         assert_eq!(first.state, PlacementState::Staged);
-        // Authorised with the entry behind the creation; over when all of it was there, which is sealing.
+        // The attempt is authorized by the entry after the job's creation, and ends with the seal.
         let attempt = Attempt {
             node: node(0).0,
             from: made + 1,
@@ -394,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_where_the_committed_log_ends() {
+    fn replay_stops_at_last_committed_index() {
         let mut log = Log::new(1);
         log.create("a", 0, &[0]);
         let made = log.index();
@@ -406,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_snapshot_it_goes_on_as_from_the_beginning() {
+    fn replay_from_snapshot_matches_replay_from_start() {
         let mut log = Log::new(2);
         log.create("a", 0, &[0, 1]);
         let report = log.acquire("a");

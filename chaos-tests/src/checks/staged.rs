@@ -1,7 +1,7 @@
-//! `staged` means whole: every folder that an answer called staged was hashed again at once, and agreed; and again after
-//! every further attempt that staged it.
+//! Checks that `staged` means complete. Every directory that a response reported as staged must have been hashed
+//! immediately and matched the source, once for each attempt that staged it.
 //!
-//! Folders that a nemesis damages later are not concerned: each is judged by the first look, right after the answer.
+//! Only the first audit after the response counts, so later damage by an injected fault is ignored.
 
 use super::{Evidence, Findings};
 use mooncake_proto::api::PlacementState;
@@ -28,7 +28,8 @@ pub(super) fn check(evidence: &Evidence, findings: &mut Findings) {
     let mut missing = BTreeSet::new();
     for seen in evidence.ops.iter().filter_map(|op| op.seen()) {
         for p in &seen.placements {
-            // Without a path the copy is lost, and `completed` checks that the job does not end that way.
+            // A placement without a path is lost. The `completed` checker verifies that the job does not complete with
+            // it.
             if let (PlacementState::Staged, Some(path)) = (p.state, &p.local_path)
                 && !looked.contains_key(&(p.node.as_str(), path.as_str(), p.attempt))
             {
@@ -56,7 +57,8 @@ mod tests {
         run_of(&[1], &folders)
     }
 
-    /// Answers that call it staged by these attempts, and looks: (when, the attempt, what is wrong).
+    /// The number of violations, given responses that report a copy as staged by `attempts`, and audits of its
+    /// directory as (time, attempt, damage found).
     fn run_of(attempts: &[u64], folders: &[(u64, u64, Option<&str>)]) -> u64 {
         let mut run = Run::new();
         for (at, attempt) in attempts.iter().enumerate() {
@@ -82,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_look_counts() {
+    fn staged_directory_must_be_intact_in_its_first_audit() {
         assert_eq!(run(&[(2, None)]), 0);
         assert_eq!(run(&[(9, Some("damaged by a nemesis")), (2, None)]), 0);
         assert_eq!(run(&[(2, Some("block 3 differs"))]), 1);
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn each_attempt_that_stages_it_is_looked_at() {
+    fn each_attempt_that_stages_a_copy_needs_its_own_audit() {
         assert_eq!(run_of(&[1, 2], &[(2, 1, None), (9, 2, None)]), 0);
         assert_eq!(run_of(&[1, 2], &[(2, 1, None)]), 1, "not after the second one");
         assert_eq!(

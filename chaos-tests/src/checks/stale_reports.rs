@@ -1,7 +1,7 @@
-//! A report of an attempt that is over changes nothing.
+//! Checks that a report for an attempt that has ended changes nothing.
 //!
-//! Whether a report is stale is judged by the replay on its own, from the placement's fence, the artifact's generation and
-//! the node's incarnation before it, not by what the state machine answered.
+//! The replay decides independently of the state machine's reply whether a report is stale. It uses the placement's
+//! fencing token, the model version's generation and the node's incarnation before the report.
 
 use super::{Evidence, Findings};
 
@@ -36,8 +36,8 @@ mod tests {
     }
 
     #[test]
-    fn one_that_changes_the_state_is_noticed() {
-        // The judge on its own: a state machine that does change is in tests/sabotage.
+    fn stale_report_that_changes_the_state_is_a_violation() {
+        // This tests only the checker. `tests/sabotage` has a state machine that really applies stale reports.
         let mut run = Run::new();
         let mut log = Log::new(2);
         log.create("a", 0, &[0, 1]);

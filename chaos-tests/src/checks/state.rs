@@ -15,7 +15,7 @@ mod tests {
     const NAME: &str = "state";
 
     #[test]
-    fn what_the_replay_found_is_passed_on() {
+    fn state_errors_found_by_replay_are_reported_as_violations() {
         let mut run = Run::new();
         let mut log = Log::new(2);
         log.create("a", 0, &[0, 1]);

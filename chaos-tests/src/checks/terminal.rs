@@ -1,4 +1,5 @@
-//! Terminal states absorb, over all callers and masters: a job has one terminal snapshot, and none is newer.
+//! Checks that terminal states are final, across all callers and masters: a job has one terminal status, and no status
+//! has a newer version.
 
 use super::{Evidence, Findings};
 
@@ -28,18 +29,18 @@ mod tests {
     const NAME: &str = "terminal";
 
     #[test]
-    fn the_same_end_may_be_read_for_ever() {
+    fn repeated_terminal_status_and_older_stale_read_are_accepted() {
         let mut run = Run::new();
         run.read_as("a", 0, 1, 5, Seeding);
         run.read_as("a", 2, 3, 9, Completed);
         run.read_as("a", 4, 5, 9, Completed);
-        // A stale read of before.
+        // A stale read that returns an earlier version.
         run.read_as("a", 6, 7, 5, Seeding);
         assert_eq!(run.broken(NAME), 0);
     }
 
     #[test]
-    fn a_job_does_not_end_twice_nor_come_back() {
+    fn second_terminal_status_or_resumed_job_is_a_violation() {
         let mut run = Run::new();
         run.read_as("a", 2, 3, 9, Completed);
         run.read_as("a", 4, 5, 10, Failed);

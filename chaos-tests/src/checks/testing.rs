@@ -1,4 +1,4 @@
-//! Small histories and logs, made by hand, for the checkers' own tests.
+//! Builders of small histories and logs, for the checkers' unit tests.
 
 use super::{Asked, Evidence, Replay, check, log::LogEntry};
 use crate::history::{Answer, Body, JobSeen, Kind, MasterSeen, Op, Outcome, PlacementSeen};
@@ -65,7 +65,7 @@ impl Run {
         }
     }
 
-    /// Violations of one invariant.
+    /// The number of violations of one invariant.
     pub fn broken(&self, invariant: &str) -> u64 {
         let found = check(&self.evidence);
         found
@@ -96,13 +96,13 @@ impl Run {
         self.answer(kind, from, to, code.status(), index, Body::Problem(code));
     }
 
-    /// Made, in version `index`.
+    /// Adds a create that got 201, with job version `index`.
     pub fn create(&mut self, job: &str, from: u64, to: u64, index: u64) {
         let seen = job_seen(job, index, JobStatus::Planned);
         self.answer(create(job, "body"), from, to, 201, index, Body::Job(seen));
     }
 
-    /// Answered with 200.
+    /// Adds a repeated create that got 200.
     pub fn create_again(&mut self, job: &str, body: &str, from: u64, to: u64, index: u64) {
         let seen = job_seen(job, index, JobStatus::Planned);
         self.answer(create(job, body), from, to, 200, index, Body::Job(seen));
@@ -166,13 +166,13 @@ impl Run {
         });
     }
 
-    /// With this committed log; the digest is taken at every index that a master named.
+    /// Replays `log` as the run's committed log, with a digest at every index for which a master reported one.
     pub fn replay(&mut self, log: Log) {
         self.evidence.replay = Some(log.replay(&self.evidence.asks()));
     }
 }
 
-/// A log under construction: nodes `10.0.0.<i>:1`, jobs `j` of models `m-j`.
+/// A log under construction. Node `i` has the id `10.0.0.<i>:1`, and job `j` is for the model `m-j`.
 pub struct Log {
     pub state: State,
     pub entries: Vec<LogEntry>,
@@ -200,7 +200,7 @@ fn seal() -> Seal {
 }
 
 impl Log {
-    /// With so many nodes.
+    /// Creates a log in which this many nodes have registered.
     pub fn new(nodes: usize) -> Self {
         let mut log = Self {
             state: State::new(),
@@ -225,7 +225,7 @@ impl Log {
         log
     }
 
-    /// Of the last entry.
+    /// The index of the last entry.
     pub fn index(&self) -> u64 {
         self.entries.len() as u64
     }
@@ -284,7 +284,7 @@ impl Log {
         assert_eq!(self.append(request.into()), Reply::Job { created: true });
     }
 
-    /// The job's seed begins to download; what it will report as.
+    /// Authorizes a download by the job's seed, and returns the id for that attempt's reports.
     pub fn acquire(&mut self, job: &str) -> ReportId {
         let seed = self.state.job(&JobId(job.into())).unwrap().seed.clone();
         let artifact = self.state.artifact(&model(job)).unwrap();
@@ -332,7 +332,7 @@ impl Log {
         assert_eq!(reply, Reply::Done);
     }
 
-    /// The attempt fails; another one may follow.
+    /// Reports a retryable failure of the attempt.
     pub fn fail(&mut self, report: &ReportId) -> Reply {
         self.apply(Mutation::ReportFailed {
             report: report.clone(),

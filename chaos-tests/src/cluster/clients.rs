@@ -1,11 +1,11 @@
-//! Clients that are replaced.
+//! Replaces a cluster's clients, and waits for them to be ready.
 
 use super::Cluster;
 use anyhow::{Context, Result, ensure};
 use std::fs;
 
 impl Cluster {
-    /// Kills a client and empties its store. With `new_id` it also gets an id that it never had, at the same addresses.
+    /// Kills a client and empties its store. With `new_id` it also gets a new node id, at the same addresses.
     pub fn renew_client(&mut self, client: usize, new_id: bool) -> Result<()> {
         self.clients[client].kill();
         fs::remove_dir_all(&self.roots[client])?;

@@ -1,4 +1,4 @@
-//! Masters that come and go: laid out, renewed, retired; and the operator's commands that make them members.
+//! Adds, replaces and retires masters, and runs the operator's commands that change the membership.
 
 use super::{Cluster, READY_DEADLINE, Seat, loopback};
 use crate::process::Process;
@@ -7,14 +7,14 @@ use mooncake_testing::Deadline;
 use serde_json::Value;
 
 impl Cluster {
-    /// An id that no master ever had.
+    /// A Raft id that no master has used.
     fn unused_id(&self) -> u64 {
         let used = self.ids.iter().chain(self.retired.iter().map(|(id, _)| id));
         used.max().map_or(1, |id| id + 1)
     }
 
-    /// Lays out one more master on loopback, with an id that no other ever had, which is not started: it is in no
-    /// `--initial-cluster` and does not bootstrap. Gives its index.
+    /// Prepares another master on loopback with an unused id, and returns its index. It is not started, is in no
+    /// `--initial-cluster`, and does not bootstrap.
     pub fn add_master(&mut self) -> Result<usize> {
         let folder = self.dir.join(format!("master-{}", self.unused_id()));
         let seat = Seat {
@@ -26,7 +26,8 @@ impl Cluster {
         self.add_master_at(seat)
     }
 
-    /// The same on a seat of its own; everything else is as with the first master.
+    /// Like [`Self::add_master`], with the given addresses and directory. Its other arguments are those of the first
+    /// master.
     pub fn add_master_at(&mut self, seat: Seat) -> Result<usize> {
         let id = self.unused_id();
         let first = self.masters.first().context("there is no master to be like")?;
@@ -52,7 +53,7 @@ impl Cluster {
         Ok(master)
     }
 
-    /// Takes away the master that was added last; it must have left the cluster.
+    /// Kills and retires the master that was added last. It must have left the cluster.
     pub fn retire_last_master(&mut self) -> Result<()> {
         let (mut process, id) = (self.masters.pop(), self.ids.pop());
         self.data_dirs.pop();
@@ -64,8 +65,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Puts a new master in the place of one that is lost: the same addresses, an empty folder beside the old one, an id
-    /// that no other ever had. Not started, and no member yet. Gives the old id.
+    /// Replaces a master with a new one that has the same addresses, a new empty data directory and an unused id. The
+    /// new master is not started, and is not a member yet. Returns the old id.
     pub fn renew_master(&mut self, master: usize) -> Result<u64> {
         let id = self.unused_id();
         let old = &mut self.masters[master];
@@ -87,8 +88,8 @@ impl Cluster {
         Ok(old_id)
     }
 
-    /// Runs an operator's command (`mooncakectl` … `--json`) against all masters that run, again until it succeeds, as
-    /// its documentation allows: there may be no leader, or another change under way.
+    /// Runs a `mooncakectl` command with `--json` against all running masters. It retries until the command succeeds,
+    /// as the manual allows, because there may be no leader or another change may be in progress.
     pub async fn operate(&mut self, args: &[&str]) -> Result<Value> {
         let deadline = Deadline::after(READY_DEADLINE);
         loop {
@@ -105,7 +106,7 @@ impl Cluster {
         }
     }
 
-    /// Waits until the process of a master answers, be it a member or not.
+    /// Waits until a master's process responds, whether or not it is a member.
     pub async fn wait_live(&mut self, master: usize) -> Result<()> {
         let url = format!("{}/livez", self.endpoints[master]);
         let deadline = Deadline::after(READY_DEADLINE);
@@ -124,7 +125,8 @@ impl Cluster {
     }
 }
 
-/// The arguments of a master that is to be added to a cluster, after those of one that made it.
+/// Derives a joining master's arguments from those of an existing one: drops the bootstrap flags, and applies
+/// `changed`.
 fn joining(of: &[String], changed: &[(&str, &str)]) -> Vec<String> {
     let mut args = Vec::new();
     let mut of = of.iter();
@@ -151,7 +153,7 @@ mod tests {
     use super::{super::strings, *};
 
     #[test]
-    fn a_master_that_joins_has_the_flags_of_the_others_and_makes_no_cluster() {
+    fn joining_master_keeps_other_flags_but_drops_bootstrap_flags() {
         let of = strings(&[
             "--node-id",
             "1",

@@ -1,4 +1,4 @@
-//! What a benchmark reads of a cluster: the term, what a client counts, a job as it changes.
+//! Reads a cluster's term, metrics and job changes, for the benchmarks.
 
 use super::Cluster;
 use anyhow::{Context, Result};
@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::time::Duration;
 
 impl Cluster {
-    /// The Raft term, as the leader says it.
+    /// The Raft term that the leader reports.
     pub async fn term(&mut self) -> Result<u64> {
         let leader = self.leader().await?;
         let url = format!("{}/leaderz", self.endpoints[leader]);
@@ -35,7 +35,7 @@ impl Cluster {
         Ok(value.parse::<f64>()? as u64)
     }
 
-    /// The job's snapshot as soon as its version is above `since`, it has ended, or `wait` is over.
+    /// Long-polls the job. Returns its status once its version exceeds `since`, it has ended, or `wait` has passed.
     pub async fn job_after(&mut self, id: &str, since: u64, wait: Duration) -> Result<Value> {
         let wait_ms = wait.as_millis().max(1);
         self.get(&format!(
@@ -45,7 +45,7 @@ impl Cluster {
     }
 }
 
-/// The term in which a master answered.
+/// The Raft term in a master's response.
 pub fn term(answer: &reqwest::Response) -> Result<u64> {
     let header = answer
         .headers()

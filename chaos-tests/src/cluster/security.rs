@@ -15,12 +15,12 @@ pub struct Security {
 }
 
 impl Security {
-    /// The authority's certificate.
+    /// The path of the certificate authority's certificate.
     pub fn ca_file(&self) -> PathBuf {
         self.dir.join("ca.crt")
     }
 
-    /// The admin token.
+    /// The path of the file with the admin token.
     pub fn token_file(&self) -> PathBuf {
         self.dir.join("admin-token")
     }
@@ -103,7 +103,7 @@ impl Cluster {
         (0..self.masters.len()).try_for_each(|master| self.enroll_master(master))
     }
 
-    /// Set by [`Cluster::secure`].
+    /// The cluster's certificates and token, if [`Cluster::secure`] was called.
     pub fn security(&self) -> Option<&Security> {
         self.security.as_ref()
     }

@@ -1,4 +1,4 @@
-//! What is recorded of the [pool](crate::workload::Pool): the nodes with pins and small stores.
+//! The history's records of the [pool](crate::workload::Pool), which is the nodes with pins and small stores.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -6,11 +6,11 @@ use std::collections::BTreeSet;
 /// An operation on the pool that has finished.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PoolEvent {
-    /// When.
+    /// When the operation finished, in microseconds since the history began.
     pub at_us: u64,
-    /// Its kind.
+    /// The kind of operation.
     pub operation: PoolOperation,
-    /// The pin, model or node.
+    /// The name of the pin, model or node that it applied to.
     pub subject: String,
 }
 
@@ -59,9 +59,9 @@ impl PoolOperation {
 /// The copies of a protected model, as found on the disks.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ProtectedSeen {
-    /// When.
+    /// The time of the audit, in microseconds since the history began.
     pub at_us: u64,
-    /// `model_id`.
+    /// The model's `model_id`.
     pub model: String,
     /// The nodes whose copy has the right bytes.
     pub intact_on: BTreeSet<String>,

@@ -14,16 +14,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Bytes of a connection that are spared before the first flipped bit and between two: more than the hello, less
-/// than a small block.
+/// The bytes of a connection before the first flipped bit, and between two flips. It is more than the handshake, and
+/// less than a small block.
 const FLIP_EVERY_BYTES: u64 = 100_003;
-/// Between two looks for a file that is being received: a small one is there for some milliseconds.
+/// The interval for polling for a file that is being received. A small file is in staging for only milliseconds.
 const STAGING_POLL: Duration = Duration::from_millis(2);
-/// What a master has applied.
+/// The metric with a master's last applied log index.
 const APPLIED: &str = "master_raft_applied_index";
 
 impl Nemesis {
-    /// Does it. A fault that could not be injected as a whole is an error; nothing is healed then.
+    /// Injects the fault. If that fails partway, it returns an error and does not undo the steps already taken.
     pub async fn inject(&self, bed: &mut Testbed) -> Result<Injected> {
         self.try_inject(bed)
             .await
@@ -163,7 +163,7 @@ impl Nemesis {
                     let status = bed.cluster.masters[i].terminate(READY_DEADLINE).await?;
                     ensure!(status.success(), "master {} ended with {status}", i + 1);
                     bed.cluster.masters[i].start()?;
-                    // A client may have a fault of its own meanwhile.
+                    // Wait only for the masters, because a client may have a fault of its own at the same time.
                     bed.cluster.wait_masters_ready().await?;
                 }
             }
@@ -254,12 +254,13 @@ pub(super) fn disk(disks: &[Disk], i: usize) -> Result<&Disk> {
 /// Where a client keeps the files of a copy that is not published yet: `<root>/.mooncake/staging/<key>/data`.
 const DATA: &str = "data";
 
-/// How long a download is waited for that can be damaged: in a workload the next one is a second away, unless everything
-/// is there.
+/// How long to wait for a download that can be damaged. Under a workload, one starts about every second, unless the
+/// node already has every model.
 const STAGING_PATIENCE: Duration = Duration::from_secs(20);
 
-/// Kills a client in the middle of a download and damages what it has. One that has published in the last moment runs
-/// again, until its next download; one that downloads nothing any more is only killed, and the answer is no.
+/// Kills a client in the middle of a download, and flips a bit in its partial data. If the client published the copy
+/// just before the kill, it is restarted to wait for its next download. Returns `false` if no download came, in which
+/// case the client is only killed.
 async fn corrupt_staging(bed: &mut Testbed, client: usize) -> Result<bool> {
     let root = bed.cluster.roots[client].clone();
     let until = Instant::now() + STAGING_PATIENCE;
@@ -280,7 +281,7 @@ async fn corrupt_staging(bed: &mut Testbed, client: usize) -> Result<bool> {
 /// The largest file that a client has in staging, and where its data begins.
 fn staged_data(root: &Path) -> Result<(PathBuf, u64)> {
     let staging = root.join(".mooncake");
-    // Below it only: the root itself may be called so.
+    // Match only components below `.mooncake`, because the store's root may itself be named `data`.
     let is_data = |path: &Path| {
         path.strip_prefix(&staging)
             .is_ok_and(|below| below.components().any(|c| c.as_os_str() == DATA))
@@ -292,7 +293,7 @@ fn staged_data(root: &Path) -> Result<(PathBuf, u64)> {
         .max_by_key(|e| e.metadata().map_or(0, |m| m.len()))
         .with_context(|| format!("nothing is staged below {}", staging.display()))?;
     let file = File::open(largest.path())?;
-    // Written from the front: the first byte that is not zero is data.
+    // Files are written from the front, so the first page that starts with a nonzero byte holds data.
     let mut byte = [0];
     let len = file.metadata()?.len();
     let at = (0..len)
@@ -302,7 +303,7 @@ fn staged_data(root: &Path) -> Result<(PathBuf, u64)> {
     Ok((largest.into_path(), at))
 }
 
-/// Of a file that nobody uses meanwhile.
+/// Flips one bit at offset `at`. No process may be using the file.
 fn flip_bit(path: &Path, at: u64) -> Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut byte = [0];
@@ -318,7 +319,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_in_staging_is_damaged_whatever_the_root_is_called() {
+    fn staged_data_finds_only_written_staging_files_even_if_root_is_named_data() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join(DATA);
         let staging = root.join(".mooncake/staging/key");

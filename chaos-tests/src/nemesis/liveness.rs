@@ -7,11 +7,11 @@ use mooncake_proto::api::HEADER_TERM;
 use mooncake_testing::Deadline;
 use std::time::{Duration, Instant};
 
-/// A `POST` there needs both a linearizable read and a commit, and changes nothing.
+/// A `POST` to this path needs both a linearizable read and a commit, and changes nothing.
 pub const PROBE_PATH: &str = "/api/v1/pins/probe/begin";
-/// A running master responds to it within this time, whatever has happened to the others.
+/// A running master responds to a probe within this time, whatever has happened to the other masters.
 pub const RESPONSE_LIMIT: Duration = Duration::from_secs(12);
-/// Several election timeouts.
+/// How long the term must stay the same, which is several election timeouts.
 const STABLE_FOR: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -23,7 +23,7 @@ enum Probe {
 }
 
 /// Waits until every ready master serves writes under one lasting leader. Fails as soon as a master holds a request
-/// beyond [`RESPONSE_LIMIT`], so none may be frozen.
+/// beyond [`RESPONSE_LIMIT`], so no master may be frozen.
 pub async fn wait_settled(cluster: &Cluster) -> Result<()> {
     let deadline = Deadline::after(READY_DEADLINE);
     let (mut term, mut since) = (None, Instant::now());
@@ -64,7 +64,7 @@ async fn probe(http: &reqwest::Client, url: &str) -> Result<Probe> {
     })
 }
 
-/// The term in which all ready masters have served, if there are any.
+/// The term in which all ready masters served the probe. `None` if there are none, or they disagree, or one failed.
 fn serving_term(probes: &[Probe]) -> Option<u64> {
     let mut ready = probes.iter().filter(|probe| **probe != Probe::NotReady);
     match ready.next()? {
@@ -78,7 +78,7 @@ mod tests {
     use super::{Probe::*, *};
 
     #[test]
-    fn cluster_serves_only_if_all_ready_masters_do_in_one_term() {
+    fn serving_term_requires_all_ready_masters_to_serve_in_one_term() {
         for (probes, expected) in [
             ([NotReady, Served(4), Served(4)], Some(4)),
             ([NotReady, Served(4), Served(5)], None),

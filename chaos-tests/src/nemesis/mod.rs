@@ -1,10 +1,11 @@
-//! Faults, by name: injected into a [`Testbed`], and healed.
+//! Named faults that are injected into a [`Testbed`], and healed.
 //!
-//! A [`Nemesis`] says what happens to whom; [`Nemesis::inject`] does it and gives an [`Injected`], which remembers how
-//! to undo it. Whom `Leader` or `Follower` means is decided at the moment of the injection. Several may be active at
-//! once as long as no two have the same victim. `tests/chaos/nemeses` shows of each one that it bites.
+//! A [`Nemesis`] describes a fault and its victims. [`Nemesis::inject`] applies it and returns an [`Injected`], which
+//! can undo it. `Leader` and `Follower` are resolved at the time of the injection. Several faults may be active
+//! concurrently, as long as no two have the same victim. `tests/chaos/nemeses` shows that each fault has its intended
+//! effect.
 //!
-//! Not guaranteed: that the cluster is well right after [`Injected::heal`]; wait for what you need.
+//! The cluster may not be healthy yet right after [`Injected::heal`], so wait for the condition that you need.
 
 mod inject;
 mod liveness;
@@ -24,16 +25,16 @@ use crate::{
 use anyhow::{Context, Result};
 use std::path::PathBuf;
 
-/// Which masters.
+/// The masters that a fault affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
-    /// The leader of the moment.
+    /// The current leader.
     Leader,
-    /// One that does not lead.
+    /// One follower.
     Follower,
-    /// The smallest majority, the leader in it.
+    /// The smallest majority that includes the leader.
     Majority,
-    /// All.
+    /// All masters.
     All,
 }
 
@@ -47,7 +48,7 @@ impl Who {
         }
     }
 
-    /// Their indices, the leader first if it is among them.
+    /// Returns the selected masters' indexes. For a majority, the leader comes first.
     pub async fn find(self, bed: &mut Testbed) -> Result<Vec<usize>> {
         let count = bed.cluster.masters.len();
         if self == Self::All {
@@ -67,84 +68,86 @@ impl Who {
 /// Where a packet filter is, and what it refuses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Filter {
-    /// At one follower: all connections between it and the leader, whoever opens them.
+    /// On one follower. It refuses all connections between that follower and the leader, whichever opens them.
     AtFollower,
-    /// At the leader: what the other masters dial there. The leader's own connections to them go on.
+    /// On the leader. It refuses the other masters' connections to it, while its own connections to them still work.
     AtLeader,
 }
 
 /// A fault. Clients are named by index.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Nemesis {
-    /// SIGKILL; healed by a start on the same disk.
+    /// SIGKILL. Healed by a restart on the same disk.
     Kill(Who),
-    /// SIGSTOP: silent, but its kernel goes on to accept connections. Healed by SIGCONT.
+    /// SIGSTOP: the master does not respond, but its kernel still accepts connections. Healed by SIGCONT.
     Freeze(Who),
-    /// No packet between these masters and any other host; the door still reaches them, so that a test can look.
+    /// Drops all packets between these masters and any other host. The test process can still reach them.
     Isolate(Who),
-    /// The leader hears nobody; what it sends arrives.
+    /// The leader receives no packets, but those that it sends arrive.
     DeafLeader,
-    /// Nobody hears the leader; what is sent to it arrives.
+    /// The leader's packets are dropped, but those sent to it arrive.
     MuteLeader,
-    /// The leader and one follower do not see each other, all other masters see both.
+    /// The leader and one follower cannot reach each other. All other masters reach both.
     Bridge,
-    /// Every host loses this share of what it receives.
+    /// Every host drops a share of the packets that it receives.
     Loss {
-        /// 0 to 100.
+        /// The percentage of packets to drop, from 0 to 100.
         percent: u8,
     },
-    /// These masters' links get this slow, both ways.
+    /// Limits these masters' links to this many bits per second, in both directions.
     SlowLink(Who, u64),
-    /// A follower is killed, and comes back on a link of so many bits per second once the others no longer have the log
-    /// that it lacks: it is sent a snapshot. Healed by the link's own rate. Needs writes, a small `--snapshot-every` and
-    /// `--snapshot-keep`.
+    /// A follower is killed, and is restarted on a slow link once the leader has purged the entries that it lacks, so
+    /// that it needs a snapshot. Healed by restoring the link's rate. Needs ongoing writes, and a small
+    /// `--snapshot-every` and `--snapshot-keep`.
     SlowSnapshot {
-        /// Of the follower's link, both ways.
+        /// The rate of the follower's link, in both directions.
         bits_per_second: u64,
     },
-    /// Everything between these masters and their peers' RPC ports takes so much longer, each way.
+    /// Delays the RPC traffic between these masters and the other masters by this many milliseconds in each direction.
     Delay(Who, u64),
-    /// The disks lose what was not synced, the processes end; healed by mount and start. Needs disks.
+    /// The masters are killed, and their disks lose all unsynced writes. Healed by a remount and restart. Needs
+    /// `master_disk_bytes`.
     PowerLoss(Who),
-    /// The disks are full to the last block; healed by space and, if it ended, a start. Needs disks.
+    /// Fills the masters' disks completely. Healed by freeing the space, and restarting any master that exited. Needs
+    /// `master_disk_bytes`.
     DiskFull(Who),
     /// Every sync takes this many milliseconds longer. Needs [`Testbed::allow_slow_disks`].
     SlowDisk(Who, u64),
-    /// Killed, and the data folder is gone. Healing starts it on the empty folder under its old id, which must be
-    /// refused: it ends by itself. Then a new one in its place, under a new id, replaces it, by an operator's command.
+    /// The master is killed, and its data directory is deleted. Healing restarts it under its old id, which must be
+    /// refused so that it exits. An operator's command then replaces it with a master that has a new id.
     Wipe(Who),
-    /// A packet filter refuses, with resets, on the leader's behalf. The leader is well.
+    /// A packet filter resets connections with the leader, although the leader is healthy.
     RefuseLeader(Filter),
-    /// Leadership is handed over so many times, as fast as it goes. Heals itself.
+    /// Transfers leadership repeatedly, as fast as possible. Needs no healing.
     TransferStorm {
-        /// Hand-overs.
+        /// The number of transfers.
         times: u32,
     },
-    /// A fourth master is added and promoted, then a follower is removed, whose process ends. Healing puts a new one
-    /// in its place, under a new id, and removes the fourth one. By an operator's commands.
+    /// A fourth master is added and promoted, and then a follower is removed and exits. Healing replaces the fourth
+    /// master with a new one on the follower's host, under a new id. All steps use the operator's commands.
     MembershipChurn,
-    /// The wall clock is so many seconds off; healed by the right time. Needs `clocks`.
+    /// Offsets the wall clock by this many seconds. Healed by restoring the correct time. Needs the `clocks` option.
     ClockJump(Who, i64),
-    /// SIGTERM and a new start, one master after the other, each ready again before the next. Heals itself.
+    /// Stops each master with SIGTERM and restarts it, waiting until it is ready before the next. Needs no healing.
     RollingRestart,
     /// SIGKILL to a client; healed by a start on the same disk.
     KillClient(usize),
     /// SIGSTOP to a client.
     FreezeClient(usize),
-    /// As [`Nemesis::PowerLoss`].
+    /// Like [`Nemesis::PowerLoss`], for a client.
     ClientPowerLoss(usize),
-    /// As [`Nemesis::DiskFull`], while the client runs.
+    /// Like [`Nemesis::DiskFull`], for a running client.
     ClientDiskFull(usize),
     /// A client is killed and a bit of the largest file that it has not published yet is flipped; healed by a start.
     /// Waits until there is such a file.
     CorruptStaging(usize),
-    /// Flips bits in what the first of two clients receives from the other one's data port.
+    /// Flips bits in the data that one client receives from another client's data port.
     CorruptWire {
-        /// Receives.
+        /// The index of the receiving client.
         to: usize,
-        /// Sends.
+        /// The index of the sending client.
         from: usize,
-        /// Bits in all.
+        /// The total number of bits to flip.
         times: u64,
     },
     /// The source misbehaves.
@@ -152,7 +155,7 @@ pub enum Nemesis {
 }
 
 impl Nemesis {
-    /// A name for reports, which says the kind and not the numbers.
+    /// The fault's name in reports. It omits numeric parameters.
     pub fn name(&self) -> String {
         match self {
             Self::Kill(who) => format!("kill-{}", who.name()),
@@ -188,7 +191,8 @@ impl Nemesis {
         }
     }
 
-    /// What it befalls, `nodes` being the clients by index: what checkers may excuse, and no more.
+    /// The parts of the cluster that the fault affects, which limit what the checkers may excuse. `nodes` has the
+    /// clients' node ids by index.
     pub fn concerns(&self, nodes: &[String]) -> Vec<Concern> {
         let node = |i: &usize| nodes.get(*i).cloned().unwrap_or_default();
         match self {
@@ -210,7 +214,7 @@ impl Nemesis {
             | Self::MembershipChurn
             | Self::ClockJump(..)
             | Self::RollingRestart => vec![Concern::Masters],
-            // Every host of the testbed, and what comes from the source is lost on the way like anything else.
+            // Packet loss affects every host, and also the data that comes from the source.
             Self::Loss { .. } => {
                 let nodes = nodes.iter().cloned().map(Concern::Node);
                 nodes.chain([Concern::Masters, Concern::Source]).collect()
@@ -230,11 +234,11 @@ impl Nemesis {
 #[derive(Debug)]
 #[must_use = "dropping it does not heal it"]
 pub struct Injected {
-    /// Which one.
+    /// The fault that was injected.
     pub nemesis: Nemesis,
-    /// Indices of the masters or clients it befell.
+    /// The indexes of the affected masters or clients.
     pub victims: Vec<usize>,
-    /// It found nothing to befall: there was no download to damage.
+    /// Whether the fault had no effect, because there was no download to damage.
     pub met_nothing: bool,
     undo: Vec<Undo>,
 }
@@ -253,7 +257,7 @@ enum Undo {
     RemoveFile(PathBuf),
     RestartMasterIfDead(usize),
     ReplaceWiped(usize),
-    /// A follower's place is empty; the fourth master is the last one.
+    /// Replaces the fourth master, which is the last in the list, with a new one at the removed follower's index.
     EndChurn(usize),
     Clock(String),
     Wire(Wire, u64),
@@ -261,12 +265,12 @@ enum Undo {
 }
 
 impl Injected {
-    /// Bits that a corrupting wire has flipped so far.
+    /// The number of bits that this fault's proxies have flipped so far.
     pub fn flips(&self) -> u64 {
         self.wires().map(Wire::flips).sum()
     }
 
-    /// Connections that went over wires so far.
+    /// The number of connections that have passed through this fault's proxies so far.
     pub fn wire_connections(&self) -> u64 {
         self.wires().map(Wire::connections).sum()
     }
@@ -278,7 +282,7 @@ impl Injected {
         })
     }
 
-    /// Undoes it, in order; see the variants of [`Nemesis`].
+    /// Undoes the fault. The variants of [`Nemesis`] describe how.
     pub async fn heal(self, bed: &mut Testbed) -> Result<()> {
         let name = self.nemesis.name();
         for step in self.undo {
@@ -316,7 +320,7 @@ impl Undo {
     }
 }
 
-/// It was killed already, or ended by its own error, which this only collects.
+/// Restarts a process that was already killed or has exited. The `kill` only reaps it.
 fn restart(process: &mut Process) -> Result<()> {
     process.kill();
     process.start()

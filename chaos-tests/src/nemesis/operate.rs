@@ -1,4 +1,4 @@
-//! What operators do to the masters, as faults: by the commands of `docs/operations.md`.
+//! Faults that consist of operator actions on the masters, using the commands in `docs/operations.md`.
 
 use crate::{
     cluster::{MASTER, READY_DEADLINE, run_to_end},
@@ -9,18 +9,19 @@ use mooncake_testing::Deadline;
 use serde_json::json;
 use std::time::Instant;
 
-/// Exit code of a master for "starting again changes nothing, a person has to act".
+/// The exit code of a master that a restart cannot help, so that an operator has to act.
 const NEEDS_A_PERSON: i32 = 3;
-/// What a master says at its end whose disk is not the one that its cluster knows (`BootstrapError::Wiped`).
+/// The message with which a master exits if its disk is not the one that its cluster knows (`BootstrapError::Wiped`).
 const WIPED: &str = "must come back as a new id";
-/// What one says that was taken out of its cluster (`consensus/removal.rs`).
+/// The message with which a master exits after it was removed from its cluster (`consensus/removal.rs`).
 const REMOVED: &str = "was removed from the cluster";
-/// What one says that was restored beside its cluster (`consensus/rivals.rs`).
+/// The message with which a master exits if it was restored while its cluster still runs (`consensus/rivals.rs`).
 const RESTORED: &str = "serving would split it";
-/// What a master's log begins behind.
+/// The metric with the last log index that a master has purged.
 const PURGED: &str = "master_raft_purged_index";
 
-/// Hands leadership to the next master, and again. What is refused (there is no leader at this moment) is tried again.
+/// Transfers leadership to the next master, `times` times. A refused transfer is retried, because there may briefly be
+/// no leader.
 pub(super) async fn transfer_storm(bed: &mut Testbed, times: u32) -> Result<()> {
     let masters = bed.cluster.masters.len();
     let until = Instant::now() + READY_DEADLINE;
@@ -46,7 +47,7 @@ pub(super) async fn transfer_storm(bed: &mut Testbed, times: u32) -> Result<()> 
     Ok(())
 }
 
-/// The wiped master, started under its old id, is refused and ends; one with a new id takes its place.
+/// Starts the wiped master under its old id, checks that it is refused and exits, and replaces it with a new id.
 pub(super) async fn replace_wiped(bed: &mut Testbed, master: usize) -> Result<()> {
     let cluster = &mut bed.cluster;
     cluster.masters[master].start()?;
@@ -55,7 +56,8 @@ pub(super) async fn replace_wiped(bed: &mut Testbed, master: usize) -> Result<()
     join(bed, master, &["replace", &old.to_string()], &[]).await
 }
 
-/// Restores a fresh backup on one master, as a cluster of its own. It must refuse to serve; a new one takes its place.
+/// Restores a fresh backup on one master, as a cluster of its own. It must refuse to serve; it is then replaced with a
+/// new master.
 pub(super) async fn restore_alone(bed: &mut Testbed, master: usize) -> Result<()> {
     let backup = bed.dir().join("backup.mcb").display().to_string();
     let cluster = &mut bed.cluster;
@@ -77,7 +79,7 @@ pub(super) async fn restore_alone(bed: &mut Testbed, master: usize) -> Result<()
     join(bed, master, &["replace", &old.to_string()], &[]).await
 }
 
-/// Adds a fourth master, removes `follower`; gives the fourth one's index.
+/// Adds a fourth master, and removes `follower`. Returns the fourth master's index.
 pub(super) async fn churn(bed: &mut Testbed, follower: usize) -> Result<usize> {
     let fourth = bed.add_master()?;
     join(bed, fourth, &["add"], &["--promote"]).await?;
@@ -87,7 +89,7 @@ pub(super) async fn churn(bed: &mut Testbed, follower: usize) -> Result<usize> {
     Ok(fourth)
 }
 
-/// Puts a new master into the follower's place, in exchange for the fourth one.
+/// Replaces the fourth master with a new one on the removed follower's host.
 pub(super) async fn end_churn(bed: &mut Testbed, follower: usize) -> Result<()> {
     let fourth = bed.cluster.masters.len() - 1;
     let id = bed.cluster.ids[fourth].to_string();
@@ -97,7 +99,7 @@ pub(super) async fn end_churn(bed: &mut Testbed, follower: usize) -> Result<()> 
     bed.cluster.retire_last_master()
 }
 
-/// Starts a master that is no member yet and makes it one: `mooncakectl cluster <before> <its address> <after>`.
+/// Starts a new master, and makes it a voter with `mooncakectl cluster <before> <its address> <after>`.
 async fn join(bed: &mut Testbed, master: usize, before: &[&str], after: &[&str]) -> Result<()> {
     let rpc = bed.advertised_rpc_address(master);
     let cluster = &mut bed.cluster;
@@ -118,13 +120,13 @@ async fn join(bed: &mut Testbed, master: usize, before: &[&str], after: &[&str])
     Ok(())
 }
 
-/// Waits until the leader's log begins behind `index`.
+/// Waits until the leader has purged its log beyond `index`.
 pub async fn wait_purged(bed: &mut Testbed, index: u64) -> Result<()> {
     let deadline = Deadline::after(READY_DEADLINE);
     loop {
         let leader = bed.cluster.leader().await?;
         let purged = bed.cluster.master_metric(leader, PURGED).await;
-        // It may be a master that led until now.
+        // Retry if the metric cannot be read, because this master may have just stopped being the leader.
         if purged.as_ref().is_ok_and(|&purged| purged > index) {
             return Ok(());
         }
@@ -133,7 +135,8 @@ pub async fn wait_purged(bed: &mut Testbed, index: u64) -> Result<()> {
     }
 }
 
-/// Waits until a master ends because it is no member (any more), for this reason, and says that a person has to act.
+/// Waits until a master exits because it is not a member. It must log `reason`, and exit with the code that asks for an
+/// operator.
 async fn wait_dismissed(bed: &mut Testbed, master: usize, reason: &str) -> Result<()> {
     let process = &mut bed.cluster.masters[master];
     let status = process.wait_exit(READY_DEADLINE).await?;
@@ -145,7 +148,7 @@ async fn wait_dismissed(bed: &mut Testbed, master: usize, reason: &str) -> Resul
     Ok(())
 }
 
-/// By its exit code, and by what it logged of the reason.
+/// Whether the exit code asks for an operator, and the log contains `reason`.
 fn dismissed(code: Option<i32>, log: &str, reason: &str) -> bool {
     code == Some(NEEDS_A_PERSON) && log.contains(reason)
 }
@@ -155,7 +158,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_master_that_ends_for_another_reason_is_not_dismissed() {
+    fn dismissed_requires_exit_code_3_and_the_expected_log_message() {
         let log = "ERROR A wiped master must come back as a new id: remove master 2";
         assert!(dismissed(Some(3), log, WIPED));
         assert!(!dismissed(Some(3), log, REMOVED));

@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A request may reach the sick master, so the caller gives up early and retries.
+/// The timeout is short, so that a request that reaches the faulty master is soon retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL: Duration = Duration::from_millis(50);
 
@@ -29,38 +29,40 @@ pub enum Patient {
     Node(usize),
 }
 
-/// Needs disks, and [`Testbed::allow_sickness`].
+/// A fault that impairs a process, usually without stopping it. Needs a testbed with disks, and
+/// [`Testbed::allow_sickness`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sickness {
     /// A master's filesystem is frozen. On a node only syncs hang, because workloads write to its store.
     HungDisk,
-    /// No block is free.
+    /// The disk has no free block.
     FullDisk,
-    /// Nobody reads its standard error.
+    /// The process's standard error is not read, so logging blocks.
     BlockedLog,
-    /// It receives no packets.
+    /// The host receives no packets.
     Deaf,
-    /// Its packets are lost.
+    /// The packets that the host sends are lost.
     Mute,
-    /// It receives no packets from nodes.
+    /// The host receives no packets from nodes.
     DeafToNodes,
     /// A master's `apply`, `planner` or `scheduler` blocks. Needs a build with the feature `sabotage`.
     Stuck(&'static str),
     /// Every master loses its disk and is replaced, one by one, starting with this one.
     Replaced,
-    /// It receives packets from only one node, the last.
+    /// The host receives packets from only one node, the last.
     DeafToMostNodes,
     /// A master loses its disk, and a backup is restored on it alone. It must refuse to serve, and is replaced.
     WronglyRestored,
-    /// A master dies while every look-up takes 5 s. Needs [`Testbed::use_host_names`].
+    /// A master is killed while every DNS lookup takes 5 s. Needs [`Testbed::use_host_names`].
     SlowNames,
-    /// A master dies while every look-up fails after 5 s. Needs [`Testbed::use_host_names`].
+    /// A master is killed while every DNS lookup fails after 5 s. Needs [`Testbed::use_host_names`].
     DeadNames,
-    /// A master reaches one fewer than it needs for a quorum. Others die until the rest are a bare majority.
+    /// A master reaches one master fewer than it needs for a quorum. Others are killed until the rest are a bare
+    /// majority.
     NoQuorum,
 }
 
-/// A sickness in effect. Drop or heal it before the testbed.
+/// An active [`Sickness`]. Drop or heal it before dropping the testbed.
 #[must_use]
 pub struct Sick {
     /// The index of the master or client.
@@ -70,7 +72,7 @@ pub struct Sick {
 }
 
 impl Sickness {
-    /// For reports.
+    /// The name in reports of this fault on this process.
     pub fn name(self, patient: Patient) -> String {
         let what = match self {
             Self::HungDisk => "hung-disk",
@@ -94,7 +96,7 @@ impl Sickness {
         }
     }
 
-    /// Makes the patient sick.
+    /// Injects the fault into the process that `patient` selects.
     pub async fn inject(self, bed: &mut Testbed, patient: Patient) -> Result<Sick> {
         let (victim, is_master) = match patient {
             Patient::Leader => (Who::Leader.find(bed).await?[0], true),
@@ -162,7 +164,7 @@ impl Sickness {
         Ok(Sick { victim, guard, undo })
     }
 
-    /// Drops the packets to `host`, or from it if it is mute.
+    /// Drops the packets to `host`, or for `Mute` the packets from it.
     pub(super) fn cut(self, bed: &mut Testbed, host: &str) -> Result<Undo> {
         let others: Vec<_> = match self {
             Self::DeafToNodes => (0..bed.cluster.clients.len()).map(client_host).collect(),
@@ -186,7 +188,7 @@ impl Sickness {
 }
 
 impl Sick {
-    /// Removes the cause, and restarts a master that has exited over it.
+    /// Removes the fault, and restarts a master that has exited because of it.
     pub async fn heal(self, bed: &mut Testbed) -> Result<()> {
         drop(self.guard);
         for step in self.undo {
@@ -208,7 +210,7 @@ impl Testbed {
     }
 
     /// The liveness check: creates a model in the served `folder`, and stages it on a client through the load balancer.
-    /// The job is named `id`. If it fails because the node was down, its successors get a suffix.
+    /// The job is named `id`. If it fails because the node was down, it is retried with a suffix on the id.
     pub async fn complete_new_job(&self, folder: &Path, id: &str, client: usize) -> Result<()> {
         let (model, node) = (
             Model::create(&folder.join(id), id, &[("weights.bin", 4096)])?,

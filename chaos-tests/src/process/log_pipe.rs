@@ -1,4 +1,4 @@
-//! A process's log as a pipe whose reader can stall, like a stuck journal.
+//! A pipe for a process's log whose reader can be stalled, like a stuck systemd journal.
 
 use anyhow::Result;
 use std::{
@@ -14,7 +14,7 @@ const POLL: Duration = Duration::from_millis(5);
 
 pub(super) struct LogPipe {
     pub writer: PipeWriter,
-    /// The reader stalls while this has another owner.
+    /// The reader stalls while a clone of this `Arc` exists.
     gate: Arc<()>,
 }
 
@@ -28,7 +28,7 @@ impl LogPipe {
                 while owners.strong_count() > 1 {
                     thread::sleep(POLL);
                 }
-                // Without the zeros that filled the pipe.
+                // Leave out the zeros that `block` wrote to fill the pipe.
                 let _ = buffer[..bytes]
                     .split(|byte| *byte == 0)
                     .try_for_each(|text| file.write_all(text));
@@ -47,7 +47,7 @@ impl LogPipe {
             .write(true)
             .custom_flags(libc::O_NONBLOCK)
             .open(path)?;
-        // Twice, because the reader takes one more buffer.
+        // Fill the pipe twice, because the reader consumes one more buffer before it stalls.
         for pause in [POLL, Duration::ZERO] {
             while pipe.write(&[0; 4096]).is_ok() || pipe.write(&[0]).is_ok() {}
             thread::sleep(pause);

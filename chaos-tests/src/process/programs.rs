@@ -1,4 +1,4 @@
-//! Finds the product's programs, and keeps them as new as their sources.
+//! Finds the product's programs, and rebuilds them when their sources have changed.
 
 use anyhow::{Context, Result, anyhow, ensure};
 use std::{
@@ -12,7 +12,7 @@ const PRODUCT: [&str; 3] = ["mooncake_master", "mooncake_client", "mooncakectl"]
 /// Set by `test.sh`, which has just built the programs with the options of its step.
 const ALREADY_BUILT: &str = "MOONCAKE_PROGRAMS_ARE_BUILT";
 
-/// Makes sure that the product's programs are beside this one.
+/// Makes sure that the product's programs are in this program's target directory.
 ///
 /// `cargo run` and `cargo test` build only the selected packages. So under Cargo, the first call builds the programs in
 /// this program's profile.
@@ -57,7 +57,7 @@ fn build(directory: &Path) -> Result<()> {
     command.arg("build");
     command.args(PRODUCT.map(|program| format!("--bin={program}")));
     match directory.ends_with("release") {
-        // As in the packages.
+        // Build with the same options as the release packages.
         true => command.arg("--release"),
         // As in scripts/build.sh, so that the dependencies have the features that they have in tests.
         false => command.args(["--workspace", "--example=next_cluster_version"]),
@@ -65,7 +65,7 @@ fn build(directory: &Path) -> Result<()> {
     if cfg!(feature = "sabotage") {
         command.arg("--features=mooncake-client/failpoints,mooncake-master/sabotage");
     }
-    // Build scripts watch these variables, and would run again.
+    // Remove these variables, because build scripts watch them and would run again.
     for (name, _) in env::vars_os() {
         let name = name.to_string_lossy();
         if name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_") {

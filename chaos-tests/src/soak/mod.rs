@@ -1,8 +1,8 @@
-//! Long runs: a cluster, a workload, faults from a seed, and every checker at the end.
+//! Soak tests: long runs of a cluster under a workload and seeded random faults, followed by every checker.
 //!
-//! A run is a row of rounds; each has a seed, a testbed and a history of its own, so that a failing round stands alone.
-//! Reproducible from a seed: the schedule of faults and what callers ask. Not reproducible: what real processes do in
-//! between; so the whole history, the schedule and all logs of a failing round are kept.
+//! A run is a sequence of rounds. Each has its own seed, testbed and history, so that a failing round can be examined
+//! alone. The seed reproduces the fault schedule and the callers' requests, but not the behavior of the real processes.
+//! So the whole history, the schedule and all logs of a failing round are kept.
 
 mod pool_report;
 mod report;

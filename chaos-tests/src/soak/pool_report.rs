@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// One round's counts.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct PoolReport {
-    /// Finished operations.
+    /// The number of finished operations, by kind.
     pub operations: BTreeMap<PoolOperation, u64>,
     /// Times that the copies of a protected model were hashed.
     pub audits: u64,

@@ -1,4 +1,4 @@
-//! What a soak says of itself, for programs and for people.
+//! The report of a soak test, as JSON or Markdown.
 
 use super::{PoolReport, RoundOptions};
 use crate::{
@@ -14,19 +14,19 @@ use std::{collections::BTreeMap, fmt::Write};
 /// Upper bounds of the histogram's bars, in milliseconds.
 const BARS_MS: [u64; 8] = [100, 200, 300, 500, 1000, 2000, 5000, u64::MAX];
 
-/// What the healing of a fault that befell nothing says.
+/// The detail of the healing event of a fault that had no effect.
 pub(super) const MET_NOTHING: &str = "met nothing";
 
-/// One round.
+/// The results of one round.
 #[derive(Clone, Debug, Serialize)]
 pub struct RoundReport {
-    /// Its seed.
+    /// The round's random seed.
     pub seed: u64,
     /// Broken invariants.
     pub violations: Vec<Violation>,
-    /// Requests.
+    /// The number of requests that the callers sent.
     pub requests: u64,
-    /// Jobs in the log.
+    /// The number of jobs in the replayed log.
     pub jobs: u64,
     /// Creates and cancels that were acknowledged.
     pub acknowledged_writes: u64,
@@ -34,72 +34,72 @@ pub struct RoundReport {
     pub unknown_outcomes: u64,
     /// Acknowledged jobs that were lost.
     pub lost_writes: u64,
-    /// Faults, by name.
+    /// The statistics of each kind of fault, by name.
     pub nemeses: BTreeMap<String, NemesisReport>,
-    /// Longest time between two acknowledged writes of the writer.
+    /// The longest time between two acknowledged writes of the fixed-rate writer.
     pub longest_gap_ms: u64,
     /// Bytes that the source served more than once, for whatever reason.
     pub duplicate_bytes: u64,
-    /// Folders that were hashed when they turned `staged`.
+    /// The number of directories that were hashed when they became `staged`.
     pub folders: u64,
     /// Copies that were hashed after each kind of disturbance.
     pub disturbances: BTreeMap<Disturbance, u64>,
-    /// Pins, evictions, drains and replaced nodes.
+    /// The counts of pin updates, evictions, drains and replaced nodes.
     pub pool: PoolReport,
     /// Elections that masters logged.
     pub elections: u64,
-    /// Whether nodes were to be lost for good.
+    /// Whether the round had a short grace period, so that faults made the masters declare nodes down.
     pub short_grace: bool,
-    /// Of a round whose masters purge their logs.
+    /// The snapshot statistics, if this round's masters purged their logs.
     pub snapshots: Option<SnapshotReport>,
-    /// Commands in the log.
+    /// The number of commands in the replayed log, by name.
     pub commands: BTreeMap<&'static str, u64>,
-    /// Reports of attempts that were over, in the log.
+    /// The number of reports in the log for attempts that had already ended.
     pub stale_reports: u64,
-    /// Those that were sent on purpose, whether they got there or not.
+    /// The number of such stale reports that were sent on purpose, whether or not they reached the log.
     pub stale_sent: u64,
-    /// Times that a node, other than the one that is a ghost, stayed away for longer than the grace.
+    /// The number of times that a real node stayed disconnected for longer than the grace period.
     pub nodes_down: u64,
-    /// Times that the machine itself stood still.
+    /// The number of times that the whole machine stalled.
     pub standstills: u64,
-    /// How soon all was well, after each healing and at the end.
+    /// The recovery times after each healing, and at the end.
     pub convergence: Vec<Convergence>,
 }
 
-/// What came of purged logs.
+/// The statistics of a round whose masters took snapshots and purged their logs.
 #[derive(Clone, Debug, Serialize)]
 pub struct SnapshotReport {
-    /// Snapshots that masters were sent and took over.
+    /// The number of snapshots that masters received and installed.
     pub installed: u64,
-    /// The replay began at the state of this log index.
+    /// The log index at which the replay began.
     pub replayed_from: u64,
-    /// And ended here.
+    /// The log index at which the replay ended.
     pub replayed_to: u64,
 }
 
-/// One kind of fault.
+/// The statistics of one kind of fault.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct NemesisReport {
-    /// How often.
+    /// The number of injections.
     pub count: u64,
-    /// Of those, the ones that found nothing to befall: a download to damage, when there was none.
+    /// The number of injections that had no effect, because there was no download to damage.
     pub met_nothing: u64,
-    /// From each injection to the first acknowledgement of a write that was sent after it.
+    /// The time from each injection to the first acknowledgement of a write that was sent after it.
     pub next_write_ms: Vec<u64>,
 }
 
-/// The whole soak.
+/// The results of a whole soak test.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Report {
     /// All rounds.
     pub rounds: Vec<RoundReport>,
-    /// Rounds that could not be judged, with the reason.
+    /// The seed and error of each round that could not be checked.
     pub errors: Vec<(u64, String)>,
-    /// How long it took.
+    /// The total duration in seconds.
     pub took_s: u64,
 }
 
-/// Adds one round's evidence up.
+/// Summarizes one round's evidence.
 pub(super) fn summarise(
     options: &RoundOptions,
     evidence: &Evidence,
@@ -148,7 +148,8 @@ pub(super) fn summarise(
     }
 }
 
-/// No answer, an answer that says so, or one that no master gave.
+/// Whether the operation's outcome is unknown: it got no response, an `OutcomeUnknown` error, or a 5xx from the load
+/// balancer.
 fn is_unknown(op: &Op) -> bool {
     match &op.outcome {
         Outcome::NoAnswer(_) => true,
@@ -158,7 +159,7 @@ fn is_unknown(op: &Op) -> bool {
     }
 }
 
-/// The writer's acknowledged creates, by when they were sent.
+/// The fixed-rate writer's acknowledged creates, sorted by the time they were sent.
 fn written(ops: &[Op]) -> Vec<&Op> {
     let mut written: Vec<&Op> = ops
         .iter()
@@ -197,7 +198,8 @@ fn nemeses(events: &[Event], ops: &[Op]) -> BTreeMap<String, NemesisReport> {
 }
 
 impl Report {
-    /// Whether every round ran to its end and none broke anything. A soak without rounds proves nothing.
+    /// Whether the soak test passed: it had at least one round, every round finished without a violation, and every
+    /// required case was exercised.
     pub fn is_good(&self) -> bool {
         !self.rounds.is_empty()
             && self.errors.is_empty()
@@ -205,10 +207,11 @@ impl Report {
             && self.rounds.iter().all(|r| r.violations.is_empty())
     }
 
-    /// What it would have had to try, and did not: then nothing is known of it.
+    /// The cases that the soak test should have exercised but did not, so that it proves nothing about them.
     fn not_tried(&self) -> Vec<String> {
         let mut not_tried = Vec::new();
-        // Where logs were purged, most of a round is not in the replay.
+        // Require events in the log only if some round kept its whole log. With purged logs, the replay misses most of
+        // a round.
         let whole = self.rounds.iter().any(|r| r.snapshots.is_none());
         if whole && self.sum(|r| r.stale_reports) == 0 {
             not_tried.push("no report of an attempt that was over reached the log".into());
@@ -246,7 +249,7 @@ impl Report {
         self.rounds.iter().map(of).sum()
     }
 
-    /// For people.
+    /// Formats the report as Markdown.
     pub fn markdown(&self) -> String {
         let mut out = String::new();
         let violations = self.sum(|r| r.violations.len() as u64);
@@ -416,7 +419,7 @@ mod tests {
     };
     use std::{path::PathBuf, time::Duration};
 
-    /// Adds every kind of operation on the pool.
+    /// Like the real `summarise`, but counts every kind of pool operation once.
     fn summarise(
         options: &RoundOptions,
         evidence: &Evidence,
@@ -435,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn a_soak_without_drains_or_evictions_has_not_tried_them() {
+    fn missing_drains_and_evictions_are_reported_as_not_tried() {
         let mut round = summarise(&options(1, false, false), &evidence(), vec![], 0);
         round.stale_reports = 1;
         round.pool.operations.remove(&PoolOperation::Drain);
@@ -460,7 +463,7 @@ mod tests {
         for at in [0, 100, 200, 900, 1000] {
             write(&mut run, at, at + 10);
         }
-        // Sent before the fault, answered after it: by the old leader, perhaps.
+        // This write is sent before the fault and acknowledged after it, possibly by the old leader.
         write(&mut run, 250, 400);
         run.evidence.events.push(Event {
             at_us: 300_000,
@@ -507,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_that_never_met_anything_was_not_tried() {
+    fn fault_that_never_had_an_effect_is_reported_as_not_tried() {
         let round = |detail| {
             let mut evidence = evidence();
             healed(&mut evidence, detail);
@@ -535,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn a_soak_in_which_no_grace_ran_out_has_not_tried_it() {
+    fn short_grace_round_without_down_node_is_reported_as_not_tried() {
         let mut round = summarise(&options(1, false, true), &evidence(), vec![], 0);
         round.stale_reports = 1;
         let mut report = Report {
@@ -549,7 +552,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disturbance_that_no_job_recovered_from_was_not_tried() {
+    fn disturbance_without_staged_copy_is_reported_as_not_tried() {
         let mut evidence = evidence();
         evidence.copies[0].found.clear();
         let report = Report {
@@ -560,7 +563,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_write_is_one_that_was_sent_after_the_fault() {
+    fn next_write_time_counts_only_writes_sent_after_the_fault() {
         let report = summarise(&options(1, false, false), &evidence(), vec![], 0);
         assert_eq!(report.nemeses["kill-leader"].next_write_ms, [610]);
         assert_eq!(report.longest_gap_ms, 510);
@@ -568,7 +571,7 @@ mod tests {
     }
 
     #[test]
-    fn a_soak_is_good_only_if_it_ran_and_nothing_broke() {
+    fn soak_passes_only_with_rounds_stale_reports_and_no_errors() {
         assert!(!Report::default().is_good());
         let mut report = Report {
             rounds: vec![

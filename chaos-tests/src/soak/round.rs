@@ -1,4 +1,4 @@
-//! One round.
+//! Runs one round of a soak test.
 
 use super::{
     report::{MET_NOTHING, RoundReport, summarise},
@@ -29,51 +29,52 @@ use std::{
 };
 use tokio::task::JoinSet;
 
-/// Models of one round: more than callers ask for, so that there is always one that nobody has.
+/// The number of models in a round. It exceeds what callers request, so that there is always one that no node has.
 const MODELS: usize = 120;
-/// What the source gives: a model takes a second, so that faults meet downloads under way, and all of a round's models
-/// well below its length.
+/// The source's rate limit. A model takes about a second, so that faults hit running downloads, while all of a round's
+/// models together take much less than the round.
 const SOURCE_BYTES_PER_SECOND: u64 = 2 << 20;
-/// Disk of a master: all of its log of a round, several times over.
+/// The size of a master's disk, which is several times one round's log.
 const MASTER_DISK_BYTES: u64 = 1 << 30;
-/// Disk of a client: all models of a round.
+/// The size of a client's disk, which fits all models of a round.
 const CLIENT_DISK_BYTES: u64 = 1 << 30;
-/// Of rounds in which nodes are to be lost for good: shorter than most faults last.
+/// The grace period in rounds in which nodes should be declared down. Most faults last longer.
 const SHORT_GRACE_S: u64 = 2;
-/// Finished jobs that are kept in some rounds: fewer than a round creates.
+/// The number of finished jobs that the masters keep in some rounds, which is fewer than a round creates.
 const SHORT_RETENTION: u64 = 1000;
-/// A cluster that is not well so long after its limit will not be.
+/// Waiting for recovery is abandoned after this many times the allowed time.
 const GIVE_UP_FACTOR: u32 = 4;
 const POLL: Duration = Duration::from_millis(100);
-/// Reads of the last pass at once.
+/// The number of concurrent reads in the final pass over all jobs.
 const LAST_READS_AT_ONCE: usize = 16;
 
-/// One round.
+/// The options of one round.
 #[derive(Clone, Debug)]
 pub struct RoundOptions {
-    /// Of the schedule and the workload.
+    /// The random seed of the fault schedule and the workload.
     pub seed: u64,
-    /// How long faults go on.
+    /// How long faults are injected.
     pub length: Duration,
-    /// Masters.
+    /// The number of masters.
     pub masters: usize,
-    /// Clients that callers use, at least two. The [`Pool`] has its own.
+    /// The number of clients that callers use, at least two. The [`Pool`] has additional ones.
     pub clients: usize,
-    /// Wall clocks jump too, and jobs expire during the round.
+    /// Whether wall clocks also jump, and jobs expire during the round.
     pub clocks: bool,
-    /// Masters take snapshots and purge their logs. The committed log is then judged from where it can be read on.
+    /// Whether the masters take snapshots and purge their logs. Only the remaining part of the log is then checked.
     pub snapshots: bool,
-    /// A node that is away is `down` after [`SHORT_GRACE_S`], which most faults outlast. Else by the default.
+    /// Whether a disconnected node is `down` after [`SHORT_GRACE_S`], which most faults outlast, instead of after the
+    /// default grace period.
     pub short_grace: bool,
-    /// How soon all must be well after everything is healed.
+    /// The time within which the cluster must recover after all faults are healed.
     pub converge_within: Duration,
-    /// Gets `history.jsonl`, `schedule.json` and `report.json`.
+    /// The output directory for `history.jsonl`, `schedule.json` and `report.json`.
     pub out: PathBuf,
-    /// Takes what is going on.
+    /// The callback for progress messages.
     pub progress: fn(&str),
 }
 
-/// Runs one round and judges it. An error is a fault of the test (or of the machine), not a violation.
+/// Runs one round and checks it. An error means that the test or the machine failed. Violations are in the report.
 pub async fn round(options: &RoundOptions) -> Result<RoundReport> {
     round_with(options, false).await
 }
@@ -103,7 +104,7 @@ pub async fn round_with(options: &RoundOptions, secure: bool) -> Result<RoundRep
                     .clocks
                     .then(|| format!("--job-retention-count={SHORT_RETENTION}")),
             );
-            // The masters do not inherit the environment.
+            // Pass this variable as a flag, because the masters do not inherit `MOONCAKE_` variables.
             let hold = std::env::var("MOONCAKE_MASTER_MAX_CLUSTER_VERSION");
             args.extend(hold.map(|version| format!("--max-cluster-version={version}")));
             args
@@ -211,7 +212,7 @@ async fn add_source(bed: &mut Testbed, folder: &Path) -> Result<Arc<HttpSource>>
     Ok(Arc::new(source))
 }
 
-/// What a workload needs to know of a testbed.
+/// Collects the endpoints, nodes and secret that a workload needs from a testbed.
 pub fn scene(bed: &Testbed, library: Arc<Library>) -> Result<Scene> {
     let mut endpoints = vec![Endpoint {
         name: "lb".into(),
@@ -233,8 +234,8 @@ pub fn scene(bed: &Testbed, library: Arc<Library>) -> Result<Scene> {
     })
 }
 
-/// Injects and heals, one step after the other, until the time is over. What is done is in `schedule.json` before it is
-/// done: a round that cannot be judged has it, too.
+/// Injects and heals faults, one step after the other, until the round's time is over. Each fault is written to
+/// `schedule.json` before it is injected, so that even an aborted round has its schedule.
 async fn faults(
     options: &RoundOptions,
     bed: &mut Testbed,
@@ -250,7 +251,7 @@ async fn faults(
         snapshots: options.snapshots,
     };
     let mut done = Vec::new();
-    // What the same schedule takes to be drawn again.
+    // The parameters needed to reproduce this schedule.
     let round = json!({
         "program": env!("CARGO_PKG_VERSION"),
         "seed": options.seed,
@@ -277,7 +278,7 @@ async fn faults(
         if Instant::now() + hold > until {
             break;
         }
-        // Just before a fault, so that the fault meets the new node's first transfers.
+        // Replace the node just before a fault, so that the fault hits the new node's first transfers.
         pool.replace_node(&mut bed.cluster).await?;
         let names: Vec<_> = nemeses.iter().map(Nemesis::name).collect();
         let mut active: Vec<Injected> = Vec::new();
@@ -331,7 +332,8 @@ async fn faults(
         let onset = format!("the onset of {name}");
         let masters = async {
             match sickness {
-                // This master is as good as frozen: its request threads wait for the state's lock.
+                // Skip this check, because the master is effectively frozen: its request threads wait for the state's
+                // lock.
                 Sickness::Stuck("apply") => None,
                 _ => Some(
                     timed(
@@ -356,7 +358,7 @@ async fn faults(
     Ok(())
 }
 
-/// Waits for a healthy cluster, which the next fault needs. Returns whether there is one.
+/// Waits for the cluster to become healthy, as the next fault requires. Returns whether it did.
 async fn recover(
     options: &RoundOptions,
     bed: &mut Testbed,
@@ -395,7 +397,7 @@ async fn timed(
     }
 }
 
-/// Waits until all is well, for longer than allowed, so that "late" and "never" can be told apart.
+/// Waits until the cluster has fully recovered. It waits beyond the limit, to tell a late recovery from none.
 async fn converge(
     options: &RoundOptions,
     bed: &mut Testbed,
@@ -449,7 +451,8 @@ async fn all_well(bed: &mut Testbed, observer: &Observer, pool: &Pool) -> Result
     for status in ["planned", "seeding", "replicating"] {
         let path = format!("/api/v1/model-distribution/jobs?status={status}&limit=10");
         let jobs = cluster.get(&path).await?;
-        // The ghost's node is gone, and with it, after the grace, its last job.
+        // Ignore the jobs of the fake node (the ghost). It has stopped, so its last job ends only after the grace
+        // period.
         let real = |job: &&serde_json::Value| {
             !job["job_id"]
                 .as_str()
@@ -464,7 +467,7 @@ async fn all_well(bed: &mut Testbed, observer: &Observer, pool: &Pool) -> Result
         );
     }
     let pending = cluster.get("/api/v1/models/deletions").await?;
-    // A drain may have tried the ghost, which confirms no deletion.
+    // Ignore the fake node (the ghost). A drain may have chosen it, and it confirms no deletion.
     let deletion = pending["deletions"]
         .as_array()
         .context("no deletions field")?
@@ -486,7 +489,7 @@ async fn all_well(bed: &mut Testbed, observer: &Observer, pool: &Pool) -> Result
     Ok(())
 }
 
-/// Every job once more, linearizable, through the load balancer.
+/// Reads every job once more, linearizably, through the load balancer.
 async fn read_all(
     scene: &Scene,
     history: &Arc<History>,
@@ -506,13 +509,13 @@ async fn read_all(
     auditor.settle().await
 }
 
-/// Stops the masters and collects everything.
+/// Stops the masters, and collects the evidence for the checkers.
 async fn evidence(bed: &mut Testbed, history: &History, convergence: Vec<Convergence>) -> Result<Evidence> {
     let mut evidence = Evidence::of(history.records()?);
     evidence.convergence = convergence;
     ignore_restored_masters(&mut evidence);
     evidence.served = served(bed)?;
-    // Not asked politely: what was acknowledged is on the disk.
+    // SIGKILL is enough, because everything that was acknowledged must already be on the disk.
     bed.cluster.masters.iter_mut().for_each(Process::kill);
     let running = bed.cluster.ids.iter().zip(&bed.cluster.masters);
     let retired = bed.cluster.retired.iter().map(|(id, master)| (id, master));
@@ -531,7 +534,7 @@ async fn evidence(bed: &mut Testbed, history: &History, convergence: Vec<Converg
     Ok(evidence)
 }
 
-/// A wrongly restored master has a state of its own, and no leader, until it exits.
+/// Drops the probe results of a wrongly restored master, which has its own state and no leader until it exits.
 fn ignore_restored_masters(evidence: &mut Evidence) {
     let names = [Patient::Leader, Patient::Follower].map(|patient| Sickness::WronglyRestored.name(patient));
     let events = Vec::from_iter(evidence.events.iter().filter(|event| names.contains(&event.name)));

@@ -1,4 +1,4 @@
-//! Which faults come when, from a seed.
+//! Derives the schedule of faults from a random seed.
 
 use crate::{
     nemesis::{Filter, Nemesis, Patient, Sickness, Who},
@@ -7,17 +7,17 @@ use crate::{
 use rand::{RngExt, SeedableRng, rngs::StdRng, seq::SliceRandom};
 use std::time::Duration;
 
-/// Quiet between two faults.
+/// The range of the pause between two faults.
 const QUIET: std::ops::RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(5);
-/// How long a fault lasts: longer than an election; longer and shorter than the grace of a node in the rounds that
-/// make it short.
+/// The range of a fault's duration. It is longer than an election, and can be shorter or longer than the short grace
+/// period of some rounds.
 const HOLD: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(8);
-/// Of all steps, those in which masters and the data plane have a fault at the same time.
+/// The probability that a step has both a fault of the masters and a fault of the data plane.
 const BOTH: f64 = 0.25;
-/// Of the other steps, those with a fault of the masters.
+/// The probability that a step with only one fault has a fault of the masters.
 const MASTERS: f64 = 0.7;
 const SLOW_BITS_PER_SECOND: u64 = 2_000_000;
-/// Of bodies that end without an error where ranges are not to be had: a part of most files.
+/// The bytes after which a source without range support ends a body without an error. Most files are longer.
 const CUT_BYTES: u64 = 300_000;
 const DELAY_MS: u64 = 60;
 const SLOW_SYNC_MS: u64 = 300;
@@ -27,36 +27,36 @@ const HOUR_S: i64 = 3600;
 const FLIPPED_BITS: u64 = 20;
 const SOURCE_BYTES: u64 = 100_000;
 
-/// Faults at the same time.
+/// One step of the schedule: faults that are active at the same time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// After the ones before were healed.
+    /// The pause after the previous step's faults were healed.
     pub after: Duration,
-    /// Which.
+    /// The faults to inject.
     pub nemeses: Vec<Nemesis>,
-    /// Until they are healed.
+    /// The time until the faults are healed.
     pub hold: Duration,
 }
 
-/// What can be done to a testbed.
+/// The properties of a testbed that determine which faults are possible.
 #[derive(Clone, Copy, Debug)]
 pub struct Means {
     /// Number of clients, at least two.
     pub clients: usize,
     /// Wall clocks can be set.
     pub clocks: bool,
-    /// Masters purge their logs, so that one that was away is sent a snapshot.
+    /// Whether the masters purge their logs, so that a master that was down needs a snapshot.
     pub snapshots: bool,
 }
 
-/// Steps for ever; take as many as there is time for.
+/// An endless sequence of steps. The caller takes as many as it has time for.
 pub fn steps(seed: u64, means: Means) -> impl Iterator<Item = Step> {
     let mut rng = StdRng::seed_from_u64(seed);
     std::iter::repeat_with(move || {
         let mut nemeses = Vec::new();
         let both = rng.random_bool(BOTH);
         let masters = rng.random_bool(MASTERS);
-        // First, because one of these waits for a download, which masters without a leader do not order.
+        // Inject the data-plane fault first. `CorruptStaging` waits for a download, and none starts without a leader.
         if both || !masters {
             nemeses.push(of_data_plane(&mut rng, means));
         }
@@ -71,7 +71,7 @@ pub fn steps(seed: u64, means: Means) -> impl Iterator<Item = Step> {
     })
 }
 
-/// Every sickness of every patient, in random order, again and again. Client 0 stays healthy.
+/// An endless cycle through the combinations of sickness and affected process, in random order. Client 0 stays healthy.
 pub(super) fn sicknesses(seed: u64) -> impl Iterator<Item = (Sickness, Patient)> {
     use {Patient::*, Sickness::*};
     let of_leader = [DeafToNodes, DeafToMostNodes, Replaced, SlowNames, DeadNames];
@@ -85,7 +85,7 @@ pub(super) fn sicknesses(seed: u64) -> impl Iterator<Item = (Sickness, Patient)>
         all.push((Stuck("apply"), Follower));
     }
     all.shuffle(&mut StdRng::seed_from_u64(seed));
-    // First in every other round, because a round has time for only a few.
+    // Put `NoQuorum` first in every other round, because a round has time for only a few sicknesses.
     all.insert(
         if seed.is_multiple_of(2) { 0 } else { all.len() },
         (NoQuorum, Leader),
@@ -93,7 +93,7 @@ pub(super) fn sicknesses(seed: u64) -> impl Iterator<Item = (Sickness, Patient)>
     all.into_iter().cycle()
 }
 
-/// One of these, the first ones more often.
+/// Chooses a fault of the masters at random, by weight.
 fn of_masters(rng: &mut StdRng, means: Means) -> Nemesis {
     use Who::*;
     let mut choices = vec![
@@ -207,15 +207,15 @@ mod tests {
         clocks: true,
         snapshots: true,
     };
-    /// Enough for the rarest fault many times over.
+    /// Enough steps to draw the rarest fault many times.
     const STEPS: usize = 5000;
 
-    /// From one list both a match over every [`Nemesis`] there can be, which does not compile before a new one is in
-    /// the list, and the names of all that the schedule must draw.
+    /// Generates two things from one list: an exhaustive match over [`Nemesis`], which does not compile until a new
+    /// variant is listed, and the names of all faults that the schedule must draw.
     macro_rules! every_fault {
         (drawn { $($fault:pat => $name:literal,)* } never { $($other:pat => $why:literal,)* }) => {
             const EVERY_FAULT: &[&str] = &[$($name),*];
-            /// What is drawn by this name; an error says why it is not drawn.
+            /// The fault's name if the schedule should draw it, or else the reason why it should not.
             fn name(nemesis: &Nemesis) -> Result<&'static str, &'static str> {
                 match nemesis {
                     $($fault => Ok($name),)*
@@ -287,14 +287,14 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_the_same_schedule() {
+    fn same_seed_gives_same_schedule() {
         let of = |seed| steps(seed, MEANS).take(50).collect::<Vec<_>>();
         assert_eq!(of(1), of(1));
         assert_ne!(of(1), of(2));
     }
 
     #[test]
-    fn every_fault_comes_and_no_two_of_a_step_have_the_same_victim() {
+    fn schedule_draws_every_fault_and_at_most_one_master_fault_per_step() {
         let mut names = BTreeSet::new();
         for step in steps(3, MEANS).take(STEPS) {
             assert!((1..=2).contains(&step.nemeses.len()));

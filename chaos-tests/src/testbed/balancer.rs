@@ -11,13 +11,13 @@ const NGINX: &str = include_str!("../../../deploy/nginx.conf");
 const LISTEN: &str = "127.0.0.1:9000";
 const STATISTICS: &str = "127.0.0.1:9001";
 const FIRST_MASTER: &str = "127.0.0.1:9003";
-/// What the shipped file asks to know whether a master is of use.
+/// The path that the shipped configuration uses for a master's health check.
 const READY: &str = "/readyz";
 const PID_FILE: &str = "/run/mooncake-nginx.pid";
 const TLS_DIR: &str = "/etc/mooncake/tls";
 const STOPPED: Duration = Duration::from_secs(10);
 
-/// Which one.
+/// The load balancer to run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BalancerKind {
     /// `deploy/haproxy.cfg`.
@@ -37,7 +37,8 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Starts it on `host` in front of the cluster's masters, with TLS on both sides if it is secured.
+    /// Starts the balancer on `host`, in front of the cluster's masters. It uses TLS on both sides if the cluster is
+    /// secured.
     pub(super) fn start(kind: BalancerKind, cluster: &Cluster, host: &Host) -> Result<Self> {
         let text = match kind {
             BalancerKind::HaProxy => HAPROXY,
@@ -56,7 +57,7 @@ impl Balancer {
         Ok(balancer)
     }
 
-    /// The same on loopback.
+    /// Starts the balancer on loopback, in front of these masters.
     pub fn start_local(kind: BalancerKind, dir: &Path, masters: &[String]) -> Result<Self> {
         let text = match kind {
             BalancerKind::HaProxy => HAPROXY,
@@ -102,13 +103,14 @@ impl Balancer {
         let path = path.display().to_string();
         let args: &[&str] = match kind {
             BalancerKind::HaProxy => &["-db", "-f", &path],
-            // On loopback nothing else ends workers whose test gives up.
+            // On loopback, run nginx as one process, because nothing would kill its workers if the test aborted.
             BalancerKind::Nginx if namespace.is_none() => {
                 &["-c", &path, "-g", "daemon off; master_process off;"]
             }
             BalancerKind::Nginx => &["-c", &path, "-g", "daemon off;"],
         };
-        // A balancer that waits for a core fails its own health checks. A real one shares no cores with other tests.
+        // Raise the priority in a testbed, because a balancer that waits for a core fails its own health checks. A real
+        // one does not share cores with other tests.
         let niceness = if namespace.is_some() { "-n-10" } else { "-n0" };
         let args = [niceness, program].into_iter().chain(args.iter().copied());
         let args = args.map(String::from).collect();
@@ -134,13 +136,13 @@ impl Balancer {
         )
     }
 
-    /// Ends it in an orderly way (nginx ends its workers).
+    /// Stops the balancer with SIGTERM, so that nginx also stops its workers.
     pub async fn stop(&mut self) -> Result<()> {
         self.process.terminate(STOPPED).await.map(drop)
     }
 }
 
-/// The shipped file after the `sed` command in its header.
+/// Enables TLS in the shipped configuration, by running the `sed` command from its header.
 fn with_tls(text: &str) -> Result<String> {
     let script = text
         .split_once("sed -i '")
@@ -166,7 +168,7 @@ fn edited(text: &str, masters: &[String]) -> Result<String> {
             out += line;
             out.push('\n');
         } else if line.contains(FIRST_MASTER) {
-            // The HAProxy file needs three lines, so the last master fills those that are left.
+            // The HAProxy file needs three lines, so with fewer masters the last one is repeated.
             let count = masters.len().max(if line.contains("setenv") { 3 } else { 1 });
             for (i, master) in masters
                 .iter()
@@ -189,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_marked_lines_change() {
+    fn editing_shipped_config_changes_only_lines_marked_edit() {
         for (text, masters) in [(HAPROXY, 5), (NGINX, 2)] {
             let masters: Vec<_> = (0..masters).map(|i| format!("198.18.0.{i}:9003")).collect();
             let edited = edited(text, &masters).unwrap();

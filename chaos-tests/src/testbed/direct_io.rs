@@ -26,7 +26,8 @@ impl DirectIo {
 }
 
 impl Testbed {
-    /// Call it before starting the nodes. It uses the environment, because older releases refuse the flag.
+    /// Sets the nodes' direct I/O mode. Call it before starting them. It uses an environment variable, because older
+    /// releases refuse the flag.
     pub fn set_direct_io(&mut self, mode: DirectIo) {
         for client in &mut self.cluster.clients {
             client.set_env("MOONCAKE_CLIENT_DIRECT_IO", mode.name());

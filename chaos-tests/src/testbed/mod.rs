@@ -13,12 +13,13 @@
 //! # Ok(()) }
 //! ```
 //!
-//! Hosts are called `m1` … (master `i` is `m<i+1>`, as its Raft id), `c0` …, `lb`, `src`. All are reachable from the
-//! default namespace. What a run makes is removed whatever happens, see [`run`]; where a test does not get as far as
-//! [`Testbed::finish`], the logs of all processes are kept below the target folder and the path is printed.
+//! The hosts are the masters `m1`, `m2`, … (numbered by initial Raft id), the clients `c0`, `c1`, …, the load balancer
+//! `lb` and the source `src`. All are reachable from the default namespace. Everything that a run creates is always
+//! removed; see [`run`]. If a test does not reach [`Testbed::finish`], the logs of all processes are kept below the
+//! target directory, and their path is printed.
 //!
-//! Needs root, iproute2, nftables, and for the balancers haproxy and nginx. Not guaranteed: that hosts have separate
-//! CPUs or page caches. Two runs of one program take turns.
+//! Needs root, iproute2, nftables, and for the balancers haproxy and nginx. The hosts share this machine's CPUs and
+//! page cache.
 
 mod balancer;
 mod direct_io;
@@ -61,18 +62,18 @@ const MASTER_HTTP_PORT: u16 = 9003;
 const DATA_PORT: u16 = 50052;
 const CLIENT_HTTP_PORT: u16 = 9300;
 const SOURCE_PORT: u16 = 8000;
-/// Last bytes of addresses: the source's, the balancer's, the first master's, the first client's.
+/// The last byte of the IP address of the source, the balancer, the first master and the first client.
 const SOURCE_HOST: u8 = 5;
 const BALANCER_HOST: u8 = 10;
 const FIRST_MASTER: u8 = 11;
 const FIRST_CLIENT: u8 = 101;
 const MAX_MASTERS: usize = 9;
 const MAX_CLIENTS: usize = 150;
-/// Everything beyond loopback needs one; what it is does not matter.
+/// A cluster that listens beyond loopback needs a secret. Its value does not matter.
 const SECRET: &str = "the secret of every cluster in a testbed";
 const FAKETIME_DIR: &str = "/usr/lib";
 
-/// What to start.
+/// The size and configuration of a testbed.
 #[derive(Clone, Debug)]
 pub struct TestbedOptions {
     /// Number of masters, all voters.
@@ -81,14 +82,14 @@ pub struct TestbedOptions {
     pub clients: usize,
     /// Rate of every master's, client's and the source's link in bits per second, both ways.
     pub link: Option<u64>,
-    /// In front of the masters.
+    /// The load balancer to start in front of the masters, if any.
     pub balancer: Option<BalancerKind>,
-    /// Gives every master's data folder a disk of its own of so many bytes, which can fail.
+    /// Puts each master's data directory on its own disk of this size, into which faults can be injected.
     pub master_disk_bytes: Option<u64>,
-    /// The same for every client's root.
+    /// Puts each client's store on its own disk of this size, into which faults can be injected.
     pub client_disk_bytes: Option<u64>,
-    /// Puts the roots of all clients into memory (one tmpfs) of at most so many bytes: for measurements that shall not
-    /// be about this machine's disk.
+    /// Puts all clients' stores in one tmpfs of this size, for measurements that should not depend on this machine's
+    /// disk.
     pub client_memory_bytes: Option<u64>,
     /// Lets a test set the wall clock of each master and client ([`Testbed::set_clock`]).
     pub clocks: bool,
@@ -96,7 +97,7 @@ pub struct TestbedOptions {
     pub master_args: Vec<String>,
     /// Further arguments of every client.
     pub client_args: Vec<String>,
-    /// Prefixes that clients may read from beside the testbed's own source.
+    /// The source prefixes that clients may read from, in addition to the testbed's own source.
     pub allow_sources: Vec<String>,
 }
 
@@ -118,7 +119,8 @@ impl Default for TestbedOptions {
     }
 }
 
-/// See the module docs. Fields are dropped in this order: processes, then what they stand on.
+/// A cluster in network namespaces. The fields are ordered so that the processes are dropped before the disks and the
+/// network that they use.
 pub struct Testbed {
     /// Masters and clients, their addresses, and requests to them.
     pub cluster: Cluster,
@@ -140,7 +142,7 @@ pub struct Testbed {
 }
 
 impl Testbed {
-    /// Starts everything and waits until every master is ready, every node is up and the balancer answers.
+    /// Starts everything and waits until every master is ready, every node is up and the balancer responds.
     pub async fn start(options: TestbedOptions) -> Result<Self> {
         Self::start_with(options, |_| Ok(())).await
     }
@@ -169,7 +171,7 @@ impl Testbed {
         Self::start_with(options, |bed| bed.cluster.secure()).await
     }
 
-    /// Makes hosts, disks and folders; nothing runs yet.
+    /// Creates the hosts, disks and directories, without starting any process.
     pub async fn prepare(options: TestbedOptions) -> Result<Self> {
         ensure!(
             (1..=MAX_MASTERS).contains(&options.masters) && options.clients <= MAX_CLIENTS,
@@ -254,12 +256,12 @@ impl Testbed {
         Ok(bed)
     }
 
-    /// The run's number, folder and names.
+    /// The run's number, directory and names.
     pub fn run(&self) -> &Run {
         &self.run
     }
 
-    /// The run's folder: logs, data, the configuration of the balancer.
+    /// The run's directory, which has the logs, the data and the balancer's configuration.
     pub fn dir(&self) -> &Path {
         self.run.dir()
     }
@@ -277,7 +279,7 @@ impl Testbed {
         }
     }
 
-    /// Starts the load balancer and waits until it passes requests on.
+    /// Starts the load balancer, and waits until it forwards requests.
     pub async fn start_balancer(&mut self, kind: BalancerKind) -> Result<()> {
         ensure!(self.balancer.is_none(), "there is a balancer already");
         let balancer = Balancer::start(kind, &self.cluster, self.network.host("lb")?)?;
@@ -302,7 +304,8 @@ impl Testbed {
         }
     }
 
-    /// HAProxy as shipped in front of something else than masters, with another path for its health check.
+    /// Starts HAProxy with the shipped configuration in front of other `servers`, with `check` as its health check
+    /// path.
     pub fn balancer_for(&self, servers: &[String], check: &str) -> Result<Balancer> {
         Balancer::start_for(self.run.dir(), self.network.host("lb")?, servers, check)
     }
@@ -325,8 +328,8 @@ impl Testbed {
         self.source.as_ref().context("this testbed serves no folder")
     }
 
-    /// Puts a wire under what the host `from` dials at `to`: its connections there are reset and come back through
-    /// the wire. [`Testbed::remove_wire`] undoes it.
+    /// Routes the connections from host `from` to the address `to` through a [`Wire`] proxy. Existing connections are
+    /// reset, so that they reconnect through it. [`Testbed::remove_wire`] undoes this.
     pub async fn add_wire(&mut self, from: &str, to: SocketAddrV4) -> Result<(Wire, u64)> {
         let runtime = self.network.host_mut(from)?.runtime()?.clone();
         let wire = Wire::start(&runtime, to).await?;
@@ -335,7 +338,7 @@ impl Testbed {
         Ok((wire, token))
     }
 
-    /// Ends a wire; its connections break, new ones are direct.
+    /// Removes a proxy. Its connections break, and new ones are direct.
     pub fn remove_wire(&mut self, wire: Wire, token: u64) -> Result<()> {
         self.network.remove_rules(&[token])?;
         drop(wire);
@@ -358,8 +361,8 @@ impl Testbed {
         ))
     }
 
-    /// Lays out one more master on a host of its own, which is made if it is not there from an earlier one. Not
-    /// started, and no member yet; its folder is on no disk that can fail. Gives its index.
+    /// Prepares another master on its own host, which is created unless an earlier master left it. The master is not
+    /// started, is not a member yet, and has no disk that can fail. Returns its index.
     pub fn add_master(&mut self) -> Result<usize> {
         let index = self.cluster.masters.len();
         ensure!(index < MAX_MASTERS, "a testbed has at most {MAX_MASTERS} masters");
@@ -380,11 +383,11 @@ impl Testbed {
         Ok(index)
     }
 
-    /// Sets the wall clock of one host's process (`m1`, `c0`) so many seconds off, running or not; its monotonic
-    /// clock goes on. Needs `clocks`.
+    /// Offsets the wall clock of one host's process (such as `m1` or `c0`) by `offset_s`, whether or not it is running.
+    /// Its monotonic clock is unaffected. Needs the `clocks` option.
     pub fn set_clock(&self, host: &str, offset_s: i64) -> Result<()> {
         ensure!(self.clocks, "this testbed was started without `clocks`");
-        // By rename: the library may read at any time.
+        // Replace the file atomically, because libfaketime may read it at any time.
         let (path, new) = (self.clock_file(host), self.clock_file(&format!("{host}.new")));
         std::fs::write(&new, format!("{offset_s:+}s\n"))?;
         std::fs::rename(new, path)?;
@@ -395,7 +398,8 @@ impl Testbed {
         self.dir().join(format!("clock-{host}"))
     }
 
-    /// libfaketime in front of the C library: per process, adjustable while it runs, and nothing in the product.
+    /// Preloads libfaketime into each process, so that its clock can be changed while it runs, with no support in the
+    /// product.
     fn give_clocks(&mut self) -> Result<()> {
         let library = walkdir::WalkDir::new(FAKETIME_DIR)
             .max_depth(3)
@@ -425,7 +429,7 @@ impl Testbed {
         Ok(())
     }
 
-    /// The test passed: nothing is kept. Without it the logs are.
+    /// Marks the test as passed, and removes the testbed. Without this call, the logs are kept.
     pub fn finish(mut self) {
         self.finished = true;
     }
@@ -494,7 +498,8 @@ fn memory(dir: &Path, bytes: u64) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// A folder of its own, on a disk of its own if `size` says so. Not the root of the disk: that holds `lost+found`.
+/// The path of a process's data directory, on a new disk if `size` is given. It is a subdirectory of that disk, because
+/// the disk's root has `lost+found`.
 fn folder(dir: &Path, name: &str, size: Option<u64>, disks: &mut Vec<Disk>) -> Result<PathBuf> {
     let Some(size) = size else {
         return Ok(dir.join(name));

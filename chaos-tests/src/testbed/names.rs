@@ -9,7 +9,8 @@ fn with_name(address: &str) -> String {
 }
 
 impl Testbed {
-    /// Masters and nodes know the masters by name. Call it after [`Testbed::allow_sickness`], before any process starts.
+    /// Makes masters and nodes address the masters by host name. Call it after [`Testbed::allow_sickness`], before any
+    /// process starts.
     pub fn use_host_names(&mut self) {
         self.has_names = true;
         let (file, cluster) = (self.name_fault_file().display().to_string(), &mut self.cluster);
@@ -35,7 +36,7 @@ impl Testbed {
         }
     }
 
-    /// Every look-up takes 5 s, and then fails if `fails`, until the returned file is removed.
+    /// Makes every DNS lookup take 5 s, and then fail if `fails`, until the returned file is removed.
     pub(crate) fn delay_lookups(&self, fails: bool) -> Result<PathBuf> {
         ensure!(self.has_names, "call use_host_names first");
         let file = self.name_fault_file();

@@ -19,7 +19,7 @@ pub struct Namespace {
 }
 
 impl Namespace {
-    /// Makes it.
+    /// Creates the namespace.
     pub fn create(name: &str) -> Result<Self> {
         command("ip", &["netns", "add", name], "")?;
         Ok(Self {
@@ -27,7 +27,7 @@ impl Namespace {
         })
     }
 
-    /// For `ip netns exec NAME …`.
+    /// The namespace's name, as used in `ip netns exec NAME …`.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -37,15 +37,16 @@ impl Namespace {
         File::open(&path).with_context(|| format!("the network namespace {} is gone", path.display()))
     }
 
-    /// The program that `command` starts will run in it.
+    /// Makes the program that `command` starts run in this namespace.
     pub fn enter_on_exec(&self, command: &mut Command) -> Result<()> {
         let file = self.open()?;
-        // SAFETY: setns is async-signal-safe; the closure owns the open file.
+        // SAFETY: the closure only calls setns, which is async-signal-safe and so may run between fork and exec. It
+        // owns `file`, so the descriptor stays open.
         unsafe { command.pre_exec(move || enter(&file)) };
         Ok(())
     }
 
-    /// Runs a tool of the system in it to its end.
+    /// Runs a system tool in this namespace, and waits for it to exit.
     pub fn run(&self, program: &str, args: &[&str], input: &str) -> Result<String> {
         let mut command = Command::new(program);
         command.args(args);
@@ -53,13 +54,13 @@ impl Namespace {
         finish(command, input).with_context(|| format!("in the network namespace {}", self.name))
     }
 
-    /// Runs lines of `ip` in it.
+    /// Runs a batch of `ip` commands in this namespace.
     pub fn ip(&self, lines: &[String]) -> Result<()> {
         command("ip", &["-n", &self.name, "-batch", "-"], &lines.join("\n"))?;
         Ok(())
     }
 
-    /// Runs lines of `tc` in it.
+    /// Runs a batch of `tc` commands in this namespace.
     pub fn tc(&self, lines: &[String]) -> Result<()> {
         command("tc", &["-n", &self.name, "-batch", "-"], &lines.join("\n"))?;
         Ok(())
@@ -75,7 +76,8 @@ impl Namespace {
             .thread_name(&self.name)
             .enable_all()
             .on_thread_start(move || {
-                // A thread in the wrong namespace would make a test pass for the wrong reason.
+                // Abort on failure, because a thread in the wrong namespace could make a test pass for the wrong
+                // reason.
                 if let Err(e) = enter(&file) {
                     eprintln!("cannot enter the network namespace {name}: {e}");
                     std::process::abort();
@@ -87,7 +89,8 @@ impl Namespace {
 }
 
 fn enter(namespace: &File) -> io::Result<()> {
-    // SAFETY: plain system call on an open file; it changes the calling thread only.
+    // SAFETY: `setns` takes no pointers, and the borrowed `namespace` keeps the descriptor open. It affects only the
+    // calling thread.
     match unsafe { libc::setns(namespace.as_raw_fd(), libc::CLONE_NEWNET) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),

@@ -1,11 +1,11 @@
-//! Hosts on one bridge: a network namespace each, shaped links, and filters that partition them.
+//! Hosts on one bridge, each with a network namespace, a shaped link, and packet filters for partitions.
 //!
-//! The bridge is in a namespace of its own, so the machine's packet filter sees nothing of what the hosts say to
-//! each other. The one thing in the default namespace is the *door*, a veth pair with the address `.1`, through
-//! which tests and people reach every host.
+//! The bridge has its own namespace, so the machine's packet filter does not see the traffic between hosts. The only
+//! thing in the default namespace is the *door*, a veth pair with the address `.1`, through which tests and people
+//! reach every host.
 //!
-//! Filters act where packets arrive (the input hook of the receiver): the sender cannot tell a lost packet from a
-//! slow one, and connections that exist are cut too. [`Rule::Refuse`] answers instead, like a firewall that rejects.
+//! Filters drop packets at the receiver's input hook. So the sender cannot tell a lost packet from a slow one, and
+//! existing connections are cut too. [`Rule::Refuse`] responds instead, like a firewall that rejects.
 
 use super::{namespace::Namespace, namespace::command, run::Run};
 use anyhow::{Context, Result, ensure};
@@ -16,58 +16,59 @@ use std::{
 };
 use tokio::runtime::Runtime;
 
-/// Packets of proxies carry this mark, so that what they send is not sent to them again.
+/// The firewall mark on the proxies' own packets, which keeps them from being redirected to the proxy again.
 pub(super) const PROXY_MARK: u32 = 0x6d63;
 /// How long a packet may wait in a shaped link's queue.
 const QUEUE_MS: u64 = 50;
-/// Least burst of a token bucket, in bytes: two whole segmentation-offload packets.
+/// The minimum burst of a token bucket, in bytes, which is two whole segmentation-offload packets.
 const LEAST_BURST_BYTES: u64 = 128 << 10;
 
 /// What a host's packet filter does.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// Drops all that comes from this host.
+    /// Drops all packets from `from`.
     Drop {
         /// The sender.
         from: Ipv4Addr,
     },
-    /// Refuses all that comes from this host: TCP with a reset, the rest with an ICMP message.
+    /// Rejects all packets from `from`: TCP with a reset, and others with an ICMP message.
     Refuse {
         /// The sender.
         from: Ipv4Addr,
     },
-    /// Refuses with a reset what this host sends to another over TCP, so that both its connections there and the other's
-    /// to it are closed here, and no new ones come about.
+    /// Rejects outgoing TCP packets to `to` with a reset. This closes the local end of every connection with that host,
+    /// whichever side opened it, and prevents new ones.
     RefuseTo {
         /// The receiver.
         to: Ipv4Addr,
     },
-    /// Refuses with a reset what comes from this host for one port; what this host dialled there goes on.
+    /// Rejects packets from `from` to one local port with a reset. Connections that this host opened to `from` still
+    /// work.
     RefusePort {
         /// The sender.
         from: Ipv4Addr,
         /// The port.
         port: u16,
     },
-    /// Drops all that comes in and all that goes out: a cable that is pulled.
+    /// Drops all incoming and outgoing packets, like a pulled cable.
     Unplug,
-    /// Drops a share of all that comes in.
+    /// Drops a share of the incoming packets.
     Lose {
-        /// 0 to 100.
+        /// The percentage of packets to drop, from 0 to 100.
         percent: u8,
     },
-    /// Sends this host's new connections to an address to a local port instead, and resets the old ones.
+    /// Redirects this host's new connections to `to` to a local port, and resets the existing ones.
     Redirect {
-        /// What is dialled.
+        /// The original destination.
         to: SocketAddrV4,
-        /// Where a proxy listens.
+        /// The local port on which the proxy listens.
         port: u16,
     },
 }
 
 /// One host.
 pub struct Host {
-    /// `m1`, `c0`, `lb`, `src`.
+    /// The host's name, such as `m1`, `c0`, `lb` or `src`.
     pub name: String,
     /// Its address.
     pub address: Ipv4Addr,
@@ -78,7 +79,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// Runs futures of the test on this host: sockets that they make are in its namespace.
+    /// A runtime for running the test's futures on this host. The sockets that they create are in its namespace.
     pub fn runtime(&mut self) -> Result<&tokio::runtime::Handle> {
         if self.runtime.is_none() {
             self.runtime = Some(self.namespace.runtime()?);
@@ -94,14 +95,14 @@ impl Host {
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // Waiting for it is not allowed in asynchronous code.
+        // Shut down in the background, because asynchronous code must not block on dropping a runtime.
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
         }
     }
 }
 
-/// Replaces the whole table in one transaction.
+/// Renders the rules as an nftables script that replaces the whole table in one transaction.
 fn render(rules: &BTreeMap<u64, Rule>) -> String {
     let (mut input, mut nat, mut output) = (String::new(), String::new(), String::new());
     for rule in rules.values() {
@@ -130,7 +131,7 @@ fn render(rules: &BTreeMap<u64, Rule>) -> String {
                     nat,
                     "meta mark != {PROXY_MARK} ip daddr {ip} tcp dport {to_port} redirect to :{port}"
                 );
-                // What still goes there itself was connected before.
+                // A packet that was not redirected belongs to an older connection, so reset it.
                 writeln!(
                     output,
                     "meta mark != {PROXY_MARK} ip daddr {ip} tcp dport {to_port} reject with tcp reset"
@@ -146,19 +147,19 @@ fn render(rules: &BTreeMap<u64, Rule>) -> String {
     )
 }
 
-/// What a host's link carried since it was made, in bytes of frames (headers included; a segmentation-offload packet
-/// has one header) that got through the shaped queues.
+/// The bytes that have passed through a host's shaped link since it was created. They include frame headers, of which a
+/// segmentation-offload packet has one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// By the host.
+    /// The bytes that the host sent.
     pub sent_bytes: u64,
-    /// By the host.
+    /// The bytes that the host received.
     pub received_bytes: u64,
 }
 
 impl std::ops::Sub for Traffic {
     type Output = Self;
-    /// Between two looks, the later one first.
+    /// The traffic since the `earlier` sample.
     fn sub(self, earlier: Self) -> Self {
         Self {
             sent_bytes: self.sent_bytes.saturating_sub(earlier.sent_bytes),
@@ -167,7 +168,7 @@ impl std::ops::Sub for Traffic {
     }
 }
 
-/// By the names of the bridge's ports: what a port receives is what its host sent.
+/// Parses the counters of the bridge's ports, by port name. What a port receives is what its host sent.
 fn parse_traffic(links: &str) -> Result<BTreeMap<String, Traffic>> {
     let links: serde_json::Value = serde_json::from_str(links).context("'ip -json' gave no JSON")?;
     let links = links.as_array().context("'ip -json' gave no list")?;
@@ -195,12 +196,13 @@ pub struct Network {
     door: Ipv4Addr,
     hosts: BTreeMap<String, Host>,
     next_rule: u64,
-    /// Of the names of namespaces.
+    /// The prefix of the namespaces' names.
     name_prefix: String,
 }
 
 impl Network {
-    /// Makes the bridge, the door and the hosts: (name, last byte of the address).
+    /// Creates the bridge, the veth pair to the default namespace, and the hosts. Each host is given as its name and
+    /// the last byte of its address.
     pub fn create(run: &Run, hosts: &[(String, u8)]) -> Result<Self> {
         let number = run.number();
         let prefix = [198, 18 + (number >> 8) as u8, number as u8];
@@ -306,7 +308,7 @@ impl Network {
         Ok(traffic)
     }
 
-    /// Gives a host's link a rate in both directions; `None` takes it away.
+    /// Limits a host's link to this rate in both directions. `None` removes the limit.
     pub fn shape(&self, name: &str, bits_per_second: Option<u64>) -> Result<()> {
         let host = self.host(name)?;
         for (namespace, device) in [(&host.namespace, "eth0"), (&self.bridge, name)] {
@@ -318,7 +320,7 @@ impl Network {
                     )])?;
                 }
                 None => {
-                    // There may be none.
+                    // Ignore the error, because the link may have no qdisc.
                     let _ = namespace.tc(&[format!("qdisc del dev {device} root")]);
                 }
             }
@@ -329,11 +331,11 @@ impl Network {
     /// Caps each flow that a host serves. Flows are told apart by eight bits of the destination port, so two
     /// occasionally share one cap. Rates are in bits per second.
     pub fn cap_flows(&self, name: &str, link: u64, cap: u64) -> Result<()> {
-        // Linux prefers even ephemeral ports.
+        // Match bits 1 to 8 of the port, because Linux prefers even ephemeral ports.
         let ports = (0..256).map(|n| format!("dport {} 0x1fe", 2 * n));
         self.cap_classes(name, link, cap, ports)?;
-        // The connections that it dials all have one destination port. Their requests and acknowledgments must not
-        // share a single flow's cap.
+        // The host's outgoing connections all have the same destination port. Give them their own class, so that their
+        // requests and acknowledgments do not share a single flow's cap.
         let port = super::DATA_PORT;
         self.host(name)?.namespace.tc(&[
             format!("class add dev eth0 parent 1:1 classid 1:fff htb rate {cap}bit ceil {link}bit quantum 65536"),
@@ -380,7 +382,7 @@ impl Network {
         Ok(())
     }
 
-    /// Adds a rule on the receiver `at`; the token takes it away again.
+    /// Adds a rule on the host `at`. Returns a token for [`Self::remove_rules`].
     pub fn add_rule(&mut self, at: &str, rule: Rule) -> Result<u64> {
         let token = self.next_rule;
         self.next_rule += 1;
@@ -390,7 +392,7 @@ impl Network {
         Ok(token)
     }
 
-    /// Takes rules away; unknown tokens are fine.
+    /// Removes the rules with these tokens. Unknown tokens are ignored.
     pub fn remove_rules(&mut self, tokens: &[u64]) -> Result<()> {
         for host in self.hosts.values_mut() {
             let before = host.rules.len();
@@ -402,19 +404,19 @@ impl Network {
         Ok(())
     }
 
-    /// One way: nothing that `from` sends reaches `to`.
+    /// Cuts one direction, so that nothing that `from` sends reaches `to`.
     pub fn cut(&mut self, from: &str, to: &str) -> Result<u64> {
         let from = self.host(from)?.address;
         self.add_rule(to, Rule::Drop { from })
     }
 
-    /// Both ways.
+    /// Cuts the link between two hosts in both directions.
     pub fn cut_both(&mut self, a: &str, b: &str) -> Result<Vec<u64>> {
         Ok(vec![self.cut(a, b)?, self.cut(b, a)?])
     }
 
-    /// No host of one group reaches a host of another; hosts in no group reach all. A host in several groups
-    /// reaches all of them (a bridge).
+    /// Partitions the network, so that no host of one group reaches a host of another. Hosts in no group reach all
+    /// hosts, and a host in several groups reaches each of those groups.
     pub fn partition(&mut self, groups: &[&[&str]]) -> Result<Vec<u64>> {
         let mut names: Vec<&str> = groups.iter().copied().flatten().copied().collect();
         names.sort_unstable();
@@ -431,12 +433,12 @@ impl Network {
         Ok(tokens)
     }
 
-    /// Cuts one host off from everybody, the door too, both ways in the same moment.
+    /// Cuts one host off from all others and from the test process, in both directions simultaneously.
     pub fn isolate(&mut self, name: &str) -> Result<u64> {
         self.add_rule(name, Rule::Unplug)
     }
 
-    /// Takes all rules away.
+    /// Removes all rules.
     pub fn heal(&mut self) -> Result<()> {
         for host in self.hosts.values_mut() {
             if !host.rules.is_empty() {
@@ -448,12 +450,12 @@ impl Network {
     }
 }
 
-/// 4 ms at the rate: a timer of 250 Hz must not lower it.
+/// The token bucket's burst size: 4 ms of traffic, so that a 250 Hz kernel timer does not reduce the rate.
 fn burst_bytes(bits_per_second: u64) -> u64 {
     (bits_per_second / 8 / 250).max(LEAST_BURST_BYTES)
 }
 
-/// `400mbit`, `1gbit`, `800kbit`, `1000000` (bits) as bits per second, in `tc`'s units.
+/// Parses a rate in `tc`'s units, such as `400mbit`, `1gbit`, `800kbit` or a plain number, into bits per second.
 pub fn parse_rate(text: &str) -> Result<u64, String> {
     let with_unit = || mooncake_runtime::units::rate(text).ok()?.checked_mul(8);
     match text.parse().ok().or_else(with_unit) {
@@ -477,7 +479,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_receives_what_its_host_sends() {
+    fn parse_traffic_counts_bridge_port_rx_as_bytes_sent_by_host() {
         let links = r#"[{"ifname": "c0", "stats64": {"rx": {"bytes": 7, "packets": 1}, "tx": {"bytes": 5, "packets": 1}}}]"#;
         let traffic = parse_traffic(links).unwrap();
         let c0 = Traffic {
@@ -489,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_replaced_as_a_whole() {
+    fn rendered_rules_replace_the_whole_nftables_table() {
         let rule = Rule::Drop {
             from: Ipv4Addr::new(198, 18, 0, 11),
         };

@@ -1,13 +1,13 @@
-//! The life of one run: its number, its folder, and the removal of all it made, whatever happens.
+//! One run of the testbed: its number, its directory, and the removal of everything that it created.
 //!
-//! A run is a file `/run/mooncake-testbed/<number>.json` that names its owner (process id and start time, so that
-//! a reused id is not taken for it) and its folder. Everything else follows from the number: network namespaces
-//! are `mt<number>-…`, the one interface in the default namespace is `mt<number>`, mounts are below the folder.
-//! So anybody can remove what a dead owner left, and [`Run::begin`] does it every time.
+//! A run is recorded in `/run/mooncake-testbed/<number>.json`, which names its directory and its owner (by process id
+//! and start time, to detect a reused id). Everything else follows from the number: the network namespaces are
+//! `mt<number>-…`, the one interface in the default namespace is `mt<number>`, and mounts are below the directory. So
+//! any process can remove what a dead owner left, and [`Run::begin`] does that every time.
 //!
-//! A run is removed when it is dropped, on SIGINT and SIGTERM, and after SIGKILL by the next run or `testbed clean`
-//! (its processes end with it at once, the kernel sees to that).
-//! Not guaranteed: that a process which left its namespace or ignores its death signal is found.
+//! A run is removed when it is dropped, and on SIGINT and SIGTERM. After SIGKILL, the kernel kills its processes
+//! immediately, and the next run or `testbed clean` removes the rest. A process that has left its namespace or ignores
+//! its parent-death signal may not be found.
 
 use super::namespace::command;
 use anyhow::{Context, Result, bail, ensure};
@@ -21,23 +21,23 @@ use std::{
 };
 
 const REGISTRY: &str = "/run/mooncake-testbed";
-/// 198.18.0.0/15 (RFC 2544, for tests of network devices) holds this many networks of 256 addresses.
+/// The maximum number of runs, which is the number of /24 networks in 198.18.0.0/15 (reserved for tests by RFC 2544).
 const RUNS: u16 = 512;
 
 /// Runs of this process that are not removed yet.
 static LIVE: Mutex<BTreeMap<u16, PathBuf>> = Mutex::new(BTreeMap::new());
 
-/// What a program still wants to do when a signal ends it.
+/// A callback that runs when a signal ends the program.
 type LastWords = Box<dyn FnOnce() + Send>;
 static LAST_WORDS: Mutex<Option<LastWords>> = Mutex::new(None);
 
-/// SIGINT and SIGTERM do this before they remove this process's runs and end it: print what was measured so far. It
-/// must not wait for other threads. Replaces an earlier one.
+/// Sets a callback that runs on SIGINT or SIGTERM, before this process removes its runs and exits, for example to print
+/// partial results. It must not wait for other threads. It replaces any earlier callback.
 pub fn before_removal(words: impl FnOnce() + Send + 'static) {
     *LAST_WORDS.lock() = Some(Box::new(words));
 }
 
-/// A number and a folder that nobody else has.
+/// A run's exclusive claim on a number and a directory.
 #[derive(Debug)]
 pub struct Run {
     number: u16,
@@ -62,7 +62,8 @@ impl Run {
             let dir = std::env::temp_dir().join(format!("mooncake-testbed-{number}"));
             let owner = json!({"pid": me, "start_time": start_time(me), "dir": dir});
             fs::write(&ours, owner.to_string())?;
-            // A link appears with its content or not at all, and only for one.
+            // Claim the number with a hard link, which appears atomically with its content and succeeds for only one
+            // process.
             let claimed = fs::hard_link(&ours, record(number));
             fs::remove_file(&ours)?;
             match claimed {
@@ -84,17 +85,17 @@ impl Run {
         bail!("all {RUNS} runs of this machine are taken: see {REGISTRY}")
     }
 
-    /// Its number.
+    /// The run's number.
     pub fn number(&self) -> u16 {
         self.number
     }
 
-    /// Its folder.
+    /// The run's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The name of something of this run: an interface name, so at most 15 bytes.
+    /// Prefixes `what` with the run's name. The result may name an interface, so it must fit in 15 bytes.
     pub fn name(&self, what: &str) -> String {
         format!("{}-{what}", prefix(self.number))
     }
@@ -104,7 +105,7 @@ impl Run {
         prefix(self.number)
     }
 
-    /// Leaves the folder when the run is removed.
+    /// Keeps the directory when the run is removed.
     pub fn keep_folder(&mut self) {
         self.keep = true;
     }
@@ -112,7 +113,7 @@ impl Run {
 
 impl Drop for Run {
     fn drop(&mut self) {
-        // The signal thread may have been first.
+        // The signal thread may already have removed the run.
         if LIVE.lock().remove(&self.number).is_some()
             && let Err(e) = remove(self.number, &self.dir, self.keep)
         {
@@ -129,8 +130,8 @@ fn record(number: u16) -> PathBuf {
     Path::new(REGISTRY).join(format!("{number}.json"))
 }
 
-/// Waits for the turn to make and to remove runs: two who remove the same dead run at once, or one who reads a record
-/// that is being written, would fail over each other. It ends with the file.
+/// Takes the machine-wide lock for creating and removing runs, which is held until the file is dropped. Without it, two
+/// processes could remove the same dead run, or one could read a record that is being written.
 fn turn() -> Result<File> {
     fs::create_dir_all(REGISTRY).with_context(|| format!("cannot make {REGISTRY}: is this root?"))?;
     let file = File::create(Path::new(REGISTRY).join("turn"))?;
@@ -138,7 +139,7 @@ fn turn() -> Result<File> {
     Ok(file)
 }
 
-/// Removes every run whose owner is dead; their numbers.
+/// Removes every run whose owner is dead, and returns their numbers.
 pub fn clean() -> Result<Vec<u16>> {
     let _turn = turn()?;
     clean_in_turn()
@@ -179,11 +180,11 @@ pub fn runs() -> Result<Vec<(u16, Value)>> {
 /// When a process started, in ticks since boot; `None` if there is none.
 fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name, in parentheses, may hold anything; field 22 is the 20th after it (proc_pid_stat(5)).
+    // The process name, in parentheses, may contain any character. Field 22 is the 20th after it; see proc_pid_stat(5).
     stat.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
 }
 
-/// Processes, mounts, namespaces, folder, record, in this order.
+/// Removes the run's processes, mounts, namespaces, directory and record, in this order.
 fn remove(number: u16, dir: &Path, keep: bool) -> Result<()> {
     let ours = format!("{}-", prefix(number));
     let namespaces: Vec<String> = fs::read_dir("/run/netns")
@@ -206,14 +207,15 @@ fn remove(number: u16, dir: &Path, keep: bool) -> Result<()> {
         crate::disk::thaw(&mount);
         crate::disk::unthrottle(&mount);
         let path = mount.display().to_string();
-        // Lazily, if a killed process is still on its way out.
+        // Fall back to a lazy unmount, in case a killed process has not exited yet.
         let unmounted = command("umount", &[&path], "").or_else(|_| command("umount", &["-l", &path], ""));
-        // Whoever mounted it may have been faster, where a signal removes the run beside its owner.
+        // Ignore the error if the mount is gone. When the signal thread removes the run, the mount's owner may unmount
+        // it first.
         if unmounted.is_err() && mounts_below(dir)?.contains(&mount) {
             unmounted?;
         }
     }
-    // Gone with its namespace too, but some time later.
+    // Delete the interface now. It would also disappear with its namespace, but only after a delay.
     let _ = command("ip", &["link", "del", &prefix(number)], "");
     for namespace in &namespaces {
         command("ip", &["netns", "del", namespace], "")?;
@@ -230,7 +232,7 @@ fn remove(number: u16, dir: &Path, keep: bool) -> Result<()> {
     }
 }
 
-/// Deepest last mounted first.
+/// The mount points below `dir`, most recently mounted first.
 fn mounts_below(dir: &Path) -> Result<Vec<PathBuf>> {
     let mut found: Vec<PathBuf> = fs::read_to_string("/proc/self/mounts")?
         .lines()
@@ -242,7 +244,7 @@ fn mounts_below(dir: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Once per process: SIGINT and SIGTERM remove all runs of this process and end it, as they would without us.
+/// Installs, once per process, a handler that removes all of its runs on SIGINT or SIGTERM and then exits.
 fn remove_on_signals() -> Result<()> {
     static ONCE: Once = Once::new();
     let mut started = Ok(());
@@ -277,14 +279,14 @@ fn wait_for_signal() {
     if let Some(words) = LAST_WORDS.lock().take() {
         words();
     }
-    // Held to the end: nobody begins or drops a run any more.
+    // Hold the lock until the process exits, so that no other thread begins or drops a run.
     let mut live = LIVE.lock();
     for (number, dir) in std::mem::take(&mut *live) {
         if let Err(e) = remove(number, &dir, false) {
             eprintln!("testbed {number}: not all of it could be removed: {e:#}");
         }
     }
-    // _exit: destructors of other threads would work on what is gone.
-    // SAFETY: ends the process, touches nothing.
+    // Use `_exit`, because destructors would operate on resources that were just removed.
+    // SAFETY: `_exit` takes no pointers, and ends the process without running any more of its code.
     unsafe { libc::_exit(code) }
 }

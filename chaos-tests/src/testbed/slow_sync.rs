@@ -12,11 +12,11 @@ const LIBRARY: &str = "slow_sync.so";
 const DELAY_PREFIX: &str = "sync-delay-";
 const WRITE_COUNTER: &str = "delayed-write-bytes";
 
-/// The directory that has the library and the delays.
+/// The directory that has the preloaded library and the files that set the delays.
 pub struct SlowSyncs(pub PathBuf);
 
 impl SlowSyncs {
-    /// Needs `cc`.
+    /// Compiles the library into `dir`. Needs `cc`.
     pub fn build(dir: &Path) -> Result<Self> {
         let library = dir.join(LIBRARY).display().to_string();
         command(
@@ -27,7 +27,7 @@ impl SlowSyncs {
         Ok(Self(dir.into()))
     }
 
-    /// Call it before starting the process.
+    /// Preloads the library into the process. Call it before starting the process.
     pub fn preload(&self, process: &mut Process) {
         let [library, prefix] = [LIBRARY, DELAY_PREFIX].map(|name| self.0.join(name).display().to_string());
         process.preload(&library);

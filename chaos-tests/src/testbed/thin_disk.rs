@@ -26,7 +26,7 @@ pub fn mount(path: &Path, size_bytes: u64) -> Result<()> {
     let device = command("losetup", &["--find", "--show", "--sector-size=4096", &image], "")?;
     let mounted = command("mkfs.xfs", &["-qK", "-lsize=64m", device.trim()], "")
         .and_then(|_| command("mount", &[device.trim(), &path.to_string_lossy()], ""));
-    // This takes effect at the unmount.
+    // The detach takes effect only when the disk is unmounted.
     command("losetup", &["--detach", device.trim()], "")?;
     mounted.map(drop)
 }

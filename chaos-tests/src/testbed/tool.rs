@@ -1,4 +1,4 @@
-//! A program of the system on one host of a testbed.
+//! Runs an external program on one host of a testbed.
 
 use super::Namespace;
 use anyhow::{Context, Result, ensure};
@@ -12,11 +12,12 @@ use std::{
 };
 use tokio::process::{Child, ChildStdin, ChildStdout};
 
-/// How long until a server listens, on a busy machine.
+/// The timeout for a server to start listening, on a busy machine.
 const LISTENS_WITHIN: Duration = Duration::from_secs(30);
 const LOG_TAIL_BYTES: usize = 2000;
 
-/// It is killed when this is dropped, and by the kernel when the thread that started it ends.
+/// A running external program. It is killed when this is dropped, and by the kernel when the thread that started it
+/// ends.
 #[derive(Debug)]
 pub struct Tool {
     name: String,
@@ -24,32 +25,32 @@ pub struct Tool {
     log: PathBuf,
 }
 
-/// How one is started; what it complains about goes to `<dir>/<name>.log`.
+/// The parameters for starting a [`Tool`]. Its standard error goes to `<dir>/<name>.log`.
 pub struct Start<'a> {
-    /// Where it runs.
+    /// The network namespace in which the program runs.
     pub namespace: &'a Namespace,
-    /// For its log.
+    /// The directory for its log.
     pub dir: &'a Path,
-    /// For messages.
+    /// The name used in error messages and for the log file.
     pub name: String,
-    /// Found on the PATH.
+    /// The program, which is looked up on the `PATH`.
     pub program: &'a str,
     /// Its arguments.
     pub args: Vec<String>,
-    /// Nothing, or the end of a pipe.
+    /// The program's standard input: null, or a pipe.
     pub stdin: Stdio,
-    /// Whether its output is read here, see [`Tool::stdout`]; else it goes to the log.
+    /// Whether its standard output is piped to [`Tool::stdout`]. Otherwise, it goes to the log.
     pub piped: bool,
 }
 
 impl Tool {
-    /// Starts it.
+    /// Starts the program.
     pub fn start(start: Start<'_>) -> Result<Self> {
         let log = start.dir.join(format!("{}.log", start.name));
         let file = File::options().create(true).append(true).open(&log)?;
         let mut command = Command::new(start.program);
         for (name, _) in std::env::vars_os() {
-            // A proxy would be another way than the links.
+            // Remove proxy settings, because a proxy would bypass the testbed's links.
             if name.to_string_lossy().to_ascii_uppercase().ends_with("_PROXY") {
                 command.env_remove(name);
             }
@@ -64,7 +65,7 @@ impl Tool {
             .stdout(stdout)
             .stderr(file);
         start.namespace.enter_on_exec(&mut command)?;
-        // SAFETY: prctl is async-signal-safe.
+        // SAFETY: the closure only calls prctl, which is async-signal-safe and so may run between fork and exec.
         unsafe {
             command.pre_exec(|| {
                 let signal = Some(rustix::process::Signal::KILL);
@@ -83,19 +84,19 @@ impl Tool {
         })
     }
 
-    /// What it prints, if it is read here and was not taken yet.
+    /// Takes the program's standard output. Fails if it is not piped, or was already taken.
     pub fn stdout(&mut self) -> Result<ChildStdout> {
         let stdout = self.child.stdout.take();
         stdout.with_context(|| format!("the output of {} is not read here", self.name))
     }
 
-    /// What it is told, if that is a pipe and was not taken yet.
+    /// Takes the program's standard input. Fails if it is not piped, or was already taken.
     pub fn stdin(&mut self) -> Result<ChildStdin> {
         let stdin = self.child.stdin.take();
         stdin.with_context(|| format!("{} is told nothing from here", self.name))
     }
 
-    /// Of its process.
+    /// The process id. Fails if the program is known to have exited.
     pub fn pid(&self) -> Result<u32> {
         let pid = self.child.id();
         pid.with_context(|| format!("{} ended{}", self.name, self.said()))
@@ -106,7 +107,7 @@ impl Tool {
         &self.name
     }
 
-    /// Waits for its end, which must be a good one.
+    /// Waits for the program to exit, and fails unless it succeeded.
     pub async fn finished(&mut self) -> Result<()> {
         let status = self.child.wait().await?;
         ensure!(
@@ -118,7 +119,7 @@ impl Tool {
         Ok(())
     }
 
-    /// Kills it and waits until it is gone.
+    /// Kills the program, and waits until it has exited.
     pub async fn stop(mut self) -> Result<()> {
         Ok(self.child.kill().await?)
     }
@@ -136,7 +137,7 @@ impl Tool {
             }
             let pid = self.pid()?;
             for table in ["tcp", "tcp6"] {
-                // Of its own namespace. There may be no IPv6.
+                // These tables list the sockets of the program's own namespace. `tcp6` may not exist.
                 let table = std::fs::read_to_string(format!("/proc/{pid}/net/{table}")).unwrap_or_default();
                 if listens_on(&table, port) {
                     return Ok(());
@@ -148,7 +149,7 @@ impl Tool {
         }
     }
 
-    /// The end of its log, for messages.
+    /// The end of the program's log, for error messages.
     pub fn said(&self) -> String {
         let log = std::fs::read(&self.log).unwrap_or_default();
         let tail = &log[log.len().saturating_sub(LOG_TAIL_BYTES)..];
@@ -159,9 +160,9 @@ impl Tool {
     }
 }
 
-/// Of `/proc/net/tcp`.
+/// Whether `table`, the content of `/proc/net/tcp`, has a socket that listens on `port`.
 fn listens_on(table: &str, port: u16) -> bool {
-    /// TCP_LISTEN.
+    /// The code of the state `TCP_LISTEN`.
     const LISTEN: &str = "0A";
     table.lines().skip(1).any(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
@@ -176,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_listener_listens() {
+    fn listens_on_matches_only_sockets_in_listen_state() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue\n   \
                      0: 00000000:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0\n   \
                      1: 0100007F:1AE1 0100007F:1F91 01 00000000:00000000 00:00000000 00000000     0\n";

@@ -1,8 +1,8 @@
-//! A wire that damages, delays or stalls what goes over it: a proxy in the namespace of the dialling host, put under
-//! its connections by the packet filter, so that neither end is configured for it.
+//! A wire: a TCP proxy that corrupts, delays or stalls traffic. It runs in the connecting host's namespace, where the
+//! packet filter redirects connections to it, so neither end needs configuration.
 //!
-//! Faults act on what the dialled end sends (for a peer's data port: the model's bytes); the other direction is
-//! only delayed. They stand for what netem does where the kernel has it.
+//! Corruption applies only to what the server sends, which for a peer's data port is the model's bytes. Delays and
+//! stalls apply to both directions. These faults replace netem, which not every kernel has.
 
 use super::network::PROXY_MARK;
 use anyhow::{Context, Result};
@@ -26,29 +26,29 @@ use tokio::{
 };
 
 const READ_BYTES: usize = 64 << 10;
-/// Reads on their way through a delay, per direction: 16 MiB.
+/// The most reads that are queued for a delay in each direction, which is up to 16 MiB.
 const IN_FLIGHT: usize = 256;
-/// How often a stalled wire looks whether it may go on.
+/// The interval at which a stalled proxy checks whether the stall has ended.
 const STALL_POLL: Duration = Duration::from_millis(10);
 
-/// What a wire does.
+/// The fault that a [`Wire`] applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WireFault {
-    /// Nothing.
+    /// Forwards traffic unchanged.
     None,
-    /// Flips one bit every so many bytes, so many times in all.
+    /// Flips single bits at regular intervals.
     FlipBits {
-        /// Bytes of one connection between two flips (and before the first, so that the hello is spared).
+        /// The bytes of one connection between two flips, and before the first, so that the handshake stays intact.
         every_bytes: u64,
-        /// Flips in all, over all connections.
+        /// The total number of flips, over all connections.
         times: u64,
     },
-    /// Each direction takes so much longer.
+    /// Delays the traffic in each direction.
     Delay {
-        /// Milliseconds.
+        /// The delay in milliseconds.
         ms: u64,
     },
-    /// Nothing goes on; connections stay open.
+    /// Forwards nothing, but keeps connections open.
     Stall,
 }
 
@@ -59,7 +59,7 @@ struct Shared {
     connections: AtomicU64,
 }
 
-/// See the module docs. It ends when dropped, with all its connections.
+/// A running proxy that injects faults. Dropping it stops the proxy and closes all of its connections.
 #[derive(Debug)]
 pub struct Wire {
     /// Local port of the proxy.
@@ -69,7 +69,7 @@ pub struct Wire {
 }
 
 impl Wire {
-    /// Listens on the host of `runtime` and passes connections on to `to`.
+    /// Listens on the host of `runtime`, and forwards connections to `to`.
     pub(super) async fn start(runtime: &Handle, to: SocketAddrV4) -> Result<Self> {
         let shared = Arc::new(Shared {
             fault: Mutex::new(WireFault::None),
@@ -83,7 +83,7 @@ impl Wire {
             let port = listener.as_ref().map(TcpListener::local_addr);
             let _ = tell.send(port.map_err(|e| e.to_string()));
             let Ok(listener) = listener else { return };
-            // Ends with its connections, all at once.
+            // Aborting this task drops the `JoinSet`, which closes all connections.
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((inner, _)) = listener.accept().await {
                 while connections.try_join_next().is_some() {}
@@ -100,7 +100,7 @@ impl Wire {
         })
     }
 
-    /// From now on, on existing connections too.
+    /// Applies this fault from now on, including to existing connections.
     pub fn set(&self, fault: WireFault) {
         *self.shared.fault.lock() = fault;
     }
@@ -136,7 +136,8 @@ async fn carry(inner: TcpStream, to: SocketAddrV4, shared: Arc<Shared>) {
 async fn dial(to: SocketAddrV4) -> Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     let mark = PROXY_MARK;
-    // SAFETY: the option takes a u32 of that size.
+    // SAFETY: `SO_MARK` takes a `u32`. The pointer refers to the local `mark`, which outlives the call and is only
+    // read, and the length is its size. `socket` keeps the descriptor open.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -152,7 +153,7 @@ async fn dial(to: SocketAddrV4) -> Result<TcpStream> {
     Ok(socket.connect(to.into()).await?)
 }
 
-/// Bytes through a queue, so that a delay costs time and no throughput.
+/// Copies one direction of a connection through a queue, so that a delay adds latency without reducing throughput.
 async fn pump(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
@@ -203,8 +204,8 @@ async fn pump(
     tokio::join!(read, write);
 }
 
-/// Flips the lowest bit of every byte whose position in the connection is a multiple of `every` (but 0), as long
-/// as `may` says so.
+/// Flips the lowest bit of every byte whose position in the connection is a nonzero multiple of `every`, as long as
+/// `may` returns true. `at` is the position of `bytes`.
 fn flip(bytes: &mut [u8], at: u64, every: u64, may: impl Fn() -> bool) {
     let every = every.max(1);
     let mut next = at.div_ceil(every).max(1) * every;
@@ -222,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bits_flip_at_the_same_places_however_the_bytes_are_cut() {
+    fn flipped_positions_do_not_depend_on_read_boundaries() {
         for cut in [1, 3, 7, 10, 100] {
             let mut all = [0u8; 100];
             let mut at = 0;

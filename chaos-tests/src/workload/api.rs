@@ -11,7 +11,7 @@ use tokio::time::sleep;
 const RETRY: Duration = Duration::from_millis(50);
 
 pub(super) enum Outcome {
-    /// With the response's body, unless the request was refused.
+    /// A master decided the request. This has the response's body, or `None` if the request was refused.
     Decided(Option<Value>),
     /// The request may still take effect.
     Unknown,
@@ -50,7 +50,8 @@ impl Scene {
         Ok(list.models.pop())
     }
 
-    /// POSTs `body`, or GETs, until a master decides. Returns `None` if the request was refused.
+    /// POSTs `body`, or GETs without one, and retries until a master decides the request. Returns `None` if it was
+    /// refused.
     pub(super) async fn call(&self, path: &str, body: Option<&Value>) -> Result<Option<Value>> {
         let method = if body.is_some() { Method::POST } else { Method::GET };
         self.send(method, path, body).await

@@ -1,4 +1,4 @@
-//! Hashes every folder as soon as an answer calls it staged.
+//! Hashes every directory as soon as a response reports it as staged.
 
 use super::library::Library;
 use crate::{
@@ -16,24 +16,24 @@ use std::{
 };
 use tokio::{sync::Semaphore, task::JoinSet};
 
-/// Folders hashed at once: the processes under test want the CPUs too.
+/// The number of directories hashed concurrently. It is low, to leave CPU time for the processes under test.
 const AT_ONCE: usize = 2;
-/// How long a disk may be away: longer than any nemesis takes it.
+/// How long to wait for an unavailable disk, which is longer than any injected fault lasts.
 const UNREADABLE: Duration = Duration::from_secs(60);
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Who looks.
+/// Hashes staged directories in the background, and records the results in the history.
 pub struct Auditor {
     library: Arc<Library>,
     history: Arc<History>,
-    /// (node, folder, attempt that staged it), each looked at once.
+    /// The node, directory and staging attempt of every audit so far. Each combination is audited once.
     seen: Mutex<BTreeSet<(String, String, u64)>>,
     looks: Mutex<JoinSet<()>>,
     turns: Arc<Semaphore>,
 }
 
 impl Auditor {
-    /// Looks at models of this library.
+    /// Creates an auditor that compares directories with the models of this library.
     pub fn new(library: Arc<Library>, history: Arc<History>) -> Self {
         Self {
             library,
@@ -44,7 +44,8 @@ impl Auditor {
         }
     }
 
-    /// Looks, in the background, at what this snapshot calls staged and nobody has looked at.
+    /// Starts a background audit of each placement that this job status reports as staged, unless it was already
+    /// audited.
     pub fn look(&self, seen: &JobSeen) {
         for p in &seen.placements {
             let (PlacementState::Staged, Some(path)) = (p.state, &p.local_path) else {
@@ -71,12 +72,12 @@ impl Auditor {
                     fault,
                 }));
             });
-            // A panic there is a missing record, which the checker reports.
+            // Ignore a panic. It leaves the audit's record missing, which the checker reports.
             let _ = looked.await;
         });
     }
 
-    /// Waits until every look is over.
+    /// Waits until every audit has finished.
     pub async fn settle(&self) -> Result<()> {
         let mut looks = std::mem::take(&mut *self.looks.lock());
         while let Some(done) = looks.join_next().await {
@@ -105,8 +106,8 @@ pub(super) fn while_disk_is_away<T>(
     }
 }
 
-/// What is wrong with a final folder: `<root>/<provider>/<model_id>/<revision>/<format>`.
-/// An error says that nothing can be said: a folder that is not there, or a disk.
+/// Describes what is wrong with the staged directory `<root>/<provider>/<model_id>/<revision>/<format>`, if anything.
+/// Returns an error if it cannot be read, because the directory or its disk is missing.
 fn fault(library: &Library, path: &Path) -> Result<Option<String>> {
     let mut names = path.components().rev().skip(2);
     let id: PathBuf = names.next().into_iter().collect();
@@ -142,10 +143,10 @@ mod tests {
     use mooncake_proto::api::JobStatus;
 
     #[tokio::test]
-    async fn a_changed_byte_and_a_file_too_many_are_found() {
+    async fn auditor_detects_changed_byte_and_extra_file() {
         let dir = tempfile::tempdir().unwrap();
         let library = Arc::new(Library::create(dir.path(), "http://s", 3, 1).unwrap());
-        // The layout of a final folder.
+        // Use the path layout of a staged directory.
         let staged = |i: usize| dir.path().join(format!("root/test/m-{i}/r1/bin"));
         for i in 0..3 {
             std::fs::create_dir_all(staged(i).parent().unwrap()).unwrap();
@@ -203,13 +204,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_not_there_is_a_fault_at_once_and_waited_for_only_while_its_disk_is_away() {
+    async fn missing_directory_fails_audit_immediately_unless_its_disk_is_unavailable() {
         let dir = tempfile::tempdir().unwrap();
         let library = Arc::new(Library::create(dir.path(), "http://s", 1, 1).unwrap());
         let folder = dir.path().join("root/test/m-0/r1/bin");
         let history = Arc::new(History::new(None).unwrap());
         let auditor = Auditor::new(library, history.clone());
-        // Another node's disk is away.
+        // A fault of another node's disk does not delay the audit.
         let disk = |node: &str| vec![Concern::Disk(node.into())];
         history.event("power-loss-client", Phase::Injected, disk("m"), "");
         auditor.look(&staged(&folder, 1));

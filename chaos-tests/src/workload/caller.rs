@@ -1,4 +1,4 @@
-//! One caller: asks, waits for the answer, records both.
+//! One API caller, which sends a request, waits for the response, and records both.
 
 use super::{
     ANSWER_TIMEOUT, Scene,
@@ -14,17 +14,17 @@ use tokio::{sync::watch, task::JoinSet, time::MissedTickBehavior};
 
 /// Longest wait of a long poll.
 const POLL: Duration = Duration::from_millis(1500);
-/// Lines of a list.
+/// The number of jobs requested in a list.
 const LIST_LIMIT: usize = 25;
-/// Of all requests, those through the load balancer (the first endpoint).
+/// The share of requests that go through the load balancer, which is the first endpoint.
 const THROUGH_BALANCER: f64 = 0.5;
-/// Writes under way at once: more would only measure the writer.
+/// The most writes in flight. With more, the results would only measure the writer itself.
 const MAX_WRITES: usize = 64;
 
-/// Where requests go.
+/// A master or load balancer that receives requests.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    /// `lb`, `m1`, …
+    /// The endpoint's name, such as `lb` (the load balancer) or `m1`.
     pub name: String,
     /// Base URL.
     pub url: String,
@@ -38,14 +38,14 @@ pub struct Caller {
     http: reqwest::Client,
     history: Arc<History>,
     auditor: Arc<Auditor>,
-    /// What it has seen of each job: the version, and the index of the answer.
+    /// For each job, the version and the applied index in the last response.
     seen: BTreeMap<String, (u64, u64)>,
-    /// The highest index that it has seen.
+    /// The highest applied index in any response to this caller.
     index: u64,
 }
 
 impl Caller {
-    /// A caller who has seen nothing.
+    /// Creates a caller that has seen no responses yet.
     pub fn new(number: u32, scene: &Scene, history: Arc<History>, auditor: Arc<Auditor>) -> Self {
         Self {
             number,
@@ -81,7 +81,7 @@ impl Caller {
         Ok(())
     }
 
-    /// One step at one endpoint.
+    /// Sends the request for `step` to the endpoint with this index, and records the operation.
     pub async fn take(&mut self, endpoint: usize, step: Step) -> Op {
         match step {
             Step::Create(sent) => self.create(endpoint, &sent).await,
@@ -147,7 +147,7 @@ impl Caller {
                     .into_iter()
                     .flatten()
                     .collect();
-                // Both forms of the API are used.
+                // Use both forms of the URL: the job id as a query parameter, and in the path.
                 match query.is_empty() {
                     true => self.http.get(format!("{jobs}?job_id={job}")),
                     false => self.http.get(format!("{jobs}/{job}?{}", query.join("&"))),
@@ -200,7 +200,7 @@ async fn answer(request: reqwest::RequestBuilder, kind: &Kind) -> reqwest::Resul
     })
 }
 
-/// The whole text of an error.
+/// The error's message, followed by those of all its causes.
 fn causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
@@ -211,7 +211,8 @@ fn causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// The writer: a new job through the load balancer at a fixed pace, whatever became of the one before.
+/// Runs the fixed-rate writer, which creates a job through the load balancer at each interval without waiting for the
+/// previous one.
 pub async fn writes(
     caller: Caller,
     scene: Scene,

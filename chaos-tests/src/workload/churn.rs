@@ -28,7 +28,7 @@ use std::{
 use tokio::time::{sleep, timeout};
 
 const JOBS: &str = "model-distribution/jobs";
-/// Without a checksum, only files above 1 MiB are resumed, so there is one of each kind.
+/// The model's files. Without a checksum, only files above 1 MiB are resumed, so one is above that size and one below.
 const FILES: [(&str, u64); 2] = [("weights.bin", 1280 << 10), ("config.json", 1000)];
 /// How much of the large file is downloaded before the source changes.
 const PARTIAL_BYTES: u64 = 512 << 10;
@@ -41,7 +41,7 @@ const RACE_JITTER: Duration = Duration::from_millis(20);
 const POLL: Duration = Duration::from_millis(50);
 const ATTEMPTS: u32 = 5;
 
-/// One worker.
+/// A worker that repeatedly disturbs its own model, and checks the copies of the next job.
 pub struct Churn {
     scene: Scene,
     history: Arc<History>,
@@ -122,7 +122,8 @@ impl Churn {
         };
         self.inspect(&job, Some(disturbance)).await?;
         if self.copies.is_empty() && disturbance != Disturbance::SilentCorruption {
-            // What a failed job left behind must not end up in the next one's copies.
+            // Run a job with a healthy source, to check that what the failed job left behind does not end up in its
+            // copies.
             self.source.behave(Behaviour::Honest);
             self.distribute(Some(disturbance)).await?;
         }
@@ -136,7 +137,7 @@ impl Churn {
         let (name, size) = FILES[self.rng.random_range(0..FILES.len())];
         let offset = self.rng.random_range(0..size);
         for folder in &self.copies[..victims] {
-            // Fails while a fault has taken the disk away.
+            // Damaging the copy fails while a fault has taken the disk away, so skip this step.
             if damage(disturbance, folder, name, offset).is_err() {
                 return Ok(None);
             }
@@ -171,13 +172,15 @@ impl Churn {
         self.create().await
     }
 
-    /// The first response for the large file ends early, and the request for the rest finds the new version.
+    /// Changes the source during a job: the first response for the large file ends early, and the request for the rest
+    /// gets the new version.
     async fn change_during_job(&mut self) -> Result<Option<String>> {
         self.reset().await?;
         self.source.behave(Behaviour::Short { bytes: PARTIAL_BYTES });
         self.source.hold_at(0);
         let job = self.create().await?;
-        // Without checksums, a client cannot detect a change that falls between its first requests for two files.
+        // Change the source only once both files are requested. Without checksums, a client cannot detect a change
+        // between its first requests for two files.
         let started = job.is_some() && wait_until(|| self.source.waiting() >= FILES.len()).await;
         if started {
             self.source.behave(Behaviour::Changed);
@@ -336,6 +339,6 @@ pub(super) fn damage(disturbance: Disturbance, folder: &Path, name: &str, offset
     if disturbance == Disturbance::SilentCorruption {
         file.set_modified(modified)?;
     }
-    // Otherwise a power loss could keep the edit and lose its timestamp.
+    // Sync, because a power loss could otherwise keep the edit and lose its timestamp.
     file.sync_all()
 }

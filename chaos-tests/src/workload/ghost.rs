@@ -1,9 +1,9 @@
-//! A node that moves no bytes and reports too late: every report of a failed attempt is repeated while the next attempt is
-//! under way, as a node does that was cut off and comes back. The state machine must take none of them.
+//! The ghost: a fake node that transfers no data and sends stale reports. It resends the report of each failed attempt
+//! during the next attempt, like a node that returns after a partition. The state machine must ignore all of these.
 //!
-//! It speaks the session protocol itself ([`NodeSession`]), under an id of its own, and is ordered only what its own jobs
-//! want, of a model that no other job takes. What it does is in the history as [`Record::StaleReport`]; whether it changed
-//! anything is judged by the replay of the log.
+//! It speaks the session protocol itself ([`NodeSession`]) under its own id, and creates its own jobs for a model that
+//! no other job uses. Each stale report is recorded as a [`Record::StaleReport`]. The replay of the log checks whether
+//! it changed anything.
 
 use super::{Planner, Scene};
 use crate::{
@@ -23,21 +23,21 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Its id: an address at which nobody listens.
+/// The fake node's id, which is an address on which nothing listens.
 pub const GHOST: &str = "192.0.2.7:7000";
-/// How the ids of its jobs begin.
+/// The prefix of the ids of the fake node's jobs.
 pub const GHOST_JOB: &str = "ghost-";
 const JOBS: &str = "/api/v1/model-distribution/jobs";
-/// Silence of a master after which the ghost looks for the leader again.
+/// The timeout for a master's response, after which the fake node searches for the leader again.
 const SILENCE: Duration = Duration::from_secs(5);
 const PAUSE: Duration = Duration::from_millis(500);
-/// After the end of the workload, for its last job to end.
+/// How long the fake node waits for its last job to end after the workload has stopped.
 const LAST_JOB: Duration = Duration::from_secs(20);
 
-/// Less than any real node has, so that it is the last choice for a drain.
+/// The reported free space. It is less than any real node has, so that a drain chooses this node last.
 const FREE_BYTES: u64 = 256 << 20;
 
-/// See the module docs.
+/// The fake node that sends stale reports.
 pub(super) struct Ghost {
     scene: Scene,
     history: Arc<History>,
@@ -57,7 +57,7 @@ impl Ghost {
         })
     }
 
-    /// Until it is stopped, and until its last job has ended then: a live job would keep the cluster from being well.
+    /// Runs until it is stopped and its last job has ended, because a live job would keep the cluster from converging.
     pub(super) async fn run(mut self, mut stop: watch::Receiver<bool>) -> Result<()> {
         let mut until = None;
         loop {
@@ -67,7 +67,7 @@ impl Ghost {
                     return Ok(());
                 }
             }
-            // Whatever ends a session, the next one finds out: faults are what this is about.
+            // Ignore the error and reconnect, because injected faults are expected to end sessions.
             let _ = self.session(&stop).await;
             tokio::select! {
                 () = tokio::time::sleep(PAUSE) => {}
@@ -114,7 +114,7 @@ impl Ghost {
                         session.fail(&order).await?;
                         last = Some(order);
                     }
-                    // A drain tries it once the real nodes have failed.
+                    // A drain may assign a replication to this node once the real nodes have failed. Fail it too.
                     Down::Order(order) if matches!(order.body, Some(pb::order::Body::Replicate(_))) => {
                         session.fail(&order).await?;
                     }
@@ -126,7 +126,7 @@ impl Ghost {
         }
     }
 
-    /// The master that leads, by its own word.
+    /// The index of a master that reports itself as the leader.
     async fn leader(&self) -> Result<usize> {
         for master in 0..self.scene.rpc_addresses.len() {
             let request = self.get(master, "/leaderz");
@@ -138,7 +138,7 @@ impl Ghost {
     }
 
     fn url(&self, master: usize, path: &str) -> String {
-        // The load balancer comes first.
+        // Skip the first endpoint, which is the load balancer.
         format!("{}{path}", self.scene.endpoints[master + 1].url)
     }
 
@@ -152,7 +152,7 @@ impl Ghost {
         let sent = Planner::job(&id, model, GHOST, &[GHOST.to_owned()]);
         let url = self.url(master, JOBS);
         let post = self.scene.http.post(url).json(&*sent.request).timeout(SILENCE);
-        // An answer that was lost leaves a job that the next try finds.
+        // If the response is lost, the retry uses the same id and finds the existing job.
         let answer = post.send().await?.error_for_status();
         answer.context("the job of a node that reports too late")?;
         self.made += 1;

@@ -1,4 +1,4 @@
-//! Many small models, made before anything starts.
+//! A library of many small models, which are created before the workload starts.
 
 use crate::model::Model;
 use anyhow::{Context, Result};
@@ -6,14 +6,14 @@ use rand::{RngExt, SeedableRng, rngs::StdRng};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::Path};
 
-/// Sizes of a model's files: from nearly nothing to a few blocks.
+/// The maximum size of a model's file, which is a few blocks.
 const MAX_FILE_BYTES: u64 = 768 << 10;
 const MAX_FILES: usize = 3;
 
-/// One model: its request without ids and nodes, and what its folder must be.
+/// One model: a template of its job request, and the files that a staged copy must have.
 #[derive(Clone, Debug)]
 pub struct Template {
-    /// `model_id`.
+    /// The model's `model_id`.
     pub id: String,
     request: Value,
     /// Paths with size and SHA-256.
@@ -23,7 +23,7 @@ pub struct Template {
 /// All models of a run.
 #[derive(Debug, Default)]
 pub struct Library {
-    /// In the order in which callers take them.
+    /// The models, in the order in which callers first request them.
     pub models: Vec<Template>,
 }
 
@@ -48,7 +48,7 @@ impl Library {
         Ok(Self { models })
     }
 
-    /// The model that no caller asks for.
+    /// The last model, which is reserved for the fake node. No caller requests it.
     pub fn reserved(&self) -> Option<&Template> {
         self.models.last()
     }
@@ -60,7 +60,7 @@ impl Library {
 }
 
 impl Template {
-    /// Of a model whose files are below `base`.
+    /// Creates the template of a model whose files are served below `base`.
     pub fn of(model: &Model, base: &str) -> Result<Self> {
         Ok(Self {
             id: model.id.clone(),

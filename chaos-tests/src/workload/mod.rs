@@ -1,14 +1,14 @@
-//! Callers at work: what a control plane asks of a cluster, from a seed, with everything recorded.
+//! A seeded workload that calls the cluster's API as a control plane would, and records everything.
 //!
-//! - [`Planner`] says what one caller asks next: pure, from a seed.
-//! - [`Workload`] runs callers through the load balancer and directly at each master, a writer at a fixed pace
-//!   (its gaps are the time in which no write was possible), an observer of the masters, an auditor who hashes
-//!   every folder as soon as an answer calls it staged, and a node that reports what is over (`ghost`).
+//! - [`Planner`] chooses one caller's next request from a seed, without I/O.
+//! - [`Workload`] runs the callers, through the load balancer and directly against each master. It also runs a
+//!   fixed-rate writer whose gaps show when no write was possible, an observer that probes the masters, an auditor that
+//!   hashes every directory reported as staged, and a fake node that sends stale reports (`ghost`).
 //! - [`Churn`] damages, replaces and deletes a model of its own.
 //! - [`Pool`] updates pins on nodes with small stores, and drains and replaces those nodes.
 //!
-//! Reproducible from the seed: what each caller would ask, of which models and nodes. Not reproducible: what it is
-//! answered, and so which of the jobs it comes back to.
+//! The seed determines each caller's requests, models and nodes. It does not determine the responses, nor therefore
+//! which jobs a caller revisits.
 
 mod api;
 mod audit;
@@ -39,14 +39,14 @@ use mooncake_tls::Identity;
 use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, task::JoinSet};
 
-/// Longest wait for an answer, but for that of a long poll: longer than any election.
+/// The timeout for a response, which is longer than any election.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Number of the caller that writes at a fixed pace; others count up from 0.
+/// The caller number of the fixed-rate writer. Ordinary callers count up from 0.
 pub const WRITER: u32 = 1_000_000;
-/// Number of the caller that reads everything once more at the end.
+/// The caller number of the final pass that reads every job once more.
 pub const LAST_READER: u32 = 1_000_001;
 
-/// What a workload works on.
+/// The cluster and the models that a workload uses.
 #[derive(Clone)]
 pub struct Scene {
     /// The load balancer first, then each master.
@@ -59,7 +59,7 @@ pub struct Scene {
     pub nodes: Vec<String>,
     /// The models.
     pub library: Arc<Library>,
-    /// For requests.
+    /// The HTTP client for all requests.
     pub http: reqwest::Client,
 }
 
@@ -74,18 +74,18 @@ impl Scene {
     }
 }
 
-/// How much is asked.
+/// The seed and intensity of a workload.
 #[derive(Clone, Debug)]
 pub struct WorkloadOptions {
-    /// Of every random choice.
+    /// The seed of every random choice.
     pub seed: u64,
-    /// Callers.
+    /// The number of callers.
     pub callers: u32,
     /// Longest pause of a caller between two requests.
     pub max_pause: Duration,
-    /// Between two writes of the writer.
+    /// The interval between two writes of the fixed-rate writer.
     pub write_every: Duration,
-    /// Between two looks at each master.
+    /// The interval between two probes of each master.
     pub observe_every: Duration,
 }
 
@@ -101,7 +101,7 @@ impl Default for WorkloadOptions {
     }
 }
 
-/// A workload under way.
+/// A running workload.
 pub struct Workload {
     stop: watch::Sender<bool>,
     tasks: JoinSet<Result<()>>,
@@ -110,7 +110,7 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Starts everybody.
+    /// Starts the callers, the writer, the fake node and the observer.
     pub fn start(scene: &Scene, options: &WorkloadOptions, history: &Arc<History>) -> Result<Self> {
         Self::start_with(scene, options, history, None)
     }
@@ -157,7 +157,7 @@ impl Workload {
         })
     }
 
-    /// Lets everybody finish what is under way. What every folder was found to be is recorded when this returns.
+    /// Stops the workload, and waits for running requests. When this returns, all directory audits are recorded.
     pub async fn stop(mut self) -> Result<(Arc<Known>, Arc<Auditor>)> {
         self.stop.send_replace(true);
         while let Some(ended) = self.tasks.join_next().await {

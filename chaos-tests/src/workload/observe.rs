@@ -1,4 +1,4 @@
-//! Looks at each master's own word: term, leader, applied index, digest of the state, all of one moment.
+//! Probes each master for its term, leader, applied index and state digest, all from the same instant.
 
 use super::Scene;
 use crate::cluster::Security;
@@ -14,18 +14,18 @@ use std::{sync::Arc, time::Duration};
 use tokio::{sync::watch, time::MissedTickBehavior};
 use tonic::transport::Channel;
 
-/// A frozen master answers nothing.
+/// The timeout of a probe, which is needed because a frozen master never responds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Every so many looks the digest is asked for: it is linear in the state.
+/// Only one in this many probes requests the state digest, whose cost is linear in the state's size.
 const DIGEST_EVERY: u64 = 4;
 
-/// Who looks.
+/// Probes the masters, and records their responses in the history.
 pub struct Observer {
     masters: Vec<RaftClient<Channel>>,
     history: Arc<History>,
 }
 
-/// One look.
+/// Probes one master once.
 pub async fn probe(
     client: &mut RaftClient<Channel>,
     history: &History,
@@ -47,7 +47,7 @@ pub async fn probe(
 }
 
 impl Observer {
-    /// Of the masters of `scene`.
+    /// Creates an observer of the masters in `scene`.
     pub fn new(scene: &Scene, history: Arc<History>) -> Result<Self> {
         Self::with_security(scene, history, None)
     }
@@ -73,7 +73,7 @@ impl Observer {
         })
     }
 
-    /// Every master that answers, with its digest. Recorded.
+    /// Probes all masters, and records and returns the responses of those that respond.
     pub async fn look(&self, with_state_digest: bool) -> Vec<MasterSeen> {
         let looks = self.masters.iter().map(|client| {
             let mut client = client.clone();

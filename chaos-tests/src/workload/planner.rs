@@ -1,4 +1,4 @@
-//! What one caller asks next.
+//! Chooses a caller's next request.
 
 use super::library::{Library, Template};
 use parking_lot::Mutex;
@@ -9,29 +9,29 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering},
 };
 
-/// Of a caller's creates: repeats of one that was sent before, whatever came of it.
+/// The share of creates that resend an earlier request, whatever its outcome was.
 const REPEATS: f64 = 0.30;
-/// Of a caller's creates: another body under an id that was sent before.
+/// The share of creates that send a different body under an earlier job id.
 const CONFLICTS: f64 = 0.05;
-/// Of new jobs: those that take a model that nobody has asked for yet, while there is one. Some twenty jobs are made
-/// in a second: so a new model comes every one to two seconds, and downloads go on for as long as faults do.
+/// The share of new jobs that use a model that has not been requested yet, while one is left. At about twenty jobs a
+/// second, a new model comes every one to two seconds, so downloads continue for as long as faults do.
 const FRESH_MODELS: f64 = 0.035;
-/// Callers come back to the newest jobs, where things happen.
+/// Callers revisit only this many of the newest jobs, which are the ones still changing.
 const RECENT: usize = 40;
-/// Attempts that new jobs ask for, and those that are another body.
+/// The `max_attempts` of a new job, and the different value that makes a conflicting body.
 const ATTEMPTS: u32 = 5;
 const OTHER_ATTEMPTS: u32 = 6;
 
-/// Priorities that new jobs have, each as often as it stands here: most have none, so that they are what a version
-/// without priorities writes.
+/// The priorities from which new jobs choose uniformly. Most get 0, so that they match what a release without
+/// priorities writes.
 const PRIORITIES: [i8; 6] = [0, 0, 0, 0, -5, 5];
 
-/// A create as it was sent.
+/// A create request that was sent.
 #[derive(Clone, Debug)]
 pub struct Sent {
-    /// The job.
+    /// The job's id.
     pub job: String,
-    /// Names the body.
+    /// A label that identifies the request body.
     pub body: String,
     /// The body.
     pub request: Arc<Value>,
@@ -54,7 +54,7 @@ impl Sent {
     }
 }
 
-/// Jobs that any caller has sent, whatever came of it.
+/// The jobs that any caller has tried to create, whatever the outcome was.
 #[derive(Debug, Default)]
 pub struct Known {
     sent: Mutex<Vec<Sent>>,
@@ -62,7 +62,7 @@ pub struct Known {
 }
 
 impl Known {
-    /// Ids of all of them.
+    /// The ids of all these jobs.
     pub fn jobs(&self) -> Vec<String> {
         self.sent.lock().iter().map(|s| s.job.clone()).collect()
     }
@@ -81,33 +81,34 @@ impl Known {
 /// One request.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// POST this.
+    /// Create a job.
     Create(Sent),
-    /// GET it, linearizable or stale.
+    /// Read a job's status.
     Read {
-        /// Its id.
+        /// The job's id.
         job: String,
-        /// With `min_index` of what the caller has seen.
+        /// Whether to read stale, with the highest index that the caller has seen as `min_index`, instead of
+        /// linearizably.
         stale: bool,
     },
-    /// GET it and wait for a change.
+    /// Long-poll a job for a change.
     Poll {
-        /// Its id.
+        /// The job's id.
         job: String,
     },
-    /// Cancel it.
+    /// Cancel a job.
     Cancel {
-        /// Its id.
+        /// The job's id.
         job: String,
     },
-    /// The newest jobs.
+    /// List the newest jobs.
     List {
-        /// As in `Read`.
+        /// Whether to read stale instead of linearizably.
         stale: bool,
     },
 }
 
-/// One caller's mind.
+/// Generates one caller's requests from a random seed.
 pub struct Planner {
     rng: StdRng,
     caller: u32,
@@ -118,7 +119,7 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// Of one caller.
+    /// Creates the planner of caller number `caller`.
     pub fn new(seed: u64, caller: u32, library: Arc<Library>, nodes: Vec<String>, known: Arc<Known>) -> Self {
         Self {
             rng: StdRng::seed_from_u64(seed ^ (u64::from(caller) << 32)),
@@ -130,7 +131,7 @@ impl Planner {
         }
     }
 
-    /// What is asked next.
+    /// Chooses the next request.
     pub fn step(&mut self) -> Step {
         let what = self.rng.random_range(0..100);
         let job = self.known.recent(&mut self.rng);
@@ -169,10 +170,10 @@ impl Planner {
     }
 
     fn new_job(&mut self) -> Sent {
-        // The last one is reserved.
+        // Skip the last model, which is reserved for the fake node.
         let models = &self.library.models[..self.library.models.len() - 1];
         let fresh = self.rng.random_bool(FRESH_MODELS);
-        // The first one is the writer's.
+        // Start at index 1, because the first model belongs to the fixed-rate writer.
         let used = self
             .known
             .next_model
@@ -197,12 +198,12 @@ impl Planner {
         sent
     }
 
-    /// The writer's jobs: always the same small model, to where it already is.
+    /// A job of the fixed-rate writer. It always sends the same small model to a node that already has it.
     pub fn writers_job(library: &Library, nodes: &[String], number: u64) -> Sent {
         Self::job(&format!("w-{number}"), &library.models[0], &nodes[0], &nodes[..1])
     }
 
-    /// A create of this model.
+    /// Builds a create request for this model.
     pub fn job(job: &str, model: &Template, seed: &str, targets: &[String]) -> Sent {
         Sent {
             job: job.to_owned(),
@@ -227,10 +228,10 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_the_same_steps() {
+    fn same_seed_gives_same_steps() {
         let steps = |seed| {
             let (_dir, mut planner) = planner(seed);
-            // Content of models differs from run to run, names do not.
+            // Compare names only, because the models' content differs between runs.
             let name = |step: Step| match step {
                 Step::Create(sent) => format!("create {} {}", sent.job, sent.body),
                 other => format!("{other:?}"),
@@ -242,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_asked_in_proportion() {
+    fn planner_uses_all_request_kinds_with_expected_repeat_and_conflict_shares() {
         let (_dir, mut planner) = planner(7);
         let (mut kinds, mut bodies) = (BTreeMap::new(), BTreeMap::<String, Vec<String>>::new());
         for _ in 0..4000 {
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn another_body_is_another_body() {
+    fn conflicting_body_has_same_job_id_but_different_request_digest() {
         let (_dir, mut planner) = planner(7);
         let sent = planner.new_job();
         assert_ne!(sent.request, sent.other);

@@ -1,8 +1,8 @@
-//! When the machine itself stood still, as threads of this program see it that do next to nothing: one looks at its clock,
-//! one has a page written to the disk.
+//! Detects stalls of the whole machine with two nearly idle threads. One reads the clock, and one syncs a page to the
+//! disk.
 //!
-//! What is seen is a fault that nobody injected: it befalls masters as it befalls these threads. Not seen: one process that
-//! waits for its turn on one core while another core is free.
+//! Such a stall is a fault that was not injected, and it affects the masters as it affects these threads. They cannot
+//! detect one process waiting for a busy core while another core is free.
 
 use crate::history::{History, Record, Standstill};
 use anyhow::{Context, Result};
@@ -18,22 +18,23 @@ use std::{
     time::Duration,
 };
 
-/// How often the clock is looked at.
+/// The interval between two readings of the clock.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How often a page is written: seldom enough to be no load.
+/// The interval between two page writes, which is long enough to add no real load.
 const WRITE_EVERY: Duration = Duration::from_millis(200);
 const PAGE_BYTES: usize = 4096;
-/// A look so late is recorded: a third of the shortest silence after which a follower stands for election.
+/// A delay of at least this much is recorded as a stall. It is a third of the shortest silence after which a follower
+/// starts an election.
 const LATE: Duration = Duration::from_millis(120);
 
-/// The threads, until it is dropped.
+/// The threads that watch for stalls, which stop when this is dropped.
 pub struct StandstillWatch {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
 impl StandstillWatch {
-    /// Records into `history` from now on; the page goes into a file in `folder`.
+    /// Starts recording stalls in `history`. The disk thread writes to a file in `folder`.
     pub fn start(history: &Arc<History>, folder: &Path) -> Result<Self> {
         let mut watch = Self {
             stop: Arc::default(),
@@ -43,7 +44,7 @@ impl StandstillWatch {
         let path = folder.join("page");
         let file = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
         watch.watch(history, "disk", WRITE_EVERY, move || {
-            // A disk that is full or broken is not what is looked for.
+            // Ignore errors, because this thread watches only for delays, not for a full or broken disk.
             let _ = file
                 .write_all_at(&[1; PAGE_BYTES], 0)
                 .and_then(|()| file.sync_data());
@@ -51,7 +52,7 @@ impl StandstillWatch {
         Ok(watch)
     }
 
-    /// Does `work` every so often, and records when that took too long.
+    /// Starts a thread that runs `work` at the interval `every`, and records each iteration that took too long.
     fn watch(
         &mut self,
         history: &Arc<History>,
@@ -64,7 +65,7 @@ impl StandstillWatch {
             .name(format!("standstill-{name}"))
             .spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    // Begun anew each time: what recording takes is no standstill.
+                    // Restart the measurement each time, so that the time spent recording does not count as a stall.
                     let from_us = history.now_us();
                     work();
                     std::thread::sleep(every);
@@ -84,7 +85,7 @@ impl Drop for StandstillWatch {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for thread in self.threads.drain(..) {
-            // They do not panic, and are at their ends within a look.
+            // The threads do not panic, and exit within one interval.
             let _ = thread.join();
         }
     }

@@ -10,7 +10,8 @@ use std::{collections::BTreeSet, time::Duration};
 use tokio::{task::block_in_place, time::sleep};
 
 const INTERVAL: Duration = Duration::from_secs(1);
-/// A scan reads one disk after the other and can miss a copy that is moving, so a loss must show in this many.
+/// The number of scans that must all miss a copy before it counts as lost. A scan reads one disk after the other, and
+/// can miss a copy that is moving.
 const SCANS: u32 = 3;
 
 impl Pool {

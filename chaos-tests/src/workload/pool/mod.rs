@@ -29,20 +29,21 @@ use std::{
 use tokio::task::JoinSet;
 
 const FILE: &str = "weights.bin";
-/// Two blocks.
+/// The size of a model, which is two blocks.
 const MODEL_BYTES: u64 = 300 << 10;
-/// Fits eight models. Pins hold at most five and jobs three, so every pin can converge, but only by eviction.
+/// The size of a store, which fits eight models. Pins hold at most five and jobs three, so every pin can converge, but
+/// only by eviction.
 const STORE_BYTES: u64 = 8 * MODEL_BYTES + MODEL_BYTES / 2;
 const LABEL: (&str, &str) = ("pool", "pins");
 const POLL: Duration = Duration::from_millis(200);
 
-/// See the module.
+/// The pool's nodes, and the state that its workers share.
 pub struct Pool {
     scene: Scene,
     history: Arc<History>,
     /// The directory that the source serves, and its URL.
     source: (PathBuf, String),
-    /// The store of every client, also outside the pool.
+    /// The store directory of every client, including those outside the pool.
     roots: Vec<PathBuf>,
     /// The clients that form the pool.
     members: Range<usize>,
@@ -104,7 +105,7 @@ impl Pool {
         }
     }
 
-    /// Adds the pool's workers. They return only on an error.
+    /// Spawns the pool's workers, which return only on an error.
     pub fn spawn(self: &Arc<Self>, workers: &mut JoinSet<Result<()>>, seed: u64) {
         let mut seeds = StdRng::seed_from_u64(seed);
         for pin in &PINS {
@@ -117,7 +118,7 @@ impl Pool {
         workers.spawn(async move { pool.watch().await });
     }
 
-    /// Once the workers have stopped: finishes what they began. The error says what has not converged yet.
+    /// Finishes the operations that the stopped workers had begun. The error says what has not converged yet.
     pub async fn settle(&self) -> Result<()> {
         self.settle_nodes().await?;
         for pin in &PINS {

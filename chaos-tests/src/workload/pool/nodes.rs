@@ -14,14 +14,16 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::{sync::oneshot, time::sleep};
 
-/// Models that jobs keep at a time.
+/// The most models staged by jobs that are kept at a time.
 const REQUESTED: usize = 3;
 const ATTEMPTS: u32 = 5;
-/// Between two departures, for the pins to fill the stores.
+/// The pause before a node leaves, which lets the pins fill the stores.
 const PAUSE: Duration = Duration::from_secs(3);
-/// Sizes of a model that fills a store, in ordinary models. The first fits only beside two pinned versions.
+/// The sizes to try for a model that fills a store, as multiples of an ordinary model. The first fits only if the store
+/// has at most two pinned versions.
 const FILLERS: [u64; 3] = [6, 5, 4];
-/// Whether the node is drained first, and what happens to it then.
+/// The ways in which a node leaves: whether it is drained first, and how it is replaced. `None` means that it is
+/// undrained.
 const DEPARTURES: [(bool, Option<PoolOperation>); 6] = [
     (true, None),
     (true, None),
@@ -31,7 +33,7 @@ const DEPARTURES: [(bool, Option<PoolOperation>); 6] = [
     (false, Some(PoolOperation::ReplaceNode)),
 ];
 
-/// Waits for [`Pool::replace_node`].
+/// A requested node replacement, which [`Pool::replace_node`] carries out.
 pub(super) struct Replacement {
     client: usize,
     new_id: bool,
@@ -47,7 +49,8 @@ impl Pool {
             for (drain, replacement) in departures {
                 let mut clients = Vec::from_iter(self.members.clone());
                 clients.shuffle(&mut rng);
-                // The node that leaves has the only intact copy of a new model, with or without a corrupt twin.
+                // Give the node that will leave the only intact copy of a new model. Another node may get a corrupt
+                // copy.
                 let copies = rng.random_range(1..=2);
                 if models.len() == REQUESTED {
                     self.delete(models.remove(0)).await?;
@@ -86,8 +89,8 @@ impl Pool {
         }
         self.state.lock().requested.insert(model.id.clone());
         self.record(PoolOperation::Protect, &model.id);
-        // The leader relies on a recent reread, so only a copy that it has had no reason to reread is corrupted.
-        // A fault can delay the job's result until the first copy has been evicted, after such a reread.
+        // Corrupt the second copy only while the first still exists. If a fault delayed the job's result, the first may
+        // already have been evicted after a reread of the second, and the leader relies on such a recent reread.
         if let [first, twin] = *clients
             && self.copy(first, &model.id).exists()
             && damage(
@@ -188,7 +191,8 @@ impl Pool {
         };
         let old = self.node(client);
         if new_id {
-            // An id that never returns would otherwise hold its jobs for the whole grace period.
+            // Stop it cleanly, because an id that never returns would otherwise block its jobs for the whole grace
+            // period.
             cluster.clients[client]
                 .terminate(crate::cluster::READY_DEADLINE)
                 .await?;
@@ -211,7 +215,7 @@ impl Pool {
             state.retired.insert(old.clone());
         }
         cluster.clients[client].start()?;
-        // A node that still looks up may be the old one.
+        // Ask the client itself, because the masters may still list the old process as up.
         cluster.wait_client_ready(client).await?;
         let operation = match new_id {
             true => PoolOperation::ReplaceNode,

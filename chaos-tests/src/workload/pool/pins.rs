@@ -1,7 +1,7 @@
 //! Updates pins, rolls them back, and hashes what their links lead to.
 //!
-//! Each version is a training step from the one before, so it travels as a delta. Its base may rot meanwhile, or be
-//! evicted, or go with its node.
+//! Each version is a training step from the one before, so it travels as a delta. Meanwhile, its base may be
+//! corrupted, evicted, or lost with its node.
 
 use super::{LABEL, MODEL_BYTES, POLL, Pool};
 use crate::{history::PoolOperation, model::tree, weights::Weights};
@@ -24,16 +24,16 @@ pub(super) const PINS: [Pin; 2] = [
         keep: 1,
     },
 ];
-/// Between two changes of a pin.
+/// The range of the pause between two changes of a pin.
 const PAUSE: Range<Duration> = Duration::from_millis(200)..Duration::from_secs(2);
 /// The share of changes that are rollbacks, if a version is kept.
 const ROLLBACKS: f64 = 0.25;
-/// The share of changes that the next one does not wait for.
+/// The share of changes after which the next change starts without waiting for the pin to converge.
 const OVERTAKEN: f64 = 0.2;
-/// The share of changes during which a copy of the version before is damaged.
+/// The share of changes during which a copy of the previous version is corrupted.
 const ROTTEN: f64 = 0.2;
 
-/// One wrong byte in a staged file, until this is dropped.
+/// Corrupts one byte of a staged file, and restores it on drop.
 struct Rot(File, u8);
 
 impl Rot {
@@ -81,7 +81,8 @@ impl Pool {
         }
     }
 
-    /// The damaged copy may be the last, so that version is no longer required to survive.
+    /// Corrupts this client's copy of the pin's latest version. That copy may be the last, so the version is no longer
+    /// required to survive.
     fn rot_base(&self, pin: &Pin, client: usize) -> Option<Rot> {
         let model = self.state.lock().wanted.get(pin.name)?.last()?.clone();
         self.state.lock().excused.insert(model.clone());
@@ -90,7 +91,8 @@ impl Pool {
 
     async fn change_pin(&self, pin: &Pin, roll_back: bool) -> Result<()> {
         let mut view = self.pin(pin).await?;
-        // Without a pending update, the kept version cannot fall out of the pin before the request.
+        // Roll back only without a pending update, whose switch could drop the kept version from the pin before the
+        // request.
         let kept = view.as_ref().filter(|view| roll_back && view.pending.is_none());
         let (operation, model, path, mut request) = match kept.and_then(|view| view.previous.first()) {
             Some(kept) => (
@@ -119,7 +121,7 @@ impl Pool {
             .or_default()
             .push(model.clone());
         loop {
-            // Keeps a delayed request from undoing a later one.
+            // The generation keeps a delayed request from undoing a later one.
             request["if_generation"] = json!(view.map_or(0, |view| view.generation));
             if self.scene.call(&path, Some(&request)).await?.is_some() {
                 break;
@@ -132,7 +134,8 @@ impl Pool {
         Ok(())
     }
 
-    /// Does what an operator must after repairing a source: a pin that got the wrong content twice waits for ten minutes.
+    /// Retries a pin's failed job, as an operator must after repairing a source. Otherwise, a pin that got the wrong
+    /// content twice waits for ten minutes.
     pub(super) async fn retry_wrong_content(&self, pin: &Pin) -> Result<()> {
         let Some(view) = self.pin(pin).await? else {
             return Ok(());
@@ -143,7 +146,7 @@ impl Pool {
         if let Some(job) = failure.map(|failure| failure.job_id) {
             let request = json!({"job_id": format!("retry-{job}")});
             let path = format!("model-distribution/jobs/{job}/retry");
-            // The job may have expired. A change of the pin also ends the wait.
+            // If the retry is refused because the job has expired, change the pin instead, which also ends its wait.
             if self.scene.call(&path, Some(&request)).await?.is_none() {
                 let mut settings = view.settings;
                 settings.priority = Some(i64::from(settings.priority == Some(0)));
