@@ -55,7 +55,7 @@ fn request(data: &[u8]) {
     }
 }
 
-/// The handshake, from both ends, and the peer frame header.
+/// Fuzzes both ends of the handshake, and the peer frame header.
 fn wire(data: &[u8]) {
     if let Some(Ok(header)) = data.first_chunk().map(Header::decode) {
         assert_eq!(Header::decode(&header.encode()).unwrap(), header);
@@ -86,7 +86,7 @@ fn wire(data: &[u8]) {
     });
 }
 
-/// Log entries of every release, snapshots, manifests, Raft records and backups.
+/// Fuzzes the decoders of log entries of every release, snapshots, manifests, Raft records and backups.
 fn stored(data: &[u8]) {
     if let Ok(entry) = Entry::decode(data) {
         assert_eq!(Entry::decode(&entry.encode().unwrap()).unwrap(), entry);
@@ -102,7 +102,7 @@ fn stored(data: &[u8]) {
     let _ = backup::verify(data);
 }
 
-/// Values that users type: units, ids, addresses, sources, patterns and file names.
+/// Fuzzes the parsers of values that users type: units, ids, addresses, sources, patterns and file names.
 fn text(data: &[u8]) {
     let Ok(text) = str::from_utf8(data) else { return };
     assert!(!escape(text).contains(char::is_control));
@@ -129,10 +129,10 @@ fn text(data: &[u8]) {
     }
 }
 
-/// A public key, a signature bundle, or the statement in one.
+/// Parses the input as a public key, as a signature bundle, and as the statement inside a bundle.
 fn signature(data: &[u8]) {
     let keys = Key::from_pem(Path::new("key"), &String::from_utf8_lossy(data)).unwrap_or_default();
-    // Mutations rarely survive base64.
+    // Also wrap the input as a bundle's payload, because random mutations rarely leave base64 valid.
     let wrapped = serde_json::json!({
         "mediaType": "application/vnd.dev.sigstore.bundle.v0.3+json",
         "dsseEnvelope": {
@@ -162,7 +162,8 @@ fn read_from(bytes: &[u8], offset: u64, to: &mut [u8]) -> bool {
     from.map(|from| to.copy_from_slice(from)).is_some()
 }
 
-/// A compressed block after its length, which has 19 bits: more than the longest piece.
+/// Decodes the input as a compressed block. Its first three bytes give the decoded length in 19 bits, which can exceed
+/// the codec's longest piece.
 fn block(data: &[u8]) {
     thread_local!(static DECODER: std::cell::RefCell<Decoder> = Default::default());
     static BASE: [u8; 1 << 19] = [7; _];
@@ -174,7 +175,8 @@ fn block(data: &[u8]) {
     let _ = DECODER.with_borrow_mut(|decoder| decoder.decode(encoded, &mut base, &mut block));
 }
 
-/// A file of weights, or a document about them. If its header is accepted, its blocks round-trip against a shifted copy.
+/// Parses the input as a weights file, and as a JSON document that describes weights. If its header is accepted, its
+/// blocks must round-trip through the codec, with a shifted copy as the base.
 fn weights(data: &[u8]) {
     let paths = [
         "m.safetensors",
@@ -211,7 +213,7 @@ fn weights(data: &[u8]) {
             .all(|warning| !warning.detail.contains(char::is_control))
     );
 
-    // Some files go on with zeros, in one block of several pieces.
+    // Pad some inputs with zeros, so that they form one block of several codec pieces.
     let (size, block_size) = match data.len() % 8 {
         0 | 1 => (data.len() + (300 << 10), 1 << 19),
         _ => (data.len(), 101),
