@@ -1,4 +1,4 @@
-//! `--access-log`: who downloaded which file from this node.
+//! Implements `--access-log`, which records who downloaded which file from this node.
 
 use crate::policy::Caller;
 use mooncake_proto::ids::ModelRef;
@@ -6,13 +6,13 @@ use mooncake_runtime::audit_log::AuditLog;
 use serde_json::json;
 use std::{net::SocketAddr, ops::Range, path::Path, sync::Arc};
 
-/// The default records nothing.
+/// The node's access log. The default value records nothing.
 #[derive(Clone, Default)]
 pub(crate) struct AccessLog(Option<Arc<AuditLog>>);
 
 /// A response that is about to send bytes of a model.
 pub(crate) struct Download<'a> {
-    /// `hub` or `http`.
+    /// The port that serves the download: `hub` or `http`.
     pub(crate) port: &'static str,
     pub(crate) model: &'a ModelRef,
     /// A file's path, or an object's id.

@@ -1,4 +1,4 @@
-//! Finds what a running task is waiting for, from what its downloader, its swarm and the store have noticed.
+//! Determines what a running task is waiting for, from the observations of its downloader, the swarm and the store.
 
 use mooncake_proto::{MAX_SOURCE_PAUSE, api::WaitReason as Reason, pb::session as pb};
 use parking_lot::Mutex;
@@ -7,27 +7,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A task that has received nothing for this long is idle. Until then, other connections make up for an obstacle.
+/// A task that has received nothing for this long counts as idle. A failed request is reported as the reason for
+/// waiting only then, because other connections may make up for it.
 const IDLE_AFTER: Duration = Duration::from_secs(3);
-/// The disk limits a task that was writing for this share of a window.
+/// A task counts as limited by the disk if it was writing for at least this share of a [`WINDOW`].
 const DISK_SHARE: f64 = 0.8;
-/// At the lowest limit, a block can take this long if others share the limit.
+/// How long an idle task is still reported as limited by `--download-limit`. At the lowest limit, one block can take
+/// this long if other transfers share the limit.
 const LIMITED_FOR: Duration = Duration::from_secs(6);
 const WINDOW: Duration = Duration::from_secs(2);
 const MAX_DETAIL_CHARS: usize = 1000;
 
 tokio::task_local! {
-    /// Takes the failures of the requests that a task makes before it has its files.
+    /// Collects the failures of the source requests that a task makes before its local copy exists.
     pub(crate) static BEFORE_FILES: Arc<Activity>;
 }
 
-/// Of one model on this node. A leaf lock.
+/// Observations about the transfer of one model on this node. No other lock is taken while its lock is held.
 #[derive(Debug, Default)]
 pub(crate) struct Activity(Mutex<Observations>);
 
 #[derive(Debug)]
 struct Observations {
-    /// The source's, with the time after which arriving bytes prove that it has gone.
+    /// The latest failure of the source, and the time of its retry. Bytes that arrive after that time clear it.
     obstacle: Option<(pb::Wait, Instant)>,
     /// The end of the pauses that the source has asked for.
     pause_end: Instant,
@@ -46,19 +48,19 @@ struct Observations {
     is_disk_bound: bool,
 }
 
-/// How far a task is.
+/// A snapshot of a task's progress.
 #[derive(Clone, Copy)]
 pub(crate) struct Progress {
     pub(crate) from_source: bool,
     pub(crate) fetched_bytes: u64,
     pub(crate) checked_bytes: u64,
-    /// It has every block, or is taking blocks from before a restart or from other models.
+    /// Whether the task has every block, or is reading blocks from before a restart or from other local models.
     pub(crate) is_verifying: bool,
     /// `--download-limit` has just delayed a transfer on this node.
     pub(crate) is_limited: bool,
 }
 
-/// Counts as writing until it is dropped.
+/// A guard that counts as a disk write in progress until it is dropped.
 pub(crate) struct Writing<'a>(&'a Activity);
 
 pub(crate) fn wait(reason: Reason, detail: &str) -> pb::Wait {
@@ -76,7 +78,8 @@ impl Default for Observations {
 }
 
 impl Activity {
-    /// A task begins. Writes of an earlier one may still be running.
+    /// Clears the observations when a task begins. The count of writers is kept, because an earlier task's writes may
+    /// still be running.
     pub(crate) fn reset(&self) {
         let mut observations = self.0.lock();
         *observations = Observations {
@@ -85,35 +88,37 @@ impl Activity {
         };
     }
 
-    /// A request to the source failed, and the task will try again after `delay`.
+    /// Records that a request to the source failed, and that the task will retry after `delay`.
     pub(crate) fn obstructed(&self, obstacle: pb::Wait, delay: Duration) {
         self.0.lock().obstacle = Some((obstacle, Instant::now() + delay));
     }
 
-    /// The requests that were failing have ended. A pause still applies.
+    /// Clears the source's failure, because the failing requests have ended. A pause that the source asked for still
+    /// applies.
     pub(crate) fn clear_obstacle(&self) {
         self.0.lock().obstacle = None;
     }
 
-    /// The source has asked for a pause.
+    /// Records that the source has asked for a pause.
     pub(crate) fn paused(&self, pause: Duration) {
         let end = &mut self.0.lock().pause_end;
         *end = (*end).max(Instant::now() + pause.min(MAX_SOURCE_PAUSE));
     }
 
-    /// The rest of the pause in seconds, rounded up.
+    /// The remaining time of the pause that the source asked for, in seconds, rounded up.
     pub(crate) fn pause_s(&self) -> u32 {
         let rest = self.0.lock().pause_end.saturating_duration_since(Instant::now());
         rest.as_secs_f64().ceil() as u32
     }
 
-    /// The download is reading this many bytes that another attempt would have to read again.
+    /// Records that the download is reading this many bytes that another attempt would have to read again.
     pub(crate) fn unresumable(&self, bytes: u64) {
         let sum = &mut self.0.lock().unresumable_bytes;
         *sum = sum.saturating_add(bytes);
     }
 
-    /// Whether stopping a download that has fetched this much would cost at most a hundredth of the model, or a few small files.
+    /// Whether the download can be stopped and resumed cheaply: it would read again at most 1% of the model, or 1 MiB
+    /// if that is more.
     pub(crate) fn can_resume(&self, fetched_bytes: u64, total_bytes: u64) -> bool {
         self.0.lock().unresumable_bytes.min(fetched_bytes) <= (total_bytes / 100).max(1 << 20)
     }
@@ -241,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn an_obstacle_counts_while_nothing_arrives_until_its_retry_brings_bytes() {
+    fn source_failure_is_reported_while_idle_until_its_retry_delivers_bytes() {
         let start = Instant::now();
         let (at, mut seen) = (|s| start + Duration::from_secs(s), Observations::new(start));
         seen.obstacle = Some((wait(Reason::SourceBackoff, ""), at(10)));
@@ -268,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_disk_is_the_limit_only_while_writes_fill_the_time() {
+    fn disk_is_reported_as_the_limit_only_while_writes_take_most_of_the_time() {
         let start = Instant::now();
         let (at, mut seen) = (|s| start + Duration::from_secs(s), Observations::new(start));
         // Two writes that overlap count once.

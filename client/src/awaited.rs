@@ -12,24 +12,25 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Of one name. Only one with many separators has more.
+/// The maximum number of interpretations of one name that are reported. Only a name with many separators has more.
 const MAX_READINGS: usize = 16;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a caller counts as waiting after it last said so.
+/// How long a caller counts as waiting after its last request.
 const LIFETIME: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Default)]
 pub(crate) struct Awaited {
-    /// The callers of the HTTP port, each with its latest renewal. A leaf lock.
+    /// The waiters that callers of the HTTP port have registered, each with the time of its latest renewal. No other
+    /// lock is taken while this one is held.
     callers: Arc<Mutex<BTreeMap<Waiter, Instant>>>,
-    /// What the leader is told.
+    /// The list of all waiters, which the session sends to the leader.
     pub(crate) all: watch::Sender<Vec<Waiter>>,
 }
 
 impl Awaited {
     fn renew(&self, waiter: Waiter) {
         let mut callers = self.callers.lock();
-        // Scoped tokens cannot crowd out the others.
+        // Scoped tokens get a lower limit, so that they cannot crowd out the other callers.
         let limit = if waiter.is_scoped {
             MAX_KEYS / 4
         } else {
@@ -40,7 +41,7 @@ impl Awaited {
         }
     }
 
-    /// Renews each pin or model that `name` can mean, and that the caller may see.
+    /// Marks as awaited each pin or model that `name` can refer to and that the caller may see.
     pub(crate) fn renew_name(&self, name: &str, caller: &Caller, policy: &Policy) {
         let policy = policy.current();
         let pin = policy
@@ -61,7 +62,7 @@ impl Awaited {
         }
     }
 
-    /// Never returns.
+    /// Periodically collects the waiters from the store and the HTTP port, and publishes them in `all`. Never returns.
     pub(crate) async fn run(self, root: PathBuf) {
         loop {
             let root = root.clone();

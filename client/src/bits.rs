@@ -9,7 +9,7 @@ pub struct Bits {
 }
 
 impl Bits {
-    /// `len` zeros.
+    /// Creates a set of `len` bits that are all clear.
     pub fn new(len: u32) -> Self {
         Self {
             words: vec![0; (len as usize).div_ceil(64)],
@@ -40,7 +40,7 @@ impl Bits {
             .is_some_and(|w| w >> (i % 64) & 1 == 1)
     }
 
-    /// Sets bit `i`; whether it was clear.
+    /// Sets bit `i`, and returns whether it was clear before.
     pub fn set(&mut self, i: u32) -> bool {
         assert!(i < self.len, "bit {i} of {}", self.len);
         let word = &mut self.words[i as usize / 64];
@@ -50,7 +50,7 @@ impl Bits {
         new
     }
 
-    /// Clears bit `i`; whether it was set.
+    /// Clears bit `i`, and returns whether it was set before.
     pub fn clear(&mut self, i: u32) -> bool {
         assert!(i < self.len, "bit {i} of {}", self.len);
         let word = &mut self.words[i as usize / 64];
@@ -87,7 +87,7 @@ impl Bits {
         self.words[w]
     }
 
-    /// How many words there are.
+    /// The number of 64-bit words.
     pub(crate) fn words(&self) -> usize {
         self.words.len()
     }

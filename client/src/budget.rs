@@ -1,7 +1,7 @@
 //! Derives the node's limits from its memory budget, cores and descriptors.
 //!
-//! Every share assumes blocks of the largest size. The budget is a ceiling: buffers are allocated when needed. It
-//! does not cover the page cache, socket buffers or registered RDMA memory.
+//! Each share of the budget is sized for blocks of the largest size. The budget is a ceiling: buffers are allocated
+//! when needed. It does not cover the page cache, socket buffers or registered RDMA memory.
 
 use mooncake_proto::manifest::BLOCK_SIZE_RANGE;
 use mooncake_runtime::units;
@@ -10,30 +10,32 @@ use std::{fs, path::Path, str::FromStr};
 const BLOCK_BYTES: u64 = *BLOCK_SIZE_RANGE.end() as u64;
 const MIN_BYTES: u64 = 128 << 20;
 const MAX_BYTES: u64 = 1 << 40;
-/// For code and stacks. A sixteenth of the budget is added for digest lists.
+/// The memory reserved for code and stacks. A further sixteenth of the budget is reserved for digest lists.
 const RESERVED_BYTES: u64 = 38 << 20;
-/// One block, and the HTTP and TLS buffers.
+/// The memory of one source connection: one block, and the HTTP and TLS buffers.
 const CONNECTION_BYTES: u64 = BLOCK_BYTES + (1 << 20);
-/// Source connections that use the shared buffers and need none of their own.
+/// The number of source connections that use the shared buffers and need none of their own.
 const POOLED_CONNECTIONS: usize = 6;
 /// Shared source buffers per unit of [`Limits::scale`].
 pub(crate) const SOURCE_BUFFERS: usize = 16;
-/// The least [`Limits::source_files`]. Many small files cost one round trip each.
+/// The minimum of [`Limits::source_files`]. Small files need concurrency, because each costs a round trip.
 pub(crate) const SOURCE_FILES: usize = 8;
-/// The least memory that compression works with: a block to encode, one to decode, and a small cache.
+/// The minimum memory for compression: a block to encode, one to decode, and a small cache.
 pub(crate) const MIN_CODING_BYTES: u64 = 2 * BLOCK_BYTES + (2 << 20);
-/// Two of the largest blocks, or a transfer could not overlap receiving and writing.
+/// The minimum request window: two blocks of the largest size, so that a transfer can overlap receiving and writing.
 pub(crate) const MIN_WINDOW_BYTES: u64 = 2 * BLOCK_BYTES;
-/// Each upload may take a thread.
+/// The upper limit of `--max-uploads`. Each upload may take a thread.
 pub(crate) const MAX_UPLOADS: usize = 256;
 
-/// Up to this [`Limits::scale`], a node takes no more uploads, comparisons and reads of objects than the smallest one.
+/// Up to this [`Limits::scale`], a node allows no more concurrent pushed blocks, source comparisons and object reads
+/// than the smallest node, so they need no extra memory.
 const SMALL_SCALE: usize = 8;
-/// What each further unit takes from the budget: the blocks of two uploads with their decoders, of a comparison and of an
-/// object's read, and the buffers of the disk's workers and the hub endpoint.
+/// The memory that each unit of [`Limits::scale`] above [`SMALL_SCALE`] takes from the budget. It covers two pushed
+/// blocks with their decoders, one block each for a comparison and an object read, and the buffers of the disk workers
+/// and the hub endpoint.
 const SCALE_BYTES: u64 = 40 << 20;
-/// The memory for coding that keeps one core busy: the blocks and coders of both directions, as many blocks that wait to
-/// be sent, and the cache.
+/// The compression memory that keeps one core busy: the blocks and coders of both directions, as many blocks again that
+/// wait to be sent, and the cache.
 const CODEC_CORE_BYTES: u64 = 44 << 20;
 /// Each unit of [`Limits::scale`] needs this many cores, and this much of the budget.
 const CORES_PER_SCALE: usize = 4;
@@ -66,12 +68,12 @@ impl MemoryBudget {
     }
 
     fn detect_below(root: &Path, cores: usize) -> Self {
-        // 4 GiB gives one peer a window of 400 Gbit/s over about 15 ms.
+        // With 4 GiB, one peer's request window sustains 400 Gbit/s at a latency of about 15 ms.
         let max = (cores as u64 * MIN_BYTES).clamp(4 << 30, MAX_BYTES);
         Self((memory_bytes(root, "MemTotal:").unwrap_or(0) / 4).clamp(MIN_BYTES, max))
     }
 
-    /// The whole budget.
+    /// The budget in bytes.
     pub fn bytes(self) -> u64 {
         self.0
     }
@@ -81,31 +83,34 @@ impl MemoryBudget {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Limits {
     pub(crate) cores: usize,
-    /// How many streams a transfer aims for. It multiplies the shared source buffers and the threads that read and hash them.
+    /// The number of parallel streams that a transfer aims for. It multiplies the shared source buffers and the threads
+    /// that read and hash them.
     pub(crate) scale: usize,
     pub(crate) source_connections: usize,
-    /// Files of one model that are read concurrently, unless its connections need more.
+    /// The number of a model's files that are read from the source concurrently, unless more are needed to keep its
+    /// connections busy.
     pub(crate) source_files: usize,
-    /// For encoding, decoding and the cache of compressed blocks.
+    /// The memory for encoding, decoding and the cache of compressed blocks.
     pub(crate) coding_bytes: u64,
-    /// Requested from peers and not yet written.
+    /// The limit on bytes that are requested from peers and not yet written.
     pub(crate) window_bytes: u64,
-    /// Written and not yet journaled.
+    /// The limit on bytes that are written and not yet journaled.
     pub(crate) unjournaled_bytes: u64,
     /// Concurrent block writes. One model may use half of them.
     pub(crate) writers: usize,
-    /// Concurrent uploads, not counting those on lanes.
+    /// The limit on concurrent uploads, not counting those on lanes (additional connections).
     pub(crate) upload_slots: usize,
-    /// Additional TCP connections that the node opens. Each needs a part of the window.
+    /// The limit on lanes: additional TCP connections that the node opens to peers. Each needs a part of the request
+    /// window.
     pub(crate) lanes: usize,
-    /// Those that it accepts, which cost only a descriptor.
+    /// The limit on lanes that the node accepts from peers. Each costs only a file descriptor.
     pub(crate) accepted_lanes: usize,
-    /// Data files that the store keeps open between uses.
+    /// The number of data files that the store keeps open between uses.
     pub(crate) open_files: usize,
 }
 
 impl Limits {
-    /// For this process.
+    /// Derives the limits for this process from its cores and its limit on open files.
     pub(crate) fn detect(budget: MemoryBudget) -> Self {
         let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         Self::derive(budget, cores(), descriptors.unwrap_or(u64::MAX))
@@ -128,7 +133,7 @@ impl Limits {
             source_files: (2 * scale).min((descriptors / 16) as usize).max(SOURCE_FILES),
             coding_bytes,
             window_bytes,
-            // A crash loses this much, so it grows only with the rate that the cores can reach.
+            // A crash loses up to this many bytes, so the limit grows only with the rate that the cores can reach.
             unjournaled_bytes: window_bytes.clamp(64 << 20, (cores as u64 * (64 << 20)).max(512 << 20)),
             // A writer mostly waits for the disk, so even a small node needs a deep queue.
             writers: (4 * cores).max(32),
@@ -139,7 +144,7 @@ impl Limits {
         }
     }
 
-    /// The budget at which the cores would limit the streams, if the node has less.
+    /// The memory budget that would be needed to use all cores, or `None` if the current budget is enough.
     pub(crate) fn budget_for_cores(&self) -> Option<u64> {
         let scale = self.cores / CORES_PER_SCALE;
         (scale > self.scale).then_some(scale as u64 * BUDGET_PER_SCALE)
@@ -155,7 +160,8 @@ impl Limits {
         self.disk_workers().max(16)
     }
 
-    /// Concurrent steps of rehashing blocks from before a restart. Transfers queue for each step, so that all show progress.
+    /// The limit on concurrent steps of rehashing blocks from before a restart. Transfers queue for each step, so that
+    /// all show progress.
     pub(crate) fn rehashes(&self) -> usize {
         self.scale.max(4)
     }
@@ -170,12 +176,13 @@ impl Limits {
         self.cores.clamp(2, 16).max(self.scale)
     }
 
-    /// Concurrent calls to local sources by listings. Each occupies a thread.
+    /// The limit on concurrent filesystem calls for listing local sources. Each occupies a thread.
     pub(crate) fn local_listings(&self) -> usize {
         self.scale.max(4)
     }
 
-    /// The concurrent requests that one push should make. The node reads twice as many, each of which holds one block.
+    /// The number of concurrent requests that one push should make. The node handles twice as many in total, each of
+    /// which holds one block.
     pub(crate) fn push_requests(&self) -> usize {
         self.scale.max(8)
     }
@@ -190,13 +197,14 @@ impl Limits {
         (2 * self.scale).max(16)
     }
 
-    /// The cores that compression may use: a quarter if the budget can feed them, and up to eight in any case.
+    /// The number of cores that compression may use: a quarter of them if the budget has the memory for that, but at
+    /// least eight, or all if there are fewer.
     pub(crate) fn codec_cores(&self) -> usize {
         let fed = (self.coding_bytes / CODEC_CORE_BYTES) as usize;
         (self.cores / 4).min(fed).max(self.cores.min(8))
     }
 
-    /// Threads that encode blocks which have no upload slot yet.
+    /// The limit on threads that encode queued blocks before they get an upload slot.
     pub(crate) fn early_encodings(&self) -> usize {
         self.codec_cores().max(8)
     }
@@ -253,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_default_follows_the_lowest_limit() {
+    fn default_budget_follows_the_lowest_memory_limit() {
         let root = tempfile::tempdir().unwrap();
         for (path, text, expected_mib) in [
             ("proc/self/cgroup", "4:memory:/docker/x\n0::/pod/node\n", 128),
@@ -299,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_follow_the_cores_as_far_as_the_budget_allows() {
+    fn concurrency_grows_with_the_cores_as_far_as_the_budget_allows() {
         let counts = |cores, budget: &str| {
             let limits = Limits::derive(budget.parse().unwrap(), cores, 1 << 20);
             let streams = [
@@ -317,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shares_fit_every_accepted_budget() {
+    fn derived_limits_fit_within_every_accepted_budget() {
         for text in ["128MiB", "200MB", "1GiB", "4GiB", "1TiB"] {
             let budget: MemoryBudget = text.parse().unwrap();
             for cores in [1, 8, 256] {

@@ -1,7 +1,7 @@
 //! Computes the checksums that a manifest declares for its files.
 //!
-//! One core hashes a whole file, which limits a download. Without the processor's SHA instructions, AWS-LC is faster
-//! than `sha2`.
+//! A file is hashed on one core, which can limit a download. This module uses AWS-LC, because it is faster than `sha2`
+//! on processors without SHA instructions.
 
 mod xet;
 
@@ -39,7 +39,7 @@ impl std::fmt::Debug for FileCheck {
 }
 
 impl FileCheck {
-    /// `None` unless [`Checksum::is_digest`].
+    /// Creates a check for a declared checksum. Returns `None` unless [`Checksum::is_digest`] is true.
     pub(crate) fn declared(checksum: &Checksum, size_bytes: u64) -> Option<Self> {
         let Some((kind, hex)) = checksum.hub_hash() else {
             return Some(Self {
@@ -60,7 +60,7 @@ impl FileCheck {
         })
     }
 
-    /// `None` unless the checksum is an [`ExtraDigest`].
+    /// Creates a check for a checksum that is an [`ExtraDigest`]. Returns `None` for any other.
     pub(crate) fn extra(checksum: &Checksum) -> Option<Self> {
         let digest = ExtraDigest::of(checksum)?;
         let sha = |algorithm| HashState::Sha(Hasher::new(algorithm));
@@ -85,7 +85,7 @@ impl FileCheck {
         }
     }
 
-    /// The error gives the expected and the actual digest.
+    /// Compares the computed digest with the expected one. The error gives both.
     pub(crate) fn finish(self) -> Result<(), String> {
         let actual = match self.state {
             HashState::Sha(hasher) => hex(hasher),
@@ -109,7 +109,7 @@ fn git_blob(algorithm: &'static Algorithm, size_bytes: u64) -> Hasher {
     hasher
 }
 
-/// The id of a file with this content, in the repository that has `commit`.
+/// The git blob id of a file with this content. The length of `commit` shows which hash algorithm the repository uses.
 pub(crate) fn git_blob_id(commit: &str, content: &str) -> String {
     let algorithm = match commit.len() {
         SHA256_ID_DIGITS => &SHA256,
@@ -125,7 +125,7 @@ pub(crate) fn hex(hasher: Hasher) -> String {
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Hub clients name cached files by this. For a hub model it equals the hub's own.
+/// A file's ETag, by which hub clients name their cached files. For a hub model it equals the hub's own ETag.
 pub(crate) fn etag(checksum: &Checksum, path: &str, root: &str) -> String {
     let digest = checksum.sha256().map(|digest| digest.to_string());
     digest
@@ -133,7 +133,8 @@ pub(crate) fn etag(checksum: &Checksum, path: &str, root: &str) -> String {
         .unwrap_or_else(|| derived_id(root, path))
 }
 
-/// Equal on all nodes, and different for different content.
+/// Derives an id for a file from the model's root digest and the file's path. It is equal on all nodes, and changes
+/// with the content.
 pub(crate) fn derived_id(root: &str, path: &str) -> String {
     Digest::sha256(format!("{root}/{path}").as_bytes()).to_string()[..40].to_owned()
 }

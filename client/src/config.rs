@@ -1,6 +1,7 @@
 //! The client's settings, validated before anything starts. [`mooncake_runtime::config`] loads them.
 //!
-//! A new flag is one field of [`Flags`], at its place in `--help`. The node reads it from `NodeConfig::flags`.
+//! To add a flag, add a field to [`Flags`] at the position where it should appear in `--help`. The node reads it from
+//! `NodeConfig::flags`.
 
 mod node;
 mod rdma;
@@ -240,7 +241,7 @@ pub struct Flags {
     pub(crate) warnings: Vec<String>,
 }
 
-/// `key=value`.
+/// A node label, written as `key=value`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Label(pub String, pub String);
 
@@ -254,10 +255,11 @@ impl FromStr for Label {
     }
 }
 
-/// The masters' limit on unfinished jobs. A higher `--max-transfers` could never be reached.
+/// The upper limit of `--max-transfers`. It equals the masters' limit on unfinished jobs, so a higher value could never
+/// be reached.
 const MOST_TRANSFERS: u32 = 10_000;
 
-/// Most masters that can be named.
+/// The maximum number of addresses in `--masters`.
 const MAX_MASTERS: usize = 64;
 
 impl Flags {
@@ -360,7 +362,8 @@ impl Flags {
                 &self.source_credentials,
             )?
             .with_push_url(self.push_url.clone())?;
-        // One team's broken file must not keep the node from starting.
+        // A broken credentials file is only a warning at startup, so that one team's file cannot keep the node from
+        // starting.
         for error in allow.credentials().check() {
             match self.check_config {
                 true => return Err(error),
@@ -442,7 +445,7 @@ fn split_prefixes(value: &str) -> Vec<&str> {
     vec![value]
 }
 
-/// A literal is never looked up.
+/// Parses a listen address. A host name is resolved, but an IP address is never looked up.
 fn listen_address(flag: &str, text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);

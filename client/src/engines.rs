@@ -22,12 +22,13 @@ const MISSED_REPORTS: u32 = 3;
 pub(crate) struct ReceivedReport {
     pub(crate) report: EngineReport,
     pub(crate) version: Option<PathBuf>,
-    /// The node links the pin, and the caller may see it.
+    /// Whether to forward the report to the leader. That requires that this node links the pin, and that the caller may
+    /// see it.
     pub(crate) is_shown: bool,
 }
 
 struct Record {
-    /// `None` if it is not shown.
+    /// The engine's latest report, or `None` if it is not forwarded to the leader.
     report: Option<EngineReport>,
     leased: Option<PathBuf>,
     received_at: Instant,
@@ -35,13 +36,13 @@ struct Record {
 
 #[derive(Clone, Default)]
 pub(crate) struct Engines {
-    /// By the id of the lease. Held during calls to the disk.
+    /// The engines by lease id. The lock is held during disk calls.
     records: Arc<Mutex<BTreeMap<String, Record>>>,
-    /// What the leader is told.
+    /// The engine reports that the session sends to the leader.
     pub(crate) shown: watch::Sender<Vec<EngineReport>>,
 }
 
-/// It includes the caller, so that no team replaces another's report.
+/// The id of an engine's lease. It includes the caller, so that no team can replace another's report.
 fn lease_id(caller: &str, pin: &str, name: &str) -> String {
     let key = serde_json::json!([caller, pin, name]).to_string();
     format!(
@@ -60,7 +61,8 @@ impl Engines {
             .clone()
     }
 
-    /// Blocking. The error is for the caller.
+    /// Records an engine's report, and moves its lease to the reported version. The error is a message for the HTTP
+    /// caller. Blocking.
     pub(crate) fn report(&self, root: &Path, received: ReceivedReport, now: Instant) -> Result<(), String> {
         let id = lease_id(
             &received.report.caller,
@@ -99,7 +101,7 @@ impl Engines {
         result.map_err(|error| format!("cannot lease the version: {error}"))
     }
 
-    /// Hides silent engines, and ends their leases in time. Blocking.
+    /// Hides the engines that have stopped reporting, and releases their leases after [`LEASE_TIME`]. Blocking.
     fn expire(&self, root: &Path, now: Instant) {
         let mut records = self.records.lock();
         records.retain(|id, record| {
@@ -108,7 +110,7 @@ impl Engines {
         self.show(&records, now);
     }
 
-    /// The leases from before a restart get their whole time again. Blocking.
+    /// Adopts the leases from before a restart, and gives each the full [`LEASE_TIME`] again. Blocking.
     fn resume(&self, root: &Path, now: Instant) {
         let mut records = self.records.lock();
         let leases = Leases::of(root).list().unwrap_or_default().into_iter();
@@ -122,7 +124,8 @@ impl Engines {
     }
 
     fn show(&self, records: &BTreeMap<String, Record>, now: Instant) {
-        // A leader that misses a clean stop would take the engine for lost.
+        // Keep showing engines that stopped cleanly, because a leader that missed that report would consider the engine
+        // lost.
         let has_stopped = |record: &Record| record.report.as_ref().is_some_and(|report| report.has_stopped);
         let recent = records.values().filter(|record| {
             has_stopped(record) || now - record.received_at < MISSED_REPORTS * ENGINE_REPORT_INTERVAL
@@ -148,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_silent_engine_is_hidden_soon_and_keeps_its_lease_through_a_restart() {
+    fn silent_engine_is_hidden_but_keeps_its_lease_across_a_node_restart() {
         let dir = tempfile::tempdir().unwrap();
         let (root, start, engines) = (dir.path(), Instant::now(), Engines::default());
         for path in [".mooncake", "m/v1", "m/v2"] {

@@ -1,9 +1,10 @@
-//! The node's own HTTP port: health, metrics, holdings, objects by their id, uploads, and the reports of engines.
+//! The node's HTTP port. It serves health checks, metrics, the local inventory and objects, and accepts pushes and
+//! engine reports.
 //!
-//! An object is served only when every byte of it was verified here; each block is looked up again when it is
-//! read, so that one found corrupt meanwhile ends the response early (shorter than `Content-Length`)
-//! instead of being sent. Connections are bounded, and one that stops reading or sending is closed, and with it
-//! goes what it held here ([`mooncake_proto::http`]).
+//! An object is served only if this node has verified every byte of it. Each block is checked again when it is read, so
+//! a block found corrupt meanwhile ends the response early (short of `Content-Length`) instead of being sent. The
+//! number of connections is bounded, and one that stops reading or sending is closed, which releases its resources
+//! ([`mooncake_proto::http`]).
 
 mod uploads;
 
@@ -51,24 +52,26 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Requests for which a disk is asked (holdings, metrics) at once.
+/// The limit on concurrent requests that query the disk, such as those for the inventory and metrics.
 const MAX_LOOKS: usize = 4;
-/// Of an engine's report, and of the reason in it. All reports of a node must fit into one session frame.
+/// The size limit of an engine's report. `MAX_DETAIL_CHARS` limits the reason in it. All reports of a node must fit
+/// into one session frame.
 const MAX_REPORT_BYTES: usize = 16 << 10;
 const MAX_DETAIL_CHARS: usize = 600;
 /// How long a request waits for the catalog to change.
 const CATALOG_WAIT: Duration = Duration::from_secs(1);
-/// For probes, scrapers and a few that read objects. The connections of pushes are added.
+/// The port's limits, sized for probes, metrics scrapers and a few readers of objects. Connections for pushes are added
+/// on top.
 const LIMITS: PortLimits = PortLimits {
     connections: 256,
     head: Duration::from_secs(60),
     write: Duration::from_secs(30),
     http2_streams: None,
 };
-/// For answers that are under way when the process stops.
+/// How long responses in progress may take to finish when the process stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the handlers read.
+/// The state that the HTTP handlers share.
 #[derive(Clone)]
 pub(crate) struct Http {
     pub(crate) node_id: String,
@@ -96,7 +99,7 @@ pub(crate) struct Limits {
     uploads: Semaphore,
 }
 
-/// The most blocking calls that the port makes concurrently.
+/// The maximum number of blocking calls that the port makes concurrently.
 pub(crate) fn blocking_calls(node: &crate::budget::Limits) -> usize {
     node.object_reads() + MAX_LOOKS
 }
@@ -134,7 +137,7 @@ impl Http {
     }
 
     fn router(self) -> Router {
-        // Each of these applies the caller's scope.
+        // These routes require authentication, and each handler applies the caller's scope.
         let guarded: [(_, MethodRouter<Self>); _] = [
             ("/api/v1/catalog", get(catalog)),
             ("/api/v1/engines", get(engine_version).post(engine)),
@@ -232,7 +235,8 @@ async fn catalog(State(mut http): State<Http>, Extension(caller): Extension<Call
                 .cloned(),
         );
         for repository in &mut catalog.repositories {
-            // The target of a version that is no hub commit contains its id.
+            // Hide former model ids outside the caller's scope. Also hide the revisions that would reveal them: the
+            // target of a version that is not a hub commit contains its model id.
             let foreign = Vec::from_iter(repository.former_ids.extract_if(.., |id| !caller.sees(id)));
             let foreign = Vec::from_iter(foreign.iter().map(|id| format!("/{}@", id.to_ascii_lowercase())));
             repository.revisions.retain(|revision| {
@@ -386,7 +390,8 @@ async fn readyz(State(http): State<Http>) -> Response {
         .into_response()
 }
 
-/// Runs what asks the disk, a few at a time. It keeps its turn to its end, also if its caller goes away meanwhile.
+/// Runs `work`, which queries the disk, on a blocking thread under a permit from `turns`. The permit is held until
+/// `work` ends, even if the caller is dropped.
 async fn look<T: Send + 'static>(
     turns: &Arc<Semaphore>,
     work: impl FnOnce() -> T + Send + 'static,
@@ -402,7 +407,7 @@ async fn look<T: Send + 'static>(
 }
 
 async fn show_metrics(State(http): State<Http>, headers: axum::http::HeaderMap) -> Response {
-    // This route needs no token.
+    // This route needs no token, so model names are included only for callers that may see all models.
     let (sources, names_models) = (http.metrics.clone(), http.policy.may_see_all(&headers));
     let mut gauges = vec![(
         "allowed_sources",
@@ -443,7 +448,8 @@ async fn show_metrics(State(http): State<Http>, headers: axum::http::HeaderMap) 
                 header::CONTENT_TYPE,
                 "application/openmetrics-text; version=1.0.0; charset=utf-8",
             )],
-            // `doctor` reads the clock from this header. hyper's cached one stays in the future after a clock is set back.
+            // Set `Date` explicitly, because `mooncakectl doctor` reads the node's clock from it, and hyper's cached
+            // value stays in the future after the clock is set back.
             [(
                 header::DATE,
                 httpdate::fmt_http_date(std::time::SystemTime::now()),
@@ -573,7 +579,8 @@ async fn object(
         Ok((Err(error), _)) => return problem(ProblemCode::Internal, error.to_string()),
         Err(error) => return problem(ProblemCode::Internal, error.to_string()),
     };
-    // Until the seal, the bytes may be from somewhere that the token must not read.
+    // Scoped tokens get only published objects, because until the seal the bytes may come from a source that the token
+    // must not read.
     if !object.held || (caller.scope.is_some() && !artifact.is_published()) {
         return problem(
             ProblemCode::ObjectNotFound,
@@ -619,7 +626,7 @@ async fn object(
 struct Reader {
     artifact: Arc<LocalCopy>,
     blocks: std::ops::Range<u32>,
-    /// Of the file.
+    /// The object's byte range within its file.
     range: std::ops::Range<u64>,
     _permit: OwnedSemaphorePermit,
 }
@@ -647,7 +654,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_look_at_a_disk_that_hangs_keeps_its_turn_when_its_caller_is_gone() {
+    async fn hung_disk_call_keeps_its_permit_after_its_caller_is_dropped() {
         let turns = Arc::new(Semaphore::new(MAX_LOOKS));
         let (begun, begins) = tokio::sync::oneshot::channel();
         let (release, gate) = std::sync::mpsc::channel::<()>();

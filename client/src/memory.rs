@@ -1,7 +1,7 @@
 //! Reusable block buffers, aligned for direct I/O, and blocks that carry their digest.
 //!
 //! A new allocation costs a page fault per page, so buffers are reused. The pool does not limit how many are in use:
-//! its callers pay for each from their share of the [memory budget](crate::budget).
+//! its callers reserve each from their share of the [memory budget](crate::budget).
 
 use crate::pieces::PieceCrcs;
 use bytes::{Buf, BytesMut};
@@ -35,9 +35,9 @@ pub(crate) struct Pool(Arc<Mutex<Idle>>);
 
 #[derive(Default)]
 struct Idle {
-    /// The most recently used is last.
+    /// The idle buffers, with the most recently used last.
     buffers: VecDeque<BytesMut>,
-    /// How many at the front have not been used since the last trim.
+    /// The number of buffers at the front of `buffers` that have not been used since the last trim.
     unused: usize,
 }
 
@@ -54,8 +54,8 @@ impl Idle {
         self.buffers.remove(at)
     }
 
-    /// Removes the oldest `count` buffers, so that the caller can free them without the lock. A region is freed only as a
-    /// whole, so its buffers go together, and stay while one of them is in use.
+    /// Removes the oldest `count` buffers and returns them, so that the caller can free them outside the lock. A region
+    /// can only be freed as a whole, so its buffers are removed together, and not while any of them is in use.
     fn evict(&mut self, count: usize) -> VecDeque<BytesMut> {
         let region = |buffer: &BytesMut| buffer.as_ptr().addr() / REGION_BYTES;
         let mut regions = HashMap::new();
@@ -72,7 +72,7 @@ impl Idle {
         evicted
     }
 
-    /// Evicts as much as is about to be allocated, so that the pool never exceeds its users' peak.
+    /// Evicts as many idle bytes as are about to be allocated, so that the pool never grows beyond its peak usage.
     fn make_room(&mut self, bytes: usize) -> VecDeque<BytesMut> {
         let mut freed = 0;
         let oldest = self.buffers.iter().take_while(|buffer| {
@@ -104,17 +104,17 @@ impl Pool {
         buffer
     }
 
-    /// Returns one buffer of a new region, and keeps the others.
+    /// Allocates a new region and splits it into buffers of `size`. Returns one, and keeps the others as idle.
     fn allocate(&self, size: usize) -> BytesMut {
         let bytes = size.max(REGION_BYTES);
         let evicted = self.0.lock().make_room(bytes);
         drop(evicted);
-        // The padding is never touched, so it takes no memory.
+        // The extra `REGION_BYTES` for alignment are never touched, so they take no physical memory.
         let mut region = BytesMut::zeroed(bytes + REGION_BYTES);
         region.advance(region.as_ptr().align_offset(REGION_BYTES));
         region.truncate(bytes);
-        // SAFETY: the range belongs to `region`, and this advice does not change its content. Without huge pages the
-        // call fails, which costs only speed.
+        // SAFETY: the pointer and `bytes` describe memory that `region` owns for the whole call, and `MADV_HUGEPAGE`
+        // does not change its content. Without huge pages the call fails, which costs only speed.
         unsafe { libc::madvise(region.as_mut_ptr().cast(), bytes, libc::MADV_HUGEPAGE) };
         let first = region.split_to(size);
         let others = (1..bytes / size).map(|_| region.split_to(size));
@@ -134,7 +134,7 @@ impl Pool {
 
 /// Whether the bytes start at a page boundary, as direct I/O needs.
 pub(crate) fn is_aligned(bytes: &[u8]) -> bool {
-    // SAFETY: it only reads a constant.
+    // SAFETY: `sysconf` takes no pointers, and only returns a system constant.
     let page_bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) };
     bytes.as_ptr().addr().is_multiple_of(page_bytes as usize)
 }
@@ -151,7 +151,8 @@ impl Buffer {
         self.memory.len()
     }
 
-    /// Lengthens the buffer to `len` and returns the new part. That holds stale bytes, which the caller must overwrite.
+    /// Lengthens the buffer to `len`, and returns the added part. That part holds stale bytes, which the caller must
+    /// overwrite.
     pub(crate) fn grow_to(&mut self, len: usize) -> &mut [u8] {
         let start = std::mem::replace(&mut self.len, len);
         &mut self.memory[start..len]
@@ -196,13 +197,14 @@ impl Drop for Buffer {
 /// A block's bytes on their way into the store.
 #[derive(Debug)]
 pub(crate) enum Payload<'a> {
-    /// With its digest, if an [`Incoming`] computed one.
+    /// An owned buffer, with its digest if an [`Incoming`] computed one.
     Owned(Buffer, Option<KnownDigest>),
     /// The store copies these bytes if it needs to keep or align them.
     Borrowed(&'a [u8]),
 }
 
-/// Only this module can make one, so it is always the true digest of the buffer that it comes with.
+/// A digest that was computed while a block arrived. Only this module can create one, so it is always the true digest
+/// of the buffer that it comes with.
 #[derive(Debug)]
 pub(crate) struct KnownDigest(Algorithm, Digest, PieceCrcs);
 
@@ -267,7 +269,7 @@ pub(crate) struct Incoming {
 }
 
 impl Incoming {
-    /// For a block of `len` bytes. `buffer` must be empty.
+    /// Starts receiving a block of `len` bytes into `buffer`, which must be empty.
     pub(crate) fn new(buffer: Buffer, len: usize, algorithm: Option<Algorithm>) -> Self {
         Self {
             buffer,
@@ -282,7 +284,7 @@ impl Incoming {
         self.len - self.buffer.len
     }
 
-    /// Where the next bytes go, at most `max` of them.
+    /// The part of the buffer that the next bytes must be written to, at most `max` bytes long.
     pub(crate) fn unfilled(&mut self, max: usize) -> &mut [u8] {
         let (start, len) = (self.buffer.len, self.remaining().min(max));
         &mut self.buffer.memory[start..start + len]
@@ -316,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn block_sized_buffers_are_aligned_and_come_back_empty() {
+    fn block_sized_buffers_are_aligned_and_are_reused_empty() {
         let pool = Pool::default();
         for len in [MIN_POOLED_BYTES - 1, MIN_POOLED_BYTES + 1, 1 << 20, 3 << 20] {
             let mut buffers = [(); 9].map(|()| pool.take(len));
@@ -343,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_size_displaces_idle_buffers_of_another() {
+    fn allocating_a_new_size_evicts_idle_buffers_of_another_size() {
         let pool = Pool::default();
         drop([(); 8].map(|()| pool.take(1 << 20)));
         let _large = pool.take(4 << 20);
@@ -351,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn alternating_sizes_fill_their_regions() {
+    fn allocations_of_alternating_sizes_waste_no_regions() {
         let pool = Pool::default();
         let buffers = Vec::from_iter((0..16).map(|index| pool.take(MIN_POOLED_BYTES << (index % 2))));
         let regions = buffers.iter().map(|buffer| buffer.as_ptr().addr() / REGION_BYTES);

@@ -1,4 +1,5 @@
-//! What `/metrics` shows. Everything is read when it is asked for; nothing is counted twice.
+//! Renders `/metrics`. Every value is read from its owner at the time of the request, so this module keeps no counters
+//! of its own.
 
 use crate::{
     executor::{Reports, TaskKind, Totals},
@@ -26,20 +27,20 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Where the numbers come from.
+/// The components from which the metrics are read.
 #[derive(Clone)]
 pub(crate) struct Sources {
-    /// Holdings and space.
+    /// Provides the local inventory and the disk space.
     pub store: Store,
-    /// Tasks.
+    /// Provides the task counts and the fetched bytes.
     pub reports: Arc<Reports>,
-    /// The session.
+    /// The state of the session with the leader.
     pub status: watch::Receiver<Status>,
-    /// Of its heartbeats.
+    /// The round-trip times of the session's heartbeats.
     pub round_trips: RoundTrips,
-    /// What went to and came from peers.
+    /// Provides the bytes sent to and received from peers.
     pub swarm: Swarm,
-    /// If blocks may go by it.
+    /// The RDMA state, if blocks may use RDMA.
     pub rdma: Option<Arc<Fabric>>,
 }
 
@@ -250,7 +251,7 @@ pub(crate) fn render(
             sources.store.capacity_bytes(),
         ),
     ] {
-        // A disk that does not answer is shown by the missing line, not by a zero.
+        // If the disk query fails, omit the metric instead of reporting zero.
         if let Ok(value) = value {
             plain(&mut registry, name, help, Some(Unit::Bytes), value);
         }
@@ -354,7 +355,7 @@ fn rdma(registry: &mut Registry, fabric: &Fabric) {
     }
 }
 
-/// The name in JSON and labels.
+/// The name of a copy's state in JSON and metric labels.
 pub(crate) fn state_name(state: &CopyState) -> &'static str {
     match state {
         CopyState::Partial => "partial",

@@ -33,8 +33,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long shutdown waits for the session to notify the master (at most a second) and for its thread to exit.
 const SESSION_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One each for: the session's inventory scan, sampling free space, expiring staging, the final flush, probing a source
-/// path, storing the policy, storing the revoked keys, and expiring engines.
+/// The blocking calls that no subsystem counts, one each for: the session's inventory scan, sampling free space,
+/// expiring staging, the final flush, probing a source path, storing the policy, storing the revoked keys, and expiring
+/// engines.
 const OWN_BLOCKING_CALLS: usize = 8;
 
 /// A running node.

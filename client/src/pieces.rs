@@ -1,22 +1,22 @@
-//! A piece is the part of a block that the hub endpoint reads, checks and sends at once.
+//! Checksums of pieces. A piece is the part of a block that the hub endpoint reads, checks and sends in one step.
 
-/// Fits a core's cache. Every block size is a multiple of it.
+/// The size of a piece, which fits in a core's cache. Every block size is a multiple of it.
 pub(crate) const PIECE_BYTES: u64 = 256 << 10;
 const _: () = assert!(*mooncake_proto::manifest::BLOCK_SIZE_RANGE.start() as u64 >= PIECE_BYTES);
 
 /// The CRC-32 of each piece of a block.
 ///
-/// Pass bytes to it before the block's hasher gets them. A right digest then vouches for the CRCs, even if a bit of the buffer
-/// flips in between.
+/// Feed the bytes to this before feeding them to the block's hasher. A correct block digest then also proves the CRCs
+/// correct, even if a bit of the buffer flips in between.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PieceCrcs {
     pub(crate) crcs: Vec<u32>,
-    /// What the last piece still lacks.
+    /// The number of bytes still needed to complete the last piece.
     missing_bytes: usize,
 }
 
 impl PieceCrcs {
-    /// Takes the block's next bytes.
+    /// Adds the block's next bytes.
     pub(crate) fn update(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() {
             if self.missing_bytes == 0 {

@@ -29,7 +29,8 @@ const KIND: Kind = Kind {
     version: 1,
     points: ANY_POINTS,
 };
-/// Engines mount the store, but must not read the token hashes.
+/// The directory for files that only this process may read. Engines mount the store, but must not read the token
+/// hashes.
 pub(crate) const PRIVATE_DIR: &str = ".mooncake/private";
 const FILE: &str = "policy";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -52,13 +53,13 @@ impl Caller {
 /// Why a request is refused.
 #[derive(Debug)]
 pub(crate) enum Denial {
-    /// It needs a valid token.
+    /// The request needs a valid token.
     Unauthenticated(String),
-    /// No token is required, and this caller is not served without one.
+    /// The cluster requires no token, but this caller is not allowed anonymous access.
     Forbidden(String),
 }
 
-/// What the node's own settings say about its callers.
+/// The node's own settings for admitting callers.
 #[derive(Default)]
 pub(crate) struct Admission {
     pub(crate) require_token: bool,
@@ -69,10 +70,10 @@ pub(crate) struct Admission {
 
 #[derive(Clone, Default)]
 pub(crate) struct Policy {
-    /// `None` until one has been loaded or received.
+    /// The current policy, or `None` until one has been loaded or received.
     current: watch::Sender<Option<Arc<pb::Policy>>>,
     admission: Arc<Admission>,
-    /// The stored policy could not be read. It may have required tokens.
+    /// Whether the stored policy could not be read. Requests are then refused, because it may have required tokens.
     unreadable: bool,
 }
 
@@ -101,7 +102,7 @@ impl Policy {
         self.current.borrow().clone()
     }
 
-    /// Takes effect immediately. Never waits for the disk.
+    /// Replaces the policy with one from the leader. It takes effect immediately, without waiting for the disk.
     pub(crate) fn replace(&self, mut policy: pb::Policy, store: &Store) {
         if let Some(earlier) = self.current().filter(|_| policy.has_names) {
             let artifacts = store.artifacts();
@@ -128,8 +129,8 @@ impl Policy {
         });
     }
 
-    /// The masters' addresses, unless they were learned under other `--masters`: the node may have been moved to
-    /// another cluster.
+    /// The masters' addresses from the policy. Empty if `--masters` has changed since they were learned, because the
+    /// node may have been moved to another cluster.
     pub(crate) fn masters(&self, configured: &[String]) -> Vec<String> {
         let policy = self
             .current()
@@ -144,7 +145,8 @@ impl Policy {
         Vec::from_iter(policy.masters.iter().map(|master| master.disk_id.clone()))
     }
 
-    /// Whether the caller may learn the name of every model: the cluster has no tokens, or the caller's has no scope.
+    /// Whether the caller may learn the name of every model: either the cluster has no tokens, or the caller's token
+    /// has no scope.
     pub(crate) fn may_see_all(&self, headers: &HeaderMap) -> bool {
         match self.current().filter(|policy| policy.tokens_required) {
             Some(policy) => identify(&policy, headers).is_ok_and(|caller| caller.scope.is_none()),
@@ -152,7 +154,7 @@ impl Policy {
         }
     }
 
-    /// The caller, or why the request is refused.
+    /// Identifies the caller of a request, or returns why the request is refused.
     pub(crate) fn authenticate(
         &self,
         connection: &Connection,
@@ -203,7 +205,7 @@ impl Policy {
     }
 }
 
-/// The caller whose token the request has, or why that opens nothing.
+/// Identifies the caller by the request's bearer token, or returns why the token is not accepted.
 fn identify(policy: &pb::Policy, headers: &HeaderMap) -> Result<Caller, String> {
     let hash = headers
         .get(AUTHORIZATION)
@@ -229,8 +231,9 @@ fn identify(policy: &pb::Policy, headers: &HeaderMap) -> Result<Caller, String> 
     })
 }
 
-/// Masters that share no disk with the earlier ones may never have known a pin, so its absence is no deletion. The same
-/// holds for a restored pin that did not select this node at the time of its backup, and therefore comes without a version.
+/// Records the pins whose links must stay although the new policy lacks them. Masters that share no disk id with the
+/// earlier ones may never have known a pin, so its absence does not mean that it was deleted. The same holds for a
+/// restored pin that did not select this node at the time of its backup, and therefore comes without a version.
 fn inherit(policy: &mut pb::Policy, earlier: &pb::Policy) {
     let remains = |old: &pb::Master| policy.masters.iter().any(|new| new.disk_id == old.disk_id);
     let is_rebuilt = !earlier.masters.is_empty() && !earlier.masters.iter().any(remains);
@@ -250,11 +253,11 @@ fn inherit(policy: &mut pb::Policy, earlier: &pb::Policy) {
         .collect();
 }
 
-/// Returns the path of [`PRIVATE_DIR`], which then exists.
+/// Creates [`PRIVATE_DIR`] if it is missing, and returns its path.
 pub(crate) fn create_private_dir(root: &Path) -> anyhow::Result<PathBuf> {
     let dir = root.join(PRIVATE_DIR);
     if !dir.exists() {
-        // In this mode it is no error if another thread has just created it.
+        // With `recursive`, it is not an error if another thread has just created the directory.
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
         durable::sync_dir(&dir.join(".."))?;
     }
@@ -265,7 +268,8 @@ fn save(root: &Path, policy: &pb::Policy) -> anyhow::Result<()> {
     let dir = create_private_dir(root)?;
     let written = durable::write(&dir.join(FILE), KIND, &policy.encode_to_vec());
     if written.is_err() && policy.tokens_required {
-        // Truncation works on a full disk. A restart then refuses every token instead of accepting a revoked one.
+        // Truncate the outdated policy, which works even on a full disk. After a restart, the node then refuses every
+        // token instead of accepting a revoked one.
         File::create(dir.join(FILE))?.sync_all()?;
     }
     Ok(written?)
@@ -276,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn with_tokens_only_one_without_a_scope_sees_all_names() {
+    fn only_unscoped_tokens_see_all_model_names_when_tokens_are_required() {
         let grant = |token: &str, scope| pb::TokenGrant {
             sha256: Digest::sha256(token.as_bytes()).as_bytes().to_vec().into(),
             role: pb::Role::Read.into(),
@@ -301,7 +305,7 @@ mod tests {
     #[test]
     fn only_masters_that_knew_a_pin_can_delete_it() {
         let mut earlier = pb::Policy::default();
-        // One letter for each disk or pin.
+        // Each letter stands for one master's disk id, or for one pin.
         for (disks, pins, inherited) in [
             ("", "pqrs", ""),
             ("ab", "pqr", ""),

@@ -41,13 +41,14 @@ pub fn main() -> ExitCode {
         }
     }
     raise_open_files();
-    // A write past `ulimit -f` then fails its transfer, and does not kill the node.
-    // SAFETY: ignoring a signal runs no code.
+    // Ignore SIGXFSZ, so that a write past `ulimit -f` fails its transfer instead of killing the node.
+    // SAFETY: `SIG_IGN` installs no handler, so no code runs when the signal arrives.
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
     let (tls, secret_file) = (flags.tls.clone(), flags.cluster_secret_file.clone());
     let config = match flags.into_config() {
         Ok(config) => config,
-        // These files may yet arrive, and a supervisor does not restart the node after a usage error.
+        // Missing TLS or secret files may appear later. Do not exit with a usage error, after which a supervisor would
+        // not restart the node.
         Err(why) if !only_checks && tls.has_unusable_files(secret_file.as_deref()) => {
             return failed(&anyhow::anyhow!(why));
         }
@@ -108,7 +109,8 @@ fn end(fault: Option<anyhow::Error>) -> ! {
         }
     };
     logging::flush();
-    // SAFETY: `_exit` only ends the process.
+    // SAFETY: `_exit` takes no pointers and never returns. It ends the process without running destructors or exit
+    // handlers.
     unsafe { libc::_exit(code) }
 }
 
@@ -131,14 +133,15 @@ fn tell(error: &anyhow::Error) {
     }
 }
 
-/// glibc keeps an arena per thread and, once it has freed a large buffer, takes further ones from them too: what
-/// few long-lived records lie between then keeps many megabytes. One arena per four cores limits both that and lock
-/// contention (each thread's cache serves most calls, and `crate::memory` reuses blocks). Large buffers
-/// always get their own mapping. hyper's read buffers must not: it allocates one per read, and every page of a new
-/// mapping faults.
+/// Tunes glibc's allocator to limit fragmentation. glibc keeps an arena per thread, and once it has freed a large
+/// buffer, it serves further large ones from the arenas too. A few long-lived records between them then pin many
+/// megabytes. One arena per four cores limits both that and lock contention (each thread's cache serves most calls, and
+/// `crate::memory` reuses blocks). Large buffers always get their own mapping. hyper's read buffers stay below that
+/// threshold, because it allocates one per read, and every page of a new mapping faults.
 fn tune_malloc() {
     #[cfg(target_env = "gnu")]
-    // SAFETY: mallopt only sets parameters of the allocator; it is called before any other thread exists.
+    // SAFETY: `mallopt` takes no pointers, and only sets parameters of the allocator. It is called before the runtime
+    // starts its threads.
     unsafe {
         libc::mallopt(
             libc::M_ARENA_MAX,

@@ -1,11 +1,11 @@
-//! The bandwidth that a person gives this node.
+//! The rate limiter for `--upload-limit` and `--download-limit`.
 //!
-//! Guaranteed: over any time, no more than the rate times that time passes, and beyond that one burst
-//! ([`Limit::burst_bytes`]) and one block of each transfer under way, which waits after it has asked for it ([`Debt`]; what
-//! it has not waited for when it ends, the next one waits for). Those who wait share the
-//! rate by bytes, in turns of [`TURN_UNITS`], whether they ask for blocks or for a few bytes. Not guaranteed: an even flow
-//! within a burst (a block goes out as fast as the link takes it); that control messages count; and at tens of gibibytes
-//! per second more exactness than some per cent (the counters tick in nanoseconds).
+//! Guaranteed: in any interval, the bytes that pass do not exceed the rate times the interval, plus one burst
+//! ([`Limit::burst_bytes`]), plus one block per running transfer. That block is extra because a transfer waits only
+//! after requesting it ([`Debt`]); if the transfer ends first, the next caller waits in its place. Waiters share the
+//! rate by bytes, in turns of [`TURN_UNITS`], however large their requests are. Not guaranteed: an even flow within a
+//! burst (a block is sent as fast as the link allows), that control messages are counted, or an accuracy better than a
+//! few percent at tens of GiB/s (the limiter counts in nanoseconds).
 
 use governor::{Quota, RateLimiter, clock::Clock, state::InMemoryState, state::NotKeyed};
 use mooncake_proto::manifest::BLOCK_SIZE_RANGE;
@@ -20,22 +20,23 @@ use std::{
 };
 use tokio::sync::Mutex;
 
-/// What is counted: a limiter's numbers are 32 bits wide, and a byte more or less is nothing.
+/// The unit in which the limiter counts. Its counters are only 32 bits wide, and byte precision is not needed.
 const UNIT_BYTES: u64 = 1024;
-/// What one who waits gets before the next one's turn.
+/// The number of units that one waiter is granted before the next waiter is served.
 const TURN_UNITS: u32 = 64;
-/// The least that may be given. Below it the largest block takes so long that whoever waits for it takes this node for
-/// stalled (`STALL_US` of the chooser).
+/// The lowest limit that can be configured. Below it, the largest block takes so long that its receiver considers this
+/// node stalled (the chooser's `STALL_US`).
 pub(crate) const LEAST: Limit = Limit(2 << 20);
-/// The most: faster than any node's network, and within the counters.
+/// The highest limit that can be configured. It is faster than any node's network, and fits the limiter's counters.
 const MOST: Limit = Limit(100 << 30);
 
-/// Bytes per second.
+/// A rate limit in bytes per second.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Limit(pub u64);
 
 impl Limit {
-    /// What may pass at once after a pause: the largest block, or a tenth of a second.
+    /// The bytes that may pass without delay after an idle period: the largest block or a tenth of a second's worth,
+    /// whichever is more.
     pub(crate) fn burst_bytes(self) -> u64 {
         u64::from(*BLOCK_SIZE_RANGE.end()).max(self.0 / 10)
     }
@@ -50,7 +51,7 @@ impl std::fmt::Display for Limit {
 impl FromStr for Limit {
     type Err = String;
 
-    /// See [`mooncake_runtime::units::rate`].
+    /// Parses a rate such as `500MiB/s`, and checks its range. See [`mooncake_runtime::units::rate`].
     fn from_str(text: &str) -> Result<Self, String> {
         let limit = Limit(mooncake_runtime::units::rate(text)?);
         match (LEAST..=MOST).contains(&limit) {
@@ -64,7 +65,7 @@ impl FromStr for Limit {
     }
 }
 
-/// The clock that the limiter sleeps by. Tests pause it.
+/// Makes the limiter use tokio's clock, which tests can pause.
 #[derive(Clone, Debug)]
 struct RuntimeClock;
 
@@ -78,17 +79,17 @@ impl Clock for RuntimeClock {
 
 #[derive(Debug)]
 struct Bucket {
-    /// Makes a queue of those who wait.
+    /// Serves the waiters in FIFO order.
     turn: Mutex<()>,
     limiter: RateLimiter<NotKeyed, InMemoryState, RuntimeClock>,
-    /// What has passed and was not waited for by those who ended.
+    /// The units that have passed without a wait, because their [`Debt`] was dropped. The next waiter pays for them.
     owed_units: AtomicU64,
-    /// When somebody last had to wait. A leaf lock.
+    /// When the limit last delayed a caller. No other lock is taken while this one is held.
     delayed_at: parking_lot::Mutex<Option<Instant>>,
 }
 
 impl Bucket {
-    /// Waits until at most `units` more, of a turn at most, may pass, and says how many those are.
+    /// Waits until `units`, but at most [`TURN_UNITS`], may pass. Returns the number of units granted.
     async fn pass(&self, units: u64) -> u64 {
         let most = u32::try_from(units).unwrap_or(u32::MAX).min(TURN_UNITS);
         let Some(part) = NonZeroU32::new(most) else {
@@ -102,15 +103,15 @@ impl Bucket {
     }
 }
 
-/// Lets bytes pass at a rate, for all who share it.
+/// A rate limiter for bytes, which several transfers can share.
 #[derive(Debug, Default)]
 pub struct Rate {
-    /// None: as fast as can be.
+    /// `None` if the rate is unlimited.
     bucket: Option<Bucket>,
 }
 
 impl Rate {
-    /// At most `limit`, if there is one.
+    /// Creates a limiter. With `None`, it never delays anything.
     pub fn new(limit: Option<Limit>) -> Self {
         let units = |bytes: u64| {
             let units = u32::try_from(bytes / UNIT_BYTES).unwrap_or(u32::MAX);
@@ -144,7 +145,7 @@ impl Rate {
         self.wait_units(&mut bytes.div_ceil(UNIT_BYTES)).await;
     }
 
-    /// `bytes` pass before they are waited for.
+    /// Records that `bytes` pass now, and returns the debt to wait for afterwards.
     pub(crate) fn debt(self: &Arc<Self>, bytes: u64) -> Debt {
         Debt {
             rate: self.clone(),
@@ -152,20 +153,20 @@ impl Rate {
         }
     }
 
-    /// Whether somebody left a debt, so that whoever waits next, if only for nothing, waits for that first.
+    /// Whether a dropped [`Debt`] is unpaid. The next waiter pays it first, even if it asks for zero bytes.
     pub(crate) fn is_owed(&self) -> bool {
         let owed = self.bucket.as_ref().map(|b| b.owed_units.load(Ordering::Relaxed));
         owed.is_some_and(|units| units > 0)
     }
 
-    /// Counts `rest` down to zero, and what others left before it.
+    /// Waits for any unpaid debt, and then for `rest` units. `rest` is decremented as units are granted.
     async fn wait_units(&self, rest: &mut u64) {
         let Some(bucket) = &self.bucket else {
             return;
         };
         while *rest > 0 || self.is_owed() {
             let _turn = bucket.turn.lock().await;
-            // Only whoever has the turn takes from it.
+            // Only the holder of `turn` subtracts from `owed_units`, so it cannot underflow.
             while self.is_owed() {
                 let passed = bucket.pass(bucket.owed_units.load(Ordering::Relaxed)).await;
                 bucket.owed_units.fetch_sub(passed, Ordering::Relaxed);
@@ -175,7 +176,8 @@ impl Rate {
     }
 }
 
-/// What passes before it is waited for. Whatever has not been waited for when this is dropped is left to whoever waits next.
+/// Bytes that have passed before the limiter granted them. Whatever is still unpaid on drop is charged to the next
+/// waiter.
 #[derive(Debug)]
 #[must_use = "dropped, it is left to others"]
 pub(crate) struct Debt {
@@ -184,7 +186,7 @@ pub(crate) struct Debt {
 }
 
 impl Debt {
-    /// Waits until it all may have passed.
+    /// Waits until the limiter has granted all of the debt.
     pub(crate) async fn settle(mut self) {
         let rate = self.rate.clone();
         rate.wait_units(&mut self.units).await;
@@ -205,7 +207,7 @@ mod tests {
     use tokio::time::Instant;
 
     #[test]
-    fn limits_are_read() {
+    fn limits_are_parsed_and_invalid_ones_rejected() {
         assert_eq!("100MiB".parse(), Ok(Limit(100 << 20)));
         assert_eq!("2gib".parse(), Ok(Limit(2 << 30)));
         assert_eq!("4194304".parse(), Ok(Limit(4 << 20)));
@@ -215,12 +217,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_nobody_waited_for_the_next_one_waits_for() {
+    async fn dropped_debt_is_paid_by_the_next_waiter() {
         let limit = Limit(64 << 20);
         let rate = Arc::new(Rate::new(Some(limit)));
         let began = Instant::now();
         rate.wait(limit.burst_bytes()).await;
-        // Never begun; dropped in the middle; whole.
+        // Three debts: one dropped unpaid, one dropped halfway, and one paid in full.
         drop(rate.debt(4 << 20));
         let begun = rate.debt(8 << 20).settle();
         assert!(
@@ -233,22 +235,22 @@ mod tests {
         assert!(!rate.is_owed());
         let least = Duration::from_secs_f64((16 << 20) as f64 / limit.0 as f64);
         assert!(began.elapsed() >= least.mul_f64(0.99), "{:?}", began.elapsed());
-        // What was waited for is not waited for again.
+        // No part of a debt is paid twice.
         assert!(began.elapsed() < least.mul_f64(1.1), "{:?}", began.elapsed());
         drop(Arc::new(Rate::default()).debt(1));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn no_more_passes_than_the_rate_and_one_burst() {
+    async fn throughput_is_limited_to_the_rate_plus_one_burst() {
         let limit = Limit(64 << 20);
         let rate = Rate::new(Some(limit));
         let bytes = limit.burst_bytes() + (16 << 20);
         let began = Instant::now();
-        // Larger than a burst, smaller, and several at once.
+        // Wait concurrently for amounts both larger and smaller than a burst.
         tokio::join!(rate.wait(bytes / 2), rate.wait(bytes / 4), rate.wait(bytes / 4));
         let least = Duration::from_secs_f64((16 << 20) as f64 / limit.0 as f64);
         assert!(began.elapsed() >= least.mul_f64(0.99), "{:?}", began.elapsed());
-        // By bytes: who asks for little is not behind all that who asks for much wants.
+        // The rate is shared by bytes, so a small request does not wait until an earlier large one has finished.
         let (much, little) = (rate.wait(32 << 20), rate.wait(1 << 20));
         tokio::pin!(much, little);
         tokio::select! {
@@ -256,7 +258,7 @@ mod tests {
             () = &mut much => panic!("first come, all served"),
             () = &mut little => {}
         }
-        // Without a limit nobody waits: this returns at all.
+        // Without a limit, even the largest request returns immediately.
         Rate::default().wait(u64::MAX).await;
     }
 }

@@ -1,4 +1,5 @@
-//! What all parts of a node share. It is built once, from the node's [`Limits`], and passed to their constructors.
+//! The resources that all parts of a node share. They are built once, from the node's [`Limits`], and passed to the
+//! constructors.
 
 use crate::{budget::Limits, downlink::Downlink, memory::Pool};
 use std::sync::Arc;
@@ -9,7 +10,8 @@ pub(crate) struct Resources {
     pub(crate) limits: Limits,
     pub(crate) buffers: Pool,
     pub(crate) downlink: Downlink,
-    /// Pays for blocks that are requested from peers and not yet written, and for the store's recent blocks.
+    /// The memory budget for blocks that are requested from peers and not yet written, and for the store's cache of
+    /// recent blocks.
     pub(crate) window: ByteBudget,
     /// One permit per block that is being written, from any source or peer.
     pub(crate) write_slots: Arc<Semaphore>,

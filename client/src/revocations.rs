@@ -1,7 +1,8 @@
 //! The TLS keys that this node refuses.
 //!
-//! The node adds every revocation that a leader sends, and drops one only for a later undo, because restored masters may have
-//! lost it. It stores the result, and after a start it serves no peer until a leader has brought it up to date or no master responds.
+//! The node adds every revocation that a leader sends. It drops one only on an explicit, later undo, because restored
+//! masters may have lost a revocation. The merged list is stored. After a start, the node serves no peer until a leader
+//! has updated the list or no master responds.
 
 use crate::{
     policy::{PRIVATE_DIR, create_private_dir},
@@ -24,7 +25,8 @@ const KIND: Kind = Kind {
 };
 const FILE: &str = "revocations";
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// A starting node goes by its stored list once no master has responded for this long. A registration takes less.
+/// A starting node relies on its stored list once no master has responded for this long. A registration takes less
+/// time.
 const MASTERS_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Whether a leader has brought the list up to date since the node started.
@@ -78,14 +80,15 @@ impl List {
     }
 }
 
-/// Clones share their state.
+/// The node's list of revoked keys. Clones share their state.
 #[derive(Clone)]
 pub(crate) struct Revocations {
     tls: Option<Tls>,
     list: watch::Sender<List>,
     /// The `changed_ms` of the list on disk.
     stored_ms: watch::Sender<u64>,
-    /// It is also notified whenever a master responds.
+    /// Whether a leader has updated the list since the start. Its watchers are also notified whenever a master
+    /// responds.
     freshness: watch::Sender<Freshness>,
 }
 
@@ -101,7 +104,7 @@ impl Revocations {
             pb::Revocations::default()
         });
         let revocations = Self {
-            // Without a certificate, this node sees no peer's key, and so has nothing to wait for.
+            // Without TLS, this node sees no peer's key, and so need not wait for a leader's list.
             freshness: watch::Sender::new(if tls.is_some() {
                 Freshness::NotRequested
             } else {
@@ -115,7 +118,7 @@ impl Revocations {
         revocations
     }
 
-    /// Takes a leader's list. It has effect immediately, without waiting for the disk.
+    /// Merges a leader's list. It takes effect immediately, without waiting for the disk.
     pub(crate) fn update(&self, update: &pb::Revocations) {
         self.enforce(update);
         self.freshness.send_replace(Freshness::Current);
@@ -138,8 +141,8 @@ impl Revocations {
         Some(self.tls.as_ref()?.certificate().key)
     }
 
-    /// Refuses this node's own key too, because a master has said that it is revoked. Such a node gets no list, and would
-    /// otherwise go on serving whoever has a copy of that key. Any undo drops this entry.
+    /// Adds this node's own key to the list, because a master has refused it as revoked. Such a node gets no list, and
+    /// would otherwise keep serving anyone who has a copy of that key. Any undo for the key removes this entry.
     pub(crate) fn add_own_key(&self, key: KeyFingerprint) {
         let changed_ms = self.list.borrow().changed_ms;
         let key = key.to_vec().into();
@@ -217,7 +220,7 @@ mod tests {
         let mut list = List::default();
         for (revoked, undone, is_revoked) in [
             (change(20), vec![], true),
-            // These three come from masters that were restored from earlier backups.
+            // The next three updates come from masters that were restored from earlier backups.
             (vec![], vec![], true),
             (change(5), vec![], true),
             (vec![], change(10), true),
@@ -255,7 +258,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_starting_node_waits_for_as_long_as_masters_respond() {
+    async fn starting_node_waits_for_the_list_while_masters_respond() {
         let revocations = Revocations::load(tempfile::tempdir().unwrap().path(), None);
         revocations.freshness.send_replace(Freshness::NotRequested);
         let started = tokio::time::Instant::now();

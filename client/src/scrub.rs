@@ -8,21 +8,22 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// One for each of the three loops.
+/// The scrubber's concurrent blocking calls: one for each of its three loops.
 pub(crate) const BLOCKING_CALLS: usize = 3;
 /// How often file metadata is sampled, unless the scrub interval is shorter.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 /// The lowest automatic rate, in bytes per second.
 const MIN_AUTO_RATE: u64 = 32 << 20;
-/// Files per sweep, over all models.
+/// The number of files whose metadata is checked per sweep, over all models.
 const SWEEP_FILES: usize = 4096;
-/// Longest sleep of a rate-limited read between two looks at the shutdown signal.
+/// The longest that a rate-limited read sleeps before it checks the shutdown signal again.
 const SLEEP_STEP: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(crate) struct Scrubber {
     pub(crate) store: Store,
-    /// Bytes per second; 0 disables the periodic checks. With `None`, the rate rises with the store's size.
+    /// The read rate in bytes per second; 0 disables the periodic checks. With `None`, the rate rises with the store's
+    /// size.
     pub(crate) rate: Option<u64>,
     /// Time between two full reads of a model.
     pub(crate) interval: Duration,
@@ -94,7 +95,8 @@ impl Scrubber {
         }
     }
 
-    /// A bad block has the store read the whole copy at full speed, because damage tends to cluster.
+    /// Rereads a copy at the given rate. If a block is bad, the store reads the whole copy at full speed, because
+    /// damage tends to cluster.
     fn reread(&self, artifact: &Arc<LocalCopy>, bytes_per_second: u64) {
         let (began, mut last_read) = (SystemTime::now(), Instant::now());
         let is_wanted = || !self.stop.is_cancelled() && artifact.closed().is_none();
@@ -116,7 +118,7 @@ impl Scrubber {
     }
 }
 
-/// Reads the whole store in half of the interval, which leaves time for restarts and new models.
+/// The rate that reads the whole store in half of the interval, which leaves time for restarts and new models.
 fn auto_rate(store_bytes: u64, interval: Duration) -> u64 {
     MIN_AUTO_RATE.max((2.0 * store_bytes as f64 / interval.as_secs_f64()) as u64)
 }

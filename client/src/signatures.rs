@@ -5,8 +5,8 @@
 //! The checks that precede a transfer only save work.
 //!
 //! Not guaranteed: anything about copies that were published before the node had its keys. They are still served and
-//! repaired, and keep their links. A job counts one, and a link moves to it, only if its signature holds, taking the
-//! manifest's SHA-256 checksums as they are.
+//! repaired, and keep their links. A job counts such a copy, and a link moves to it, only if its signature is valid.
+//! That check trusts the manifest's SHA-256 checksums without hashing those files again.
 
 use crate::{
     checksum::{FileCheck, Hasher},
@@ -33,7 +33,7 @@ use std::{
 };
 use tokio::sync::Semaphore;
 
-/// Most bytes that are hashed only to name the signer of a copy.
+/// The maximum number of bytes that are hashed only to report the signer of a copy.
 const MAX_INSPECTED_BYTES: u64 = 64 << 20;
 
 pub(crate) struct Verifier {
@@ -45,14 +45,15 @@ pub(crate) struct Verifier {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unchecked {
     All,
-    /// The manifest's SHA-256 checksums are known to hold.
+    /// Only the files without a SHA-256 checksum in the manifest, because the declared checksums have already been
+    /// verified.
     Undeclared,
 }
 
-/// Is told the size of each block that was read.
+/// A callback that receives the size of each piece of data that was hashed.
 pub(crate) type Progress = Arc<dyn Fn(u64) + Send + Sync>;
 
-/// The index of `model.sig`.
+/// The index of `model.sig` among the manifest's files. Fails if it is missing or too large.
 pub(crate) fn find(manifest: &Manifest) -> Result<usize, TaskFailure> {
     match manifest.files.iter().position(|file| file.path == SIGNATURE_FILE) {
         Some(index) if manifest.files[index].size_bytes <= signature::MAX_BYTES => Ok(index),
@@ -76,19 +77,20 @@ fn unchecked_files(artifact: &LocalCopy, unchecked: Unchecked) -> Vec<usize> {
 }
 
 impl Verifier {
-    /// `None` if there are no keys.
+    /// Creates a verifier, or returns `None` if there are no trusted keys.
     pub(crate) fn new(trust: Arc<Trust>, limits: &crate::budget::Limits) -> Option<Arc<Self>> {
         let readers = Arc::new(Semaphore::new(limits.signature_readers()));
         trust.is_required().then(|| Arc::new(Self { trust, readers }))
     }
 
-    /// Checks a published copy.
+    /// Checks the signature of a published copy.
     pub(crate) async fn accepts(&self, artifact: &Arc<LocalCopy>, origin: &str) -> Result<(), TaskFailure> {
         let verified = self.verify(artifact, Some(origin), Unchecked::Undeclared, Arc::new(drop));
         verified.await.map(drop)
     }
 
-    /// Whether the signature in a subset of a commit is trusted, and covers all of the commit's files as the hub lists them.
+    /// Whether the signature in `subset`, a copy with only some files of a hub commit, is trusted and covers all of the
+    /// commit's files as the hub lists them.
     pub(crate) async fn covers(&self, subset: &Arc<LocalCopy>, tree: Arc<CommitTree>) -> bool {
         let Ok(bundle) = self.bundle(subset).await else {
             return false;
@@ -104,7 +106,8 @@ impl Verifier {
         self.read(check).await.is_ok()
     }
 
-    /// Checks all that can be checked without the other files' content. `origin` selects the keys; `None` means all.
+    /// Checks a signature bundle as far as possible without reading the model's other files. `origin` selects the
+    /// trusted keys, and `None` means all of them.
     pub(crate) async fn check_bundle(
         &self,
         bundle: Vec<u8>,
@@ -125,7 +128,8 @@ impl Verifier {
         .await
     }
 
-    /// Ends only if the bundle that peers deliver is refused, which is long before the weights are complete.
+    /// Checks the signature as soon as peers have delivered it, which is long before the weights are complete. Returns
+    /// only if the signature is refused.
     pub(crate) async fn early_refusal(&self, artifact: &Arc<LocalCopy>, origin: &str) -> TaskFailure {
         let check = async {
             let index = find(artifact.manifest()).ok()?;
@@ -137,7 +141,8 @@ impl Verifier {
                 self.bundle(artifact).await.ok()?,
                 &artifact.manifest().files[index],
             );
-            // A peer sent corrupt blocks, which the seal will show.
+            // Do not judge a signature file that fails its checksum. A peer sent corrupt blocks, which the check
+            // against the seal will find.
             if let Some(mut hasher) = FileCheck::declared(&file.checksum, file.size_bytes) {
                 hasher.update(&bundle);
                 hasher.finish().ok()?;
@@ -176,7 +181,8 @@ impl Verifier {
         let check = |index: usize| async move {
             let found = self.hash(artifact, index, progress).await?;
             let result = signature.check([(&*artifact.manifest().files[index].path, Some(found))]);
-            // Another seed would find the same, after another whole download.
+            // Use the code for a checksum mismatch, because another seed would download the whole model only to find
+            // the same mismatch.
             result.map_err(|error| TaskFailure {
                 code: Code::ChecksumMismatch.name().into(),
                 ..refusal(error)
@@ -194,7 +200,7 @@ impl Verifier {
         Ok(signer)
     }
 
-    /// Works in short steps, so that a large file does not keep other models from the readers.
+    /// Computes one file's SHA-256. It works in short steps, so that a large file does not monopolize a reader slot.
     async fn hash(
         &self,
         artifact: &Arc<LocalCopy>,
@@ -226,7 +232,7 @@ impl Verifier {
         ))
     }
 
-    /// The signer of a published copy, unless proving that would take long.
+    /// The signer of a published copy, or `None` if the signature is invalid or verifying it would take long.
     pub(crate) async fn signer(&self, artifact: &Arc<LocalCopy>) -> Option<String> {
         let files = unchecked_files(artifact, Unchecked::Undeclared).into_iter();
         let bytes: u64 = files
@@ -260,7 +266,7 @@ impl Verifier {
     }
 }
 
-/// Passes blocks of a file to `consume` in pieces. Reading a published file is not a use of it.
+/// Passes blocks of a file to `consume` in pieces. This does not count as a use of a published copy for eviction.
 fn read_blocks(
     artifact: &LocalCopy,
     index: usize,

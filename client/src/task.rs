@@ -1,4 +1,4 @@
-//! What every task of this node has in common, whatever moves its bytes: how it fails and what it counts.
+//! The failure types, counters and helpers that all tasks share, whether they download or replicate.
 
 use crate::store::LocalCopy;
 use mooncake_proto::{api::Refusal, failure::Code};
@@ -8,12 +8,12 @@ use std::{
 };
 use tokio_util::task::TaskTracker;
 
-/// How long the end of a transfer waits for disk operations that were already under way.
+/// How long an ending transfer waits for disk operations that are still in progress.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Waits until nothing that `tracker` follows is under way, so that a transfer which has returned touches `artifact` no
-/// more. If that is not so `within` the time, the artifact's handle ends instead: whatever lands later is not taken for
-/// anything, and the next transfer begins with another handle, once it has landed.
+/// Waits until all operations in `tracker` have ended, so that a transfer no longer touches the copy after it returns.
+/// If they do not end `within` the time limit, the copy's handle is abandoned instead. Writes that complete later are
+/// then not recorded, and the next transfer gets a new handle once they have ended.
 pub(crate) async fn quiet(tracker: &TaskTracker, artifact: &LocalCopy, within: Duration) {
     tracker.close();
     if tokio::time::timeout(within, tracker.wait()).await.is_err() {
@@ -22,22 +22,22 @@ pub(crate) async fn quiet(tracker: &TaskTracker, artifact: &LocalCopy, within: D
     }
 }
 
-/// Why a task ended without success. Reported to the master and shown to a person, so that the message says
-/// what failed, where, why and what to do next; it never holds a secret (URLs are redacted before they get
-/// here). It names no other model or source either, because scoped tokens see it.
+/// Why a task failed. It is reported to the master and shown to users, so the message says what failed, where, why, and
+/// what to do next. It never holds a secret (URLs are redacted before they get here). It names no other model or source
+/// either, because scoped tokens see it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message} [{code}]")]
 pub struct TaskFailure {
-    /// Stable, for programs: snake_case.
+    /// A stable error code in snake_case, for programs.
     pub code: String,
-    /// For a person.
+    /// A human-readable description.
     pub message: String,
     /// Whether another attempt may succeed without anybody changing anything.
     pub retryable: bool,
 }
 
 impl TaskFailure {
-    /// A failure that another attempt may cure.
+    /// A failure after which another attempt may succeed.
     pub(crate) fn retryable(code: &str, message: impl Into<String>) -> Self {
         Self {
             code: code.to_owned(),
@@ -46,7 +46,7 @@ impl TaskFailure {
         }
     }
 
-    /// A failure that stays until somebody changes something.
+    /// A failure that will recur until the user changes something.
     pub(crate) fn permanent(code: &str, message: impl Into<String>) -> Self {
         Self {
             code: code.to_owned(),
@@ -73,7 +73,7 @@ impl TaskFailure {
         codes.iter().any(|code| self.is(*code))
     }
 
-    /// The task was told to stop: not a fault of anybody. What was verified stays on the disk.
+    /// The failure of a task that was told to stop, which is not an error. Verified blocks stay on the disk.
     pub fn canceled() -> Self {
         Self::permanent(
             CODE_CANCELED,
@@ -121,7 +121,7 @@ impl From<SourceFailure> for TaskFailure {
 /// [`TaskFailure::code`] of a canceled task.
 pub(crate) const CODE_CANCELED: &str = Code::Canceled.name();
 
-/// Runs what blocks away from the runtime's workers. A panic in it becomes a failure of the task.
+/// Runs blocking work on a blocking thread. A panic in it becomes a failure of the task.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, TaskFailure> {
@@ -139,21 +139,22 @@ pub(crate) fn internal(what: &str) -> TaskFailure {
     )
 }
 
-/// What a task moved, for reports and metrics. Only counts up.
+/// A task's byte counters, for reports and metrics. They only increase.
 #[derive(Debug, Default)]
 pub(crate) struct TransferCounters {
     /// Payload bytes read from outside (source or peers), discarded ones included.
     pub fetched_bytes: AtomicU64,
-    /// Of these, bytes read once more although they had been read before in this process and were taken: they were
-    /// lost again, were not what their sender had announced, or came in part before a connection was cut.
+    /// The part of `fetched_bytes` that this process had already fetched once. The earlier data was lost, did not match
+    /// its announced digest, or was cut off with its connection.
     pub refetched_bytes: AtomicU64,
-    /// Of these, bytes that arrived and were not taken, because the block was held or being verified already
-    /// (the second copy that the end of a transfer asks for, or an answer that a cancel did not overtake) or
-    /// because nobody waited for them any more (their sender had been left meanwhile).
+    /// The part of `fetched_bytes` that was discarded on arrival. Either the block was already held or being verified
+    /// (a duplicate request at the end of a transfer, or a response that crossed its cancellation), or its sender had
+    /// been disconnected.
     pub duplicate_bytes: AtomicU64,
-    /// Bytes of staging that were hashed for declared checksums, whether they came in this task or were there before.
+    /// Staged bytes that were hashed to verify declared checksums, whether this task fetched them or they were already
+    /// on disk.
     pub checked_bytes: AtomicU64,
-    /// Of the fetched bytes, those that came by RDMA.
+    /// The part of `fetched_bytes` that arrived over RDMA.
     pub rdma_bytes: AtomicU64,
 }
 
@@ -163,12 +164,12 @@ impl TransferCounters {
         self.fetched_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts bytes that arrived once more.
+    /// Counts bytes that were fetched again.
     pub(crate) fn add_refetched(&self, bytes: u64) {
         self.refetched_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts bytes that arrived and were not taken.
+    /// Counts bytes that were discarded on arrival.
     pub(crate) fn add_duplicate(&self, bytes: u64) {
         self.duplicate_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -178,7 +179,7 @@ impl TransferCounters {
         self.checked_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Counts bytes that arrived by RDMA; they are counted as fetched beside it.
+    /// Counts bytes that arrived over RDMA. The caller also counts them as fetched.
     pub(crate) fn add_rdma(&self, bytes: u64) {
         self.rdma_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
@@ -193,12 +194,12 @@ impl TransferCounters {
         self.checked_bytes.load(Ordering::Relaxed)
     }
 
-    /// Bytes that arrived and were not taken.
+    /// The bytes that were discarded on arrival.
     pub(crate) fn duplicate(&self) -> u64 {
         self.duplicate_bytes.load(Ordering::Relaxed)
     }
 
-    /// (fetched, refetched).
+    /// Returns the fetched and the refetched bytes.
     pub(crate) fn load(&self) -> (u64, u64) {
         (
             self.fetched_bytes.load(Ordering::Relaxed),

@@ -1,14 +1,15 @@
-//! Counts what a copy takes from the network, for the cost of its jobs.
+//! Counts the network traffic that a copy causes, so that the cost of its jobs can be reported.
 
 use mooncake_proto::pb::session as pb;
 use parking_lot::Mutex;
 
-/// The bytes that have not been reported yet, over all attempts. It holds `None` if an earlier process received some.
+/// The traffic that has not been reported yet, over all attempts. It is `None`, for unknown, if an earlier process
+/// received part of the copy.
 #[derive(Debug)]
 pub(crate) struct Traffic(Mutex<Option<pb::Traffic>>);
 
 impl Traffic {
-    /// `is_resumed`: the copy already has bytes that nobody has counted.
+    /// Starts counting. `is_resumed` means that the copy already has bytes that were never counted.
     pub(crate) fn new(is_resumed: bool) -> Self {
         Self(Mutex::new((!is_resumed).then(pb::Traffic::default)))
     }

@@ -20,10 +20,10 @@ pub(crate) fn current(reports: &Reports, policy: &Policy) -> NodeTransfers {
     all
 }
 
-/// Rewrites the file whenever its content changes. Never returns.
+/// Keeps the store's transfer status file up to date. Never returns.
 pub(crate) async fn publish(root: PathBuf, reports: Arc<Reports>, policy: Policy) {
     let file = root.join(TRANSFERS_FILE);
-    // A node that has never had a slow transfer has no file.
+    // Do not create the file until there is a transfer to list.
     let mut written = (!tokio::fs::try_exists(&file).await.unwrap_or(true)).then(NodeTransfers::default);
     loop {
         let transfers = current(&reports, &policy);

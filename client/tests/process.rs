@@ -1,4 +1,4 @@
-//! The real binary: killed, restarted, stopped, misconfigured.
+//! Tests that run the real binary, and kill, restart, stop or misconfigure it.
 
 mod common;
 
@@ -48,7 +48,7 @@ async fn kill(mut child: Child) {
     child.wait().await.unwrap();
 }
 
-/// Waits until the node has recorded at least so many bytes of verified blocks: gives how many.
+/// Waits until the node has journaled at least `least` bytes of verified blocks, and returns the actual number.
 async fn recorded_bytes(root: &Path, least: u64) -> u64 {
     within("the journal has it", async {
         loop {
@@ -63,7 +63,7 @@ async fn recorded_bytes(root: &Path, least: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_must_have_rdma_and_cannot_does_not_start() {
+async fn node_with_transport_rdma_fails_to_start_without_a_device() {
     let folder = tempfile::tempdir().unwrap();
     let more = ["--transport=rdma", "--rdma-device=no_such_device"];
     let mut command = command(&folder.path().join("models"), "127.0.0.1:1", &more);
@@ -80,7 +80,7 @@ async fn a_node_that_must_have_rdma_and_cannot_does_not_start() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn killed_and_restarted_it_goes_on_where_it_was() {
+async fn node_resumes_its_work_after_being_killed_at_each_stage() {
     const SIZE: usize = 24 << 20;
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path().join("models");
@@ -88,7 +88,7 @@ async fn killed_and_restarted_it_goes_on_where_it_was() {
     let mut version = version("kill", &sources, &[SIZE]);
     let source = HttpSource::start(&sources).await.unwrap();
     version.sources.0[0] = format!("{}/kill/{}", source.url, version.files[0].0);
-    // So that the kill comes in the middle.
+    // Pause the source halfway, so that the kill happens during the download.
     source.hold_at(SIZE as u64 / 2);
     let mut master = FakeMaster::start().await;
     let prefix = format!("{}/kill/", source.url);
@@ -129,7 +129,7 @@ async fn killed_and_restarted_it_goes_on_where_it_was() {
     );
     kill(client).await;
 
-    // Whole, but not sealed: it says so, and fetches nothing to say it again.
+    // The copy is complete but not sealed. After a restart, the node reports it again without fetching anything.
     let served_before = source.bytes_served();
     let client = start(&root, &master.address, &args);
     let mut session = master.session().await;
@@ -142,7 +142,7 @@ async fn killed_and_restarted_it_goes_on_where_it_was() {
     version.check(&staged.local_path);
     kill(client).await;
 
-    // Staged: known at once.
+    // After another restart, the first inventory already lists the copy as staged.
     let mut client = start(&root, &master.address, &args);
     let mut session = master.session().await;
     let inventory = session.inventory().await;
@@ -152,7 +152,7 @@ async fn killed_and_restarted_it_goes_on_where_it_was() {
         (Some(version.seal()), &staged.local_path)
     );
 
-    // SIGTERM: the master is told, the exit is clean.
+    // On SIGTERM, the node sends a goodbye to the master and exits with code 0.
     let pid = client.id().expect("it runs").to_string();
     assert!(
         Command::new("kill")
@@ -172,7 +172,7 @@ async fn killed_and_restarted_it_goes_on_where_it_was() {
 }
 
 #[tokio::test]
-async fn faults_of_the_start_are_said_with_their_flag() {
+async fn startup_errors_name_the_flag_or_file_and_set_the_exit_code() {
     let folder = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let taken = taken.local_addr().unwrap().to_string();
@@ -186,7 +186,7 @@ async fn faults_of_the_start_are_said_with_their_flag() {
         "--tls-ca-file=/late.ca",
     ];
     let cases: [(&Path, &[&str], i32, &str); 8] = [
-        // A supervisor starts the node again after exit code 1, by when the files may be there.
+        // Missing files exit with code 1, so that a supervisor restarts the node, by which time they may exist.
         (&own, &late, 1, "/late."),
         (&own, &["--cluster-secret-file=/late"], 1, "/late"),
         (&own, &late[..2], 2, "--tls-ca-file"),
@@ -220,7 +220,7 @@ async fn faults_of_the_start_are_said_with_their_flag() {
 }
 
 #[tokio::test]
-async fn a_second_client_on_the_same_folder_is_refused() {
+async fn second_client_on_the_same_root_directory_is_refused() {
     let folder = tempfile::tempdir().unwrap();
     let root = folder.path().join("models");
     let mut master = FakeMaster::start().await;

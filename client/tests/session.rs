@@ -1,4 +1,4 @@
-//! A node against a master that the test plays.
+//! Tests of a real node against a fake master that the test controls.
 
 mod common;
 
@@ -33,7 +33,7 @@ fn peer(register: &pb::Register, seed: bool) -> pb::Peer {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acquire_then_replicate_to_a_second_node() {
+async fn seed_downloads_a_model_and_a_second_node_replicates_it() {
     let folder = tempfile::tempdir().unwrap();
     let mut master = FakeMaster::start().await;
     let sources = folder.path().join("src");
@@ -54,7 +54,7 @@ async fn acquire_then_replicate_to_a_second_node() {
     let mut two = master.session().await;
 
     one.acquire(&version, 1).await;
-    // Before there is a seal: the copy follows the acquisition.
+    // Replication starts before there is a seal, while the seed is still downloading.
     two.replicate(&version, 1, vec![peer(&one.register, true)], None)
         .await;
     let acquired = one.outcome(pb::TaskOutcome::Acquired).await;
@@ -148,7 +148,7 @@ async fn http_shows_it(node: &Node, version: &Version) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn outcomes_wait_for_the_masters_and_orders_are_not_restarted() {
+async fn task_survives_master_loss_and_its_outcome_is_resent_without_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let mut master = FakeMaster::start().await;
     let address = master.address.parse().unwrap();
@@ -162,7 +162,7 @@ async fn outcomes_wait_for_the_masters_and_orders_are_not_restarted() {
     .await;
     let session = master.session().await;
     session.acquire(&version, 1).await;
-    // All masters die with the order under way.
+    // All masters die while the task is running.
     let mut changed = node.store().changed();
     while node.store().find(&version.manifest.model).is_none() {
         within("the task's start", changed.changed()).await.unwrap();
@@ -181,14 +181,14 @@ async fn outcomes_wait_for_the_masters_and_orders_are_not_restarted() {
     let mut session = master.session().await;
     let acquired = session.outcome(pb::TaskOutcome::Acquired).await;
     assert_eq!(acquired.fetched_bytes, 900_000);
-    // The next leader sends its orders again: nothing starts anew, nothing is fetched again.
+    // The next leader sends the assignment again. The task does not restart, and nothing is fetched again.
     session.acquire(&version, 1).await;
     session.sealed(&version, 1, version.seal()).await;
     let staged = session.outcome(pb::TaskOutcome::Staged).await;
     assert_eq!(staged.fetched_bytes, 900_000);
     version.check(&staged.local_path);
 
-    // A silent master is left; the outcome is said again to the next.
+    // The node disconnects from a silent master, and reports the outcome again in its next session.
     session.fall_silent();
     let mut session = master.session().await;
     let inventory = session.inventory().await;
@@ -199,13 +199,13 @@ async fn outcomes_wait_for_the_masters_and_orders_are_not_restarted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stale_fences_revoke_and_delete() {
+async fn stale_fencing_token_is_refused_and_delete_removes_the_partial_copy() {
     let folder = tempfile::tempdir().unwrap();
     let mut master = FakeMaster::start().await;
     let version = version("fence", &folder.path().join("src"), &[900_000]);
     let node = node_with(&folder.path().join("n1"), &master.address, &[]).await;
     let mut session = master.session().await;
-    // Nobody has anything: the task waits.
+    // There are no peers, so the task waits.
     session.replicate(&version, 5, Vec::new(), None).await;
     session.holding(|h| h.state() == pb::HoldingState::Partial).await;
     let running = session
@@ -245,7 +245,7 @@ async fn stale_fences_revoke_and_delete() {
         )
         .await;
     session.holding(|h| h.state() == pb::HoldingState::Absent).await;
-    // Nothing outside is readable without the flag, and the failure says so.
+    // Without `--allow-source` the node reads no source, and the failure names that flag.
     session.acquire(&version, 6).await;
     let failure = session.outcome(pb::TaskOutcome::Failed).await.failure.unwrap();
     assert!(failure.message.contains("--allow-source"), "{}", failure.message);
@@ -253,7 +253,7 @@ async fn stale_fences_revoke_and_delete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn redirects_are_followed_and_dead_and_silent_masters_are_passed() {
+async fn redirects_are_followed_and_dead_or_silent_masters_are_skipped() {
     let folder = tempfile::tempdir().unwrap();
     let mut leader = FakeMaster::start().await;
     let (follower, frozen) = (FakeMaster::start().await, FakeMaster::start().await);
@@ -306,7 +306,7 @@ async fn new_node_does_not_follow_a_stale_redirect_into_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn refusals_are_shown_and_end_when_their_cause_does() {
+async fn refused_node_reports_the_reason_and_registers_once_it_is_accepted() {
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
     std::fs::write(&secret, SECRET).unwrap();
@@ -336,7 +336,7 @@ async fn refusals_are_shown_and_end_when_their_cause_does() {
         assert_eq!(get(node.http_address(), "/readyz").await.0, 503);
         node.shutdown().await;
     }
-    // Taken ids, until the other one is gone; and the right secret.
+    // With the right secret, a node whose id is taken is refused until the id becomes free.
     let mut master = FakeMaster::start_on(
         mooncake_testing::reserve_port(),
         hello(CLUSTER, Some(SECRET)),
@@ -366,10 +366,10 @@ fn master_is_alone(master: &mut FakeMaster) -> bool {
     master.try_session().is_none()
 }
 
-/// Everything that the node does besides stands still: its only worker blocks, as it would behind a disk that
-/// hangs. The session stays, and its heartbeats go on.
+/// The node's only runtime worker blocks, as it would on a hung disk. The session must stay open and keep sending
+/// heartbeats.
 #[test]
-fn heartbeats_need_nothing_of_the_node() {
+fn heartbeats_continue_while_the_main_runtime_is_blocked() {
     let folder = tempfile::tempdir().unwrap();
     let runtime = |workers| {
         tokio::runtime::Builder::new_multi_thread()
@@ -400,7 +400,7 @@ fn heartbeats_need_nothing_of_the_node() {
         });
         blocked.await.unwrap();
         let mut last = 0;
-        // For longer than the silence after which either end takes the other for dead.
+        // Five heartbeats take longer than the silence after which either end considers the other dead.
         for _ in 0..5 {
             match session.frame().await.expect("the session goes on") {
                 NodeBody::Heartbeat(beat) => {

@@ -1,8 +1,9 @@
-//! How long a broadcast takes, by simulation: `cargo run --release -p mooncake-client --example simulate_broadcast`.
+//! Simulates how long it takes to broadcast a model:
+//! `cargo run --release -p mooncake-client --example simulate_broadcast`.
 //!
-//! Without arguments it runs all scenarios; `--scenario` picks some of them, and with
-//! `--nodes` one of your own is run. `--json` prints one object a line. Exit code 2 if something does not hold that
-//! must: it says what.
+//! Without arguments it runs all scenarios. `--scenario` selects some of them, and `--nodes` runs a custom one.
+//! `--json` prints one object per line. If a scenario exceeds one of its limits, the program reports which, and exits
+//! with code 2.
 
 mod scenarios;
 mod simulation;
@@ -119,7 +120,7 @@ fn main() -> ExitCode {
     exit_code(run(&Cli::parse()))
 }
 
-/// Whether all holds.
+/// Runs the selected scenarios, and returns whether all stayed within their limits.
 fn run(cli: &Cli) -> anyhow::Result<bool> {
     let runs: Vec<Named> = match cli.nodes {
         Some(nodes) => vec![Named {

@@ -1,38 +1,39 @@
-//! The scenarios and their targets.
+//! The built-in scenarios, and the limits that their results must stay within.
 
 use crate::simulation::{NodeSpec, Report, Scenario};
 
 /// A scenario with a name.
 pub struct Named {
-    /// For the command line.
+    /// The name to select it by on the command line.
     pub name: &'static str,
-    /// For a person.
+    /// A short human-readable description.
     pub about: &'static str,
-    /// What is run.
+    /// The scenario to simulate.
     pub scenario: Scenario,
-    /// The zones that its racks are dealt out to.
+    /// The number of zones that the racks are distributed over.
     pub zones: u32,
-    /// What must hold.
+    /// The limits that the result must stay within.
     pub limits: Limits,
 }
 
-/// The most that a scenario may take of each; `None`: whatever comes out.
+/// Upper limits on a scenario's results. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Limits {
-    /// Makespan by bound.
+    /// The time until the last node finishes, divided by the theoretical minimum.
     pub ratio: Option<f64>,
-    /// Out of the seed.
+    /// The bytes that the seed sends, as a multiple of the model's size.
     pub seed_copies: Option<f64>,
-    /// Into any node.
+    /// The bytes that any one node receives, as a multiple of the model's size.
     pub received_copies: Option<f64>,
-    /// From rack to rack, by rack that has to get its content from another.
+    /// The bytes that cross racks, as a multiple of the model's size, per rack that has to import the model.
     pub cross_copies: Option<f64>,
-    /// From one that sends wrong bytes to each of its neighbours.
+    /// The number of corrupt blocks that a corrupt node sends to each of its neighbours.
     pub wrong_blocks: Option<f64>,
 }
 
 impl Named {
-    /// What does not hold. Whatever the limits are, all that live get everything.
+    /// Describes each limit that the result exceeds. Regardless of the limits, every surviving node must get the whole
+    /// model.
     pub fn broken(&self, report: &Report, zone_copies: f64) -> Vec<String> {
         let (s, limits) = (&self.scenario, &self.limits);
         let mut broken = Vec::new();
@@ -83,13 +84,13 @@ impl Named {
     }
 }
 
-/// Changes `count` followers of which nothing is special yet, spread evenly over all such.
+/// Applies `change` to `count` target nodes, chosen evenly among those that have no special behavior yet.
 pub fn spread(s: &mut Scenario, count: usize, mut change: impl FnMut(&mut NodeSpec)) {
     let is_plain = |n: &NodeSpec| {
         n.counts && !n.corrupts && n.joins_us == 0 && n.dies_us.is_none() && n.frozen_us.is_none()
     };
     let mut plain: Vec<usize> = (1..s.nodes.len()).filter(|i| is_plain(&s.nodes[*i])).collect();
-    // Rack by rack, so that each gets its part.
+    // Sort by rack, so that each rack gets its share of the changed nodes.
     plain.sort_by_key(|i| s.nodes[*i].rack);
     let count = count.min(plain.len());
     for i in 0..count {
@@ -97,7 +98,7 @@ pub fn spread(s: &mut Scenario, count: usize, mut change: impl FnMut(&mut NodeSp
     }
 }
 
-/// Lets `count` followers die, one after the other, within `span_us`.
+/// Makes `count` target nodes die at even intervals within `span_us`.
 pub fn die(s: &mut Scenario, count: usize, span_us: f64) {
     let mut died = 0;
     spread(s, count, |n| {
@@ -106,14 +107,14 @@ pub fn die(s: &mut Scenario, count: usize, span_us: f64) {
     });
 }
 
-/// 200 Mbit/s, as in the measurements with real nodes.
+/// A link of 200 Mbit/s in bytes per second, as in the measurements with real nodes.
 const SHAPED: f64 = 25e6;
-/// 10 Gbit/s.
+/// A link of 10 Gbit/s in bytes per second.
 const FAST: f64 = 1.25e9;
 const KIB_256: u32 = 256 << 10;
 const MIB_4: u32 = 4 << 20;
 
-/// All of them.
+/// All built-in scenarios.
 pub fn named() -> Vec<Named> {
     let shaped = |followers| Scenario::uniform(followers, 2048, KIB_256, SHAPED);
     let thousand = || Scenario::uniform(1000, 16_384, MIB_4, FAST);
@@ -164,7 +165,7 @@ pub fn named() -> Vec<Named> {
     let mut s = shaped(8);
     s.nodes[4].frozen_us = Some((5_000_000, 60_000_000));
     s.nodes[4].counts = false;
-    // Who waits for it notices after three seconds.
+    // Allow extra time, because peers that wait for the frozen node take three seconds to detect the stall.
     let beside_frozen = Limits {
         ratio: Some(1.26),
         ..fast
@@ -179,7 +180,7 @@ pub fn named() -> Vec<Named> {
     add("nodes-1000", "64 GiB, 10 Gbit/s", thousand(), once);
     let mut s = thousand().in_racks(4);
     s.spine = Some(0.25);
-    // A block comes in by one gateway and goes on from there: that is a way more for each of them.
+    // Allow extra time, because each block enters a rack through one gateway, which adds a hop.
     let into_racks = Limits {
         ratio: Some(1.30),
         cross_copies: Some(1.3),
@@ -196,7 +197,8 @@ pub fn named() -> Vec<Named> {
     add("die-5-percent", "one in twenty dies, silently", s, beside_dead);
     let mut s = thousand();
     spread(&mut s, 10, |n| n.corrupts = true);
-    // A liar takes what comes to it and passes nothing on; each of its neighbours finds that out for itself.
+    // Allow extra time, because a corrupt node receives blocks but forwards none that are usable, and each of its
+    // neighbours has to detect that separately.
     let beside_liars = Limits {
         ratio: Some(1.35),
         seed_copies: Some(1.05),
@@ -209,7 +211,8 @@ pub fn named() -> Vec<Named> {
         n.down_bytes_per_s /= 4.0;
         n.counts = false;
     });
-    // What slow ones brought in comes to the others at their rate, along graphs of which each knows a part only.
+    // Allow extra time, because blocks that slow nodes fetched first spread only at their rate, and each node knows
+    // only a part of the mesh.
     let beside_many_slow = Limits {
         ratio: Some(1.20),
         ..fast
@@ -220,7 +223,8 @@ pub fn named() -> Vec<Named> {
         s,
         beside_many_slow,
     );
-    // The way through four thousand nodes is long, and 4,096 blocks are few to hide it behind.
+    // Allow extra time, because paths through 4,000 nodes are long, and 4,096 blocks are too few to amortize that
+    // delay.
     let few_blocks = Limits {
         ratio: Some(1.25),
         ..once

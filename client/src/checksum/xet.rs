@@ -11,7 +11,8 @@ const MAX_CHUNK_BYTES: usize = 128 << 10;
 const BOUNDARY_MASK: u64 = 0xffff << 48;
 /// The rolling hash depends only on this many of the latest bytes.
 const WINDOW_BYTES: usize = 64;
-/// A group of nodes ends at its third or a later one if this divides that node's hash, and otherwise when it is full.
+/// A group of tree nodes ends at a node whose hash is divisible by this, once it has `MIN_GROUP_NODES`. Otherwise it
+/// ends at `MAX_GROUP_NODES`.
 const GROUP_DIVISOR: u64 = 4;
 const MIN_GROUP_NODES: usize = 3;
 const MAX_GROUP_NODES: usize = 9;
@@ -29,7 +30,7 @@ const FILE_KEY: [u8; 32] = [0; 32];
 #[derive(Clone, Default)]
 pub(super) struct XetHasher {
     rolling: gearhash::Hasher<'static>,
-    /// The start of the current chunk, if earlier calls brought it.
+    /// The bytes of the current chunk that earlier calls to `update` supplied.
     partial: Vec<u8>,
     /// For each level from the leaves up, the nodes of the group that has not ended yet.
     levels: Vec<Vec<Node>>,
@@ -52,7 +53,7 @@ impl XetHasher {
         self.partial.extend_from_slice(bytes);
     }
 
-    /// The hash in the hub's spelling.
+    /// Returns the hash as hexadecimal text, in the format that the hub uses.
     pub(super) fn finish(mut self) -> String {
         if !self.partial.is_empty() {
             self.end_chunk(&[]);
@@ -141,7 +142,7 @@ mod tests {
     /// The expected values are from `hf_xet.hash_files` 1.9.0. The random bytes are those of `blake3.blake3().digest(size)`
     /// in Python. Zeros have no boundaries, so they make chunks of the largest size.
     #[test]
-    fn hashes_equal_those_of_hf_xet_however_the_bytes_arrive() {
+    fn hashes_match_hf_xet_for_any_split_of_the_input() {
         for (size, is_random, expected) in [
             (
                 0,

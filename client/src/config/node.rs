@@ -15,16 +15,16 @@ use std::{collections::BTreeMap, net::SocketAddr};
 #[derive(Clone, Debug)]
 pub struct NodeConfig {
     pub(crate) flags: Flags,
-    /// `None` means the advertised address.
+    /// The configured node id. `None` means that the advertised address is used.
     pub(crate) node_id: Option<NodeId>,
     pub(crate) data_listen: SocketAddr,
     /// The address that peers dial. `None` means the one that the data port listens on.
     pub(crate) advertise: Option<NodeId>,
     pub(crate) http_listen: SocketAddr,
     pub(crate) hub_listen: Option<SocketAddr>,
-    /// The node's addresses as they were typed, with their host names.
+    /// The node's addresses as the operator configured them, with host names unresolved.
     pub(crate) own_addresses: Vec<String>,
-    /// Not empty; each is `host:port`.
+    /// The masters' addresses, each as `host:port`. Never empty.
     pub(crate) masters: Vec<String>,
     pub(crate) secret: Option<Secret>,
     pub(crate) allow: AllowList,
@@ -39,7 +39,7 @@ impl NodeConfig {
         self.secret.as_ref()?.tls()
     }
 
-    /// `--check-config`: the checks of a start that need no port and change no file.
+    /// Implements `--check-config`: runs the startup checks that open no port and change no file.
     pub fn check(&self) -> Result<(), String> {
         check_writable(&self.flags.root, PathKind::Directory).map_err(|why| format!("--root: {why}"))?;
         if let Some(file) = self.flags.access_log.as_deref() {
@@ -56,7 +56,8 @@ impl NodeConfig {
                 "{twice} is given for two ports. Change --data-address, --http-address or --hub-address"
             ));
         }
-        // A default id is known only once the data port is open.
+        // Skip the certificate check if the id defaults to an address with port 0, because that id is known only once
+        // the data port is open.
         let listen = Some(self.data_listen).filter(|address| address.port() != 0);
         let id = (self
             .node_id

@@ -1,14 +1,14 @@
-//! How blocks go between nodes, and by which devices.
+//! The flags that choose the transport between nodes and configure RDMA devices.
 
 use clap::ValueEnum;
 use mooncake_rdma::{Config, Mtu, connection::MAX_DEPTH, memlock::Memlock, pool::MAX_SLAB_BYTES};
 use std::time::Duration;
 
-/// Longest that a task may look for completions instead of sleeping: it holds a thread of the runtime.
+/// The upper limit of `--rdma-spin-us`. A task that busy-polls for completions occupies a thread of the runtime.
 const MAX_SPIN_US: u64 = 1_000;
-/// The least registered memory: two of the largest blocks each way.
+/// The lower limit of `--rdma-memory`: two blocks of the largest size in each direction.
 const MIN_MEMORY_BYTES: usize = 4 * MAX_SLAB_BYTES;
-/// The most: beyond it nothing gets faster.
+/// The upper limit of `--rdma-memory`. More memory makes no transfer faster.
 const MAX_MEMORY_BYTES: usize = 16 << 30;
 
 /// How blocks go between this node and others.
@@ -96,8 +96,9 @@ impl RdmaArgs {
     }
 }
 
-/// One peer may use an eighth of the memory, so the default depth needs 512 MiB with the largest blocks. A finite limit may
-/// have been sized for 128 MiB, and exceeding it would turn RDMA off.
+/// The default of `--rdma-memory`. One peer may use an eighth of the memory, so the default depth needs 512 MiB with
+/// the largest blocks. A finite locked-memory limit may have been sized for 128 MiB, and exceeding it would turn RDMA
+/// off.
 fn default_memory(limit: Memlock) -> &'static str {
     match limit {
         Memlock::Unlimited => "512MiB",

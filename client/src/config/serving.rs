@@ -33,7 +33,7 @@ pub(crate) struct ServingArgs {
 }
 
 impl ServingArgs {
-    /// Returns the address that the hub endpoint listens on.
+    /// Validates the hub flags, and returns the hub endpoint's listen address, if it is enabled.
     pub(super) fn check(
         &self,
         secret: Option<&super::Secret>,
@@ -53,7 +53,7 @@ impl ServingArgs {
     }
 }
 
-/// Without a final slash.
+/// Parses `--push-url`, and returns it without a trailing slash.
 pub(super) fn push_url(text: &str) -> Result<String, String> {
     let is_plain = |url: &url::Url| {
         let extras = (url.username(), url.password(), url.query(), url.fragment());

@@ -13,7 +13,7 @@ fn file(suffix: &str, text: &str) -> tempfile::NamedTempFile {
 }
 
 #[test]
-fn the_command_is_well_formed() {
+fn clap_definition_is_valid() {
     Flags::command().debug_assert();
 }
 
@@ -26,7 +26,7 @@ fn a_trusted_key_without_a_value_is_refused() {
 }
 
 #[test]
-fn min_free_by_flag_and_file() {
+fn min_free_is_read_from_flag_and_config_file() {
     let file = file(".yaml", "min_free: 15 %\n");
     let config = format!("--config={}", file.path().display());
     let read = |args: &[&str]| Flags::read(["mooncake_client"].iter().chain(args)).unwrap();
@@ -37,7 +37,7 @@ fn min_free_by_flag_and_file() {
 }
 
 #[test]
-fn underscores_and_hyphens() {
+fn flag_names_accept_underscores_and_hyphens() {
     for args in [
         ["--node_id", "h:1", "--data_address=127.0.0.1:0", "--root=a_b"],
         ["--node-id", "h:1", "--data-address=127.0.0.1:0", "--root=a_b"],
@@ -68,7 +68,7 @@ fn files_of_both_kinds_and_flags_win() {
 }
 
 #[test]
-fn faults_name_the_setting_and_the_file() {
+fn config_file_errors_name_the_setting_and_the_file() {
     let unknown = file(".toml", "nodeid = \"h:1\"");
     let shape = file(".toml", "root = { a = { b = 1 } }");
     let broken = file(".yaml", "a: [");
@@ -92,7 +92,7 @@ fn faults_name_the_setting_and_the_file() {
 }
 
 #[test]
-fn settings_are_checked() {
+fn invalid_settings_are_rejected_with_an_error_that_names_them() {
     for (args, says) in [
         (
             &["--data-address", "0.0.0.0:1", "--node-id", "h:1"][..],
@@ -125,7 +125,7 @@ fn settings_are_checked() {
 }
 
 #[test]
-fn a_comma_separates_only_clear_prefixes() {
+fn allow_source_is_split_at_commas_only_if_it_is_clearly_a_list() {
     assert_eq!(split_prefixes("/a, ~/b,hf://"), ["/a", "~/b", "hf://"]);
     assert_eq!(split_prefixes("src,tests"), ["src", "tests"]);
     for one in ["https://h/a,src", "/models/a,b", "/models/a,/"] {
@@ -134,7 +134,7 @@ fn a_comma_separates_only_clear_prefixes() {
 }
 
 #[test]
-fn store_settings() {
+fn store_and_scrub_settings_have_defaults_and_are_read_from_file_and_flags() {
     let store = |args: &[&str]| {
         let s = read(args).unwrap().into_config().unwrap().flags;
         (
@@ -161,7 +161,7 @@ fn store_settings() {
 }
 
 #[test]
-fn rdma_by_flag_and_file() {
+fn rdma_settings_are_read_from_flags_and_file_and_validated() {
     let none = read(&[]).unwrap().rdma;
     assert!(
         none.config().is_some() && none.transport.is_none(),
@@ -197,7 +197,7 @@ fn rdma_by_flag_and_file() {
 }
 
 #[test]
-fn beyond_loopback_with_a_secret() {
+fn wildcard_address_with_a_secret_advertises_the_node_id() {
     let secret = file("", "0123456789abcdef0123456789abcdef");
     let args = [
         "--data-address",

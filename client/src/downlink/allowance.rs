@@ -1,43 +1,51 @@
-//! Finds the rate that lower ranks may use without slowing a higher one. Pure. Rates are in bytes per second.
+//! Finds the rate that lower-ranked transfers may use without slowing a higher-ranked one. Does no I/O. Rates are in
+//! bytes per second.
 //!
-//! The link's capacity is unknown, and a transfer may be slow for other reasons. So the lower ranks pause while the higher
-//! one is measured alone. Then they get a little on trial, and more if that cost the higher rank nothing.
+//! The link's capacity is unknown, and a transfer may be slow for other reasons. So the lower ranks pause while the
+//! higher rank is measured alone. They then get a small rate as a *trial*, and more if the trial did not slow the
+//! higher rank.
 
 use std::time::Duration;
 
-/// A trial's allowance, and the tolerated loss, as fractions of the higher rank's rate.
+/// The rate granted in a trial (`TRIAL`) and the tolerated slowdown (`MAX_LOSS`), both as fractions of the higher
+/// rank's rate.
 const TRIAL: f64 = 0.5;
 const MAX_LOSS: f64 = 0.15;
-/// Kept free beyond the higher rank's rate, so that it can show that it could go faster, and once it has.
+/// The multiple of the higher rank's rate that is reserved for it, so that it can speed up. `GROWING_HEADROOM` applies
+/// after it has sped up.
 const HEADROOM: f64 = 1.1;
 const GROWING_HEADROOM: f64 = 1.5;
-/// Changes below this fraction of all traffic are noise.
+/// Rate changes below this fraction of all traffic are ignored as noise.
 const NOISE: f64 = 1.0 / 32.0;
-/// Samples between two trials. The number doubles with each that fails.
+/// The minimum and maximum number of samples between two trials. The pause doubles with each failed trial.
 const PAUSE_SAMPLES: std::ops::RangeInclusive<u32> = 16..=64;
-/// The most samples to wait for requests that were already made, before a measurement and in a trial.
+/// The maximum number of samples to wait for outstanding requests to complete: before a measurement (`DRAIN_SAMPLES`),
+/// and during a trial (`TRIAL_SAMPLES`).
 const DRAIN_SAMPLES: u32 = 24;
 const TRIAL_SAMPLES: u32 = 8;
-/// A fast link has short samples. So the wait may also last this long, while the link is as busy as it has been.
+/// Samples are short on a fast link, so the wait for outstanding requests may also last this long, as long as the link
+/// stays near its peak rate.
 const BUSY_DRAIN_TIME: Duration = Duration::from_secs(15);
-/// Samples after which the higher rank is measured alone again.
+/// The number of samples after which the higher rank is measured alone again.
 const MAX_AGE_SAMPLES: u32 = 120;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
-    /// The lower ranks' earlier requests are still arriving. Has the most that arrived together with them.
+    /// The lower ranks are paused, but responses to their earlier requests are still arriving. The value is the highest
+    /// average rate of all ranks during that time.
     Draining(f64),
-    /// For this many samples, unless the higher rank slows down.
+    /// The lower ranks are paused for this many samples, or until the total rate halves.
     Paused(u32),
-    /// The lower ranks may request during one sample. Their blocks can queue for several.
+    /// The lower ranks may make requests during one sample. The requested blocks can take several samples to arrive.
     Trial {
-        /// Their rate when it began. That is already part of the measurement, so only `lower` counts, which came on top.
+        /// The lower ranks' rate when the trial began. The higher rank was measured with that load, so only the rate on
+        /// top of it is added to `lower`.
         residual: f64,
         lower: f64,
         loss: f64,
     },
     Open,
-    /// The lower ranks get what the higher one leaves.
+    /// The lower ranks get the capacity that is not reserved for the higher rank.
     Limited {
         capacity: f64,
         reserved: f64,
@@ -47,16 +55,16 @@ enum Phase {
 #[derive(Debug)]
 pub(super) struct Allowance {
     phase: Phase,
-    /// Samples since the latest pause or trial began.
+    /// The number of samples since the latest pause or trial began.
     age: u32,
-    /// Since the lower ranks last began to drain.
+    /// The time since the lower ranks last began to drain their outstanding requests.
     waited: Duration,
     next_pause: u32,
-    /// What the higher rank can use.
+    /// The estimated rate that the higher rank can use.
     demand: f64,
-    /// The most that all ranks received together since the link was last found full.
+    /// The highest total rate of all ranks since the link was last found saturated.
     peak: f64,
-    /// A moving average of what they receive together.
+    /// A moving average of the total rate of all ranks.
     average: Option<f64>,
 }
 
@@ -75,7 +83,7 @@ impl Default for Allowance {
 }
 
 impl Allowance {
-    /// `None` if there is no limit.
+    /// The rate that the lower ranks may use, or `None` if there is no limit.
     pub(super) fn rate(&self) -> Option<f64> {
         match self.phase {
             Phase::Trial { .. } if self.age == 0 => Some(TRIAL * self.demand),
@@ -89,7 +97,7 @@ impl Allowance {
         matches!(self.phase, Phase::Draining(_))
     }
 
-    /// Takes the rates of the higher and the lower ranks during one sample.
+    /// Updates the state with the rates of the higher and the lower ranks during one sample.
     pub(super) fn update(&mut self, higher: f64, lower: f64, sample_time: Duration) {
         let (total, earlier) = (higher + lower, self.demand);
         let has_lost = earlier - higher > (MAX_LOSS * earlier).max(NOISE * total);
@@ -133,7 +141,8 @@ impl Allowance {
                     lower_before + lower - residual,
                 );
                 if lower < -residual / 2.0 {
-                    // The earlier requests have ended, so the measurement no longer holds.
+                    // The lower ranks' earlier requests have completed, so the measurement taken under their load is no
+                    // longer valid.
                     self.drain()
                 } else if lower < TRIAL / 2.0 * earlier && self.age < TRIAL_SAMPLES {
                     Phase::Trial {
@@ -154,7 +163,8 @@ impl Allowance {
             }
             Phase::Open if has_lost || has_grown => self.limit(total, has_grown),
             Phase::Open => Phase::Open,
-            // Either the capacity was overestimated, or the higher rank needs less now. A pause will tell.
+            // Either the capacity was overestimated, or the higher rank needs less now. Lower the estimate. If that
+            // leaves too little, `limit` pauses the lower ranks to measure again.
             Phase::Limited { capacity, .. } if has_lost => self.limit(capacity.min(total), false),
             Phase::Limited { capacity, .. } => self.limit(capacity, has_grown),
         };
@@ -200,9 +210,9 @@ mod tests {
 
     const SHORT: Duration = Duration::from_millis(250);
 
-    /// One higher and five lower transfers share a link of rate 1 fairly. The higher one's source gives each of `supplies` for
-    /// 100 samples. Returns the fraction of the last supply that it got, and how busy the link was meanwhile.
-    /// Requests take `delay` samples to have an effect.
+    /// Simulates one higher-ranked and five lower-ranked transfers that fairly share a link of rate 1. The higher one's
+    /// source delivers each rate in `supplies` for 100 samples, and requests take `delay` samples to have an effect.
+    /// For the last rate, returns the fraction of it that the higher transfer got, and the link's utilization.
     fn run(supplies: &[f64], delay: usize) -> (f64, f64) {
         let (mut allowance, mut sums) = (Allowance::default(), (0.0, 0.0));
         let mut allowed = std::collections::VecDeque::from(vec![1.0f64; delay]);
@@ -238,11 +248,11 @@ mod tests {
     }
 
     #[test]
-    fn queues_on_a_full_link_do_not_pass_for_spare_capacity() {
+    fn queueing_delay_on_a_full_link_is_not_mistaken_for_spare_capacity() {
         assert!(run(&[1.0], 3).0 > 0.95);
     }
 
-    /// Whether the lower ranks are ever without a limit during these samples of the higher and the lower rate.
+    /// Whether the lower ranks ever become unlimited during these `(higher, lower)` rate samples.
     fn opens(samples: impl IntoIterator<Item = (f64, f64)>) -> bool {
         let mut allowance = Allowance::default();
         samples.into_iter().any(|(higher, lower)| {
@@ -252,8 +262,8 @@ mod tests {
     }
 
     #[test]
-    fn earlier_requests_do_not_pass_for_spare_capacity() {
-        // Recorded on a full link.
+    fn responses_to_earlier_requests_are_not_mistaken_for_spare_capacity() {
+        // These samples were recorded on a saturated link.
         assert!(!opens([
             (7.7, 3.5),
             (11.2, 3.3),
@@ -269,25 +279,25 @@ mod tests {
     }
 
     #[test]
-    fn long_requests_do_not_make_a_starved_rank_pass_for_a_slow_one() {
+    fn higher_rank_starved_by_long_requests_is_not_mistaken_for_a_slow_one() {
         assert!(!opens([(1.0, 11.0); 40]));
     }
 
     #[test]
-    fn two_slow_sources_do_not_pass_for_a_full_link() {
+    fn two_slow_sources_are_not_mistaken_for_a_full_link() {
         let mut allowance = Allowance::default();
         (0..=DRAIN_SAMPLES).for_each(|_| allowance.update(1.0, 1.0, Duration::from_secs(1)));
         assert_ne!(allowance.rate(), Some(0.0));
     }
 
     #[test]
-    fn last_earlier_requests_do_not_hide_spare_capacity() {
+    fn spare_capacity_is_found_while_the_last_earlier_requests_complete() {
         assert!(opens([8.0, 0.5, 0.0, 0.0, 2.0].map(|lower| (4.0, lower))));
         assert!(opens([12.0, 0.01].map(|lower| (0.0, lower))));
     }
 
     #[test]
-    fn stalled_higher_rank_idles_nothing() {
+    fn link_stays_busy_while_the_higher_rank_is_stalled() {
         assert!(run(&[1.0, 0.0], 0).1 > 0.98);
     }
 }

@@ -1,7 +1,8 @@
-//! Divides the node's inbound link among its transfers, by the levels that the leader gives them.
+//! Divides the node's inbound link among its transfers, by the priority levels (ranks) that the leader assigns to them.
 //!
-//! A transfer yields by making no new requests, so it loses nothing and keeps serving. It yields only to transfers on this
-//! node that are receiving bytes, so nodes cannot wait for each other in a cycle. Equal levels share the link freely.
+//! A transfer yields by making no new requests, so it loses nothing and keeps serving its peers. It yields only to
+//! transfers on this node that are receiving bytes, so nodes cannot wait for each other in a cycle. Transfers of equal
+//! level share the link freely.
 
 mod allowance;
 
@@ -19,13 +20,14 @@ use std::{
 /// A sample lasts until [`SAMPLE_BYTES`] have arrived, within these bounds.
 const SAMPLE_TIME: Range<Duration> = Duration::from_millis(250)..Duration::from_secs(1);
 const SAMPLE_BYTES: u64 = 3 << 20;
-/// How often a transfer that yields asks again. It may then use what was allowed in twice that time.
+/// How often a yielding transfer checks whether it may request again. Unused allowance accumulates for at most twice
+/// this time.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_STREAM_PAUSE: Duration = Duration::from_millis(500);
 /// A transfer counts as yielding for this long after it was last held back.
 const YIELDING_FOR: Duration = Duration::from_secs(2);
 
-/// Cheap to clone. A leaf lock.
+/// A handle to the node's inbound link, cheap to clone. No other lock is taken while its lock is held.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Downlink(Arc<Mutex<Shared>>);
 
@@ -33,15 +35,16 @@ pub(crate) struct Downlink(Arc<Mutex<Shared>>);
 struct Shared {
     levels: BTreeMap<Key, i8>,
     transfers: BTreeMap<Key, Transfer>,
-    /// By level, for each that is receiving and is not the lowest.
+    /// One gate for each level that has a receiving transfer and is not the lowest level.
     gates: BTreeMap<i8, Gate>,
 }
 
 #[derive(Debug, Default)]
 struct Transfer {
-    /// One of several seeds has two: from the source and from peers.
+    /// The number of open [`Flow`]s. A node that is one of several seeds has two: one from the source and one from
+    /// peers.
     flows: usize,
-    /// Bytes have arrived, and more are missing.
+    /// Whether the transfer has started to receive bytes and is not yet complete.
     is_receiving: bool,
     yielded_at: Option<Instant>,
 }
@@ -51,10 +54,11 @@ struct Transfer {
 struct Gate {
     allowance: Allowance,
     sample_start: Instant,
-    /// Received during the sample at or above the level, and below it.
+    /// The bytes received during the current sample by transfers at or above this level. `lower_bytes` counts those
+    /// below it.
     higher_bytes: u64,
     lower_bytes: u64,
-    /// What the lower levels may still request. A request can overdraw it.
+    /// The bytes that the lower levels may still request. A request can make this negative.
     credit_bytes: f64,
     credited_at: Instant,
 }
@@ -149,7 +153,7 @@ impl Shared {
 }
 
 impl Downlink {
-    /// Replaces the levels. A version without one is at 0.
+    /// Replaces the priority levels. A model version that is not listed has level 0.
     pub(crate) fn set_levels(&self, levels: Vec<(Key, i8)>) {
         let mut shared = self.0.lock();
         shared.levels = levels.into_iter().collect();
@@ -184,7 +188,8 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    /// The most that it should request at a time, while a higher level limits its rate.
+    /// The maximum size of one request while a higher level limits this transfer's rate, or `None` if there is no
+    /// limit.
     pub(crate) fn max_request_bytes(&self) -> Option<u64> {
         let mut shared = self.link.0.lock();
         let rates = shared
@@ -195,12 +200,12 @@ impl Flow {
             .min()
     }
 
-    /// If it may not, it should ask again after about [`RETRY_INTERVAL`].
+    /// Whether the transfer may make a request now. If not, it should check again after about [`RETRY_INTERVAL`].
     pub(crate) fn may_request(&self) -> bool {
         self.link.0.lock().may_request(self.key)
     }
 
-    /// Whether a higher level is waiting for its outstanding requests to end.
+    /// Whether this transfer should cancel its outstanding requests, because a higher level is waiting for them to end.
     pub(crate) fn should_withdraw(&self) -> bool {
         self.link
             .0
@@ -217,20 +222,21 @@ impl Flow {
             .for_each(|gate| gate.credit_bytes -= bytes as f64);
     }
 
-    /// Waits until it may request.
+    /// Waits until the transfer may make a request.
     pub(crate) async fn ready(&self) {
         while !self.may_request() {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Waits until it may request `bytes`, and counts them as requested.
+    /// Waits until the transfer may make a request, and counts `bytes` as requested.
     pub(crate) async fn admit(&self, bytes: u64) {
         self.ready().await;
         self.requested(bytes);
     }
 
-    /// Like [`Self::admit`], for a stream that its sender would close during a long pause.
+    /// Like [`Self::admit`], but waits at most [`MAX_STREAM_PAUSE`]. Use it for a stream that its sender would close
+    /// during a long pause.
     pub(crate) async fn slow_down(&self, bytes: u64) {
         let _ = tokio::time::timeout(MAX_STREAM_PAUSE, self.admit(bytes)).await;
     }
@@ -251,7 +257,7 @@ impl Flow {
         shared.set_receiving(self.key, true);
     }
 
-    /// It has every block, though its task goes on.
+    /// Records that the transfer has every block, so that lower levels stop yielding to it while its task finishes.
     pub(crate) fn completed(&self) {
         self.link.0.lock().set_receiving(self.key, false);
     }

@@ -1,4 +1,5 @@
-//! The routes that take a push. They need no token: only a job's owner gets their key, from the leader.
+//! The HTTP routes that receive a pushed model. They need no token, because their URL contains a key that the leader
+//! gives only to the job's owner.
 
 use super::{Http, look, problem};
 use crate::source::push::{Inbox, Refusal};
@@ -18,11 +19,11 @@ use tokio::{
 use tokio_stream::StreamExt;
 use tokio_util::io::StreamReader;
 
-/// How long a request waits for its job to reach this node and take its space.
+/// How long a request waits for its job to reach this node and allocate disk space.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// For each piece of a body.
+/// The timeout for each piece of a request body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A digest takes up to 130 bytes of JSON.
+/// The size limit of an upload offer. It lists one digest per base file, and a digest takes up to 130 bytes of JSON.
 const MAX_OFFER_BYTES: usize = 160 * MAX_BASE_FILES;
 
 fn refuse(refusal: Refusal) -> Response {

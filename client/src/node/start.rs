@@ -46,7 +46,7 @@ use tokio::net::TcpListener;
 const SOFTWARE: &str = concat!("mooncake_client ", env!("CARGO_PKG_VERSION"));
 
 impl Node {
-    /// Starts everything. An error names the flag or directory that is at fault.
+    /// Starts all subsystems. An error names the flag or directory that caused it.
     pub async fn new(config: NodeConfig) -> anyhow::Result<Self> {
         let access_log = AccessLog::open(config.flags.access_log.as_deref()).map_err(anyhow::Error::msg)?;
         // Bind the ports first, so that a second client on the same ports fails before it touches the store.
@@ -111,7 +111,7 @@ struct Startup {
     inboxes: source::push::Inboxes,
     /// The limit on downloads from peers and sources together.
     download: Arc<Rate>,
-    /// Sampled by the store's watch, and sent in heartbeats.
+    /// The store's free space, which `upkeep::watch_store` samples and heartbeats report.
     free_bytes: Arc<AtomicU64>,
     tasks: Tasks,
 }
@@ -333,7 +333,7 @@ impl Startup {
             upload_limit: flags.upload_limit.map_or(0, |limit| limit.0),
             never_evicts: !flags.evict,
             enforces_revocations: config.tls().is_some_and(|tls| tls.is_required()),
-            // A 0.6.0 master takes a node without these for an older one.
+            // A 0.6.0 master treats a node without these flags as an older release.
             serves_requests: true,
             obeys_scopes: true,
             verifies_new_formats: true,
@@ -356,7 +356,7 @@ impl Startup {
             .context("cannot start the session's thread")
     }
 
-    /// Returns the flag that makes the port report the node as not ready.
+    /// Starts the HTTP port. Returns the flag that makes it report the node as not ready.
     fn start_http(
         &mut self,
         listener: TcpListener,
@@ -438,8 +438,8 @@ fn log_limits(config: &NodeConfig) {
     }
 }
 
-/// Starts the RDMA device monitor, even if there are no devices: one may be added later. Returns it if blocks may go by
-/// RDMA, and the status to report to the masters.
+/// Starts the RDMA device monitor, even if there are no devices, because one may be added later. Returns the monitor if
+/// blocks may use RDMA, and the status to report to the masters.
 async fn start_rdma(
     config: Option<mooncake_rdma::Config>,
     transport: Option<TransportChoice>,
@@ -503,7 +503,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_unspecified_address_is_shown_as_the_advertised_host() {
+    fn wildcard_listen_address_is_replaced_by_the_advertised_host() {
         for (listens, advertise, want) in [
             ("0.0.0.0:9300", "n1.example:50052", "n1.example:9300"),
             ("[::]:9300", "[fd00::1]:50052", "[fd00::1]:9300"),
@@ -514,13 +514,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn under_tls_only_the_operator_turns_rdma_on() {
+    async fn rdma_is_off_under_tls_unless_the_transport_flag_enables_it() {
         for (transport, has_tls, uses_rdma) in [
             (None, false, true),
             (None, true, false),
             (Some(TransportChoice::Auto), true, true),
         ] {
-            // A device that is named counts as present.
+            // A device named with `--rdma-device` counts as present.
             let flags = crate::config::Flags::read(["mooncake_client", "--rdma-device=card"]).unwrap();
             let (rdma, mut status) = start_rdma(flags.rdma.config(), transport, has_tls).await.unwrap();
             assert_eq!(rdma.is_some(), uses_rdma);
@@ -529,7 +529,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_taken_port_is_named_with_its_flag() {
+    async fn error_for_a_port_in_use_names_its_flag() {
         let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let error = bind("--data-address", taken.local_addr().unwrap())
             .await

@@ -1,4 +1,5 @@
-//! A master as a node sees it: the session protocol over the real hello, with a test's hand on every frame.
+//! A fake master for testing nodes. It speaks the session protocol over the real handshake, and lets a test control
+//! every frame.
 #![allow(dead_code, reason = "each test binary uses a part of it")]
 
 use bytes::Bytes;
@@ -38,29 +39,30 @@ use tonic::{Request, Response, Status, Streaming};
 pub const BLOCK: u32 = 256 << 10;
 pub const CLUSTER: &str = "test-cluster";
 pub const SECRET: &str = "0123456789abcdef0123456789abcdef";
-/// For events that come at once on an idle machine.
+/// The timeout for awaited events, which happen almost immediately on an idle machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// A node takes a master that was silent for three of these for dead: longer than a test's process stands still.
+/// The default heartbeat interval. A node considers a master dead after three silent intervals, which is longer than a
+/// test process is ever paused.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
-/// For tests that wait for just that, or for heartbeats.
+/// A short heartbeat interval, for tests that wait for heartbeats or for a silent master to be detected.
 pub const QUICK_HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// How a master answers a registration.
+/// How the fake master responds to a registration.
 #[derive(Clone)]
 pub enum Answer {
     Welcome,
     Redirect(String),
     Refuse(&'static str, &'static str),
-    /// Accepts, and never says a word.
+    /// Accepts the connection, but never responds.
     Silence,
 }
 
-/// The disk ids of a master's cluster. Without any, it responds like a release that cannot identify itself.
+/// The disk ids of a fake master's cluster, which it reports when a node asks for its identity.
 #[derive(Clone, Default)]
 pub struct Members {
-    /// This master's first. If empty, it is the only member of its cluster.
+    /// The members' disk ids, with this master's first. If empty, the master is the only member of its cluster.
     pub disk_ids: Arc<Mutex<Vec<String>>>,
-    /// How often a node has asked for them.
+    /// The number of identity requests received.
     pub asked: watch::Sender<usize>,
 }
 
@@ -99,7 +101,7 @@ pub struct FakeSession {
     frames: mpsc::UnboundedReceiver<NodeBody>,
     out: mpsc::Sender<Result<pb::MasterFrame, Status>>,
     beats: CancellationToken,
-    /// Everything that reports said, in order.
+    /// All task reports received so far, in order.
     pub reports: Vec<pb::TaskReport>,
 }
 
@@ -201,7 +203,7 @@ impl FakeMaster {
     }
 
     pub async fn start_on(address: SocketAddr, hello: Arc<HelloConfig>, heartbeat: Duration) -> Self {
-        // One that was dropped there a moment ago may not have ended yet.
+        // Retry, because a master that was just dropped may still hold the address.
         let listener: TcpListener = within("the address", async {
             loop {
                 let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -248,7 +250,7 @@ impl FakeMaster {
         *self.answer.lock().unwrap() = answer;
     }
 
-    /// The next node that registers.
+    /// Waits for the next node to register, and returns its session.
     pub async fn session(&mut self) -> FakeSession {
         within("a registration", self.sessions.recv())
             .await
@@ -257,7 +259,7 @@ impl FakeMaster {
 }
 
 impl FakeMaster {
-    /// A node that has registered already.
+    /// Returns the session of a node that has already registered, without waiting.
     pub fn try_session(&mut self) -> Option<FakeSession> {
         self.sessions.try_recv().ok()
     }
@@ -275,12 +277,12 @@ impl FakeSession {
         let _ = self.out.send(Ok(pb::MasterFrame { body: Some(body) })).await;
     }
 
-    /// No heartbeats from now on.
+    /// Stops sending heartbeats.
     pub fn fall_silent(&self) {
         self.beats.cancel();
     }
 
-    /// A blob, in parts of `part` bytes.
+    /// Sends a blob in parts of `part` bytes, and returns its digest.
     pub async fn blob(&self, bytes: &[u8], part: usize) -> Bytes {
         let digest = Bytes::copy_from_slice(Digest::sha256(bytes).as_bytes());
         let count = bytes.len().div_ceil(part).max(1);
@@ -356,7 +358,7 @@ impl FakeSession {
         .await;
     }
 
-    /// The next frame; `None`: the session is over.
+    /// The next frame from the node, or `None` if the session has ended.
     pub async fn frame(&mut self) -> Option<NodeBody> {
         let frame = within("a frame", self.frames.recv()).await;
         if let Some(NodeBody::Reports(batch)) = &frame {
@@ -365,7 +367,7 @@ impl FakeSession {
         frame
     }
 
-    /// The first report from now on for which `is` holds.
+    /// Waits for the next report that satisfies `is`.
     pub async fn report(&mut self, is: impl Fn(&pb::TaskReport) -> bool) -> pb::TaskReport {
         let search = async {
             loop {
@@ -405,7 +407,7 @@ impl FakeSession {
         }
     }
 
-    /// Holdings frames until one line satisfies `is`.
+    /// Reads inventory frames until an entry satisfies `is`, and returns that entry.
     pub async fn holding(&mut self, is: impl Fn(&pb::Holding) -> bool) -> pb::Holding {
         let search = async {
             loop {
@@ -431,7 +433,7 @@ pub fn noise(seed: u64, len: usize) -> Vec<u8> {
     mooncake_testing::data::noise(seed, len)
 }
 
-/// Files of these sizes, written below `folder`.
+/// Creates a model version with files of these sizes, and writes them below `folder`.
 pub fn version(name: &str, folder: &Path, sizes: &[usize]) -> Version {
     let model = ModelRef {
         model_id: format!("org/{name}"),
@@ -476,7 +478,7 @@ pub fn version(name: &str, folder: &Path, sizes: &[usize]) -> Version {
 }
 
 impl Version {
-    /// The root that the blocks of the files have.
+    /// Computes the expected seal from the files' blocks.
     pub fn seal(&self) -> pb::Seal {
         let digests: Vec<_> = self
             .files
@@ -494,7 +496,7 @@ impl Version {
         .into()
     }
 
-    /// Whether `folder` holds exactly these files.
+    /// Asserts that `folder` has each of the version's files with the right content.
     pub fn check(&self, folder: impl AsRef<Path>) {
         for (path, bytes) in &self.files {
             let staged = std::fs::read(folder.as_ref().join(path)).unwrap();
@@ -503,7 +505,7 @@ impl Version {
     }
 }
 
-/// Reads `http://address/path`: status and body.
+/// Sends a GET request for `http://address/path`, and returns the status and the body.
 pub async fn get(address: impl std::fmt::Display, path: &str) -> (u16, Vec<u8>) {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let fetch = async {

@@ -3,7 +3,8 @@
 use super::{power::Bed, *};
 use mooncake_client::store::{DELETE_FAILPOINTS, REPAIR_FAILPOINTS};
 
-/// Stages the model, calls `prepare`, crashes a worker at each point, and calls `check` on what is left.
+/// For each failpoint: stages the model, calls `prepare`, crashes a worker process at that point, and calls `check` on
+/// the store's root.
 fn crash_at_each(
     points: &[&str],
     env: &[(&str, &str)],
@@ -68,7 +69,7 @@ fn an_interrupted_repair_leaves_each_file_old_or_repaired() {
 }
 
 #[test]
-fn an_interrupted_deletion_leaves_the_whole_folder_or_none() {
+fn interrupted_deletion_leaves_the_whole_directory_or_nothing() {
     crash_at_each(
         DELETE_FAILPOINTS,
         &[(ENV_DELETE, "1")],

@@ -1,11 +1,10 @@
-//! The store's promise, under kills: never a final folder that is not whole, resume works, and what was
-//! verified is lost only up to the bound. A child process (this binary again) writes and publishes a model
-//! and is killed at every failpoint, and at random instants; after each kill the folder is examined by a
-//! checker that knows the content and does not ask the store. The last tests break the store on purpose
-//! and require that the checker notices.
+//! Tests the store's crash guarantees: a final directory is never incomplete, work resumes, and the loss of verified
+//! data is bounded. A child process (this binary again) writes and publishes a model, and is killed at every failpoint
+//! and at random instants. After each kill, a checker that knows the expected content examines the directory without
+//! relying on the store. Further tests inject bugs into the store, and require that the checker detects them.
 //!
-//! SIGKILL keeps the page cache and so says nothing about missing syncs; for those, module `power` shuts the
-//! filesystem down under the store (needs root).
+//! SIGKILL leaves the page cache intact, and so cannot reveal missing syncs. For those, the `power` module shuts down
+//! the store's filesystem, which needs root.
 
 mod lifecycle;
 mod power;
@@ -30,12 +29,12 @@ use std::{
 };
 
 const BLOCK: u32 = 256 << 10;
-/// Small, so that the bound on losses means something for a model of a few MiB.
+/// The limit on unjournaled bytes. It is small, so that the bound on lost data is meaningful for a model of a few MiB.
 const UNJOURNALED: u64 = 4 * BLOCK as u64;
 const KILL: i32 = 9;
-/// How often a process is killed at a random instant.
+/// The total number of kills at random instants.
 const RANDOM_KILLS: usize = 200;
-/// How often the work on one copy is cut short before a new one is begun.
+/// The maximum number of times that work on one copy is interrupted before the test starts a new copy.
 const KILLS_PER_MODEL: usize = 12;
 
 /// Files of all kinds: several blocks, less than one, exactly one, empty, hidden, nested.
@@ -88,7 +87,7 @@ fn manifest() -> Manifest {
     }
 }
 
-/// The right content, cut into blocks.
+/// The model's expected content, divided into blocks, with its digests and seal.
 struct Truth {
     manifest: Arc<Manifest>,
     map: BlockMap,
@@ -123,10 +122,11 @@ fn truth() -> Truth {
     }
 }
 
-/// Set, in the test's own environment: every store writes directly.
+/// If this variable is set in the test's environment, every store uses direct I/O.
 const ENV_DIRECT_IO: &str = "STORE_CRASH_DIRECT_IO";
 
-/// Unless all do, every other process writes directly, so that each kind resumes the other's work.
+/// Opens the store. Unless direct I/O is forced, processes with an even id use it, so that direct and buffered writers
+/// resume each other's work.
 fn open(root: &Path) -> Store {
     let is_direct = std::env::var_os(ENV_DIRECT_IO).is_some() || std::process::id().is_multiple_of(2);
     // A loop device has no volatile cache, so only a buffered write shows a missing sync.
@@ -156,14 +156,14 @@ fn new(truth: &Truth) -> NewCopy {
 
 const ENV_ROOT: &str = "STORE_CRASH_ROOT";
 const ENV_KILL_AT: &str = "STORE_CRASH_KILL_AT";
-/// Set: the mount point of a filesystem that is shut down before the kill.
+/// If set, the mount point of a filesystem to shut down just before the kill.
 const ENV_POWER: &str = "STORE_CRASH_POWER";
-/// Rules to break, separated by commas.
+/// A comma-separated list of failpoints that inject bugs into the store.
 const ENV_BREAK: &str = "STORE_CRASH_BREAK";
-/// Set: the worker deletes the model instead of staging it.
+/// If set, the worker deletes the model instead of staging it.
 const ENV_DELETE: &str = "STORE_CRASH_DELETE";
 
-/// The test that a child process is started with.
+/// The name of the test that a child process runs. With `ENV_ROOT` set, that test acts as the worker.
 const HOST: &str = "killed_at_random_instants";
 
 fn worker_process(root: String) {
@@ -203,7 +203,7 @@ fn worker_process(root: String) {
     say("published");
 }
 
-/// One line to the parent, in one write.
+/// Sends one line to the parent process, in a single write.
 fn say(line: &str) {
     std::io::stderr()
         .write_all(format!("@{line}\n").as_bytes())
@@ -212,8 +212,8 @@ fn say(line: &str) {
 
 // ---- the parent ---------------------------------------------------------------------------------------
 
-/// One test at a time: a process that one test forks would for a moment, until it runs the child's program,
-/// share the lock of a store that another test has open.
+/// Serializes the tests. Between fork and exec, one test's child would otherwise share the lock of a store that another
+/// test has open.
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn alone() -> MutexGuard<'static, ()> {
@@ -231,7 +231,7 @@ fn spawn(root: &Path, env: &[(&str, &str)]) -> Child {
         .unwrap()
 }
 
-/// What a child said before it ended, and how it ended.
+/// What a child process reported before it ended, and how it ended.
 struct Outcome {
     verified: BTreeSet<u32>,
     published: bool,
@@ -239,7 +239,8 @@ struct Outcome {
     said: Vec<String>,
 }
 
-/// Follows a child to its end; `on_line` sees each line as it comes, and may kill.
+/// Reads a child's output until it ends. After each line, `on_line` gets the number of progress lines so far, and may
+/// kill the child.
 fn follow(mut child: Child, mut on_line: impl FnMut(&mut Child, usize)) -> Outcome {
     let lines = BufReader::new(child.stderr.take().unwrap()).lines();
     let mut said = Vec::new();
@@ -280,7 +281,7 @@ fn walk(folder: &Path, below: &str, out: &mut BTreeMap<String, Vec<u8>>) {
     }
 }
 
-/// Never a final folder that is not whole. Gives whether there is one.
+/// Checks that the final directory is either complete or absent. Returns whether it exists.
 fn check_final(root: &Path) -> Result<bool, String> {
     let folder = final_folder(root);
     if !folder.exists() {
@@ -305,8 +306,8 @@ fn check_final(root: &Path) -> Result<bool, String> {
     }
 }
 
-/// After a kill: the final folder is whole or absent; `verified` is lost only up to the bound; what the
-/// store holds has the right bytes.
+/// Checks the store after a kill: the final directory is complete or absent, the loss of `verified` blocks is within
+/// the bound, and every held block has the right bytes. Returns the held blocks.
 fn check_after(root: &Path, truth: &Truth, verified: &BTreeSet<u32>) -> Result<BTreeSet<u32>, String> {
     let there = check_final(root)?;
     let store = open(root);
@@ -335,7 +336,7 @@ fn check_after(root: &Path, truth: &Truth, verified: &BTreeSet<u32>) -> Result<B
     Ok(held)
 }
 
-/// Goes on to the end, in this process: resume works, and leaves nothing behind.
+/// Completes the copy in this process, and asserts that resuming works and leaves no temporary files.
 fn finish(root: &Path, truth: &Truth) {
     let store = open(root);
     let artifact = store.begin(new(truth)).unwrap();
@@ -362,7 +363,7 @@ fn finish(root: &Path, truth: &Truth) {
 }
 
 #[test]
-fn killed_before_and_after_every_system_call() {
+fn store_recovers_from_a_kill_at_every_failpoint() {
     let _alone = alone();
     let truth = truth();
     let all = BEGIN_FAILPOINTS
@@ -370,7 +371,7 @@ fn killed_before_and_after_every_system_call() {
         .chain(FLUSH_FAILPOINTS)
         .chain(PUBLISH_FAILPOINTS);
     for name in all {
-        // Points in loops are passed several times: also in the middle and late.
+        // Failpoints in loops are reached several times, so also kill at later passes.
         for nth in [1, 2, 4] {
             let dir = tempfile::tempdir().unwrap();
             let point = format!("{name}#{nth}");
@@ -421,8 +422,8 @@ fn killed_at_random_instants() {
         if kills >= RANDOM_KILLS {
             break;
         }
-        // At a random line, and a while later that is short or long by chance: in the middle of a write, a
-        // flush, a publish. Line 0 is before the first: while the store opens.
+        // Kill after a random progress line and a random short or long delay, to hit writes, flushes and publishing.
+        // With line 0, the kill comes while the store opens.
         let at = random(left.min(6) + 2) as usize;
         let magnitude = 6 + random(12);
         let delay = Duration::from_micros(random(1 << magnitude));
@@ -460,16 +461,16 @@ fn killed_at_random_instants() {
         kills >= RANDOM_KILLS,
         "only {kills} processes were hit before they ended"
     );
-    // The moment after the rename is short; the failpoints are what covers it.
+    // Kills after the rename are not required, because that window is short. The failpoint tests cover it.
     assert!(
         partial > 0 && whole > 0,
         "kills at {partial}, {whole}, {renamed}: not everywhere"
     );
 }
 
-// ---- the checker is checked ---------------------------------------------------------------------------
+// ---- tests that the checker detects injected bugs -----------------------------------------------------
 
-/// Runs the child with one rule broken and gives what the checker says.
+/// Runs the child with one injected bug, and returns the checker's result.
 fn with_broken(rule: &str, env: &[(&str, &str)]) -> Result<BTreeSet<u32>, String> {
     let _alone = alone();
     let dir = tempfile::tempdir().unwrap();
@@ -479,26 +480,26 @@ fn with_broken(rule: &str, env: &[(&str, &str)]) -> Result<BTreeSet<u32>, String
 }
 
 #[test]
-fn a_publish_without_its_checks_is_noticed() {
+fn checker_detects_a_publish_that_skips_its_checks() {
     let error = with_broken("publish::skip_checks", &[]).unwrap_err();
     assert!(error.contains("under the final name"), "{error}");
 }
 
 #[test]
-fn a_write_without_its_digest_check_is_noticed() {
+fn checker_detects_a_write_that_skips_its_digest_check() {
     let error = with_broken("write::skip_digest_check", &[]).unwrap_err();
     assert!(error.contains("under the final name"), "{error}");
 }
 
 #[test]
-fn a_flush_that_journals_nothing_is_noticed() {
+fn checker_detects_a_flush_that_journals_nothing() {
     let error = with_broken("flush::skip_append", &[(ENV_KILL_AT, "publish::begin#1")]).unwrap_err();
     assert!(error.contains("verified bytes were lost"), "{error}");
 }
 
-// ---- failures that are no crash -------------------------------------------------------------------------
+// ---- failures other than crashes ----------------------------------------------------------------------
 
-/// Turns a failpoint on for as long as it lives.
+/// A guard that enables a failpoint until it is dropped.
 struct Broken(&'static str);
 
 impl Broken {
@@ -537,7 +538,7 @@ fn only_journaled_blocks_are_kept_after_a_failed_sync() {
     assert!(store.find(&model()).is_none() && store.holdings().is_empty());
     assert!(write(2).is_err() && artifact.publish(&truth.seal).is_err());
     drop(broken);
-    // The kernel may hold block 1 in its cache without ever having written it: it is fetched again.
+    // Block 1 may be in the page cache without ever having reached the disk, so it must be fetched again.
     let again = store.begin(new(&truth)).unwrap();
     assert_eq!(again.added(0), [0]);
     drop((again, artifact, store));
@@ -545,12 +546,12 @@ fn only_journaled_blocks_are_kept_after_a_failed_sync() {
 }
 
 #[test]
-fn where_space_cannot_be_allocated_it_is_booked() {
+fn space_is_accounted_for_when_preallocation_is_unsupported() {
     space_is_booked("begin::cannot_allocate");
 }
 
 #[test]
-fn where_allocation_succeeds_and_reserves_nothing_space_is_booked() {
+fn space_is_accounted_for_when_preallocation_reserves_nothing() {
     space_is_booked("begin::allocate_nothing");
 }
 

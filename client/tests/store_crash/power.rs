@@ -1,20 +1,20 @@
-//! Power loss: at each failpoint the filesystem under the store (ext4 on a loop device of its own) stops
-//! writing anything, what was never synced included; then it is unmounted, mounted and examined.
+//! Tests of power loss. At each failpoint, the store's filesystem (ext4 on its own loop device) stops all writes, so
+//! that unsynced data is lost. It is then unmounted, mounted again and examined.
 //!
-//! Needs root and loop devices, and fails without them: a guarantee that was not checked is not one.
+//! These tests need root and loop devices. They fail without them, so that the guarantee never goes unchecked silently.
 
 use super::*;
 use mooncake_testing::disk::Disk;
 
-/// Enough for the model and the filesystem's own.
+/// The size of the disk image: enough for the model and the filesystem's metadata.
 const IMAGE_BYTES: u64 = 48 << 20;
 
-/// From now on nothing reaches the disk of this filesystem.
+/// Shuts down the filesystem, so that no further write reaches its disk.
 pub(super) fn shut_down(mount: &Path) {
     mooncake_testing::disk::shut_down(mount).unwrap();
 }
 
-/// A disk and the folder that its image is in, dropped in this order.
+/// A loop device and the directory that holds its image. The fields are dropped in this order.
 pub(super) struct Bed {
     pub(super) disk: Disk,
     _dir: tempfile::TempDir,
@@ -32,7 +32,8 @@ impl Bed {
     }
 }
 
-/// Loses power at `point`; gives what was verified before, or `None` if the point is not passed so often.
+/// Simulates a power loss at the failpoint `point`. Returns the blocks verified before it, or `None` if the child did
+/// not reach the failpoint that many times.
 fn lose_power(bed: &Bed, point: &str, broken: Option<&str>) -> Option<BTreeSet<u32>> {
     let mount = bed.disk.path();
     let mut env = vec![(ENV_KILL_AT, point), (ENV_POWER, mount.to_str().unwrap())];
@@ -43,7 +44,7 @@ fn lose_power(bed: &Bed, point: &str, broken: Option<&str>) -> Option<BTreeSet<u
 }
 
 #[test]
-fn power_lost_before_and_after_every_system_call() {
+fn store_recovers_from_power_loss_at_every_failpoint() {
     let _alone = alone();
     let truth = truth();
     for name in BEGIN_FAILPOINTS
@@ -65,7 +66,7 @@ fn power_lost_before_and_after_every_system_call() {
 }
 
 #[test]
-fn syncs_that_are_left_out_are_noticed() {
+fn checker_detects_skipped_syncs() {
     let _alone = alone();
     let truth = truth();
     for (rules, point, want) in [

@@ -1,17 +1,17 @@
-//! What is to happen, in the order of time, and at one time in the order in which it was noted.
+//! The simulator's event queue. Events come out in time order, and simultaneous events in insertion order.
 //!
-//! Nearly everything happens within milliseconds of being noted. So time is cut into slots; what comes in a slot of the
-//! near future is put there unsorted, and only the slot that is on is a heap. Of the hundred thousands of events that
-//! thousands of nodes have before them, one that is noted or taken touches a few hundred.
+//! Nearly all events are due within milliseconds of being scheduled. So time is divided into slots: events in
+//! near-future slots are stored unsorted, and only the current slot is a heap. With thousands of nodes there are
+//! hundreds of thousands of pending events, but each insertion or removal involves only a few hundred.
 
 use std::{
     cmp::Reverse,
     collections::{BinaryHeap, binary_heap::PeekMut},
 };
 
-/// A slot is 2^16 ns, shorter than a latency.
+/// A slot lasts 2^16 ns, which is shorter than a network latency.
 const SLOT_SHIFT: u32 = 16;
-/// Slots of the near future: 134 ms, more than the time between two ticks of a node.
+/// The number of near-future slots. They cover 134 ms, more than the time between two ticks of a node.
 const SLOTS: u64 = 2048;
 
 #[derive(Debug)]
@@ -41,17 +41,17 @@ impl<E> Ord for Entry<E> {
 #[derive(Debug)]
 pub(super) struct Agenda<E> {
     sequence: u64,
-    /// The number of the slot that is on.
+    /// The number of the current slot.
     slot: u64,
-    /// What comes in it.
+    /// The events of the current slot.
     on: BinaryHeap<Reverse<Entry<E>>>,
-    /// The slots after it, each at its number modulo [`SLOTS`].
+    /// The events of the near-future slots, indexed by slot number modulo [`SLOTS`].
     next: Vec<Vec<Entry<E>>>,
-    /// How much is in them.
+    /// The total number of events in `next`.
     in_next: usize,
-    /// What comes after these.
+    /// The events that were beyond the near-future slots when they were scheduled.
     later: BinaryHeap<Reverse<Entry<E>>>,
-    /// Memory of slots that are over.
+    /// Empty vectors from past slots, kept to reuse their allocations.
     spare: Vec<Vec<Entry<E>>>,
 }
 
@@ -90,7 +90,7 @@ impl<E> Agenda<E> {
         }
     }
 
-    /// What is next, and when.
+    /// Removes the earliest event, and returns it with its time in ns.
     pub(super) fn take(&mut self) -> Option<(u64, E)> {
         loop {
             if let Some(Reverse(entry)) = self.on.pop() {
@@ -124,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_comes_in_order(
+        fn events_come_out_in_time_order_and_then_in_insertion_order(
             noted in prop::collection::vec((0usize..4, prop::sample::select(vec![0u64, 1, 1 << 16, 1 << 20, 1 << 27, 1 << 31])), 0..200)
         ) {
             let (mut agenda, mut set, mut now, mut number) = (Agenda::new(), BTreeSet::new(), 0, 0u64);

@@ -1,4 +1,4 @@
-//! The events, and what the nodes do about them.
+//! The simulator's events, and how the nodes handle them.
 
 mod graph;
 mod pulling;
@@ -21,11 +21,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// How often a fetch looks for stalls.
 const TICK_NS: u64 = 50_000_000;
-/// First penalty of a peer that sent bad bytes; quadruples each time.
+/// The first penalty for a peer that sent a corrupt block. It quadruples with each repeat.
 const PENALTY_NS: u64 = 30_000_000_000;
-/// Pause before a peer that was left, or does not answer, is dialled again.
+/// The pause before redialling a peer that was disconnected or does not respond.
 const REDIAL_NS: u64 = 1_000_000_000;
-/// Bytes of a request, of a decline, and of an announcement beside the digests, with their frames.
+/// Message sizes including framing: a request or a decline, an announcement without its digests, and one digest.
 const REQUEST_BYTES: u64 = 24;
 const HAVE_BYTES: u64 = 24;
 const DIGEST_BYTES: u64 = 32;
@@ -37,30 +37,30 @@ type NodeId = u32;
 enum Event {
     /// A segment has left the uplink.
     Left(NodeId, ConnId),
-    /// A connection that had none has room for a segment.
+    /// A connection whose send window was full may send another segment.
     Room(ConnId),
-    /// The last segment of a block is there.
+    /// The last segment of a block has arrived.
     Arrived(ConnId, u32),
     Verified(ConnId, u32),
     Request(ConnId, u32, bool),
     Declined(ConnId, u32, Decline),
     Cancel(ConnId, u32),
-    /// An announcement is there.
+    /// An announcement has arrived. The value is an index into `World::batches`.
     Have(u32),
-    /// The node may announce what is new.
+    /// The node may announce its new blocks.
     Announce(NodeId),
     Tick(NodeId),
-    /// The seed has one more block.
+    /// The seed has downloaded one more block from the source.
     Acquired,
     Join(NodeId),
     Die(NodeId),
-    /// Its connections break.
+    /// The connections of a dead node time out.
     Broken(NodeId),
-    /// Neighbours are handed out anew.
+    /// The masters assign new neighbours.
     Repair,
     Freeze(NodeId),
     Thaw(NodeId),
-    /// A penalty or a pause is over.
+    /// A penalty or a pause has ended, so the first node may dial the second again.
     Redial(NodeId, NodeId),
 }
 
@@ -74,22 +74,23 @@ enum Life {
 
 struct Node {
     life: Life,
-    /// From when it takes nothing in: while it is frozen, and when it is dead.
+    /// The time from which the node receives nothing, because it is frozen or dead. Otherwise `u64::MAX`.
     deaf_ns: u64,
-    /// The seed has none.
+    /// The node's chooser, or `None` for the seed.
     chooser: Option<Chooser>,
     held: Bits,
     log: SentLog,
     slots: UploadSlots,
-    /// Connections on which it serves, and on which it pulls, by the other end.
+    /// The connections on which the node serves blocks. `pulls` has those on which it fetches, keyed by the serving
+    /// node.
     serves: Vec<ConnId>,
     pulls: BTreeMap<NodeId, ConnId>,
     budget: u32,
-    /// Not announced.
+    /// The blocks that the node has not announced yet.
     fresh: Vec<u32>,
     announced_ns: u64,
     announcing: bool,
-    /// What happened while it was frozen.
+    /// The events that were due while the node was frozen. They are handled when it thaws.
     missed: Vec<Event>,
     penalties: BTreeMap<NodeId, Penalty>,
     joined_ns: u64,
@@ -100,7 +101,7 @@ struct Node {
     message_bytes: u64,
 }
 
-/// Of a peer that sent wrong bytes.
+/// The penalty of a peer that sent corrupt blocks.
 #[derive(Clone, Copy, Debug, Default)]
 struct Penalty {
     strikes: u32,
@@ -112,20 +113,20 @@ struct Conn {
     puller: NodeId,
     open: bool,
     queue: VecDeque<(Rank, u32)>,
-    /// The block being sent and how many of its segments have not left.
+    /// The block being sent, and the number of its segments that remain to be sent.
     sending: Option<(u32, u32)>,
-    /// Since when it waits for a slot.
+    /// The time since which the connection has been waiting for an upload slot.
     waits_ns: Option<u64>,
-    /// When the latest segments are there, each at its number modulo their number.
+    /// The arrival times of the latest segments, in a ring buffer indexed by segment number.
     there_ns: [u64; CREDIT_SEGMENTS as usize],
     segments: u32,
-    /// It has a segment to send and no room for it.
+    /// Whether the connection has a segment to send, but its send window is full.
     blocked: bool,
-    /// When the last segment on its way is there.
+    /// The arrival time of the last segment sent.
     last_ns: u64,
-    /// The puller has everything.
+    /// Whether the fetching node has every block.
     idle: bool,
-    /// To be announced after the block that is being sent.
+    /// The blocks to announce once the current block has been sent.
     unsaid: Vec<u32>,
 }
 
@@ -135,7 +136,7 @@ impl Conn {
     }
 }
 
-/// An announcement on its way, or the memory of one.
+/// An announcement in transit, or an empty one that is kept for reuse.
 #[derive(Default)]
 struct Batch {
     blocks: Vec<u32>,
@@ -145,19 +146,19 @@ struct Batch {
 pub(super) struct World<'a> {
     s: &'a Scenario,
     zones: u32,
-    /// By node: the copies that it has received from other zones.
+    /// For each node, the bytes received from other zones, as a multiple of the model's size.
     imported: Vec<f64>,
     now_ns: u64,
     agenda: Agenda<Event>,
     events: u64,
-    /// Nodes that have not everything and may still get it.
+    /// The number of nodes that still lack blocks and have not died.
     fetching: usize,
     network: Network,
     nodes: Vec<Node>,
     conns: Vec<Conn>,
     batches: Vec<Batch>,
     free_batches: Vec<u32>,
-    /// Memory for lists of connections.
+    /// Scratch lists of near and far connections, kept to reuse their allocations.
     to: (Vec<ConnId>, Vec<ConnId>),
     mesh: Mesh<u32>,
     corrupt_pairs: BTreeSet<(NodeId, NodeId)>,
@@ -300,7 +301,7 @@ impl<'a> World<'a> {
         self.now_ns / 1_000_000
     }
 
-    /// Whom an event is for, if it can be missed.
+    /// The node that handles the event, for events that a frozen or dead node does not process.
     fn addressee(&self, event: Event) -> Option<NodeId> {
         match event {
             Event::Left(node, _) | Event::Announce(node) | Event::Tick(node) => Some(node),
@@ -382,7 +383,7 @@ impl<'a> World<'a> {
         self.at((next / rate * 1e9) as u64, Event::Acquired);
     }
 
-    /// Ticks of nodes that began together do not come together.
+    /// Schedules a node's first tick, with a per-node offset so that nodes that start together do not tick together.
     fn tick_from(&mut self, node: NodeId) {
         if self.nodes[node as usize].chooser.is_some() {
             let phase = node_hash(node) % TICK_NS;

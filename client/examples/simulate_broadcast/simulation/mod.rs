@@ -1,29 +1,30 @@
-//! A discrete-event simulator of the swarm: thousands of nodes in one process, in virtual time. It drives the modules
-//! that decide in a real node (`swarm::chooser`, `swarm::sent`, `swarm::slots`) on the graph that the masters
-//! hand out ([`mooncake_proto::mesh`]); the unit tests and `cargo run --release -p mooncake-client --example
-//! simulate_broadcast` run it. Deterministic: one scenario, one result.
+//! A discrete-event simulator of the swarm: thousands of nodes in one process, in virtual time. It drives the decision
+//! modules of a real node (`swarm::chooser`, `swarm::sent`, `swarm::slots`) on the mesh that the masters assign
+//! ([`mooncake_proto::mesh`]). The unit tests and `cargo run --release -p mooncake-client --example simulate_broadcast`
+//! run it. It is deterministic: a scenario always gives the same result.
 //!
 //! # The model
-//! - **Links.** Each node has an uplink and a downlink. The uplink sends segments (a block is [`Scenario::segments`]
-//!   of them) of the connections that have one and whose receiver has room for it, in turn: what a fair queue does,
-//!   and TCP over a while. A connection has at most [`network::CREDIT_SEGMENTS`] on their way; a full downlink thus slows down
-//!   its senders, who send to others meanwhile. The downlink, and a rack's link to the spine in each direction, are
-//!   queues without loss; what passes through begins to leave as it begins to come.
-//! - **What is said.** Requests, declines and announcements arrive after the latency of their path. What a server says
-//!   goes out between two blocks of its connection and comes after the segments that are on their way on it.
-//!   Announcements are gathered for [`ANNOUNCE_INTERVAL`](mooncake_client::swarm::ANNOUNCE_INTERVAL) as the server does.
-//! - **A node** has a budget of outstanding and unwritten blocks, takes [`Scenario::verify_bytes_per_s`] to verify and
-//!   write, looks for stalls every 50 ms, sends [`Scenario::max_uploads`] blocks at a time and declines who waited for
-//!   a slot for too long.
-//! - **Faults.** A node that dies is silent: its peers notice by their stall rules and after
-//!   [`Scenario::silence_us`]; after [`Scenario::repair_us`] the masters hand out new neighbours. A frozen node does
-//!   nothing and keeps its connections. A corrupter sends wrong bytes from its first block on, is left by whoever got one, and
-//!   tried again when the penalty of a real node is over, if it is needed.
+//! - **Links.** Each node has an uplink and a downlink. A block consists of [`Scenario::segments`] segments. The uplink
+//!   sends segments round-robin from the connections that are ready, like a fair queue, which approximates TCP over
+//!   time. A connection has at most [`network::CREDIT_SEGMENTS`] in flight, so a full downlink slows its senders, which
+//!   serve other nodes meanwhile. The downlink, and each direction of a rack's link to the spine, are lossless queues
+//!   that start forwarding a segment as soon as it starts to arrive.
+//! - **Control messages.** Requests, declines and announcements arrive after the latency of their path. A server's
+//!   messages are sent between two blocks, and arrive after the segments already in flight on that connection.
+//!   Announcements are batched for [`ANNOUNCE_INTERVAL`](mooncake_client::swarm::ANNOUNCE_INTERVAL), as in the real
+//!   server.
+//! - **Nodes.** A node has a budget of outstanding and unwritten blocks, and verifies and writes at
+//!   [`Scenario::verify_bytes_per_s`]. It checks for stalls every 50 ms, sends up to [`Scenario::max_uploads`] blocks
+//!   concurrently, and declines requests that waited too long for a slot.
+//! - **Failures.** A node that dies falls silent. Its peers notice through their stall rules, and its connections break
+//!   after [`Scenario::silence_us`]. After [`Scenario::repair_us`] the masters assign new neighbours. A frozen node
+//!   does nothing, but keeps its connections. A corrupt node sends only corrupt blocks. Each receiver disconnects from
+//!   it, and retries it after the same penalty as a real node, if it is needed.
 //!
 //! # What it leaves out
-//! Slow start and loss of TCP, the bytes of control messages on the links (they are counted), disks, the CPU, the
-//! masters (but for repair), digests that differ before the seal (a corrupter is one whose bytes do not match its
-//! word), and nodes that fetch several artifacts at a time.
+//! The model omits TCP slow start and packet loss, the link time of control messages (their bytes are only counted),
+//! disks, the CPU, and the masters (except for repairing the mesh). It also omits conflicting digests before the seal
+//! (a corrupt node's bytes do not match its announced digests), and nodes that fetch several models concurrently.
 
 mod agenda;
 mod engine;
@@ -36,24 +37,25 @@ use mooncake_proto::{
     mesh::{Mesh, hash_id},
 };
 
-/// One node.
+/// The configuration of one simulated node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeSpec {
-    /// Of its uplink.
+    /// The rate of the node's uplink.
     pub up_bytes_per_s: f64,
-    /// Of its downlink.
+    /// The rate of the node's downlink.
     pub down_bytes_per_s: f64,
-    /// Its rack; all are in the same without.
+    /// The node's rack. Nodes with `None` are all in rack 0.
     pub rack: Option<u32>,
-    /// When it begins to fetch.
+    /// The time at which the node begins to fetch.
     pub joins_us: u64,
-    /// When it dies.
+    /// The time at which the node dies, if it does.
     pub dies_us: Option<u64>,
-    /// From when to when it stands still.
+    /// The start and end of a period in which the node is frozen.
     pub frozen_us: Option<(u64, u64)>,
-    /// Whether it sends wrong bytes.
+    /// Whether the node sends corrupt blocks.
     pub corrupts: bool,
-    /// Whether the makespan and the bound are about it (if it does not die).
+    /// Whether the node is included in the completion time (makespan) and in its lower bound. A node that dies never
+    /// is.
     pub counts: bool,
 }
 
@@ -66,7 +68,7 @@ impl NodeSpec {
         Location::new(self.zone(zones).to_string(), self.rack.unwrap_or(0).to_string())
     }
 
-    /// One with the same rate in both directions.
+    /// A healthy node whose link has the same rate in both directions.
     pub fn with_link(bytes_per_s: f64) -> Self {
         Self {
             up_bytes_per_s: bytes_per_s,
@@ -81,41 +83,44 @@ impl NodeSpec {
     }
 }
 
-/// What is simulated.
+/// The nodes, network and model of one simulation.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Scenario {
-    /// The first is the seed.
+    /// The nodes. The first is the seed.
     pub nodes: Vec<NodeSpec>,
-    /// How many blocks the artifact has.
+    /// The number of blocks in the model.
     pub blocks: u32,
-    /// Their size.
+    /// The size of each block.
     pub block_bytes: u32,
-    /// In how many parts a block goes over the links: more are closer to a wire and slower to simulate.
+    /// The number of segments that a block is sent in. More segments model a real link more closely, but are slower to
+    /// simulate.
     pub segments: u32,
-    /// Rate of the source; `None`: the seed has all at the start.
+    /// The rate at which the seed downloads from the source. With `None`, the seed has every block at the start.
     pub source_bytes_per_s: Option<f64>,
-    /// A rack's link to the spine, as a fraction of its nodes' links; `None`: no bottleneck.
+    /// The capacity of a rack's link to the spine, as a fraction of the sum of its nodes' links. `None` means
+    /// unlimited.
     pub spine: Option<f64>,
-    /// One way, within a rack.
+    /// The one-way latency within a rack.
     pub near_us: u64,
-    /// One way, between racks.
+    /// The one-way latency between racks.
     pub far_us: u64,
-    /// Blocks that a node sends at a time.
+    /// The maximum number of blocks that a node sends concurrently.
     pub max_uploads: usize,
-    /// Bytes requested or received and not written, per node.
+    /// Each node's limit on bytes that are requested or received but not yet written.
     pub buffer_bytes: u64,
-    /// To verify and write.
+    /// The rate at which a node verifies and writes received blocks.
     pub verify_bytes_per_s: f64,
     /// How long a dead peer is silent before its connections break.
     pub silence_us: u64,
-    /// How long after a death the neighbours of the dead are given others.
+    /// How long after a node's death the masters assign new neighbours to its peers.
     pub repair_us: u64,
-    /// The end, if it comes to no other.
+    /// The virtual time at which the simulation stops if it has not finished.
     pub limit_us: u64,
 }
 
 impl Scenario {
-    /// A seed and `followers` nodes with equal links, everything else as in a real node on a local network.
+    /// A seed and `followers` target nodes with equal links. All other settings are those of a real node on a local
+    /// network.
     pub fn uniform(followers: usize, blocks: u32, block_bytes: u32, link_bytes_per_s: f64) -> Self {
         let size = f64::from(blocks) * f64::from(block_bytes);
         Self {
@@ -131,13 +136,13 @@ impl Scenario {
             buffer_bytes: mooncake_client::swarm::SwarmConfig::default().buffer_bytes as u64,
             verify_bytes_per_s: 1e9,
             silence_us: mooncake_client::transport::NO_PROGRESS_TIMEOUT.as_micros() as u64,
-            // Suspected at once, down after the grace of 30 s.
+            // The masters suspect a dead node almost immediately, and declare it down after a grace period of 30 s.
             repair_us: 32_000_000,
             limit_us: (20.0 * size / link_bytes_per_s * 1e6) as u64 + 300_000_000,
         }
     }
 
-    /// Deals the nodes out to `racks` racks, the seed to the first.
+    /// Distributes the nodes round-robin over `racks` racks, with the seed in the first.
     pub fn in_racks(mut self, racks: u32) -> Self {
         for (i, node) in self.nodes.iter_mut().enumerate() {
             node.rack = Some(i as u32 % racks);
@@ -145,7 +150,7 @@ impl Scenario {
         self
     }
 
-    /// Size of the artifact.
+    /// The size of the model.
     pub fn size_bytes(&self) -> f64 {
         f64::from(self.blocks) * f64::from(self.block_bytes)
     }
@@ -156,8 +161,8 @@ impl Scenario {
         racks.len()
     }
 
-    /// The least time in which those that count can have everything: every byte leaves the seed and the source once,
-    /// comes in at each and into each rack once, and all that comes in somewhere goes out somewhere.
+    /// A lower bound on the seconds until all counted nodes have the model. Every byte must leave the source and the
+    /// seed once and enter each node once, and the nodes cannot receive more in total than their uplinks send.
     pub fn bound_s(&self) -> f64 {
         let size = self.size_bytes();
         let counted = || {
@@ -174,7 +179,7 @@ impl Scenario {
         size / rate
     }
 
-    /// The graph of those that are there.
+    /// The mesh of the nodes for which `there` returns true.
     fn mesh(&self, zones: u32, there: impl Fn(usize) -> bool) -> Mesh<u32> {
         let mut mesh = Mesh::new();
         for (i, node) in self.nodes.iter().enumerate().filter(|(i, _)| there(*i)) {
@@ -193,49 +198,50 @@ fn node_hash(node: u32) -> u64 {
     ))
 }
 
-/// What came of a scenario.
+/// The results of a simulation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Report {
-    /// [`Scenario::bound_s`].
+    /// The theoretical minimum of the completion time. See [`Scenario::bound_s`].
     pub bound_s: f64,
-    /// When the last of those that count had everything, from when it joined; `None`: somebody never had.
+    /// The longest time that a counted node took from joining to having every block. `None` if one never finished.
     pub makespan_s: Option<f64>,
-    /// By node, from when it joined.
+    /// For each node, the time from joining to having every block, or `None` if it never finished.
     pub done_s: Vec<Option<f64>>,
-    /// Bytes out of the seed, as a multiple of the artifact's size.
+    /// The bytes that the seed sent, as a multiple of the model's size.
     pub seed_copies: f64,
     /// Bytes that went from rack to rack.
     pub cross_rack_bytes: f64,
-    /// Most bytes that a living node received, as a multiple of the size.
+    /// The most bytes that any surviving node received, as a multiple of the model's size.
     pub received_max: f64,
-    /// On average.
+    /// The mean bytes that surviving nodes received, as a multiple of the model's size.
     pub received_mean: f64,
-    /// Messages that a node sent per second, on average.
+    /// The mean number of control messages that a node sent per second.
     pub messages_mean: f64,
-    /// And the one that sent most.
+    /// The highest number of control messages that any node sent per second.
     pub messages_max: f64,
-    /// Their bytes, as a multiple of the size and per node.
+    /// The bytes of control messages per node, as a multiple of the model's size.
     pub message_bytes: f64,
     /// Requests that were declined.
     pub declined: u64,
-    /// Wrong blocks received.
+    /// The number of corrupt blocks received.
     pub corrupt: u64,
-    /// Pairs of receiver and corrupter between which one came.
+    /// The number of (receiver, sender) pairs between which a corrupt block was sent.
     pub corrupt_pairs: u64,
-    /// Most neighbours of a node.
+    /// The largest number of neighbours of any node.
     pub neighbours_max: usize,
     /// Events that were simulated.
     pub events: u64,
 }
 
 impl Report {
-    /// Makespan over bound.
+    /// The completion time divided by its theoretical minimum.
     pub fn ratio(&self) -> f64 {
         self.makespan_s.map_or(f64::INFINITY, |m| m / self.bound_s)
     }
 }
 
-/// Runs a scenario whose racks are dealt out to `zones` zones. Also returns the copies that each node received from other zones.
+/// Runs a scenario with its racks distributed over `zones` zones. Also returns the bytes that each node received from
+/// other zones, as a multiple of the model's size.
 pub fn run_in_zones(scenario: &Scenario, zones: u32) -> (Report, Vec<f64>) {
     engine::World::new(scenario, zones).run()
 }

@@ -1,12 +1,13 @@
-//! Links: uplinks that serve their connections in turn, downlinks and racks' links as queues.
+//! The simulated network. Uplinks serve their connections round-robin, while downlinks and the racks' spine links are
+//! queues.
 
 use super::Scenario;
 use std::collections::VecDeque;
 
-/// Segments of one connection that are on their way: what socket buffers hold.
+/// The send window: the number of segments that one connection may have in flight. It models the socket buffers.
 pub const CREDIT_SEGMENTS: u32 = 4;
 
-/// A queue with one rate. Only the time is kept at which it is empty.
+/// A queue that drains at a fixed rate. It stores only the time at which it will be empty.
 #[derive(Clone, Copy, Debug)]
 struct Queue {
     ns_per_byte: f64,
@@ -21,7 +22,8 @@ impl Queue {
         }
     }
 
-    /// `bytes` come, the first one at `first_ns`, the last one at `last_ns`: when the last one has left.
+    /// Queues `bytes` that arrive from `first_ns` to `last_ns`. Returns the times at which the first and the last byte
+    /// leave.
     fn pass(&mut self, bytes: u64, first_ns: u64, last_ns: u64) -> (u64, u64) {
         let begins = self.free_ns.max(first_ns);
         let takes = (bytes as f64 * self.ns_per_byte) as u64;
@@ -33,12 +35,12 @@ impl Queue {
 #[derive(Clone, Debug)]
 struct Uplink {
     ns_per_byte: f64,
-    /// Connections that have a segment to send and room for it.
+    /// The connections that have a segment to send and space in their send window, in round-robin order.
     turns: VecDeque<u32>,
     busy: bool,
 }
 
-/// All links.
+/// All links of the simulated network.
 #[derive(Debug)]
 pub(super) struct Network {
     segment_bytes: u64,
@@ -47,7 +49,7 @@ pub(super) struct Network {
     up: Vec<Uplink>,
     down: Vec<Queue>,
     rack: Vec<u32>,
-    /// By rack, from its nodes and to them.
+    /// Each rack's link to the spine: the outbound queue and the inbound queue.
     spine: Vec<[Queue; 2]>,
     pub(super) cross_rack_bytes: u64,
 }
@@ -101,12 +103,12 @@ impl Network {
         }
     }
 
-    /// A connection has something to send and room for it.
+    /// Queues a connection that is ready to send a segment on the node's uplink.
     pub(super) fn wants(&mut self, node: u32, connection: u32) {
         self.up[node as usize].turns.push_back(connection);
     }
 
-    /// The next segment to send, if the link is idle: of which connection, and how long it takes.
+    /// Starts sending the next segment if the uplink is idle. Returns its connection, and its transmission time in ns.
     pub(super) fn begin(&mut self, node: u32) -> Option<(u32, u64)> {
         let up = &mut self.up[node as usize];
         if up.busy {
@@ -117,7 +119,7 @@ impl Network {
         Some((connection, (self.segment_bytes as f64 * up.ns_per_byte) as u64))
     }
 
-    /// A segment has left: when it is there.
+    /// Records that a segment has left the uplink, and returns the time at which it arrives.
     pub(super) fn end(&mut self, from: u32, to: u32, now_ns: u64) -> u64 {
         let bytes = self.segment_bytes;
         let up = &mut self.up[from as usize];
@@ -135,7 +137,7 @@ impl Network {
             .1
     }
 
-    /// The node sends nothing any more.
+    /// Stops the node's uplink permanently.
     pub(super) fn silence(&mut self, node: u32) {
         self.up[node as usize].turns.clear();
         self.up[node as usize].busy = true;

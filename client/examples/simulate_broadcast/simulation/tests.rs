@@ -1,16 +1,16 @@
-//! What must hold of the swarm, at sizes that run in seconds; the example runs the full ones.
+//! Performance and fault-tolerance tests of the swarm, at sizes that run in seconds. The example runs the full sizes.
 
 use super::*;
 
 const BLOCK: u32 = 256 << 10;
-/// 200 Mbit/s.
+/// A link of 200 Mbit/s in bytes per second.
 const LINK: f64 = 25e6;
 
 fn run(scenario: &Scenario) -> Report {
     run_in_zones(scenario, 1).0
 }
 
-/// 512 MiB.
+/// A scenario with a model of 512 MiB and links of 200 Mbit/s.
 fn shaped(followers: usize) -> Scenario {
     Scenario::uniform(followers, 2048, BLOCK, LINK)
 }
@@ -21,7 +21,7 @@ fn many(followers: usize) -> Scenario {
 }
 
 #[test]
-fn as_fast_as_the_links_and_flat_in_the_number_of_nodes() {
+fn broadcast_runs_at_link_speed_regardless_of_node_count() {
     let one = run(&shaped(1));
     let eight = run(&shaped(8));
     for r in [&one, &eight] {
@@ -47,13 +47,13 @@ fn as_fast_as_the_links_and_flat_in_the_number_of_nodes() {
 }
 
 #[test]
-fn a_terabyte_is_as_fast_as_the_links() {
+fn terabyte_model_transfers_at_link_speed() {
     let r = run(&Scenario::uniform(2, 200 * 1193, 4 << 20, 12.5e9));
     assert!(r.ratio() <= 1.05 && r.seed_copies <= 1.02, "{r:?}");
 }
 
 #[test]
-fn a_seed_that_still_acquires_is_overlapped() {
+fn replication_overlaps_with_the_download_from_the_source() {
     let mut s = shaped(8);
     s.source_bytes_per_s = Some(LINK / 2.0);
     let r = run(&s);
@@ -62,7 +62,7 @@ fn a_seed_that_still_acquires_is_overlapped() {
 }
 
 #[test]
-fn a_seed_with_four_times_the_link_still_sends_one_copy() {
+fn seed_with_a_four_times_faster_link_still_sends_about_one_copy() {
     let mut s = shaped(8);
     s.nodes[0].up_bytes_per_s *= 4.0;
     let r = run(&s);
@@ -71,7 +71,7 @@ fn a_seed_with_four_times_the_link_still_sends_one_copy() {
 }
 
 #[test]
-fn slow_nodes_slow_down_themselves_only() {
+fn slow_nodes_do_not_slow_down_the_others() {
     let mut s = shaped(8);
     for slow in [3, 6] {
         s.nodes[slow].up_bytes_per_s /= 4.0;
@@ -85,7 +85,7 @@ fn slow_nodes_slow_down_themselves_only() {
 }
 
 #[test]
-fn one_dies_and_one_joins_in_the_middle() {
+fn node_dying_and_node_joining_midway_do_not_delay_the_broadcast() {
     let whole = run(&shaped(8)).makespan_s.unwrap();
     let mut s = shaped(8);
     s.nodes[3].dies_us = Some(10_000_000);
@@ -97,22 +97,23 @@ fn one_dies_and_one_joins_in_the_middle() {
 }
 
 #[test]
-fn a_mesh_of_bounded_degree_is_as_fast() {
+fn mesh_with_bounded_neighbours_stays_close_to_link_speed() {
     let r = run(&many(200));
     assert!(r.neighbours_max <= mooncake_proto::mesh::MAX_NEIGHBOURS, "{r:?}");
-    // A way of a few hops and the last requests cost the same whatever the size: 16 times as many blocks, less than 1.05.
+    // The limit is loose because the first hops and the last requests take a fixed time. With 16 times as many blocks,
+    // the ratio is below 1.05.
     assert!(r.ratio() <= 1.18, "{r:?}");
     assert!(r.seed_copies <= 1.05 && r.received_max <= 1.02, "{r:?}");
 }
 
 #[test]
-fn a_rack_gets_its_content_brought_in_once() {
+fn each_rack_imports_the_model_about_once() {
     let mut s = many(120).in_racks(4);
     s.spine = Some(0.25);
     let r = run(&s);
     assert!(r.cross_rack_bytes <= 1.3 * 3.0 * s.size_bytes(), "{r:?}");
     assert!(r.ratio() <= 1.35, "{r:?}");
-    // Small enough that all know each other.
+    // Repeat with a cluster that is small enough for a full mesh.
     let mut s = many(32).in_racks(4);
     s.spine = Some(0.25);
     let r = run(&s);
@@ -123,7 +124,7 @@ fn a_rack_gets_its_content_brought_in_once() {
 #[test]
 fn a_gateway_with_a_slow_uplink_does_not_hold_up_its_rack() {
     let mut s = shaped(16).in_racks(2);
-    // An eighth of what its rack gets is its to bring in: waiting for that takes 3.5 times the bound.
+    // This gateway imports an eighth of its rack's blocks. Waiting for it would take 3.5 times the lower bound.
     s.nodes[3].up_bytes_per_s /= 20.0;
     s.nodes[3].counts = false;
     let r = run(&s);
@@ -131,16 +132,16 @@ fn a_gateway_with_a_slow_uplink_does_not_hold_up_its_rack() {
 }
 
 #[test]
-fn the_dead_do_not_stop_the_rest() {
+fn surviving_nodes_finish_when_peers_or_the_seed_die() {
     let mut s = many(120);
     for i in 0..6 {
         s.nodes[7 + 17 * i].dies_us = Some(400_000 * (1 + i as u64));
     }
     let r = run(&s);
     assert!(r.makespan_s.is_some(), "{r:?}");
-    // Who waits for a silent one notices after 3 s.
+    // Allow extra time, because a node takes 3 s to detect that a peer has fallen silent.
     assert!(r.makespan_s.unwrap() <= r.bound_s * 1.12 + 3.5, "{r:?}");
-    // The seed too, once every block has left it.
+    // The seed may die too, once it has sent every block.
     let mut s = shaped(8);
     s.nodes[0].dies_us = Some((s.bound_s() * 1.02e6) as u64);
     let r = run(&s);
@@ -148,7 +149,7 @@ fn the_dead_do_not_stop_the_rest() {
 }
 
 #[test]
-fn who_stands_still_stops_nobody() {
+fn frozen_node_does_not_block_the_others_and_finishes_after_thawing() {
     let mut s = shaped(8);
     s.nodes[4].frozen_us = Some((5_000_000, 60_000_000));
     s.nodes[4].counts = false;
@@ -158,16 +159,16 @@ fn who_stands_still_stops_nobody() {
 }
 
 #[test]
-fn who_sends_wrong_bytes_is_left_after_one_block() {
+fn corrupt_peer_is_disconnected_after_one_block() {
     let mut s = many(80);
     s.nodes[9].corrupts = true;
     s.nodes[30].corrupts = true;
     let r = run(&s);
     assert!(r.corrupt > 0 && r.corrupt == r.corrupt_pairs, "{r:?}");
-    // What they got as first copies leaves the seed once more when they had their time to pass it on.
+    // Allow extra time, because the seed resends the blocks that only corrupt nodes got once their reservations expire.
     let held_s = mooncake_client::swarm::sent::HOLD_MS as f64 / 1e3;
     assert!(r.makespan_s.unwrap() <= r.bound_s * 1.15 + held_s, "{r:?}");
-    // Nor is it asked again when its penalty is over, for nobody needs it.
+    // A corrupt peer is not asked again after its penalty ends, because no node needs it.
     let mut s = Scenario::uniform(8, 1024, BLOCK, LINK / 4.0);
     s.nodes[5].corrupts = true;
     let r = run(&s);
@@ -176,7 +177,7 @@ fn who_sends_wrong_bytes_is_left_after_one_block() {
 }
 
 #[test]
-fn the_same_twice() {
+fn simulation_is_deterministic() {
     let s = many(80).in_racks(2);
     assert_eq!(run(&s), run(&s));
 }
@@ -199,7 +200,7 @@ fn block_enters_each_zone_once_and_does_not_return() {
 }
 
 #[test]
-fn late_node_stays_in_its_zone() {
+fn late_node_fetches_only_from_its_own_zone() {
     let mut s = shaped(7).in_racks(6);
     s.nodes[7].joins_us = 30_000_000;
     let (r, imported) = run_in_zones(&s, 3);
@@ -221,7 +222,7 @@ fn rollout_survives_the_loss_of_a_zone_or_of_the_seeds_relays() {
 }
 
 #[test]
-fn late_node_leaves_its_zone_only_for_a_trickling_holder() {
+fn late_node_fetches_from_another_zone_only_if_its_own_is_very_slow() {
     for (up_bytes_per_s, leaves) in [(2e6, false), (1e5, true)] {
         let mut s = Scenario::uniform(4, 256, BLOCK, LINK).in_racks(2);
         (s.nodes[1].up_bytes_per_s, s.nodes[3].joins_us) = (up_bytes_per_s, 10_000_000);

@@ -1,4 +1,4 @@
-//! Who is connected to whom.
+//! Opens and closes the connections between simulated nodes.
 
 use super::{Conn, ConnId, Event, Life, Node, NodeId, REDIAL_NS, World};
 use crate::simulation::{network::CREDIT_SEGMENTS, node_hash};
@@ -6,7 +6,7 @@ use mooncake_client::swarm::chooser::{PeerTraits, hash_id};
 use std::collections::VecDeque;
 
 impl World<'_> {
-    /// The masters hand out the neighbours of those that are there.
+    /// Recomputes the mesh of the running nodes, as the masters would, and updates each node's connections.
     pub(super) fn repair(&mut self) {
         let alive = |n: &Node| matches!(n.life, Life::Alive | Life::Frozen);
         let there: Vec<bool> = self.nodes.iter().map(alive).collect();
@@ -27,7 +27,8 @@ impl World<'_> {
         }
     }
 
-    /// It had wrong bytes of it, and can do without it.
+    /// Whether `puller` avoids `server`, because it got corrupt blocks from it and either the penalty still runs or it
+    /// does not need that peer.
     fn shuns(&self, puller: NodeId, server: NodeId) -> bool {
         let node = &self.nodes[puller as usize];
         let chooser = node.chooser.as_ref().expect("pulls");
@@ -85,7 +86,7 @@ impl World<'_> {
         chooser.set_distance(conn, own.distance(&other), hash_id(&other.zone));
         let held: Vec<u32> = self.nodes[server as usize].held.iter().collect();
         if !held.is_empty() {
-            // The connection, the hello, the subscription.
+            // The first announcement arrives after the TCP connect, the handshake and the subscription.
             let at = self.now_ns + 4 * self.network.latency_ns(server, puller);
             self.say(at, &held, &[conn]);
         }

@@ -1,4 +1,4 @@
-//! What a node does to get what it has not.
+//! The fetching side of a simulated node: it requests, receives and verifies blocks.
 
 use super::{ConnId, Event, Life, NodeId, PENALTY_NS, REDIAL_NS, REQUEST_BYTES, TICK_NS, World};
 use mooncake_client::swarm::{ANNOUNCE_INTERVAL, chooser::Decline};
@@ -129,7 +129,7 @@ impl World<'_> {
         self.pump(puller);
     }
 
-    /// The node has a block to offer.
+    /// Records that the node now has a block, and schedules its announcement.
     pub(super) fn holds(&mut self, node: NodeId, block: u32) {
         let now_ns = self.now_ns;
         let n = &mut self.nodes[node as usize];

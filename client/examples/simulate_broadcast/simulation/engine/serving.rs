@@ -1,4 +1,4 @@
-//! What a node does for those who ask it.
+//! The serving side of a simulated node: it queues requests, sends blocks and announces them.
 
 use super::{Batch, ConnId, DIGEST_BYTES, Event, HAVE_BYTES, NodeId, REQUEST_BYTES, World};
 use mooncake_client::swarm::{BUSY_AFTER, chooser::Decline};
@@ -65,17 +65,18 @@ impl World<'_> {
         let c = &mut self.conns[conn as usize];
         c.waits_ns = None;
         let Some((_, block)) = c.next().and_then(|at| c.queue.remove(at)) else {
-            // Canceled while it waited.
+            // The request was canceled while the connection waited for a slot.
             return self.give_back(conn);
         };
         c.sending = Some((block, self.s.segments));
         self.offer(conn);
     }
 
-    /// The connection takes its turn if it has room.
+    /// Queues the connection's next segment on the uplink, or waits if its send window is full.
     pub(super) fn offer(&mut self, conn: ConnId) {
         let c = &mut self.conns[conn as usize];
-        // Before this one has left, that one must be there: and taken in, which a node that stands still does not do.
+        // The oldest segment in the window must have been received before another is sent. A frozen node receives
+        // nothing.
         let there_ns = c.there_ns[c.segments as usize % c.there_ns.len()];
         let deaf_ns = self.nodes[c.puller as usize].deaf_ns;
         c.blocked = there_ns > self.now_ns.min(deaf_ns);
@@ -88,7 +89,7 @@ impl World<'_> {
         self.send_on(server);
     }
 
-    /// There is room for another segment.
+    /// Resumes a connection whose send window has space for another segment.
     pub(super) fn room(&mut self, conn: ConnId) {
         let c = &self.conns[conn as usize];
         if c.blocked && c.sending.is_some() {
@@ -106,7 +107,7 @@ impl World<'_> {
         let now_ns = self.now_ns;
         let c = &mut self.conns[conn as usize];
         let at = self.network.end(c.server, c.puller, now_ns);
-        // It broke meanwhile.
+        // `sending` is `None` if the connection closed in the meantime.
         if let Some((block, left)) = c.sending {
             let slot = c.segments as usize % c.there_ns.len();
             c.there_ns[slot] = at;
@@ -145,7 +146,7 @@ impl World<'_> {
         if waited_ns < BUSY_AFTER.as_nanos() as u64 {
             return self.begin_block(next);
         }
-        // Too late for its first request.
+        // The connection waited too long for a slot, so decline its first request as busy.
         c.waits_ns = None;
         if let Some((_, block)) = c.next().and_then(|at| c.queue.remove(at)) {
             self.nodes[server as usize].log.dropped(next.into(), block);
@@ -199,7 +200,7 @@ impl World<'_> {
         self.at(at_ns, Event::Have(at));
     }
 
-    /// In memory that was used before, if there is any.
+    /// Stores an announcement, reusing a free entry if there is one, and returns its index.
     pub(super) fn batch(&mut self, blocks: &[u32], to: &[ConnId]) -> u32 {
         let at = self.free_batches.pop().unwrap_or_else(|| {
             self.batches.push(Batch::default());
