@@ -1,4 +1,4 @@
-//! The worker of one artifact: it handles assignments in sequence and runs at most one task.
+//! The worker for one model version. It handles assignments in sequence, and runs at most one task.
 
 use super::{
     decide::{Action, Ask, Current, Head, Phase, Refusal, decide},
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 type Obeyed = Result<Result<(), FenceError>, TaskFailure>;
 
-/// How much space must be freed, if that is why a fencing token was not stored.
+/// The number of bytes that must be freed, if a lack of space is why a fencing token could not be stored.
 fn shortage_bytes(result: &Obeyed) -> Option<u64> {
     match result {
         Ok(Err(FenceError::Store(error))) => error.shortage_bytes(),
@@ -40,7 +40,7 @@ struct Queue {
 /// The assignments that wait for a worker.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    /// Held for a push or a pop only.
+    /// The lock is held only for a push or a pop.
     queue: Mutex<Queue>,
     pushed: Notify,
 }
@@ -113,7 +113,7 @@ impl Worker {
         inbox: Arc<Inbox>,
         stop: CancellationToken,
     ) -> Self {
-        // An earlier worker of the artifact may have been dropped.
+        // Restore the latest task's state, because an earlier worker for this model version may have been dropped.
         let current = shared.reports.settled(&model);
         Self {
             shared,
@@ -148,7 +148,7 @@ impl Worker {
                 assignment = inbox.pop(busy) => self.handle(assignment).await,
             }
         }
-        // Every task's token is a child of `stop`.
+        // The task has already been canceled, because its token is a child of `stop`. Wait for it to end.
         self.stop_running().await;
     }
 
@@ -218,7 +218,8 @@ impl Worker {
                     let Some(bytes) = shortage_bytes(&result) else {
                         break;
                     };
-                    // As a best effort, which the leader answers even if the job is canceled meanwhile.
+                    // Request the space as a best effort, because the leader answers such a request even if the job is
+                    // canceled meanwhile.
                     if !self.shared.reclaim(bytes, true).await.unwrap_or(false) {
                         break;
                     }
@@ -292,7 +293,7 @@ impl Worker {
         let work = match assignment.payload {
             Payload::Acquire(download) => Work::Download(download),
             Payload::Replicate(replication) => Work::Replicate(replication),
-            // `decide` starts nothing for these.
+            // `decide` never starts a task for the other payloads.
             _ => return,
         };
         if self.stop_running().await {
@@ -366,7 +367,7 @@ impl Worker {
         }
     }
 
-    /// Stops the task and waits until it no longer touches the artifact. Returns whether one was running.
+    /// Stops the task, and waits until it no longer touches the local copy. Returns whether one was running.
     async fn stop_running(&mut self) -> bool {
         let Some(running) = self.running.take() else {
             return false;
